@@ -31,8 +31,6 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Auto
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.deploy.backends import to_tensor
-from ptq4vm.deploy.targets import find_target
-from ptq4vm.export_options import TargetName
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import quantize_network, quantized_layers
 from ptq4vm.models import from_module
@@ -40,6 +38,8 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.pipeline.recipe import open_settings
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
+from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.targets import find_target
 from ptq4vm.video import open_frames
 
 TARGETS: tuple[TargetName, ...] = ("openvino", "onnxruntime")

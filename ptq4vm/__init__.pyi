@@ -2,8 +2,9 @@ from .data import VideoMattingDataModule
 from .deploy import export
 from .graph import load_model
 from .matting import matte_video
-from .pipeline import QuantizeSettings, evaluate, quantize
-from .quantizers import QConfig
+from .pipeline import evaluate, quantize
+from .settings.qconfig import QConfig
+from .settings.quantize import QuantizeSettings
 
 __version__: str
 __all__ = [

@@ -6,8 +6,8 @@ import numpy as np
 from scipy.optimize import Bounds, LinearConstraint, milp
 
 from ptq4vm.calibration.sensitivity import BASE_BITS, Sensitivity, combined_errors
-from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers import canonical_bits, parse_bits
+from ptq4vm.settings.quantize import require_budget
 
 CANDIDATE_BITS = ("W3A4", "W4A8", "W8A8")
 
@@ -93,19 +93,6 @@ def _solve(errors: np.ndarray, load: np.ndarray, limit: float) -> np.ndarray:
     if solution.x is None:
         raise RuntimeError(f"the integer program was not solved: {solution.message}")
     return solution.x.reshape(errors.shape).argmax(1)
-
-
-def require_budget(budget: float) -> None:
-    """Check that a budget is not negative.
-
-    Raises:
-        PTQ4VMError: it is.
-    """
-    if not budget >= 0.0:
-        raise PTQ4VMError(
-            f"Expected a budget of at least 0, the share of bit operations to add, got {budget}. "
-            "Try 0."
-        )
 
 
 def _product(bits: str) -> int:

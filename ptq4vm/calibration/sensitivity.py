@@ -38,9 +38,9 @@ from ptq4vm.quantizers import (
     disable_quantization,
     observing,
 )
+from ptq4vm.settings.quantize import BASE_BITS
 from ptq4vm.types import CalibrationClip, RecurrentState
 
-BASE_BITS = "W4A4"
 SEQUENCES = 4
 """Default number of calibration sequences to measure on."""
 

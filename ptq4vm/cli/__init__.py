@@ -16,7 +16,6 @@ from types import FrameType
 
 from ptq4vm import __version__
 from ptq4vm.cli.memory import explain_memory
-from ptq4vm.cli.setting_names import require_settings
 from ptq4vm.cli.short_help import SHORT_HELP
 from ptq4vm.cli.words import (
     configurations_first,
@@ -146,8 +145,6 @@ def _run(args: list[str]) -> None:
     words = with_home(with_underscores(words))
     if args[0] != "quantize":  # which has a short form, and expands that first
         words = by_todays_names(args[0], words)
-    if args[0] == "sensitivity":
-        require_settings("sensitivity", words)  # before the import, which takes seconds
     module, function = _COMMANDS[args[0]][0].split(".")
     command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
     try:

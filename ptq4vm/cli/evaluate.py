@@ -1,9 +1,11 @@
 """Command `ptq4vm evaluate`: options and help, without slow imports."""
 
 from pathlib import Path
+from typing import get_args
 
 from ptq4vm.cli.common import add_network_option, add_ratio_option, add_runtime_options
 from ptq4vm.cli.mistakes import ArgumentParser
+from ptq4vm.settings.scoring import Protocol, Scoring, SuiteName
 
 
 def _make_parser() -> ArgumentParser:
@@ -23,12 +25,12 @@ def _make_parser() -> ArgumentParser:
     )
     parser.add_argument(
         "--suite",
-        choices=["rvm_lr", "rvm_hr"],
+        choices=get_args(SuiteName),
         help="score every data set of RVM's paper that the folder holds, at low or high resolution",
     )
     parser.add_argument(
         "--protocol",
-        choices=["lr", "hr"],
+        choices=get_args(Protocol),
         help="lr: all five metrics; hr: without Conn, Grad without normalization. By default hr "
         "for frames with a longer side above 1024 pixels",
     )
@@ -43,7 +45,7 @@ def _make_parser() -> ArgumentParser:
     )
     parser.add_argument(
         "--scoring",
-        choices=["float", "png8"],
+        choices=get_args(Scoring),
         default="float",
         help="png8 truncates mattes to 8 bits before scoring",
     )

@@ -8,6 +8,7 @@ import jsonargparse
 
 from ptq4vm.cli.words import did_you_mean
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.choices import import_class
 
 _UNKNOWN_WORDS = "unrecognized arguments: "
 _UNKNOWN_SETTING = re.compile(r"Group '([^']+)' does not accept option '([^']+)'")
@@ -85,12 +86,7 @@ def _settings_of(class_path: str, option: str) -> list[str]:
 
 def _why_not_imported(details: str) -> str | None:
     """Return why a class in the given value can't be imported; None if all can."""
-    paths = _CLASS_PATH.findall(details)
-    if not paths:
-        return None
-    from ptq4vm.quantizers.own_classes import import_class  # PyTorch takes a second
-
-    for path in paths:
+    for path in _CLASS_PATH.findall(details):
         try:
             import_class(path)
         except PTQ4VMError as error:

@@ -1,4 +1,4 @@
-"""Command `ptq4vm quantize`: short form and help, without slow imports."""
+"""Command `ptq4vm quantize`: short form, options and help, without slow imports."""
 
 import argparse
 import json
@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.cli import by_todays_names
-from ptq4vm.cli.common import parse_size
+from ptq4vm.cli.common import TRUST, parse_size
+from ptq4vm.cli.early_check import check_options
+from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.own_files import find_classes_beside
-from ptq4vm.cli.setting_names import require_settings
-from ptq4vm.export_options import require_runtime
 from ptq4vm.matting.runtimes import RUNTIMES
 from ptq4vm.recipes import (
     DEFAULT_RECIPE,
@@ -21,6 +21,8 @@ from ptq4vm.recipes import (
     settings_of_run,
     with_bases,
 )
+from ptq4vm.settings.export import require_runtime
+from ptq4vm.settings.quantize import QuantizeSettings
 
 GROUPS = ("data", "qconfig", "block_reconstruction", "gac", "trainer")
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--SETTING VALUE ...]"
@@ -86,13 +88,34 @@ def run_quantize(args: list[str]) -> None:
     configurations = _as_words(files, own_clips=named.data is not None)
     words = configurations if named.help else [*configurations, *_expand(named, rest, files)]
     words = by_todays_names("quantize", words)
-    require_settings("quantize", words)
+    check_options(make_parser(), words)
     from ptq4vm.cli import quantize_job  # Lightning takes seconds to import
 
     if named.help:
         quantize_job.print_settings(named.help, words)
     else:
         quantize_job.run_job(words, named.verbose)
+
+
+def make_parser() -> ArgumentParser:
+    """Return the parser of all settings but ``data`` and ``trainer``, which need Lightning."""
+    parser = ArgumentParser(prog="ptq4vm quantize", epilog=TRUST, description=run_quantize.__doc__)
+    parser.add_argument(
+        "--config", action="config", help="YAML file; may be repeated, later files take precedence"
+    )
+    for name, kind, default, text in (
+        ("base", str | None, None, "in a YAML file: path of the file with its defaults"),
+        ("network", str, "rvm_mobilenetv3", "registry name of the network"),
+        ("weights", str, "official", "official, or a file of float weights"),
+        ("downsample_ratio", float, 1.0, "fraction of the frame size at which the body works"),
+        ("output", Path | None, None, "run folder; by default a new one in runs"),
+        ("export", bool, True, "export the models and measure their speed"),
+        ("size", str | None, None, "frame size to time and to export models for, e.g. 720x1280"),
+        ("tolerance", float, 5e-4, "largest mean difference of an exported model's alpha"),
+    ):
+        parser.add_argument(f"--{name}", type=kind, default=default, help=text)
+    parser.add_class_arguments(QuantizeSettings)
+    return parser
 
 
 def _list_configurations(named: argparse.Namespace) -> list[Path]:

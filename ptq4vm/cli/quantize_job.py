@@ -11,10 +11,10 @@ import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
 from ptq4vm import distributed
-from ptq4vm.cli.common import TRUST, built, console, parse_settings, parse_size
+from ptq4vm.cli.common import built, console, parse_settings, parse_size
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.cli.quantize import GROUPS
+from ptq4vm.cli.quantize import GROUPS, make_parser
 from ptq4vm.cli.row_options import join_row_options
 from ptq4vm.data import Builtin, VideoMattingDataModule
 from ptq4vm.earlier.command_line import help_on_earlier
@@ -173,33 +173,9 @@ def print_result(result: QuantizeResult, verbose: bool = False) -> None:
 
 
 def _settings() -> ArgumentParser:
-    parser = ArgumentParser(prog="ptq4vm quantize", epilog=TRUST, description=quantize.__doc__)
-    parser.add_argument(
-        "--config", action="config", help="YAML file; may be repeated, later files take precedence"
-    )
-    parser.add_argument(
-        "--base",
-        type=str | None,
-        default=None,
-        help="in a YAML file: path of the file with its defaults",
-    )
+    parser = make_parser()
     for group in ("data", "trainer"):
         _add_group(parser, group)
-    parser.add_argument(
-        "--network", type=str, default="rvm_mobilenetv3", help="registry name of the network"
-    )
-    parser.add_argument(
-        "--size",
-        type=str | None,
-        default=None,
-        help="frame size for which speed is measured, e.g. 720x1280; models for other programs are "
-        "exported for it too",
-    )
-    settings = QuantizeSettings.__dataclass_fields__
-    others: set[str | int] = {"network", "data", "settings", "trainer", "size", *settings}
-    others |= {"recipe", "numbered"}  # these have options of their own, see cli.quantize
-    parser.add_function_arguments(quantize, skip=others)
-    parser.add_class_arguments(QuantizeSettings)
     return parser
 
 

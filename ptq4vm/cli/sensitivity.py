@@ -1,26 +1,27 @@
-"""Command `ptq4vm sensitivity`."""
+"""Command `ptq4vm sensitivity`. PyTorch is imported once the options are checked."""
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
-from ptq4vm.calibration import make_teacher
-from ptq4vm.calibration.sensitivity import LayerSensitivity, Sensitivity, measure_sensitivity
 from ptq4vm.cli.common import TRUST, console, make_parser, parse_settings
-from ptq4vm.cli.devices import print_device
+from ptq4vm.cli.early_check import check_options
 from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.cli.own_files import configurations_in
 from ptq4vm.files import owned
-from ptq4vm.flow import create_flow
-from ptq4vm.models import create_model
-from ptq4vm.models.devices import pick_device
-from ptq4vm.quantizers import QConfig, canonical_bits
-from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
-from ptq4vm.reporting.tables import render_cells
+from ptq4vm.settings.qconfig import QConfig, canonical_bits
 
 
 def run_sensitivity(args: list[str]) -> None:
     """Measure the sensitivity of each layer, and write a table and a chart."""
-    config = vars(parse_settings(_make_parser(), args))
+    if not ({"-h", "--help"} & set(args) or configurations_in(args)):  # which may name the model
+        check_options(_make_parser(), args)
+    from ptq4vm.data import VideoMattingDataModule
+
+    parser = _make_parser()
+    skipped = {"batch_size", "steps_per_epoch"}
+    parser.add_class_arguments(VideoMattingDataModule, "data", skip=skipped)
+    config = vars(parse_settings(parser, args))
     del config["config"]
     _sensitivity(**config)
 
@@ -31,16 +32,13 @@ def _make_parser() -> ArgumentParser:
     parser.add_argument(
         "--config", action="config", help="YAML file; may be repeated, later files take precedence"
     )
-    parser.add_class_arguments(
-        VideoMattingDataModule, "data", skip={"batch_size", "steps_per_epoch"}
-    )
     parser.add_class_arguments(QConfig, "qconfig", skip={"bits"})
     return parser
 
 
 def _sensitivity(
     network: str,
-    data: VideoMattingDataModule,
+    data: Any,
     qconfig: QConfig,
     *,
     weights: str = "official",
@@ -65,6 +63,14 @@ def _sensitivity(
         output: folder of the results
         device: cpu, cuda, ...; by default an available accelerator
     """
+    from ptq4vm.calibration import make_teacher
+    from ptq4vm.calibration.sensitivity import measure_sensitivity
+    from ptq4vm.cli.devices import print_device
+    from ptq4vm.flow import create_flow
+    from ptq4vm.models import create_model
+    from ptq4vm.models.devices import pick_device
+    from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
+
     several = [bits] if isinstance(bits, str) else bits
     # A configuration refuses bits before the calibration set is built.
     widths = [replace(qconfig, bits=canonical_bits(name)).bits for name in several]
@@ -76,17 +82,18 @@ def _sensitivity(
         data.attach(make_teacher(model), create_flow("dis"), bar)
         sensitivity = measure_sensitivity(model, data, widths, qconfig, sequences, path, bar)
     picture = output / "sensitivity.png"
-    draw_sensitivity([_bar(layer, widths) for layer in sensitivity.layers], picture)
+    bars = []
+    for layer in sensitivity.layers:
+        mad, dtssd = ({width: layer.errors[width][i] for width in widths} for i in range(2))
+        bars.append(LayerBar(layer.name, mad, dtssd))
+    draw_sensitivity(bars, picture)
     _print_most_sensitive(sensitivity, widths[0])
     console.print(f"layers      {path}\npicture     {picture}", soft_wrap=True)
 
 
-def _bar(layer: LayerSensitivity, widths: list[str]) -> LayerBar:
-    mad, dtssd = ({bits: layer.errors[bits][i] for bits in widths} for i in range(2))
-    return LayerBar(layer.name, mad, dtssd)
+def _print_most_sensitive(sensitivity: Any, bits: str, count: int = 10) -> None:
+    from ptq4vm.reporting.tables import render_cells
 
-
-def _print_most_sensitive(sensitivity: Sensitivity, bits: str, count: int = 10) -> None:
     headings = ["layer", "weights", "share of MACs", "MAD ×10³", "dtSSD ×10²"]
     rows, shares = [], sensitivity.shares()
     for layer in sensitivity.ranked(bits)[:count]:

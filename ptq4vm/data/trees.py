@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, NamedTuple, get_args
 
 import torch
 from torch import Tensor
@@ -21,6 +21,7 @@ from ptq4vm.data.sources import ClipSource, DataSettings
 from ptq4vm.data.true_alpha import read_alpha
 from ptq4vm.data.videos import cuts_of_images
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.scoring import SuiteName
 from ptq4vm.types import MattingClip
 from ptq4vm.video.images import list_frames
 
@@ -196,9 +197,6 @@ def check_annotated(clip: str, frames: list[Path], annotated: list[Path]) -> Non
         raise PTQ4VMError(
             f"{others[0]} has no matching frame in {frames[0].parent}. Rename or remove it."
         )
-
-
-SuiteName = Literal["rvm_lr", "rvm_hr"]
 
 
 class Suite(NamedTuple):

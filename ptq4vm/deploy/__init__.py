@@ -25,9 +25,8 @@ if TYPE_CHECKING:  # also read below
     from ptq4vm.deploy.onnx import export_onnx, require_exportable
     from ptq4vm.deploy.parity import Parity, measure_parity
     from ptq4vm.deploy.program import export_program
-    from ptq4vm.deploy.targets import TARGETS, Target, find_target, require_executable
+    from ptq4vm.deploy.targets import require_executable
     from ptq4vm.deploy.web import write_web_page
-    from ptq4vm.export_options import OPSETS, ExportOptions, TargetName
     from ptq4vm.matting.clip import ClipResult
     from ptq4vm.matting.description import METADATA, state_names
     from ptq4vm.matting.jobs import MatteSettings, matte_clips, matte_video, name_outputs
@@ -37,6 +36,8 @@ if TYPE_CHECKING:  # also read below
     from ptq4vm.matting.outputs import MatteOutputs
     from ptq4vm.matting.runner import MatteReport
     from ptq4vm.matting.runtimes import RUNTIMES, Runtime
+    from ptq4vm.settings.export import OPSETS, ExportOptions, TargetName
+    from ptq4vm.settings.targets import TARGETS, Target, find_target
 
 __all__ = [
     "METADATA",

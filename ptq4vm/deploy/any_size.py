@@ -29,14 +29,15 @@ from ptq4vm.deploy.onnx import (
 from ptq4vm.deploy.operators import fit_options
 from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, ParityError, measure_parity
 from ptq4vm.deploy.simplify import drop_unread, share_weights
-from ptq4vm.deploy.targets import TARGETS, misfits
-from ptq4vm.export_options import ExportOptions, TargetName
+from ptq4vm.deploy.targets import misfits
 from ptq4vm.files import atomic_write
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting.description import METADATA, Layout
 from ptq4vm.matting.runtimes import is_installed
 from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
 from ptq4vm.quantizers import cached_weights
+from ptq4vm.settings.export import ExportOptions, TargetName
+from ptq4vm.settings.targets import TARGETS
 
 _RUNTIMES: tuple[TargetName, ...] = ("openvino", "onnxruntime")
 """Runtimes that models are made for, the fastest first."""

@@ -21,7 +21,6 @@ from ptq4vm.deploy.any_size import choose_target, export_any_size
 from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.deploy.exported import ExportedNetwork, one_thread
 from ptq4vm.errors import ModelError
-from ptq4vm.export_options import TargetName
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
 from ptq4vm.matting.cache import cached_path, remove_oldest_models
 from ptq4vm.matting.description import MaskUse, OutputNames, is_exported
@@ -38,6 +37,7 @@ from ptq4vm.matting.model import (
 from ptq4vm.matting.opening import Precision, cache_key
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import pick_device
+from ptq4vm.settings.export import TargetName
 from ptq4vm.types import FrameModel, MattingOutput
 from ptq4vm.video.frames import Frame
 

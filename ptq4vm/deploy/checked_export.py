@@ -24,14 +24,14 @@ from ptq4vm.deploy.operators import describe_float_operations
 from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, Parity, ParityError, measure_parity
 from ptq4vm.deploy.program import export_program
 from ptq4vm.deploy.stateful import StatefulModel, weights_path
-from ptq4vm.deploy.targets import find_target
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.export_options import ExportOptions, require_runtime
 from ptq4vm.files import atomic_write, require_writable
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting.description import Layout
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.quantizers import cached_weights
+from ptq4vm.settings.export import ExportOptions, require_runtime
+from ptq4vm.settings.targets import find_target
 from ptq4vm.video import open_frames, require_size
 
 MIN_FRAMES = 30

@@ -25,14 +25,15 @@ from ptq4vm.deploy.layout import (
     store_pixels_as_bytes,
 )
 from ptq4vm.deploy.operators import fit_options
-from ptq4vm.deploy.targets import find_target, require_executable
+from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.export_options import ExportOptions
 from ptq4vm.files import atomic_write
 from ptq4vm.graph import fold_batch_norm_, network_facts, quantized_layers, require_calibrated
 from ptq4vm.matting.description import FORMAT_VERSION, METADATA, Layout, state_names
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.rvm_layers import ConvGRU
+from ptq4vm.settings.export import ExportOptions
+from ptq4vm.settings.targets import find_target
 from ptq4vm.video import require_size
 
 _NOT_EXPRESSIBLE = (

@@ -6,10 +6,10 @@ from typing import Any
 import torch
 from torch.onnx.symbolic_helper import parse_args
 
-from ptq4vm.export_options import ExportOptions
 from ptq4vm.graph import float_multiplications, quantized_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.module_network import ModuleNetwork
+from ptq4vm.settings.export import ExportOptions
 
 _DEFORMABLE_OPSET = 19
 """First opset with DeformConv."""

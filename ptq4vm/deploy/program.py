@@ -13,11 +13,11 @@ from torch.nn import functional as F
 from ptq4vm.deploy.integer import IntegerGrid, IntegerLayer, like
 from ptq4vm.deploy.onnx import FrameFunction, describe, exportable, require_exportable, signature
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.export_options import ExportOptions
 from ptq4vm.files import atomic_write
 from ptq4vm.matting.description import METADATA
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedLayer
+from ptq4vm.settings.export import ExportOptions
 
 # Registered by the import of executorch.exir.
 _OPERATORS: Any = torch.ops.quantized_decomposed

@@ -12,9 +12,9 @@ import torch
 
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.export_options import ExportOptions
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.module_network import ModuleNetwork
+from ptq4vm.settings.export import ExportOptions
 
 _OPERATOR = re.compile(r"operator '?((?:aten::)?\w+)")
 

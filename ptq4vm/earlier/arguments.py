@@ -56,7 +56,7 @@ accept(
     2,
     ("per_channel", "per_layer").__contains__,
 )
-accept("pipeline.settings.QuantizeSettings", share="auto_budget")
+accept("settings.quantize.QuantizeSettings", share="auto_budget")
 accept("quantizers.layers.QuantizedLayer", sum_step="accumulator_scale")
 
 
@@ -171,7 +171,7 @@ def _export(today: Any, *args: Any, **kwargs: Any) -> Any:
 
 @accept("reporting.page.Inside", "float_modules", float_modules="ignored_modules")
 @accept(
-    "quantizers.qconfig.QConfig",
+    "settings.qconfig.QConfig",
     "activation_grid depthwise_granularity equalize range_method float_modules layer_bits "
     "edge_bits",
     5,

@@ -122,7 +122,6 @@ _CAME_FROM = {
     "phases.scoring": "phases.base:FloatMattes,MattingModule",
     "pipeline": "pipeline:Row=Method pipeline.rows:Row=Method",
     "pipeline.run": "pipeline.folder:ClaimedFolder=Run",
-    "pipeline.settings": "pipeline.rows",
     "processes": "programs ownership:is_running,process_id,this_process",
     "quantizers": (
         "quantizers.adaround "
@@ -153,6 +152,10 @@ _CAME_FROM = {
         "pipeline.record reporting.evidence reporting.run_artifacts reporting.runs "
         "reporting.run_folder:read_settings=read_run_settings"
     ),
+    "settings.export": "export_options",
+    "settings.qconfig": "quantizers.qconfig",
+    "settings.quantize": "pipeline.rows pipeline.settings",
+    "settings.targets": "deploy.options export.targets deploy.targets:TARGETS,find_target",
     "torch_files": "reading:load_safetensors",
     "video": "inference inference.video_io video:COLOURS=COLORS",
     "video.backgrounds": (

@@ -21,7 +21,7 @@ from ptq4vm.models import create_model, list_models
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import ROUNDINGS, AdaRound, LearnedCodes, QConfig, QuantizedLayer, Rounding
-from ptq4vm.quantizers.own_classes import find_imported
+from ptq4vm.settings.choices import find_imported
 from ptq4vm.torch_files import load_plain
 
 _KEY = "ptq4vm_network"

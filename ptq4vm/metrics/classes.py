@@ -4,7 +4,7 @@ Each is the mean over all frames of all clips and supports any number of process
 :mod:`ptq4vm.metrics.functional` for the definitions.
 """
 
-from typing import Any, ClassVar, Literal, get_args
+from typing import Any, ClassVar, get_args
 
 import torch
 from torch import Tensor
@@ -12,18 +12,8 @@ from torchmetrics import Metric, MetricCollection
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.metrics import functional
+from ptq4vm.settings.scoring import Protocol, Scoring
 
-Scoring = Literal["float", "png8"]
-"""Precision of the scored predictions.
-
-``float`` scores predictions unchanged; ``png8`` first truncates them to 8 bits, like published
-results.
-"""
-Protocol = Literal["lr", "hr"]
-"""Low-resolution evaluation, or the high-resolution one: no Conn, and Grad without normalization.
-
-Both are defined in "Robust High-Resolution Video Matting with Temporal Guidance" (Lin et al.).
-"""
 _HR_ABOVE = 1024
 """Longer side of a frame in pixels above which the protocol is ``hr``, unless another is given."""
 

@@ -25,10 +25,10 @@ from ptq4vm.models import fetch_weights
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.checkpoints import CONTRACT, FORMAT_VERSION, reached, require_contract
 from ptq4vm.phases.scoring import MattingModule
-from ptq4vm.phases.shared_settings import FlowSettings
 from ptq4vm.phases.trainer_checks import check_trainer, is_trial, max_epochs
 from ptq4vm.quantizers import QConfig
-from ptq4vm.quantizers.own_classes import own_parameters
+from ptq4vm.settings.choices import own_parameters
+from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")

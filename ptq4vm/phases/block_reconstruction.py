@@ -4,9 +4,8 @@
 order in which Lightning calls them.
 """
 
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from lightning.pytorch.trainer.states import TrainerFn
@@ -15,56 +14,26 @@ from torch import Tensor
 from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data.sources import derive_seed
-from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.phases.base import FlowSettings, PTQPhase
+from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.checkpoints import reached
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
 from ptq4vm.phases.reconstruction import (
     BlockReconstruction,
     LayerReconstruction,
-    ReconstructionSettings,
     compare_outputs,
     harden,
     prepare_layers,
 )
-from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization
+from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
+from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.types import MattingClip, MattingOutput
 
 _SCORED_SEQUENCES = 2
 """Sequences of the logged losses of a block: enough for a log, and little work beside learning."""
-
-
-@dataclass(frozen=True)
-class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
-    """Settings of :class:`BlockReconstructionModule`; the defaults are QDrop's method.
-
-    Args:
-        granularity: reconstruct the outputs of blocks, or of every single layer as AdaRound does:
-            all layers of a block side by side, each on its own input, no gradients between them.
-    """
-
-    granularity: Literal["block", "layer"] = "block"
-
-    def __post_init__(self) -> None:
-        FlowSettings.__post_init__(self)
-        ReconstructionSettings.__post_init__(self)
-
-    def require_placement(self, qconfig: QConfig) -> None:
-        """Check that single layers can be reconstructed with a placement.
-
-        Raises:
-            PTQ4VMError: ``granularity`` is ``layer``, and the placement isn't ``deploy``.
-        """
-        if self.granularity == "layer" and qconfig.placement != "deploy":
-            raise PTQ4VMError(
-                f"granularity layer needs placement deploy, got {qconfig.placement}: a layer's "
-                "output is compared before its activation function, which that placement includes "
-                "in the layer. Choose granularity block or placement deploy."
-            )
 
 
 class BlockReconstructionModule(PTQPhase):
@@ -117,6 +86,7 @@ class BlockReconstructionModule(PTQPhase):
     ) -> None:
         options = BlockReconstructionSettings(**settings)
         options.require_placement(qconfig)
+        find_rounding(options.rounding)  # a mistake in the user's file is told before any work
         teacher = float_network(network, weights, downsample_ratio)
         quantized = quantize_network(teacher, qconfig)
         super().__init__(quantized, qconfig, teacher, options, output, scoring)

@@ -1,9 +1,8 @@
 """GAC and OFA as a Lightning fit; ``global_calibration.py`` has the method."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import lightning.pytorch as L
 import torch
@@ -19,11 +18,10 @@ from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, quantized_layers, run
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.base import FlowSettings, PTQPhase
+from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.checkpoints import CONTRACT
 from ptq4vm.phases.global_calibration import (
     TERMS,
-    GlobalLossSettings,
     begin_global_calibration,
     draw_window,
     end_global_calibration,
@@ -37,63 +35,8 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.quantizers import cached_weights
+from ptq4vm.settings.phases import GACSettings, require_truth
 from ptq4vm.types import CalibrationClip, RecurrentState
-
-
-@dataclass(frozen=True)
-class GACSettings(GlobalLossSettings, FlowSettings):
-    """Settings of :class:`GACModule`.
-
-    Args:
-        affine: ``per_channel`` γ and β, or the paper's ``per_layer`` scalars.
-        scale_bias: γ scales the bias too, γ (W x + b) + β, as in the paper's published code; by
-            default it scales the product alone, as in the paper's formula.
-        lr: Adam's learning rate for log γ, β, log scales and zero points; cosine decay over the
-            fit.
-        absolute_scales: ``lr`` is that of the activation scales themselves instead of their
-            logarithms, as published: at a scale of 0.05, 1e-4 is one of 2e-3 in its logarithm.
-        weight_lr: Adam's learning rate for the weights' codes, in steps of their grids, straight
-            through the rounding; each moves by at most one step. 0 keeps the roundings of block
-            reconstruction, as the paper does.
-        max_grad_norm: gradients are scaled down to this norm; 0 leaves them as they are.
-        window: frames to unroll over, from anywhere in a sequence, beginning with the float
-            network's state there; by default the whole sequence from its beginning.
-        average: decay of an exponential moving average, over the steps, of all that is learned; the
-            result is the average. 0 keeps the last step. Codes that oscillate between two values
-            come to rest at the more frequent one.
-    """
-
-    affine: Literal["per_channel", "per_layer"] = "per_channel"
-    scale_bias: bool = False
-    lr: float = 1e-3
-    absolute_scales: bool = False
-    weight_lr: float = 0.0
-    max_grad_norm: float = 1.0
-    window: int | None = None
-    average: float = 0.0
-
-    def __post_init__(self) -> None:
-        FlowSettings.__post_init__(self)
-        GlobalLossSettings.__post_init__(self)
-        if self.window is not None and self.window < 1:
-            raise PTQ4VMError(
-                f"Expected a window of at least 1 frame, got {self.window}. Raise it."
-            )
-        if not 0 <= self.average < 1:
-            raise PTQ4VMError(f"Expected average within [0, 1), got {self.average}. Correct it.")
-
-
-def require_truth(settings: GACSettings, data: VideoMattingDataModule) -> None:
-    """Check that a loss against the true alpha is not asked for where labels are excluded.
-
-    Raises:
-        PTQ4VMError: it is.
-    """
-    if settings.truth_weight > 0 and not data.labels:
-        raise PTQ4VMError(
-            f"truth_weight is {settings.truth_weight:g}, but data.labels is false, so there is no "
-            "true alpha to learn from. Set gac.truth_weight to 0, or leave data.labels out."
-        )
 
 
 def latest_checkpoint(path: Path) -> Path:

@@ -10,66 +10,19 @@ those that the recipes add. :class:`~ptq4vm.phases.GACModule` runs the method as
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
 
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
 from ptq4vm.quantizers import clamp_ste
+from ptq4vm.settings.phases import GlobalLossSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
 
 TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence")
 """Names of the terms of the loss. Each has a weight, such as ``flow_weight``."""
-
-
-@dataclass(frozen=True)
-class GlobalLossSettings:
-    """Weights of the terms of :func:`global_loss`.
-
-    Args:
-        truth_weight: weight of the alpha loss against the true alpha, or the teacher's where there
-            is no true one.
-        teacher_weight: weight of the alpha loss against the teacher's alpha.
-        l1_weight: weight of the mean absolute error within an alpha loss.
-        mse_weight: weight of the mean squared error within it. The paper's loss is this one alone.
-        fgr_weight: weight of the mean absolute foreground error against the teacher.
-        state_weight: weight of the mean absolute error of the recurrent states against the
-            teacher's.
-        feature_weight: weight of the error of the blocks' feature maps, as a share of their
-            variance, against the teacher's. It constrains the network where alpha is right
-            already, and so on people and places never seen.
-        coherence_weight: weight of the squared error of alpha's change between frames, against the
-            teacher's.
-        flow_weight: λ of optical flow assistance; 0 turns it off.
-
-    Raises:
-        PTQ4VMError: a weight is negative, or neither ``truth_weight`` nor ``teacher_weight`` is
-            above 0.
-    """
-
-    truth_weight: float = 0.5
-    teacher_weight: float = 0.5
-    l1_weight: float = 1.0
-    mse_weight: float = 5.0
-    fgr_weight: float = 0.1
-    state_weight: float = 0.02
-    feature_weight: float = 0.0
-    coherence_weight: float = 0.0
-    flow_weight: float = 0.05
-
-    def __post_init__(self) -> None:
-        if self.truth_weight <= 0 and self.teacher_weight <= 0:
-            raise PTQ4VMError(
-                "Expected truth_weight or teacher_weight above 0, got neither. Set one of them."
-            )
-        for field in fields(GlobalLossSettings):
-            weight = getattr(self, field.name)
-            if weight < 0:
-                raise PTQ4VMError(f"Expected {field.name} of at least 0, got {weight}. Raise it.")
 
 
 def begin_global_calibration(

@@ -24,7 +24,6 @@ from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
-from ptq4vm.phases.shared_settings import ReconstructionSettings
 from ptq4vm.quantizers import (
     NearestRounding,
     Observer,
@@ -38,6 +37,7 @@ from ptq4vm.quantizers import (
     random_mask,
     temporary_rounding,
 )
+from ptq4vm.settings.phases import ReconstructionSettings
 
 Compare = Callable[[tuple[Tensor, ...], tuple[Tensor, ...]], dict[str, Tensor]]
 """Function of a block's outputs and the float block's that returns terms of a loss by name."""

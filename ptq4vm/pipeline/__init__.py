@@ -14,7 +14,7 @@ from ptq4vm.pipeline.evaluation import evaluate
 from ptq4vm.pipeline.quantize import quantize
 from ptq4vm.pipeline.report import report_run
 from ptq4vm.pipeline.result import QuantizeResult
-from ptq4vm.pipeline.settings import DEFAULT_ROWS, Method, QuantizeSettings
+from ptq4vm.settings.quantize import DEFAULT_ROWS, Method, QuantizeSettings
 
 __all__ = [
     "DEFAULT_ROWS",

@@ -14,8 +14,8 @@ from ptq4vm.graph import find_checkpoint, load_quantized
 from ptq4vm.phases import GACSettings
 from ptq4vm.pipeline.quantize import quantize
 from ptq4vm.pipeline.result import QuantizeResult
-from ptq4vm.pipeline.settings import Method, QuantizeSettings
 from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.quantize import Method, QuantizeSettings
 
 DEFAULT_STEPS = 90
 _SEQUENCES, _FRAMES = 15, 6

@@ -7,8 +7,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write
 from ptq4vm.graph import find_checkpoint, load_quantized
 from ptq4vm.models import weights_checksum
-from ptq4vm.pipeline.settings import AUTO, QuantizeSettings
 from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.quantize import AUTO, QuantizeSettings
 
 
 def check_checkpoints(settings: QuantizeSettings) -> None:

@@ -17,10 +17,10 @@ from ptq4vm.files import read_json
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.pipeline.progress import RunProgress
-from ptq4vm.pipeline.settings import QuantizeSettings
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
+from ptq4vm.settings.quantize import QuantizeSettings
 
 FORMAT_VERSION = 2
 """Format of the settings."""

@@ -10,9 +10,9 @@ from ptq4vm import distributed
 from ptq4vm.graph import TracedLayer
 from ptq4vm.phases import GACSettings
 from ptq4vm.phases.callbacks import BLOCKWISE_WORK
-from ptq4vm.pipeline.settings import QuantizeSettings
 from ptq4vm.progress import SteadyProgress
 from ptq4vm.reporting.run_folder import LOG, now
+from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.terminal import plain_console, text_column
 
 WORK_IN_FRAMES, EXPORT_IN_FRAMES = 4.0, 150

@@ -13,7 +13,6 @@ from ptq4vm.calibration.sensitivity import BASE_BITS, measure_sensitivity
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.export_options import TargetName, require_runtime
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.matting.runtimes import RUNTIMES
 from ptq4vm.models import float_network, weights_checksum
@@ -26,11 +25,12 @@ from ptq4vm.pipeline.recipe import open_clips, open_settings
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run import Run
-from ptq4vm.pipeline.settings import AUTO, Method, QuantizeSettings, row_plan
-from ptq4vm.quantizers import QConfig
+from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.quiet import quiet_lightning
 from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting.run_folder import read_run, record_end
+from ptq4vm.settings.export import TargetName, require_runtime
+from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
 from ptq4vm.video import require_size
 
 
@@ -90,6 +90,9 @@ def quantize(
         settings = QuantizeSettings() if recipe is None else open_settings(recipe)
     settings.require_data(data)
     check_checkpoints(settings)
+    for options in map(settings.options, settings.methods.values()):
+        if isinstance(options, BlockReconstructionSettings):
+            find_rounding(options.rounding)  # a mistake in the user's file is told before any work
     if output is None:
         output, numbered = Path("runs", Path(recipe or "quantize").stem), True
     output = Path(output)

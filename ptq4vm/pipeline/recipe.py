@@ -7,7 +7,6 @@ from jsonargparse import ArgumentParser
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.pipeline.settings import QuantizeSettings
 from ptq4vm.recipes import (
     find_configuration,
     names_sources,
@@ -15,6 +14,7 @@ from ptq4vm.recipes import (
     settings_of_run,
     with_bases,
 )
+from ptq4vm.settings.quantize import QuantizeSettings
 
 Made = TypeVar("Made")
 

@@ -36,7 +36,6 @@ from ptq4vm.pipeline.progress import (
     work_of_methods,
 )
 from ptq4vm.pipeline.result import QuantizeResult
-from ptq4vm.pipeline.settings import QuantizeSettings
 from ptq4vm.pipeline.tracking import Tracking
 from ptq4vm.pipeline.trainers import Trainers
 from ptq4vm.quantizers import QConfig
@@ -44,6 +43,7 @@ from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, truth_metrics, write_scores
 from ptq4vm.reporting.row_files import read_usage, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES, NOISE, USAGE, now, record_start
+from ptq4vm.settings.quantize import QuantizeSettings
 
 
 class Run:

@@ -37,14 +37,6 @@ from ptq4vm.quantizers.layers import (
     QuantizedLinear,
 )
 from ptq4vm.quantizers.observers import Observer, RangeFinder, find_range, merge_observers
-from ptq4vm.quantizers.qconfig import (
-    Placement,
-    QConfig,
-    QuantSpec,
-    WeightRange,
-    canonical_bits,
-    parse_bits,
-)
 from ptq4vm.quantizers.weights import (
     ROUNDINGS,
     AdaRound,
@@ -57,6 +49,14 @@ from ptq4vm.quantizers.weights import (
     WeightGrid,
     WeightQuantizer,
     find_rounding,
+)
+from ptq4vm.settings.qconfig import (
+    Placement,
+    QConfig,
+    QuantSpec,
+    WeightRange,
+    canonical_bits,
+    parse_bits,
 )
 
 __all__ = [

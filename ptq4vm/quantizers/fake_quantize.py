@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from ptq4vm.quantizers.fast import centred_codes, fake_quantize, random_mask
 from ptq4vm.quantizers.functional import clamp_ste, round_ste
 from ptq4vm.quantizers.observers import Observer
-from ptq4vm.quantizers.qconfig import QuantSpec
+from ptq4vm.settings.qconfig import QuantSpec
 
 DRIFT = 0.5
 """Maximum distance of a saved zero point from the code range, as a fraction of that range."""

@@ -13,8 +13,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers.convolution import ConvGeometry, affine_conv2d, conv2d, pad_and_shift
 from ptq4vm.quantizers.fake_quantize import LearnedScaleFakeQuantize
 from ptq4vm.quantizers.fast import with_gradient_of
-from ptq4vm.quantizers.qconfig import Grid, QuantSpec
 from ptq4vm.quantizers.weights import WeightQuantizer
+from ptq4vm.settings.qconfig import Grid, QuantSpec
 
 
 class AffineCalibration(nn.Module):

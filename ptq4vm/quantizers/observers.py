@@ -11,8 +11,8 @@ from torch import Tensor
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers.functional import choose_qparams, quantize_tensor
-from ptq4vm.quantizers.own_classes import find_class
-from ptq4vm.quantizers.qconfig import QuantSpec
+from ptq4vm.settings.choices import find_class
+from ptq4vm.settings.qconfig import QuantSpec
 
 _SAMPLES_A_CALL, _SAMPLES_A_ROW = 4096, 64
 _SEARCH_SAMPLES, _SEARCH_SAMPLES_A_ROW = 32768, 2048

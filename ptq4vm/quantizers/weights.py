@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Literal, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
@@ -18,9 +18,10 @@ from ptq4vm.quantizers.functional import (
     round_ste,
 )
 from ptq4vm.quantizers.observers import find_range
-from ptq4vm.quantizers.own_classes import Choice, find_class, require_choice
-from ptq4vm.quantizers.qconfig import QuantSpec
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, fit_pairs, largest_pair
+from ptq4vm.settings.choices import Choice, find_class, require_choice
+from ptq4vm.settings.phases import RoundingName
+from ptq4vm.settings.qconfig import QuantSpec
 
 _NEAR = 0.49
 """Largest distance of a new latent from its code."""
@@ -189,7 +190,6 @@ class LearnedCodes(Rounding):
         return round_ste(latent).clamp(grid.quant_min, grid.quant_max)
 
 
-RoundingName = Literal["adaround", "codes"]
 ROUNDINGS: dict[RoundingName, type[Rounding]] = {"adaround": AdaRound, "codes": LearnedCodes}
 """What block reconstruction can learn, by the name in its settings."""
 

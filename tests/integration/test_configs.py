@@ -273,6 +273,10 @@ def test_mistakes_in_a_file_are_one_message(tmp_path, capsys, text, message):
     [
         ("quantize --help", "w4a4_mixed"),
         ("quantize --block_step=3", "--block_steps?"),
+        ("quantize --block_steps many", "expected int"),
+        ("quantize --data clips --gac.affine per_chanel", "per_channel"),
+        ("quantize --data.hieght 64", "--data.height?"),
+        ("sensitivity tiny --qconfig.placement ful", "full"),
         ("fit --help", "--ckpt_path"),
         ("sensitivity --help", "--sequences"),
         ("evaluate --help", "--suite"),

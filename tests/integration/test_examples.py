@@ -20,7 +20,7 @@ LONG = {"deploy.checked_export", "phases.gac", "pipeline.result"}
 
 def test_what_the_readme_names_has_an_example():
     assert set(MODULES) >= {
-        "quantizers.qconfig",
+        "settings.qconfig",
         "graph.loading",
         "data.datamodule",
         "matting.jobs",

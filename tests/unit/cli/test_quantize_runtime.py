@@ -13,7 +13,7 @@ def test_a_runtime_that_is_not_installed_is_told_before_slow_imports(monkeypatch
         raise PTQ4VMError(f"{target} isn't installed")
 
     monkeypatch.setattr(command, "require_runtime", require)
-    monkeypatch.setattr(command, "require_settings", lambda *_: 1 / 0)  # which comes next
+    monkeypatch.setattr(command, "check_options", lambda *_: 1 / 0)  # which comes next
     assert "onnxruntime isn't installed" in refused(capsys, f"quantize --data clips {option}")
     with pytest.raises(ZeroDivisionError):
         refused(capsys, f"quantize --data clips {option} --export false")

@@ -6,10 +6,10 @@ import torch
 from windows import WindowMatting
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx
-from ptq4vm.deploy.targets import find_target
 from ptq4vm.graph import float_multiplications, quantize_network, quantized_layers
 from ptq4vm.models import from_module
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
+from ptq4vm.settings.targets import find_target
 
 SIZE = (40, 56)
 

@@ -7,9 +7,9 @@ import pytest
 import yaml
 
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
-from ptq4vm.phases.published import METHODS, published_qconfig
 from ptq4vm.quantizers import QConfig
 from ptq4vm.recipes import read_recipe
+from ptq4vm.settings.published import METHODS, published_qconfig
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 

@@ -9,8 +9,8 @@ from ptq4vm.graph import quantize_network
 from ptq4vm.models import create_model, float_network
 from ptq4vm.phases import BlockReconstructionSettings, GACModule, GACSettings
 from ptq4vm.pipeline import Method, QuantizeSettings
-from ptq4vm.pipeline.settings import row_plan
 from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.quantize import row_plan
 
 
 def test_plans_follow_the_target():

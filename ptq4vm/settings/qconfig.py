@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal, Self, get_args
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.quantizers.own_classes import Choice, require_choice
+from ptq4vm.settings.choices import Choice, require_choice
 
 Grid = Literal["affine", "unsigned", "symmetric"]
 Granularity = Literal["per_tensor", "per_channel"]

@@ -6,23 +6,20 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ptq4vm.calibration.bit_allocation import require_budget
-from ptq4vm.calibration.sensitivity import BASE_BITS
-from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy import TargetName, find_target
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import check_fields
-from ptq4vm.graph import FINAL_CHECKPOINT
-from ptq4vm.metrics import Scoring
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings
-from ptq4vm.phases.gac import require_truth
-from ptq4vm.phases.published import METHODS
-from ptq4vm.quantizers import QConfig, canonical_bits
-from ptq4vm.reporting.results import FLOAT
+from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings, require_truth
+from ptq4vm.settings.published import METHODS
+from ptq4vm.settings.qconfig import QConfig, canonical_bits
+from ptq4vm.settings.scoring import Scoring
+from ptq4vm.settings.targets import find_target
 
 Settings = TypeVar("Settings")
 AUTO = "auto"
 """Bits of a network that costs as much as W4A4, with more bits in the most sensitive layers."""
+BASE_BITS = "W4A4"
+"""Bits from which ``auto`` starts."""
 DEFAULT_BUDGET = 0.0
 
 
@@ -77,7 +74,7 @@ class Method:
             )
 
 
-_RESERVED = (FLOAT, Path(FINAL_CHECKPOINT).stem)
+_RESERVED = ("float", "quantized")
 """Names of the files of the float network and of the result."""
 DEFAULT_ROWS = {
     "rtn": Method("round to nearest", options={"learn_rounding": False, "learn_scales": False}),
@@ -177,31 +174,28 @@ class QuantizeSettings:
     scoring: Scoring = "float"
 
     def __post_init__(self) -> None:
-        kinds = {"qconfig": QConfig, "block_reconstruction": BlockReconstructionSettings}
-        for name, kind in (*kinds.items(), ("gac", GACSettings)):
-            if not isinstance(value := getattr(self, name), kind):
+        for name in ("qconfig", "block_reconstruction", "gac"):
+            value, kind = getattr(self, name), type(getattr(QuantizeSettings, name))
+            if not isinstance(value, kind):
                 raise PTQ4VMError(f"Expected {name} to be {kind.__name__}, got {value!r}.")
-        if isinstance(self.bits, str) or not all(isinstance(name, str) for name in self.bits or ()):
-            raise PTQ4VMError(f"Expected a list of bits, e.g. [W8A8], got {self.bits!r}.")
-        bits = [name if name == AUTO else canonical_bits(name) for name in self.bits or ()]
-        object.__setattr__(self, "bits", tuple(bits))
+        object.__setattr__(self, "bits", _canonical(self.bits))
         check_fields(self)
         for name in ("block_steps", "block_batch_size", "gac_epochs", "gac_batch_size"):
             if (count := getattr(self, name)) < 1:
                 raise PTQ4VMError(f"Expected {name} of at least 1, got {count}. Raise it.")
         self.scaled(1)
-        if not bits or len(set(bits)) < len(bits):
-            raise PTQ4VMError(
-                f"Expected at least one of bits, each once, got {', '.join(bits) or 'none'}. Leave "
-                "bits out for W8A8."
-            )
         require_budget(self.auto_budget)
-        if self.budget is not None and AUTO not in bits:
+        self._check_bits()
+        self._check_methods()
+
+    def _check_bits(self) -> None:
+        """Refuse settings that contradict ``bits``."""
+        if self.budget is not None and AUTO not in self.bits:
             raise PTQ4VMError(
                 f"Expected a budget only with bits {AUTO}, got {self.budget:g} with "
-                f"{', '.join(bits)}. Leave it out, or set it to null."
+                f"{', '.join(self.bits)}. Leave it out, or set it to null."
             )
-        if self.qconfig.small_layers and AUTO in bits:
+        if self.qconfig.small_layers and AUTO in self.bits:
             raise PTQ4VMError(
                 f"Expected no small_layers with bits {AUTO}, which chooses those of every layer, "
                 f"got {self.qconfig.small_layers:g}. Leave them out."
@@ -211,6 +205,9 @@ class QuantizeSettings:
                 f"Expected the bits of a run in bits, got qconfig.bits {self.qconfig.bits}. Write "
                 f"--bits [{self.qconfig.bits}]."
             )
+
+    def _check_methods(self) -> None:
+        """Refuse methods that contradict the quantizers or the target."""
         check_rows(self.methods)
         runs = self.run_plans().values()
         plans = [with_changes(plan, method) for method in self.methods.values() for plan in runs]
@@ -305,8 +302,8 @@ class QuantizeSettings:
             common = self.block_reconstruction if method.start is None else self.gac
         return _replaced(common, method.options, f"options of the method {method.title!r}")
 
-    def require_data(self, data: VideoMattingDataModule) -> None:
-        """Check that the data has the labels that global calibration is set to learn from.
+    def require_data(self, data: Any) -> None:
+        """Check that a datamodule has the labels that global calibration is set to learn from.
 
         Raises:
             PTQ4VMError: It has none by its settings.
@@ -314,6 +311,19 @@ class QuantizeSettings:
         for method in self.methods.values():
             if isinstance(options := self.options(method), GACSettings):
                 require_truth(options, data)
+
+
+def _canonical(bits: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the bits of a run in upper case; at least one, and each once."""
+    if isinstance(bits, str) or not all(isinstance(name, str) for name in bits or ()):
+        raise PTQ4VMError(f"Expected a list of bits, e.g. [W8A8], got {bits!r}.")
+    names = tuple(name if name == AUTO else canonical_bits(name) for name in bits or ())
+    if not names or len(set(names)) < len(names):
+        raise PTQ4VMError(
+            f"Expected at least one of bits, each once, got {', '.join(names) or 'none'}. Leave "
+            "bits out for W8A8."
+        )
+    return names
 
 
 def with_changes(plan: QConfig, method: Method) -> QConfig:
@@ -338,3 +348,16 @@ def _replaced(settings: Settings, changes: Mapping[str, Any], where: str) -> Set
             f"{', '.join(unknown)}. Correct them."
         )
     return replace(settings, **changes)  # type: ignore[type-var]
+
+
+def require_budget(budget: float) -> None:
+    """Check that a budget is not negative.
+
+    Raises:
+        PTQ4VMError: it is.
+    """
+    if not budget >= 0.0:
+        raise PTQ4VMError(
+            f"Expected a budget of at least 0, the share of bit operations to add, got {budget}. "
+            "Try 0."
+        )

@@ -5,9 +5,8 @@ How long each of them learns is in ``lightning_configs/published/``.
 
 from dataclasses import replace
 
-from ptq4vm.phases.block_reconstruction import BlockReconstructionSettings
-from ptq4vm.phases.gac import GACSettings
-from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings
+from ptq4vm.settings.qconfig import QConfig
 
 _QDROP = BlockReconstructionSettings(
     rounding="adaround",

@@ -1,0 +1,17 @@
+"""Choices of how mattes are scored."""
+
+from typing import Literal
+
+Scoring = Literal["float", "png8"]
+"""Precision of the scored predictions.
+
+``float`` scores predictions unchanged; ``png8`` first truncates them to 8 bits, like published
+results.
+"""
+Protocol = Literal["lr", "hr"]
+"""Low-resolution evaluation, or the high-resolution one: no Conn, and Grad without normalization.
+
+Both are defined in "Robust High-Resolution Video Matting with Temporal Guidance" (Lin et al.).
+"""
+SuiteName = Literal["rvm_lr", "rvm_hr"]
+"""Data sets of RVM's paper, at low or high resolution."""

@@ -1,0 +1,113 @@
+"""Export targets with the quantization schemes that they execute."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.export import REFUSED, require_target
+from ptq4vm.settings.qconfig import Placement, QConfig
+
+
+@dataclass(frozen=True)
+class Target:
+    """Export target and the quantization schemes that it executes as integers."""
+
+    title: str
+    placements: tuple[Placement, ...]
+    """Supported placements of quantizers; the first is the default for calibration."""
+    channel_grids: bool = False
+    """True if integer depthwise convolutions support per-channel scales of the input."""
+    zero_points: bool = True
+    """True if activations may have a zero point; otherwise the grid must be symmetric."""
+    saturates: bool = False
+    """True if sums of the integer kernels may saturate at 16 bits, on CPUs without VNNI."""
+    is_runtime: bool = True
+    """False for formats that compilers for NPUs and FPGAs read; they express any number of bits."""
+    refused: tuple[str, ...] = ()
+    """Options of :class:`ExportOptions` that it doesn't have."""
+    suffix: str = ".onnx"
+    """Suffix of its files."""
+
+    @property
+    def name(self) -> str:
+        """Name on the command line."""
+        return self.title.lower().replace(" ", "")
+
+    def fit(self, qconfig: QConfig) -> QConfig:
+        """Return the configuration with a scheme that this target executes.
+
+        Only settings that are at their defaults are changed.
+
+        Raises:
+            PTQ4VMError: the configuration asks for a scheme that the target doesn't execute.
+        """
+        default, placement = QConfig(), qconfig.placement
+        if placement not in self.placements:
+            placement = self.placements[0]
+        by_channel = self.channel_grids and placement == "deploy"
+        scheme: dict[str, Any] = {
+            "placement": placement,
+            "depthwise_granularity": "per_channel" if by_channel else "per_tensor",
+            "activation_grid": qconfig.activation_grid if self.zero_points else "symmetric",
+        }
+        if qconfig.weight_range == default.weight_range:
+            scheme["weight_range"] = "safe" if self.saturates else "full"
+        for name, value in scheme.items():
+            setting = getattr(qconfig, name)
+            if setting not in (value, getattr(default, name)):
+                raise PTQ4VMError(
+                    f"{self.title} can't run {name} {setting}, only {value}. Leave it out, or "
+                    "leave the target out."
+                )
+        return replace(qconfig, **scheme)
+
+    def require(self, qconfig: QConfig, what: str) -> None:
+        """Check that this target executes a configuration as integers.
+
+        Args:
+            qconfig: the configuration.
+            what: description of it, for the message.
+
+        Raises:
+            PTQ4VMError: it doesn't.
+        """
+        by_channel = qconfig.depthwise_granularity == "per_channel"
+        executable = {
+            "placement": qconfig.placement in self.placements,
+            "depthwise_granularity": self.channel_grids or not by_channel,
+            "activation_grid": self.zero_points or qconfig.activation_grid == "symmetric",
+        }
+        for name, is_executable in executable.items():
+            if not is_executable:
+                raise PTQ4VMError(
+                    f"Expected {what} to be executed by {self.title}, got {name} "
+                    f"{getattr(qconfig, name)}. Change it, or leave the target out."
+                )
+
+
+_ALL_PLACEMENTS: tuple[Placement, ...] = ("deploy", "full", "paper")
+TARGETS: Mapping[str, Target] = {
+    # ONNX Runtime fuses integer kernels only if input, weight and output are all quantized.
+    "onnxruntime": Target("ONNX Runtime", ("full",), saturates=True),
+    "openvino": Target("OpenVINO", ("deploy", "full"), channel_grids=True, saturates=True),
+    "tensorrt": Target(
+        "TensorRT", ("deploy", "full"), zero_points=False, refused=REFUSED["tensorrt"]
+    ),
+    # XNNPACK, like ONNX Runtime, multiplies integers only between quantized tensors.
+    "executorch": Target("ExecuTorch", ("full",), refused=REFUSED["executorch"], suffix=".pte"),
+    "qonnx": Target(
+        "QONNX", _ALL_PLACEMENTS, channel_grids=True, is_runtime=False, refused=REFUSED["qonnx"]
+    ),
+    # Encodings of a version that has no axis: only weights can have a grid for each channel.
+    "aimet": Target("AIMET", _ALL_PLACEMENTS, is_runtime=False, refused=REFUSED["aimet"]),
+}
+
+
+def find_target(name: str) -> Target:
+    """Return the target of this name.
+
+    Raises:
+        PTQ4VMError: the name is unknown.
+    """
+    return TARGETS[require_target(name)]
