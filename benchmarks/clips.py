@@ -7,6 +7,7 @@ import subprocess
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
+from fractions import Fraction
 from itertools import cycle, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -207,10 +208,12 @@ def read_footage(videos: Sequence[Path]) -> list[list[Frame]]:
     return [list(islice(open_frames(path), 48)) for path in videos] or [make_frames(270, 480)]
 
 
-def write_clip(path: Path, frames: Sequence[Frame], size: tuple[int, int], count: int) -> Path:
+def write_clip(
+    path: Path, frames: Sequence[Frame], size: tuple[int, int], count: int, rate: int = 25
+) -> Path:
     """Write a video of so many frames, which are enlarged and played to and fro."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with open_writer(path, size) as writer:
+    with open_writer(path, size, Fraction(rate)) as writer:
         for frame in to_and_fro(frames, count):
             writer.write(cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC))
     return path

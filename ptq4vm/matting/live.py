@@ -11,9 +11,7 @@ from typing import Any, Literal
 from PIL import Image
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.blur import composite_over_blur
-from ptq4vm.matting.description import OutputNames
-from ptq4vm.matting.model import ExportedModel, Ratio, ratio_for
+from ptq4vm.matting.model import ExportedModel, MatteFunction, Ratio, ratio_for
 from ptq4vm.matting.opening import Precision, open_model
 from ptq4vm.matting.outputs import BLUR, Matte, compositor
 from ptq4vm.matting.prefetch import prefetch
@@ -24,7 +22,7 @@ from ptq4vm.video.frames import Frame
 Screen = Literal["window", "camera"]
 """Place for live frames: a window, or a virtual camera for other programs."""
 RATE = Fraction(30)
-"""Nominal frames per second of a virtual camera, and of the source for a video as background."""
+"""Frames per second of a virtual camera, and the most with which a model tries to keep up."""
 
 
 def matte_live(
@@ -82,42 +80,40 @@ def matte_live(
             )
         size = camera.height, camera.width
         show = stack.enter_context(_SCREENS[screen](size))
-        # Over their own background, blurred, people can keep the colors of the frame, which saves a
-        # quarter of the time.
-        is_blurred = background == BLUR
-        outputs: OutputNames = "alpha" if is_blurred else "both"
-        steady = None
+        composite = compositor(background, size, RATE)
         ratio = ratio_for(size, downsample_ratio, working_size)
+        function: MatteFunction
         if ratio == "auto" and isinstance(backend, ExportedModel) and backend.takes_any_ratio:
-            steady = SteadyModel(backend, size, threads, float(1 / RATE), outputs)
-            stack.callback(steady.close)
-            function = steady.function
+            steady = SteadyModel(backend, size, threads, 1 / min(camera.rate, RATE))
+            function = stack.enter_context(closing(steady))
         else:
-            function = backend.open(size, ratio, outputs, threads)
+            # Over their own background, blurred, people can keep the colors of the frame.
+            function = backend.open(size, ratio, "alpha" if background == BLUR else "both", threads)
         if report is not None:
             report(backend.why)
-        composite = composite_over_blur if is_blurred else compositor(background, size, RATE)
-        frames = stack.enter_context(closing(prefetch(_timed(camera), 1, drop=True)))
-        meter, state = _Meter(), None
-        for done, (taken, frame) in enumerate(frames, 1):
-            start = time.perf_counter()
-            fgr, pha, state = function(frame, state)
-            if not show(composite(Matte(frame, fgr, pha, time=(done - 1) / RATE))):
+        # Camera, model and screen have a thread each, and pass on only their newest frame.
+        mattes = prefetch(_matte_newest(function, camera), 1, drop=True)
+        meter = _Meter()
+        for done, (taken, matte) in enumerate(stack.enter_context(closing(mattes)), 1):
+            if not show(composite(matte)):
                 return
-            end = time.perf_counter()
+            now = time.perf_counter()
             if progress is not None:
                 progress(done)
-            if status is not None and (line := meter.add(end, end - taken)):
-                status(line if steady is None else f"{line}, working at {steady.side} pixels")
-            if steady is not None:
-                state = steady.adapt(end - start, state)
-                function = steady.function
+            if status is not None and (line := meter.add(now, now - taken)):
+                if isinstance(function, SteadyModel):
+                    line += f", working at {function.side} pixels"
+                status(line)
 
 
-def _timed(camera: Camera) -> Iterator[tuple[float, Frame]]:
-    """Yield frames with the times at which they came."""
-    for frame in camera:
-        yield time.perf_counter(), frame
+def _matte_newest(function: MatteFunction, camera: Camera) -> Iterator[tuple[float, Matte]]:
+    """Yield mattes of the newest frames, with the times at which the frames came."""
+    start, state = time.perf_counter(), None
+    timed = ((time.perf_counter(), frame) for frame in camera)
+    with closing(prefetch(timed, 1, drop=True)) as frames:
+        for taken, frame in frames:
+            fgr, pha, state = function(frame, state)
+            yield taken, Matte(frame, fgr, pha, time=Fraction(taken - start))
 
 
 class _Meter:

@@ -181,22 +181,9 @@ def cut_out(matte: Matte, alpha: CutoutAlpha = "straight") -> Frame:
         return np.dstack([_times(foreground, matte.pha), matte.pha])
     visible = np.where(matte.pha < _VISIBLE, np.uint8(0), matte.pha)
     around = cv2.dilate(visible, np.ones((2 * _MARGIN + 1,) * 2, np.uint8))
-    colors = cv2.copyTo(_mean_around(foreground, visible), around)  # black elsewhere
+    colors = cv2.copyTo(_mean_around(foreground, visible, _MARGIN, (3,)), around)  # black elsewhere
     cv2.copyTo(foreground, visible, colors)
     return np.dstack([colors, matte.pha])
-
-
-def _mean_around(picture: Frame, weight: Frame) -> Frame:
-    """Return the mean color near each pixel; pixels count by their weight, 0 to 255."""
-    height, width = weight.shape
-    small_size = (max(width // _MARGIN, 1), max(height // _MARGIN, 1))
-    sums = []
-    for weighted in (_times(picture, weight), weight):
-        small = cv2.resize(weighted, small_size, interpolation=cv2.INTER_AREA)
-        sums.append(cv2.blur(small.astype(np.float32), (3, 3)))
-    colors = 255 * sums[0] / np.maximum(sums[1], 1)[..., None]
-    small_colors = np.minimum(colors, 255).astype(np.uint8)
-    return np.asarray(cv2.resize(small_colors, (width, height)), np.uint8)
 
 
 def _times(picture: Frame, share: Frame) -> Frame:
@@ -228,13 +215,26 @@ def blurred_background(frame: Frame, pha: Frame) -> Frame:
 
     ``frame`` (H, W, 3) is RGB, ``pha`` (H, W) alpha.
     """
-    height, width = pha.shape
-    small_size = (max(width // _SHRINK, 1), max(height // _SHRINK, 1))
-    visible = 1 - np.multiply(pha, np.float32(1 / 255))
-    parts = np.dstack([frame * visible[..., None], visible])
-    parts = cv2.resize(parts, small_size, interpolation=cv2.INTER_AREA)
-    for _ in range(3):  # three box filters are nearly a Gaussian
-        parts = cv2.blur(parts, (5, 5), borderType=cv2.BORDER_CONSTANT)
-    colors = parts[..., :3] / np.maximum(parts[..., 3:], 1e-3)
-    blurred = cv2.resize(colors, (width, height), interpolation=cv2.INTER_LINEAR)
-    return np.clip(np.rint(blurred), 0, 255).astype(np.uint8)
+    return _mean_around(frame, 255 - pha, _SHRINK, (5, 5, 5))  # nearly a Gaussian
+
+
+def _mean_around(picture: Frame, weight: Frame, shrink: int, boxes: tuple[int, ...]) -> Frame:
+    """Return the mean color near each pixel.
+
+    Args:
+        picture: (H, W, 3).
+        weight: (H, W) how much each pixel counts, 0 to 255.
+        shrink: factor by which the picture is reduced first, for speed.
+        boxes: sides of the box filters that are applied in turn to the reduced picture.
+    """
+    height, width = weight.shape
+    small_size = (max(width // shrink, 1), max(height // shrink, 1))
+    weighted = cv2.multiply(picture, cv2.merge([weight] * 3), dtype=cv2.CV_16U)
+    sums = []
+    for values in (weighted, 255 * weight.astype(np.uint16)):
+        small = cv2.resize(values, small_size, interpolation=cv2.INTER_AREA).astype(np.float32)
+        for side in boxes:
+            small = np.asarray(cv2.blur(small, (side, side)), np.float32)
+        sums.append(small)
+    colors = cv2.convertScaleAbs(sums[0] / np.maximum(sums[1], 1)[..., None], alpha=255)
+    return np.asarray(cv2.resize(colors, (width, height)), np.uint8)

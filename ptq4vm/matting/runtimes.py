@@ -237,6 +237,8 @@ class ONNXRuntimeSession:
         options = package.SessionOptions()
         self._process, self._threads = os.getpid(), threads
         options.intra_op_num_threads = threads
+        # Threads that wait in a loop gain nothing on an idle machine, and slow down a busy one.
+        options.add_session_config_entry("session.intra_op.allow_spinning", "0")
         if exact_sums:
             # Without VNNI, the default kernels add pairs of products in int16, which may saturate.
             options.add_session_config_entry("session.x64quantprecision", "1")

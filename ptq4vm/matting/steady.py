@@ -1,135 +1,123 @@
 """Working size of a model that has to keep up with a camera."""
 
+import time
 from collections import deque
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from statistics import median
 from typing import Any
 
 import cv2
 import numpy as np
 
-from ptq4vm.matting.description import OutputNames
-from ptq4vm.matting.model import ExportedModel, MatteFunction, OpenedModel
+from ptq4vm.matting.model import ExportedModel, OpenedModel, State
+from ptq4vm.video.frames import Frame
 
-SIDES = (512, 448, 384, 320, 256, 192)
-"""Longer sides in pixels at which a model may work, for less and less time and sharpness."""
-_FIRST = 320
-"""Side to begin with: RVM in W8A8 keeps up with 20 to 30 frames per second on two cores."""
-_LATE, _PATIENCE, _LONGEST = 1.0, 3.0, 60.0
-"""Seconds after which a smaller side is chosen, and a larger one: at first and at most."""
-_FEWEST, _MOST = 5, 30
-"""Frames whose median time counts: those of the last second, within these limits."""
-_ROOM = 0.85
-"""Share of the interval between frames that a larger side may need."""
+SIDES = (192, 256, 320, 384, 448, 512)
+"""Longer sides in pixels at which a model may work, for more and more time and sharpness."""
+_REFINER = 0.15
+"""Work on the full frame takes as long as the model's body at this downsample ratio (measured)."""
+_LATE, _ROOM = 1.15, 0.85
+"""In intervals of the camera: time for a frame that is too long, and that another side may need."""
+_PATIENCE, _LONGEST = 2.0, 60.0
+"""Seconds after which a larger side is tried: at first, and at most."""
+_FEWEST = 5
+"""Least number of frames whose median time counts; else those of the last second."""
 
 
 class SideChooser:
     """Choice of the longer side at which a model works, by the time that frames take.
 
-    A steady rate matters more than sharpness: the side shrinks after a second of late frames, and
-    grows after three seconds in which the larger one would have been in time. Each time that this
-    was wrong, the next attempt waits twice as long.
+    A steady rate matters more than sharpness: the side begins as the smallest, grows by one step
+    after two seconds in which that would have been in time, and shrinks after a second of late
+    frames. Each time that growing was wrong, the next attempt waits four times as long.
 
     Args:
-        sides: the sides to choose from, in descending order.
+        longer: longer side of the frames.
         interval: seconds between two frames of the camera.
     """
 
-    def __init__(self, sides: Sequence[int], interval: float) -> None:
-        self._sides, self._interval = sides, interval
-        self.side = min(sides, key=lambda side: abs(side - _FIRST))
-        self._patience, self._has_grown = _PATIENCE, False
-        self._recent: deque[float] = deque(maxlen=_MOST)
+    def __init__(self, longer: int, interval: float) -> None:
+        self._sides = sorted({min(side, longer) for side in SIDES})
+        self._longer, self._interval = longer, interval
+        self.side = self._sides[0]
+        self._patience = _PATIENCE
+        self._has_grown = False
+        self._recent: deque[float] = deque()
         self._elapsed = 0.0
 
     def add(self, seconds: float) -> int:
         """Add the time that a frame took at the present side; return the side to change to."""
         self._recent.append(seconds)
         self._elapsed += max(seconds, self._interval)
-        while len(self._recent) > _FEWEST and sum(self._recent) > 1:
+        while len(self._recent) > max(_FEWEST, 1 / max(seconds, self._interval)):
             self._recent.popleft()
-        if len(self._recent) < _FEWEST or self._elapsed < _LATE:
+        if len(self._recent) < _FEWEST or self._elapsed < 1:
             return self.side
         typical = median(self._recent)
-        if typical > self._interval:
-            self._shrink(typical)
-        elif self._elapsed > self._patience:
-            self._grow(typical)
+        in_time = [
+            side for side in self._sides if self._estimate(side, typical) < _ROOM * self._interval
+        ]
+        larger = [side for side in in_time if side > self.side]
+        if typical > _LATE * self._interval and self.side > self._sides[0]:
+            was_wrong = self._has_grown and self._elapsed < _LONGEST
+            self._patience = min(4 * self._patience, _LONGEST) if was_wrong else _PATIENCE
+            self._change(max(in_time, default=self._sides[0]))
+        elif larger and self._elapsed > self._patience:
+            self._change(larger[0])
         return self.side
 
-    def _shrink(self, typical: float) -> None:
-        """Change to the largest side that may be in time, else to the smallest."""
-        smaller = [side for side in self._sides if side < self.side]
-        if not smaller:
-            return
-        if self._has_grown:
-            self._patience = min(2 * self._patience, _LONGEST)
-        in_time = [side for side in smaller if self._estimate(side, typical) < self._interval]
-        self._change(max(in_time, default=smaller[-1]))
-        self._has_grown = False
-
-    def _grow(self, typical: float) -> None:
-        """Change to the next larger side if it leaves room."""
-        larger = min((side for side in self._sides if side > self.side), default=None)
-        if larger is not None and self._estimate(larger, typical) < _ROOM * self._interval:
-            self._change(larger)
-            self._has_grown = True
-
     def _estimate(self, side: int, typical: float) -> float:
-        return typical * (side / self.side) ** 2
+        """Return the time of a frame at another side."""
+        constant = (_REFINER * self._longer) ** 2
+        return typical * (side**2 + constant) / (self.side**2 + constant)
 
     def _change(self, side: int) -> None:
+        self._has_grown = side > self.side
         self.side, self._elapsed = side, 0.0
         self._recent.clear()
 
 
 class SteadyModel:
-    """Exported model for frames of one size, whose working size keeps up with a camera.
+    """Frame function of an exported model, whose working size keeps up with a camera.
+
+    It computes alpha alone, since the foreground color takes as long as two steps of the size.
 
     Args:
         model: model for any downsample ratio.
         size: height and width of the frames.
         threads: as for :meth:`ExportedModel.open`.
         interval: seconds between two frames of the camera.
-        outputs: as for :meth:`ExportedModel.open`.
     """
 
     def __init__(
-        self,
-        model: ExportedModel,
-        size: tuple[int, int],
-        threads: int | None,
-        interval: float,
-        outputs: OutputNames = "both",
+        self, model: ExportedModel, size: tuple[int, int], threads: int | None, interval: float
     ) -> None:
-        self._model, self._size, self._threads, self._outputs = model, size, threads, outputs
-        longer = max(size)
-        sides = [side for side in SIDES if side <= longer] or [longer]
-        self._chooser = SideChooser(sides, interval)
+        self._model, self._size, self._threads = model, size, threads
+        self._chooser = SideChooser(max(size), interval)
         self._pool = ThreadPoolExecutor(1)
-        self._next: Future[OpenedModel] | None = None
         self.side = self._chooser.side
         """Longer side at which the model works."""
-        self.function: MatteFunction = self._open(self.side)
+        # All stay open: a smaller side is needed when the machine has no time to open it.
+        self._opened = {self.side: self._pool.submit(self._open, self.side)}
+        self._opened[self.side].result()
 
     def _open(self, side: int) -> OpenedModel:
-        ratio = side / max(self._size)
-        return self._model.open(self._size, ratio, self._outputs, self._threads)
+        return self._model.open(self._size, side / max(self._size), "alpha", self._threads)
 
-    def adapt(self, seconds: float, state: Any) -> Any:
-        """Add the time that a frame took; return the state for the next one.
-
-        Another size is opened in the background, so that no frame waits for it.
-        """
-        if self._next is None:
-            if self._chooser.add(seconds) != self.side:
-                self._next = self._pool.submit(self._open, self._chooser.side)
-        elif self._next.done():
-            opened, self._next = self._next.result(), None
-            self.function, self.side = opened, self._chooser.side
-            return resize_state(state, opened.state_shapes)
-        return state
+    def __call__(self, frame: Frame, state: State | None) -> tuple[Frame, Frame, State]:
+        """Matte a frame. A new size is opened in the background, so that no frame waits."""
+        start = time.perf_counter()
+        fgr, pha, state = self._opened[self.side].result()(frame, state)
+        if self._chooser.side == self.side:
+            self._chooser.add(time.perf_counter() - start)
+        side = self._chooser.side
+        if side not in self._opened:
+            self._opened[side] = self._pool.submit(self._open, side)
+        if side != self.side and self._opened[side].done():
+            self.side = side
+            state = resize_state(state, self._opened[side].result().state_shapes)
+        return fgr, pha, state
 
     def close(self) -> None:
         """Stop opening models."""

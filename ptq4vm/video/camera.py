@@ -38,6 +38,9 @@ class Camera:
                 "another camera, such as 0 or /dev/video0."
             )
         self.height, self.width = first.shape[:2]
+        rate = self._capture.get(cv2.CAP_PROP_FPS)
+        self.rate = rate if rate > 0 else 30.0
+        """Frames per second; 30 for a camera that doesn't tell."""
 
     def __iter__(self) -> Iterator[Frame]:
         """Yield (H, W, 3) uint8 RGB.
@@ -46,7 +49,6 @@ class Camera:
             PTQ4VMError: the camera stopped.
         """
         is_video = Path(self.device).is_file()
-        interval = 1 / (self._capture.get(cv2.CAP_PROP_FPS) or 30) if is_video else 0.0
         next_time = time.monotonic()
         while True:
             frame = self._read()
@@ -58,7 +60,7 @@ class Camera:
             if is_video:
                 now = time.monotonic()
                 time.sleep(max(next_time - now, 0))
-                next_time = max(next_time, now) + interval
+                next_time = max(next_time, now) + 1 / self.rate
             yield frame
 
     def close(self) -> None:

@@ -93,7 +93,7 @@ class FakeCapture:
             self.size = min(self.sizes, key=distance)
 
     def get(self, key):
-        return self.size[key == cv2.CAP_PROP_FRAME_WIDTH]
+        return -1 if key == cv2.CAP_PROP_FPS else self.size[key == cv2.CAP_PROP_FRAME_WIDTH]
 
     def read(self):
         return True, np.zeros((*self.size, 3), np.uint8)

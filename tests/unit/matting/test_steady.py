@@ -1,5 +1,7 @@
 """Tests of the working size that keeps up with a camera."""
 
+from threading import Event
+
 import numpy as np
 import pytest
 
@@ -11,36 +13,46 @@ from ptq4vm.matting.steady import SIDES, SideChooser, SteadyModel, resize_state
 INTERVAL = 1 / 30
 
 
-def play(chooser, speed, seconds, rng):
-    """Let frames take a time for their size, with noise; return the sides."""
+def play(chooser, at_512, seconds, rng, constant=0.1):
+    """Let frames take a time for their size, with noise and a constant share; return the sides."""
     sides = []
     for _ in range(30 * seconds):
-        constant = 0.004
-        time = (constant + (chooser.side / speed) ** 2) * rng.normal(1, 0.15)
-        sides.append(chooser.add(time))
+        time = at_512 * (constant + (1 - constant) * (chooser.side / 512) ** 2)
+        sides.append(chooser.add(time * rng.normal(1, 0.15)))
     return sides
 
 
-def test_the_side_follows_the_speed_of_the_machine():
+@pytest.mark.parametrize("constant", [0.05, 0.12, 0.2])
+def test_the_side_follows_the_speed_of_the_machine(constant):
     rng = np.random.default_rng(0)
-    chooser = SideChooser(SIDES, INTERVAL)
-    assert chooser.side == 320
-    assert play(chooser, 4000, 20, rng)[-1] == 512  # where a frame of 512 takes 20 ms
-    assert play(chooser, 1800, 10, rng)[-1] == 256  # 512: 85 ms, 320: 36 ms
-    assert play(chooser, 4000, 120, rng)[-1] == 512
+    chooser = SideChooser(1280, INTERVAL)
+    assert play(chooser, 0.02, 12, rng, constant)[-1] == 512
+    assert play(chooser, 0.15, 2, rng, constant)[-1] == 192
+    assert play(chooser, 0.05, 20, rng, constant)[-1] in (320, 384)
+    assert play(chooser, 0.02, 30, rng, constant)[-1] == 512
 
 
-@pytest.mark.parametrize("speed", [1700, 1900, 2100, 2300, 2500])
-def test_the_side_rarely_changes_on_a_steady_machine(speed):
-    sides = play(SideChooser(SIDES, INTERVAL), speed, 300, np.random.default_rng(speed))
-    assert np.count_nonzero(np.diff(sides[300:])) <= 4
+@pytest.mark.parametrize("at_512", [0.03, 0.04, 0.05, 0.06, 0.08, 0.1])
+def test_the_side_rarely_changes_on_a_steady_machine(at_512):
+    sides = play(SideChooser(1280, INTERVAL), at_512, 300, np.random.default_rng(0))
+    assert np.count_nonzero(np.diff(sides[600:])) <= 2
+
+
+def test_a_side_that_is_too_slow_is_tried_less_and_less_often():
+    chooser = SideChooser(1280, INTERVAL)
+    sides = [chooser.add(0.01 if chooser.side == 192 else 0.05) for _ in range(30 * 100)]
+    assert np.count_nonzero(np.diff(sides) > 0) == 3  # after 2, 8 and 32 seconds
+
+
+def test_a_slower_camera_leaves_time_for_a_larger_side():
+    rng = np.random.default_rng(0)
+    assert play(SideChooser(1280, 1 / 15), 0.05, 10, rng)[-1] == 512
 
 
 def test_a_much_slower_machine_is_noticed_within_seconds():
-    chooser = SideChooser(SIDES, INTERVAL)
-    for _ in range(100):
-        chooser.add(0.8 * INTERVAL)
-    assert [chooser.add(0.5) for _ in range(8)][-1] == SIDES[-1]
+    chooser = SideChooser(1280, INTERVAL)
+    assert play(chooser, 0.02, 12, np.random.default_rng(0))[-1] == 512
+    assert [chooser.add(0.5) for _ in range(5)][-1] == SIDES[0]
 
 
 def test_states_are_resized():
@@ -55,19 +67,24 @@ def exported(random_rvm, tmp_path):
     return ExportedModel(export_any_size(random_rvm, tmp_path / "model.onnx"))
 
 
-def test_the_next_size_is_opened_in_the_background(exported, monkeypatch):
-    monkeypatch.setattr("ptq4vm.matting.steady._LATE", 0)
+def test_no_frame_waits_for_a_size(exported, monkeypatch):
+    wishes = iter([256, 192])
+    monkeypatch.setattr(SideChooser, "add", lambda self, _: setattr(self, "side", next(wishes)))
     steady = SteadyModel(exported, (216, 384), 1, INTERVAL)
+    may_open, open_now = Event(), exported.open
+    monkeypatch.setattr(exported, "open", lambda *args: may_open.wait() and open_now(*args))
     frame = np.zeros((216, 384, 3), np.uint8)
-    sides, state = [], None
-    while steady.side > SIDES[-1]:
-        sides.append(steady.side)
-        _, alpha, state = steady.function(frame, state)
-        assert alpha.shape == (216, 384)
-        state = steady.adapt(1.2 * INTERVAL, state)  # as on a slow machine
-    assert steady.function(frame, state)[1].shape == (216, 384)
+    state = None
+    for _ in range(3):
+        _, _, state = steady(frame, state)
+    assert steady.side == 192
+    may_open.set()
+    while steady.side == 192:
+        _, _, state = steady(frame, state)
+    assert state[0].shape[-2:] == (72, 128)
+    _, alpha, state = steady(frame, state)
+    assert (steady.side, alpha.shape) == (192, (216, 384)), "which was still open"
     steady.close()
-    assert list(dict.fromkeys(sides)) == [320, 256]
 
 
 def test_the_status_has_rate_delay_and_working_size(exported, video, monkeypatch):
