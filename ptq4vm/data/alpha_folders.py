@@ -101,6 +101,12 @@ def is_layer(folder: Path) -> bool:
     return pair is not None and any(folder in path.parents for path in pair.clips[0])
 
 
+def is_alpha_file(path: Path) -> bool:
+    """Return whether a file is in the folder of alpha of such a pair."""
+    folder = path.resolve().parent
+    return path.is_file() and _has_word(folder.name, _ALPHA) and is_layer(folder)
+
+
 def _has_word(name: str, words: Collection[str]) -> bool:
     """Return whether a name such as JPEGImages or blurred_image has one of these words."""
     parts = re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)

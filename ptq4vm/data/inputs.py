@@ -11,6 +11,7 @@ from typing import Any
 from ptq4vm.data.alpha_folders import (
     AlphaFolder,
     find_alpha_folders,
+    is_alpha_file,
     is_layer,
     is_part_name,
     list_clips_without_alpha,
@@ -69,6 +70,10 @@ def discover(root: Path, **named: str | None) -> DataFolders:
         raise PTQ4VMError(f"{root} doesn't exist. Correct the path to your clips.")
     if not any(named.values()) and is_layer(root):
         return DataFolders(foregrounds="..")
+    if is_alpha_file(root):
+        raise PTQ4VMError(
+            f"{root} is alpha, not a person. Give the folder {root.parent} or the one above it."
+        )
     alpha_folders = [] if root.is_file() else find_alpha_folders(root)
     foregrounds = _common_folder(root, alpha_folders)
     folders: dict[str, list[str]] = {field.name: [] for field in fields(DataFolders)}

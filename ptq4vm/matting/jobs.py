@@ -23,7 +23,7 @@ from ptq4vm.matting.outputs import CutoutAlpha, MatteOutputs
 from ptq4vm.matting.runner import MatteReport
 from ptq4vm.video.folders import list_clips, name_clips
 from ptq4vm.video.frames import MAX_PIXELS
-from ptq4vm.video.images import IMAGE_SUFFIXES
+from ptq4vm.video.images import holds_image
 from ptq4vm.video.videos import is_folder
 
 _VERSION = 2
@@ -362,7 +362,7 @@ def _output_paths(name: str, clip: Path, outputs: MatteOutputs) -> dict[str, Any
     paths = {}
     for output, folder in outputs.paths.items():
         suffix = ".mov" if output == "cutout" else ".mp4"
-        if clip.suffix.lower() in IMAGE_SUFFIXES:
+        if holds_image(clip):
             suffix = ".png"
         paths[output] = f"{Path(folder) / name}{'/' if clip.is_dir() else suffix}"
     return paths

@@ -12,7 +12,7 @@ import numpy as np
 
 from ptq4vm.errors import SourceError
 from ptq4vm.video.frames import Frame, FrameReader
-from ptq4vm.video.images import IMAGE_SUFFIXES
+from ptq4vm.video.images import holds_image
 from ptq4vm.video.videos import open_frames
 
 COLORS = {
@@ -88,7 +88,7 @@ class Background:
                 background,
             )
         reader = open_frames(path)
-        if path.is_file() and path.suffix.lower() in IMAGE_SUFFIXES:
+        if path.is_file() and holds_image(path):
             self._picture = cover_crop(next(iter(reader)), size)
             return
         if path.is_dir():

@@ -29,11 +29,16 @@ from ptq4vm.video.frames import (
 )
 from ptq4vm.video.image_headers import UNREADABLE, check_header
 from ptq4vm.video.image_headers import open_image as open_image
+from ptq4vm.video.packets import is_container
 from ptq4vm.video.profiles import convert_to_srgb
 from ptq4vm.video.studio import STUDIO_SUFFIXES, decode_studio_image
 
 IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".bmp", ".tif", ".tiff", ".webp", *STUDIO_SUFFIXES)
 """Suffixes of images that can be read, alone and as frames of a folder."""
+_FORMATS = ("PNG", "JPEG", "MPO", "BMP", "TIFF", "WEBP")
+"""Pillow's names of these formats."""
+_JPEG_VIDEOS = (".mjpg", ".mjpeg")
+"""Suffixes of videos that begin like an image."""
 _TIFF_WIDTH, _TIFF_HEIGHT = 256, 257
 """Tags of TIFF."""
 _COMPARED = 5
@@ -154,6 +159,24 @@ def list_frames(folder: Path) -> list[Path]:
             f"Can't read the folder {folder}: {reason(error)}. {remedy(error)}", folder
         ) from error
     return sorted(files, key=natural_key)
+
+
+def holds_image(path: Path) -> bool:
+    """Return whether a file is an image: by its content, else by its suffix.
+
+    Uploads and downloads often have a wrong suffix, or none.
+    """
+    suffix = path.suffix.lower()
+    if path.is_file() and suffix not in _JPEG_VIDEOS:
+        with (
+            contextlib.suppress(*UNREADABLE, Image.DecompressionBombError),
+            open_image(path) as image,
+        ):
+            if image.format in _FORMATS:
+                return True
+        if suffix in IMAGE_SUFFIXES and is_container(path):
+            return False
+    return suffix in IMAGE_SUFFIXES
 
 
 def require_supported(path: Path) -> None:

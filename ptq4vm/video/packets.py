@@ -47,6 +47,13 @@ def open_container(path: Path) -> Any:
     return av.open(f"file:{path}", options=options, **_ANY_TAGS)
 
 
+def is_container(path: Path) -> bool:
+    """Return whether a file is a video, other than JPEG images in a row."""
+    with contextlib.suppress(av.error.FFmpegError, OSError), open_container(path) as container:
+        return bool(container.format.name != "mjpeg")
+    return False
+
+
 def find_video(container: Any) -> Any:
     """Return the video stream that players show; None if there is none.
 

@@ -16,10 +16,10 @@ from av.bitstream import BitStreamFilterContext
 from ptq4vm.errors import OutputError, SourceError, reason, remedy
 from ptq4vm.video.frames import DEFAULT_RATE, MAX_PIXELS, Frame, FrameReader, FrameWriter
 from ptq4vm.video.images import (
-    IMAGE_SUFFIXES,
     FolderWriter,
     ImageReader,
     ImageWriter,
+    holds_image,
     read_mark,
     require_supported,
 )
@@ -72,7 +72,7 @@ def open_frames(
             path,
         )
     require_supported(path)
-    if path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES:
+    if path.is_dir() or holds_image(path):
         return ImageReader(path, max_pixels=max_pixels)
     return VideoReader(path, strict, max_pixels)
 

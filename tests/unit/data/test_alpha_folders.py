@@ -21,6 +21,7 @@ from ptq4vm.data import Auto, Composites, DataSettings, VideoMattingDataModule
 from ptq4vm.data.evaluation import open_evaluation
 from ptq4vm.data.inputs import DataFolders, discover
 from ptq4vm.data.true_alpha import read_alpha
+from ptq4vm.errors import PTQ4VMError
 
 PORTRAITS = {
     "PPM-100": ("image/{}.jpg", "matte/{}.jpg"),
@@ -91,6 +92,13 @@ def test_videomatte240k_is_read_as_it_is_downloaded(tmp_path, part):
         assert (clip.pha[0] - expected).abs().mean() < 0.02  # it was compressed
     used = {place.source.names[place.clip].split("+")[0] for place in data._made.places}
     assert used <= {"train/0000", "train/0001", "train/0002"} - set(scored)
+
+
+def test_a_single_video_of_alpha_is_not_taken_for_a_person(tmp_path):
+    write_videomatte(tmp_path, 2)
+    with pytest.raises(PTQ4VMError, match="is alpha"):
+        discover(tmp_path / "pha/0000.avi")
+    assert discover(tmp_path / "fgr/0000.avi") == DataFolders(videos=".")
 
 
 def test_validation_pictures_are_scored_only(tmp_path):

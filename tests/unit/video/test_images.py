@@ -6,6 +6,7 @@ import tifffile
 from PIL import Image
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.video import open_frames, open_writer
 from ptq4vm.video.images import image_size, read_image
 
 PHOTO = Image.fromarray(np.random.default_rng(0).integers(0, 256, (48, 64, 3), np.uint8))
@@ -37,3 +38,17 @@ def test_a_turned_photograph_has_the_size_that_is_seen(tmp_path, suffix):
     assert image_size(tmp_path / f"a{suffix}") == (64, 48)
     height, width, _ = read_image(tmp_path / f"turned{suffix}").shape
     assert image_size(tmp_path / f"turned{suffix}") == (width, height)
+
+
+@pytest.mark.parametrize("name", ["upload", "upload.mp4", "upload.png", "upload.jpg"])
+@pytest.mark.parametrize(("saved", "count"), [("a.png", 1), ("a.jpg", 1), ("a.mp4", 3)])
+def test_the_content_decides_between_image_and_video(tmp_path, saved, count, name):
+    frame = np.full((48, 64, 3), 100, np.uint8)
+    if count == 1:
+        Image.fromarray(frame).save(tmp_path / saved)
+    else:
+        with open_writer(tmp_path / saved, (48, 64)) as writer:
+            for _ in range(count):
+                writer.write(frame)
+    frames = list(open_frames((tmp_path / saved).rename(tmp_path / name)))
+    np.testing.assert_allclose(frames, [frame] * count, atol=3)
