@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 CAMERA_NOISE = 2
-"""Largest change of a colour by the noise that distances to the float network are compared with.
+"""Largest change of a color by the noise that distances to the float network are compared with.
 
 In grey levels of 255; less than the noise of a webcam.
 """
@@ -31,7 +31,7 @@ class MattingOutput(NamedTuple):
     """Output of a network for one frame (B, C, H, W) or a sequence (B, T, C, H, W)."""
 
     fgr: Tensor
-    """Foreground colour, 3 channels, RGB in [0, 1]."""
+    """Foreground color, 3 channels, RGB in [0, 1]."""
     pha: Tensor
     """Alpha, 1 channel in [0, 1]."""
     state: RecurrentState
@@ -52,7 +52,7 @@ class MattingClip(NamedTuple):
     Of an evaluation clip in which only some frames are annotated, NaN in the others.
     """
     fgr: Tensor | None = None
-    """Ground-truth foreground colour, RGB; None if unknown."""
+    """Ground-truth foreground color, RGB; None if unknown."""
     flow: Tensor | None = None
     """Exact backward flow, (T-1, 2, H, W) in pixels (x, y).
 

@@ -7,11 +7,11 @@ from torch import nn
 from torch.nn.functional import avg_pool2d, interpolate
 
 STATES = 9
-"""Channels of the follower's state: colours of the person, and the number of frames so far."""
+"""Channels of the follower's state: colors of the person, and the number of frames so far."""
 
 
 class Follower(nn.Module):
-    """Network that compares the colours of each place with those that the first mask covered."""
+    """Network that compares the colors of each place with those that the first mask covered."""
 
     def __init__(self):
         super().__init__()
@@ -55,19 +55,19 @@ def write_squares(folder, count, size=(64, 96)):
     """Write a clip of a red and a blue square that move over grey noise, and masks of each.
 
     Returns:
-        Frames (T, H, W, 3), and masks (T, H, W) by colour, uint8.
+        Frames (T, H, W, 3), and masks (T, H, W) by color, uint8.
     """
     height, width = size
     noise = np.random.default_rng(0).integers(90, 140, (height, width, 3), np.uint8)
     frames = np.stack([noise] * count)
     masks = {name: np.zeros((count, height, width), np.uint8) for name in ("red", "blue")}
     places = {"red": (8, 4, 1, (230, 40, 40)), "blue": (36, width - 30, -1, (40, 60, 230))}
-    for name, (top, left, step, colour) in places.items():
+    for name, (top, left, step, color) in places.items():
         (folder / name).mkdir(parents=True)
         for number in range(count):
             start = left + step * (number % 40)
             square = np.s_[number, top : top + 20, start : start + 20]
-            frames[square], masks[name][square] = colour, 255
+            frames[square], masks[name][square] = color, 255
             cv2.imwrite(str(folder / name / f"{number:03d}.png"), masks[name][number])
     (folder / "clip").mkdir()
     for number, frame in enumerate(frames):

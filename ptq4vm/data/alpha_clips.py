@@ -9,7 +9,7 @@ from torch import Generator, Tensor
 from torch.nn import functional
 
 from ptq4vm.data.alpha_folders import AlphaFolder
-from ptq4vm.data.builtin import Person, spread_colours
+from ptq4vm.data.builtin import Person, spread_colors
 from ptq4vm.data.files import cover_crop_clip, named_below, one_form, read_frames
 from ptq4vm.data.motion import sample
 from ptq4vm.data.sources import ClipSource, DataSettings
@@ -117,7 +117,7 @@ class Portraits(ClipSource):
         )
 
     def _cut_out(self, index: int, height: int) -> tuple[Tensor, Tensor]:
-        """Return colours, (3, H, W), and alpha, (1, H, W), of a person up to a height."""
+        """Return colors, (3, H, W), and alpha, (1, H, W), of a person up to a height."""
         picture, alpha = self._clips[index]
         src, pha = read_frames([picture]), read_alpha([alpha], [alpha])
         check_same_size(self.names[index], src, pha, picture, alpha)
@@ -129,7 +129,7 @@ class Portraits(ClipSource):
             )
             src, pha = layers.clamp(0, 1).split([3, 1], 1)
         rows, columns = _extent(pha[0, 0])
-        return spread_colours(src[0], pha[0])[:, rows, columns], pha[0, :, rows, columns]
+        return spread_colors(src[0], pha[0])[:, rows, columns], pha[0, :, rows, columns]
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
         """Return the picture and its alpha."""

@@ -86,8 +86,8 @@ def cut_out_person(picture: Tensor, cutout: Cutout) -> Tensor:
     return alpha * torch.from_numpy(labels == person)
 
 
-def spread_colours(picture: Tensor, alpha: Tensor) -> Tensor:
-    """Extend the colours of the opaque region outward, to remove background colour from soft edges.
+def spread_colors(picture: Tensor, alpha: Tensor) -> Tensor:
+    """Extend the colors of the opaque region outward, to remove background color from soft edges.
 
     A picture, (3, H, W), is unchanged if no pixel of alpha, (1, H, W), is above 0.95.
     """
@@ -274,7 +274,7 @@ class Builtin(LayeredSource):
         return Layers(fgr=torch.stack(fgr), pha=alpha, bgr=torch.stack(bgr), flow=flow)
 
     def people(self) -> dict[str, tuple[Tensor, Tensor]]:
-        """Return colours (3, h, w) and alpha (1, h, w) of each portrait of the split.
+        """Return colors (3, h, w) and alpha (1, h, w) of each portrait of the split.
 
         Raises:
             PTQ4VMError: No cut-out function is set.
@@ -300,7 +300,7 @@ class Builtin(LayeredSource):
                 "built-in clips say nothing about it. Use your own clips with --data.",
                 stacklevel=2,
             )
-        fgr = spread_colours(picture, pha)
+        fgr = spread_colors(picture, pha)
         bust = PORTRAITS[self.split][name]
         return fgr[bust].contiguous(), pha[bust].contiguous()
 

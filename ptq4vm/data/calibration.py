@@ -243,12 +243,12 @@ class StoredSequences(CalibrationSet):
 
 def to_float32(clip: CalibrationClip) -> CalibrationClip:
     """Return a sequence, or a batch, whose values are all float32; frames of 8 bits in [0, 1]."""
-    colours = {}
+    colors = {}
     for name in ("src", "fgr"):
         codes = getattr(clip, name)
         if codes is not None and not codes.is_floating_point():
-            colours[name] = codes.float() / 255
-    floats = tree_map_only(Tensor, Tensor.float, clip._replace(**colours))
+            colors[name] = codes.float() / 255
+    floats = tree_map_only(Tensor, Tensor.float, clip._replace(**colors))
     return floats._replace(index=clip.index)  # type: ignore[no-any-return]
 
 

@@ -63,7 +63,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         settle: Frames over which the float network runs before half of the calibration sequences,
             which so begin with a settled recurrent state; the others begin with zeros. The frames
             are the sequence's own, played to and fro.
-        augment: Flip, shift, rotate, scale and recolour each calibration sequence at random.
+        augment: Flip, shift, rotate, scale and recolor each calibration sequence at random.
         seed: Seed of the choice of sequences and their augmentation, and of their order unless
             ``seed_everything`` is given.
         batch_size: Sequences per training batch.

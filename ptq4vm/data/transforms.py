@@ -13,7 +13,7 @@ from ptq4vm.types import MattingClip
 
 
 class ClipAugmentation:
-    """Random flip, shift, rotation, scaling and colour jitter, identical for all frames of a clip.
+    """Random flip, shift, rotation, scaling and color jitter, identical for all frames of a clip.
 
     All parameters are drawn from the given seed; the global random state is unchanged. A separate
     background is augmented more strongly. It may be enlarged, to get many backgrounds from few, and
@@ -49,11 +49,11 @@ class ClipAugmentation:
         }
         affine = augmentation.RandomAffine(scale=scale, **options)
         background_affine = augmentation.RandomAffine(scale=background_scale, **options)
-        colour = augmentation.ColorJitter(jitter, jitter, jitter, jitter / 10, p=1.0)
+        color = augmentation.ColorJitter(jitter, jitter, jitter, jitter / 10, p=1.0)
         lens = augmentation.RandomGaussianBlur((9, 9), (0.5, 3.0), p=blur)
         self._geometry = _for_clips(flip, affine)
-        self._colour = _for_clips(colour)
-        self._background = _for_clips(flip, background_affine, colour, lens)
+        self._color = _for_clips(color)
+        self._background = _for_clips(flip, background_affine, color, lens)
 
     def layers(self, layers: Layers, seed: int) -> Layers:
         """Augment foreground and background independently; alpha follows the foreground.
@@ -63,7 +63,7 @@ class ClipAugmentation:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             person = _apply(self._geometry, torch.cat([layers.fgr, layers.pha], dim=1))
-            fgr = _apply(self._colour, person[:, :3])
+            fgr = _apply(self._color, person[:, :3])
             bgr = _apply(self._background, layers.bgr)
         return Layers(fgr, person[:, 3:].contiguous(), bgr)
 
@@ -74,12 +74,12 @@ class ClipAugmentation:
             torch.manual_seed(seed)
             moved = _apply(self._geometry, torch.cat(layers, dim=1))
             if clip.fgr is None:
-                src = _apply(self._colour, moved[:, :3])
+                src = _apply(self._color, moved[:, :3])
                 fgr = None
             else:
-                # Concatenated along time, composite and foreground get the same colour jitter.
-                colours = torch.cat([moved[:, :3], moved[:, 3:6]])
-                src, fgr = _apply(self._colour, colours).split(len(clip.src))
+                # Concatenated along time, composite and foreground get the same color jitter.
+                colors = torch.cat([moved[:, :3], moved[:, 3:6]])
+                src, fgr = _apply(self._color, colors).split(len(clip.src))
         pha = None if clip.pha is None else moved[:, -1:].contiguous()
         return clip._replace(src=src, fgr=fgr, pha=pha, flow=None)
 

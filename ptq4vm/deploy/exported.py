@@ -71,7 +71,7 @@ def one_thread() -> Iterator[None]:
 class ExportedNetwork:
     """Exported model, run on the CPU frame by frame.
 
-    Of a model without the foreground's colour, the frame itself is the foreground.
+    Of a model without the foreground's color, the frame itself is the foreground.
 
     Args:
         path: file written by :func:`ptq4vm.deploy.export` or ``ptq4vm quantize``.

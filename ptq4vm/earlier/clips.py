@@ -102,7 +102,7 @@ class BuiltinSource(data.Builtin):  # type: ignore[misc, name-defined]
 
     @property
     def portrait(self) -> tuple[Tensor, Tensor]:
-        """Colours and alpha of the first person."""
+        """Colors and alpha of the first person."""
         return next(iter(self.people().values()))  # type: ignore[no-any-return]
 
 

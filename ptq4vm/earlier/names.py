@@ -38,6 +38,7 @@ _CAME_FROM = {
     ),
     "cli.export": "cli.benchmark cli.web cli.weights",
     "cli.runs": "cli.adapt",
+    "data.builtin": "data.builtin:spread_colours=spread_colors",
     "data.calibration": (
         "data.calibration:in_floats=to_float32 data.loading:ShuffledPasses,collate_calibration"
     ),

@@ -97,9 +97,9 @@ def forward_backward_mask(
 def photometric_mask(
     previous: Tensor, frame: Tensor, backward_flow: Tensor, tolerance: float = 0.06, window: int = 5
 ) -> Tensor:
-    """Compute the visibility mask of a backward flow by the colours that it connects.
+    """Compute the visibility mask of a backward flow by the colors that it connects.
 
-    A pixel is visible if the mean colour around its source differs from that around it by less than
+    A pixel is visible if the mean color around its source differs from that around it by less than
     the tolerance in every channel. Flow is smooth over a strip that a moving object has uncovered,
     and consistent in both directions there, but connects the strip with the object.
 
@@ -107,8 +107,8 @@ def photometric_mask(
         previous: Frame t, (N, C, H, W) floats in [0, 1].
         frame: Frame t+1, of the same shape.
         backward_flow: (N, 2, H, W) in pixels, frame t+1 to t.
-        tolerance: Smallest difference of mean colours of a pixel that isn't visible.
-        window: Side of the square in pixels over which colours are averaged, odd.
+        tolerance: Smallest difference of mean colors of a pixel that isn't visible.
+        window: Side of the square in pixels over which colors are averaged, odd.
 
     Returns:
         (N, 1, H, W) in the frames' dtype: 1 visible in frame t, 0 not.

@@ -92,10 +92,10 @@ def _estimator(flow_pair: FlowPair, min_side: int) -> Callable[[Tensor], tuple[T
         for t in range(steps):
             first, second = frames[t], frames[t + 1]
             forward_flow, backward_flow = flow_pair(first, second)
-            same_colour = photometric_mask(first[None], second[None], backward_flow[None])
+            same_color = photometric_mask(first[None], second[None], backward_flow[None])
             consistent = forward_backward_mask(forward_flow[None], backward_flow[None])
             flow[t] = backward_flow
-            visible[t] = (same_colour * consistent)[0]
+            visible[t] = (same_color * consistent)[0]
         return flow, visible
 
     return forward

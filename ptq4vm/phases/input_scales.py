@@ -48,7 +48,7 @@ def choose_input_scales(
 ) -> list[InputScale | None]:
     """Return a scale and shift for the input channels of each layer; None where none is worth it.
 
-    A layer that reads values of very different ranges, such as colours beside feature maps, spends
+    A layer that reads values of very different ranges, such as colors beside feature maps, spends
     few codes of its one grid on the small ones. Channels divided by s = rᵅ, where r is a channel's
     largest magnitude, come closer to each other; the weights multiplied by s differ more instead
     (migration of difficulty as in SmoothQuant, arXiv 2211.10438, at every layer, since the division

@@ -1,7 +1,7 @@
 """Result tables, charts, the HTML report and run folders.
 
 The report is one file and needs no internet connection. Names from files are escaped, never markup.
-Colour scales are fixed, so that pictures of different runs compare.
+Color scales are fixed, so that pictures of different runs compare.
 """
 
 from ptq4vm.progress import SteadyProgress, WorkBar, measured

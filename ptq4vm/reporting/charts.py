@@ -36,7 +36,7 @@ class Line(NamedTuple):
     """One series of a line chart."""
 
     number: int
-    """Index of the colour."""
+    """Index of the color."""
     title: str
     points: str
     """Value of the ``points`` attribute of an SVG polyline."""
@@ -92,7 +92,7 @@ def line_chart(title: str, series: Mapping[int, tuple[str, Sequence[float]]]) ->
 
     Args:
         title: title of the chart.
-        series: (title, values) by index of the colour; values are finite, at least one per series.
+        series: (title, values) by index of the color; values are finite, at least one per series.
     """
     longest = max(len(values) for _, values in series.values())
     merged = math.ceil(longest / _MOST_POINTS)
@@ -107,7 +107,7 @@ def line_chart(title: str, series: Mapping[int, tuple[str, Sequence[float]]]) ->
         return _TOP + plot_height * (1 - value / top)
 
     lines = []
-    for colour, (label, values) in series.items():
+    for color, (label, values) in series.items():
         points = []
         highest = -math.inf
         for start in range(0, len(values), merged):
@@ -115,7 +115,7 @@ def line_chart(title: str, series: Mapping[int, tuple[str, Sequence[float]]]) ->
             mean = sum(chunk) / len(chunk)
             points.append(f"{x(start):.1f},{y(mean):.2f}")
             highest = max(highest, mean)
-        lines.append(Line(colour, label, " ".join(points), highest))
+        lines.append(Line(color, label, " ".join(points), highest))
 
     indices = MaxNLocator(6, integer=True).tick_values(0, max(1, longest - 1))
     x_ticks = [Tick(x(index), f"{index:.0f}") for index in indices if 0 <= index <= longest - 1]
@@ -183,13 +183,13 @@ def bar_chart(
 
     base = y(lowest if logarithmic else 0.0)
     bar_width = (group - 3) / len(series)
-    colours = {label: colour for colour, label in enumerate(series)}
+    colors = {label: color for color, label in enumerate(series)}
     bars = []
     for (label, index), height in heights.items():
         value_y = y(height)
         bar = Bar(
-            number=colours[label],
-            x=_LEFT + index * group + 1.5 + colours[label] * bar_width,
+            number=colors[label],
+            x=_LEFT + index * group + 1.5 + colors[label] * bar_width,
             y=min(value_y, base),
             width=bar_width,
             height=abs(base - value_y),
@@ -232,7 +232,7 @@ def _value_ticks(heights: Sequence[float], logarithmic: bool) -> dict[float, flo
 
 _CURVES = ("mad", "dtssd")
 Legend = list[tuple[int, str, bool]]
-"""Index of the colour, title, and True if visible at first, of each line."""
+"""Index of the color, title, and True if visible at first, of each line."""
 
 
 def curves(rows: Sequence[RowFiles], several: bool) -> tuple[Legend, dict[str, list[LineChart]]]:
@@ -362,5 +362,5 @@ def loss_chart(losses: Sequence[Losses], several: bool) -> LineChart | None:
     """
     if not losses:
         return None
-    series = {colour: (_label(fit.row, several), fit.loss) for colour, fit in enumerate(losses, 1)}
+    series = {color: (_label(fit.row, several), fit.loss) for color, fit in enumerate(losses, 1)}
     return line_chart("loss of global calibration", series)

@@ -234,7 +234,7 @@ def _pixels(picture: Tensor) -> np.ndarray:
 
 
 def _heat(alpha: Tensor, reference: Tensor) -> np.ndarray:
-    """Colour the error of an alpha (1, H, W), as uint8 (H, W, 3) in BGR."""
+    """Color the error of an alpha (1, H, W), as uint8 (H, W, 3) in BGR."""
     error = (alpha - reference).abs()[0].numpy() / ERROR_MAX
     rgba = colormaps["inferno"](error.clip(0, 1), bytes=True)
     rgb = rgba[..., :3]

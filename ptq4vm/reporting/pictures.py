@@ -17,7 +17,7 @@ if TYPE_CHECKING:  # imported by the functions that draw, so that run folders ar
     from torch import Tensor
 
 ERROR_MAX = 0.25
-"""Error in alpha at the upper end of the heat maps' colour scale."""
+"""Error in alpha at the upper end of the heat maps' color scale."""
 _COLUMN_INCHES = 3.0
 _TITLE_INCHES = 1.4
 _BAR_INCHES = 0.9
@@ -45,13 +45,13 @@ def draw_strips(
     """Draw one row per frame: source, true alpha, float alpha, quantized alpha, error.
 
     The error is |quantized - true| if every strip has true alpha. Otherwise that column is left
-    out and the error is |quantized - float|; the heading shows which. The colour scale is fixed, so
-    that pictures of different runs are comparable; larger errors have the last colour.
+    out and the error is |quantized - float|; the heading shows which. The color scale is fixed, so
+    that pictures of different runs are comparable; larger errors have the last color.
 
     Args:
         strips: at least one; frame sizes may differ.
         path: .png file, written atomically.
-        error_max: error in alpha at the upper end of the colour scale.
+        error_max: error in alpha at the upper end of the color scale.
         dpi: pixels per inch; a column is three inches wide.
 
     Raises:
@@ -87,7 +87,7 @@ def draw_strips(
 
 
 def _draw_row(axes: Sequence[Axes], strip: Strip, with_truth: bool, error_max: float) -> AxesImage:
-    """Draw one row and return its heat map, for the colour bar."""
+    """Draw one row and return its heat map, for the color bar."""
     mattes = [strip.float_alpha, strip.quantized_alpha]
     if with_truth and strip.true_alpha is not None:
         mattes.insert(0, strip.true_alpha)
@@ -135,7 +135,7 @@ class LayerBar(NamedTuple):
     """Sensitivity of one layer, quantized alone."""
 
     name: str
-    """Dotted module name; bars are coloured by its first component."""
+    """Dotted module name; bars are colored by its first component."""
     mad: Mapping[str, float]
     """MAD ×10³ to the float network's mattes, by bits; every layer has the same bits."""
     dtssd: Mapping[str, float]
@@ -163,17 +163,17 @@ def draw_sensitivity(layers: Sequence[LayerBar], path: Path, dpi: int = 110) -> 
         raise PTQ4VMError("There are no measured layers to draw. Give at least one.")
     components = [layer.name.split(".")[0] for layer in layers]
     palette = colormaps["tab10"].colors  # type: ignore[attr-defined]
-    colours: dict[str, Any] = {}
+    colors: dict[str, Any] = {}
     for component in components:
-        if component not in colours:
-            colours[component] = palette[len(colours) % len(palette)]
+        if component not in colors:
+            colors[component] = palette[len(colors) % len(palette)]
     size = (max(7.0, 1.2 + _LAYER_INCHES * len(layers)), 2 * _PANEL_INCHES + 2.0)
     # Not pyplot, as above.
     figure = Figure(figsize=size, dpi=dpi, layout="constrained")
     above, below = figure.subplots(2, 1, sharex=True)
-    bar_colours = [colours[component] for component in components]
-    _draw_panel(above, [layer.mad for layer in layers], bar_colours, "MAD ×10³ to float")
-    _draw_panel(below, [layer.dtssd for layer in layers], bar_colours, "dtSSD ×10² to float")
+    bar_colors = [colors[component] for component in components]
+    _draw_panel(above, [layer.mad for layer in layers], bar_colors, "MAD ×10³ to float")
+    _draw_panel(below, [layer.dtssd for layer in layers], bar_colors, "dtSSD ×10² to float")
     names = [".".join(layer.name.split(".")[1:]) or layer.name for layer in layers]
     below.set_xticks(range(len(layers)), names, rotation=90, fontsize=8, parse_math=False)
     below.set_xlim(-0.7, len(layers) - 0.3)
@@ -181,7 +181,7 @@ def draw_sensitivity(layers: Sequence[LayerBar], path: Path, dpi: int = 110) -> 
     above.set_title(
         f"Each layer alone at {bits}, all others float; in order of execution", fontsize=12
     )
-    handles = [Patch(color=colour, label=component) for component, colour in colours.items()]
+    handles = [Patch(color=color, label=component) for component, color in colors.items()]
     markers, _ = above.get_legend_handles_labels()
     handles += markers
     figure.legend(handles=handles, loc="outside upper center", ncols=len(handles), fontsize=10)
@@ -190,10 +190,10 @@ def draw_sensitivity(layers: Sequence[LayerBar], path: Path, dpi: int = 110) -> 
 
 
 def _draw_panel(
-    axes: Axes, values: Sequence[Mapping[str, float]], colours: Sequence[object], label: str
+    axes: Axes, values: Sequence[Mapping[str, float]], colors: Sequence[object], label: str
 ) -> None:
     first, *others = values[0]
-    axes.bar(range(len(values)), [value[first] for value in values], color=colours, width=0.8)
+    axes.bar(range(len(values)), [value[first] for value in values], color=colors, width=0.8)
     for marker, bits in zip(_MARKERS, others, strict=False):
         axes.plot(
             [value[bits] for value in values],

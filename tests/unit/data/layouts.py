@@ -71,9 +71,9 @@ def write_shots(path, *lengths):
 
 def write_foregrounds(root, clips=("0000", "0001"), frames=6):
     for number, clip in enumerate(clips):
-        colours = [picture(100 * number + t) for t in range(frames)]
+        colors = [picture(100 * number + t) for t in range(frames)]
         alphas = [alpha(t) for t in range(frames)]
-        write_all(root / "train" / "fgr" / clip, colours)
+        write_all(root / "train" / "fgr" / clip, colors)
         write_all(root / "train" / "pha" / clip, alphas)
     return root
 

@@ -15,7 +15,7 @@ from ptq4vm.data.builtin import (
     Person,
     cut_out_person,
     read_bundled,
-    spread_colours,
+    spread_colors,
 )
 from ptq4vm.data.calibration import exact_visibility
 from ptq4vm.errors import PTQ4VMError
@@ -213,9 +213,9 @@ def test_a_network_that_finds_nobody_is_told_of_and_leaves_clips_readable():
         assert torch.equal(unlabelled.read(0, 0, 2).src, clip.src)
 
 
-def test_colours_spread_from_the_opaque_part():
+def test_colors_spread_from_the_opaque_part():
     picture = torch.zeros(3, 20, 20)
     picture[:, :, :10] = 0.7
     alpha = torch.zeros(1, 20, 20)
     alpha[:, :, :10] = 1
-    assert (spread_colours(picture, alpha) - 0.7).abs().max() < 1e-4
+    assert (spread_colors(picture, alpha) - 0.7).abs().max() < 1e-4

@@ -31,7 +31,7 @@ def test_every_frame_is_changed_alike(layers):
 
 
 def test_alpha_follows_the_foreground_and_keeps_its_values(layers):
-    """Use alpha as the foreground: without colour jitter both remain equal."""
+    """Use alpha as the foreground: without color jitter both remain equal."""
     same = layers._replace(fgr=layers.pha.expand(-1, 3, -1, -1))
     for seed in range(5):
         changed = ClipAugmentation(jitter=0.0).layers(same, seed)

@@ -65,8 +65,8 @@ def test_sequences_longer_than_every_shot_are_refused(tmp_path):
 
 
 def test_cuts_in_folders_of_images_are_looked_for_where_sequences_lie(tmp_path):
-    for colours, mattes in (("fg/train/fgr/a", "fg/train/pha/a"), ("ev/s/a/com", "ev/s/a/pha")):
-        write_shots(tmp_path / colours, 9, 9)
+    for colors, mattes in (("fg/train/fgr/a", "fg/train/pha/a"), ("ev/s/a/com", "ev/s/a/pha")):
+        write_shots(tmp_path / colors, 9, 9)
         write_all(tmp_path / mattes, [alpha(0)] * 18)
     foregrounds = Composites(tmp_path / "fg", write_backgrounds(tmp_path / "bg")).open(SMALL)
     for source in (foregrounds, EvaluationTree(tmp_path / "ev").open()):

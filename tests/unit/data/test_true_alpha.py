@@ -21,11 +21,11 @@ def save(path, image):
     assert cv2.imwrite(str(path), image)
 
 
-def save_labels(path, alpha, colour=(128, 0, 0)):
+def save_labels(path, alpha, color=(128, 0, 0)):
     """Write labels, or people as label 1, with a palette as Pascal VOC and DAVIS have it."""
     labels = alpha if alpha.max() <= 2 else alpha > 0
     image = Image.fromarray(labels.astype(np.uint8), "P")
-    image.putpalette([0, 0, 0, *colour])
+    image.putpalette([0, 0, 0, *color])
     image.save(path)
 
 

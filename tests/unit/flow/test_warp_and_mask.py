@@ -135,7 +135,7 @@ def test_kept_shapes():
     assert_close(warp(torch.zeros(1, 5, 1, 1), torch.zeros(1, 2, 1, 1)), torch.zeros(1, 5, 1, 1))
 
 
-def test_photometric_mask_compares_mean_colours():
+def test_photometric_mask_compares_mean_colors():
     generator = torch.Generator().manual_seed(0)
     previous, frame = torch.rand(2, 2, 3, 13, 17, generator=generator)
     flow = torch.tensor([2.0, -1.0]).view(1, 2, 1, 1).expand(2, 2, 13, 17)

@@ -67,14 +67,14 @@ def levels(folder):
 
 
 @pytest.mark.parametrize("runtime", ["openvino", "pytorch"])
-@pytest.mark.parametrize("colour", ["red", "blue"])
-def test_the_person_in_the_mask_is_followed(runtime, colour, squares, networks, tmp_path):
+@pytest.mark.parametrize("color", ["red", "blue"])
+def test_the_person_in_the_mask_is_followed(runtime, color, squares, networks, tmp_path):
     folder, frames, masks = squares
-    first = folder / colour / "000.png"
+    first = folder / color / "000.png"
     matte_video(networks["first"], folder / "clip", tmp_path / "a/", runtime=runtime, mask=first)
     alphas = levels(tmp_path / "a")
-    np.testing.assert_allclose(alphas, loop(networks["first"], frames, masks[colour]), atol=1)
-    assert np.abs(alphas - masks[colour].astype(float)).mean() < 0.02 * 255
+    np.testing.assert_allclose(alphas, loop(networks["first"], frames, masks[color]), atol=1)
+    assert np.abs(alphas - masks[color].astype(float)).mean() < 0.02 * 255
 
 
 @pytest.mark.parametrize("runtime", ["openvino", "pytorch"])

@@ -18,7 +18,7 @@ from ptq4vm.quantizers import (
 )
 
 RANGES = torch.tensor([40.0, 40.0, 1.0, 1.0, 1.0, 0.02])
-"""As of features beside recurrent states and colours."""
+"""As of features beside recurrent states and colors."""
 
 
 def make_layer(bits=8, groups=1, granularity="per_tensor", padding=1, outputs=12):

@@ -118,12 +118,12 @@ def test_choices_change_what_is_seen(page):
     assert (before, after) == (3 * 4, 4 * 4)
 
 
-def test_colours_follow_the_reader(page, request):
+def test_colors_follow_the_reader(page, request):
     dark = "dark" in request.node.callspec.id
 
     def brightness(name):
-        colour = page.execute_script(f"return getComputedStyle(document.body).{name}")
-        return sum(map(int, colour[4:-1].split(","))) / 3
+        color = page.execute_script(f"return getComputedStyle(document.body).{name}")
+        return sum(map(int, color[4:-1].split(","))) / 3
 
     background, text = brightness("backgroundColor"), brightness("color")
     darker, brighter = (background, text) if dark else (text, background)
