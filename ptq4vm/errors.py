@@ -87,5 +87,5 @@ def remedy(error: Exception) -> str:
     name = errno.errorcode.get(getattr(error, "errno", None) or 0)
     return next(
         (text for text, names in _REMEDIES.items() if name in names.split()),
-        "See to its cause, then run again.",
+        "Fix the problem and try again.",
     )

@@ -121,7 +121,7 @@ class ExportingBackend:
         self.why = runtime or choose_target(network)
 
     def digest(self) -> str:
-        """Return a text that is another one for another network."""
+        """Return an identifier of the model."""
         return self._key
 
     def open(
@@ -188,7 +188,7 @@ class PyTorchBackend:
         self._lock = threading.Lock()
 
     def digest(self) -> str:
-        """Return a text that is another one for another network."""
+        """Return an identifier of the model."""
         if isinstance(self.network, MattingModel):
             return network_digest(self.network)
         return uuid4().hex  # what computes in another class isn't known

@@ -227,8 +227,8 @@ class _Worker:
             answer = self._connection.recv()
         except (EOFError, ConnectionResetError) as error:
             raise PTQ4VMError(
-                f"Expected an answer from the process that runs {self.plan.model}, but it ended; "
-                "memory may have run out. Try fewer models or smaller frames."
+                f"The process that runs {self.plan.model} ended, perhaps for lack of memory. Try "
+                "fewer models or smaller frames."
             ) from error
         if isinstance(answer, PTQ4VMError):
             raise answer

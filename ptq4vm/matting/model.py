@@ -68,7 +68,7 @@ class Backend(Protocol):
         """Frames with which the model takes a mask of the people; None for a model without."""
 
     def digest(self) -> str:
-        """Return a text that is another one for another model."""
+        """Return an identifier of the model."""
 
     def open(
         self,

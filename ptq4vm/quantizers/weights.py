@@ -257,7 +257,7 @@ class WeightQuantizer(nn.Module):
 
     @torch.no_grad()
     def restart_(self, weight: Tensor) -> None:
-        """Find the grid, and begin the rounding, of another float weight of the same shape.
+        """Reset grid and rounding for a new float weight of the same shape.
 
         Learned parameters stay the same objects.
         """

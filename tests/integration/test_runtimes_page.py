@@ -8,14 +8,17 @@ import numpy as np
 import pytest
 import tiny
 import torch
+from networks import calibrated
 from skimage.data import astronaut
 
-from ptq4vm.deploy import ExportOptions, export_onnx, export_program
+from ptq4vm import QConfig
+from ptq4vm.deploy import ExportOptions, export, export_onnx, export_program
 from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.video import open_writer
 
 PAGE = (Path(__file__).parents[2] / "docs" / "runtimes.md").read_text()
-ANY_SIZE, OPENVINO, ONNX_RUNTIME, EXECUTORCH = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+PROGRAMS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+ANY_SIZE, OPENVINO, ONNX_RUNTIME, EXECUTORCH, AIMET, QONNX = PROGRAMS
 HEIGHT, WIDTH = 96, 160
 
 
@@ -80,3 +83,19 @@ def test_a_program_for_phones(network, clip):
     export_program(network, HEIGHT, WIDTH, Path("w8a8.pte"), options)
     alpha = run(EXECUTORCH, frames=clip)["pha"][0, 0]
     np.testing.assert_allclose(alpha, last_alpha(network, clip), atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("package", "target", "file", "program"),
+    [("aimet_onnx", "aimet", "w4a4.onnx", AIMET), ("qonnx", "qonnx", "w4a4_qonnx.onnx", QONNX)],
+    ids=["aimet", "qonnx"],
+)
+def test_programs_for_compilers(network, clip, package, target, file, program):
+    pytest.importorskip(package, reason="needs the extra compilers")
+    quantized = calibrated(network, QConfig("W4A4"), (HEIGHT, WIDTH))
+    export(quantized, HEIGHT, WIDTH, Path(file), ExportOptions(target), tolerance=2e-3)
+    src = torch.from_numpy(clip[0]).permute(2, 0, 1)[None].contiguous() / 255
+    states = enumerate(quantized.initial_state(src), 1)
+    feed = {"src": src.numpy(), **{f"r{number}i": state.numpy() for number, state in states}}
+    alpha = run(program, feed=feed)["pha"][0, 0]
+    assert np.abs(alpha - last_alpha(quantized, clip[:1])).mean() < 1e-3

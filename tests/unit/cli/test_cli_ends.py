@@ -28,7 +28,7 @@ REMEDIES = {
     "EIO": "Look after the disk",
     "ESTALE": "Look after the disk",
     "EBUSY": "End the program",
-    "ECONNREFUSED": "See to its cause",
+    "ECONNREFUSED": "Fix the problem",
 }
 
 
@@ -144,7 +144,7 @@ def test_another_broken_pipe_is_an_error(monkeypatch, capsys):
     monkeypatch.setattr(cli, "_run", broken)
     monkeypatch.setattr(cli, "_nobody_reads", lambda: False)
     assert cli.main(["runs"]) == 2
-    assert "Broken pipe. See to its cause" in capsys.readouterr().err
+    assert "Broken pipe. Fix the problem" in capsys.readouterr().err
 
 
 @pytest.fixture
