@@ -1,12 +1,13 @@
 """Distance of alpha in float16 to that in float32, as a multiple of that by camera noise.
 
 Networks run as by `ptq4vm matte --precision float16`, on a GPU if there is one. CPUs are slow at
-that, so they compute in float32 there, and round each operation's result to float16, as a GPU does.
+convolutions in float16, so these add in float32 there and round their result, as a GPU does.
 
     python benchmarks/gpu_float16.py VIDEO...
 """
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from itertools import islice
 from pathlib import Path
 from statistics import fmean, geometric_mean
@@ -37,15 +38,14 @@ MEASURES = {
 
 
 class RoundedResults(TorchDispatchMode):
-    """Context in which the result of each operation is rounded to float16, and stays float32."""
+    """Context in which convolutions of float16 add in float32, and round only their result."""
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        result = func(*args, **(kwargs or {}))
-        return tree_map_only(
-            Tensor, lambda x: x.half().float() if x.is_floating_point() else x, result
-        )
+        if func is not torch.ops.aten.convolution.default:
+            return func(*args, **(kwargs or {}))
+        return func(*tree_map_only(Tensor, Tensor.float, args)).to(args[0].dtype)
 
 
 def main() -> None:
@@ -83,10 +83,8 @@ def measure_distances(network: MattingModel, src: Tensor) -> list[float]:
 def matte_in_float16(network: MattingModel, src: Tensor) -> Tensor:
     """Return alpha, (T, 1, H, W) as float32, of frames (T, 3, H, W)."""
     half = to_float16(network)
-    if src.device.type != "cpu":
+    with RoundedResults() if src.device.type == "cpu" else nullcontext():
         return half.unroll(src[None].half()).pha[0].float()
-    with RoundedResults():
-        return half.float().unroll(src[None].half().float()).pha[0]
 
 
 if __name__ == "__main__":

@@ -279,8 +279,6 @@ def _suits_float16(network: FrameModel) -> bool:
     # CUDA adds in float32; whether other GPUs do wasn't measured.
     if not isinstance(network, MattingModel) or is_quantized(network):
         return False
-    if network.arguments.get("refiner") == "fast_guided_filter":
-        return False  # its variances lose their digits
     return network.runs_on.type == "cuda" and network.name in _MEASURED_IN_FLOAT16
 
 

@@ -58,12 +58,9 @@ def test_a_gpu_mattes_white_frames_of_ordinary_size(rvm, precision):
         assert np.abs(result.astype(int) - reference).mean() < 0.5
 
 
-def test_only_the_measured_refiner_gets_float16_by_itself(rvm):
+def test_a_gpu_takes_float16_by_itself(rvm):
     with pretend_gpus():
-        rvm.to("cuda")
-        is_deep = rvm.arguments["refiner"] == "deep_guided_filter"
-        expected = "float16" if is_deep else "float32"
-        assert PyTorchBackend(rvm).why == f"PyTorch in {expected}"
+        assert PyTorchBackend(rvm.to("cuda")).why == "PyTorch in float16"
 
 
 SIZE = (36, 52)
