@@ -15,6 +15,8 @@ _EXPECTED_WARNINGS = (
     "Found .* in eval mode at the start of training",  # quantization keeps the network in eval mode
     "The number of training batches .* is smaller than the logging interval",
     "Checkpoint directory .* exists and is not empty",  # a resumed run
+    "Experiment logs directory .* exists and is not empty",  # it has the fit's own run.json
+    "Starting from v1.9.0, .tensorboardX",  # without TensorBoard, fits log to CSV
     "The dirpath has changed from",  # a resumed fit, which writes a new version
     "configure_optimizers. returned .None",  # rounding to nearest learns nothing
     "recommended to use .self.log",  # metrics are those of all processes already

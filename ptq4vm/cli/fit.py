@@ -163,6 +163,7 @@ class _CLI(LightningCLI):
         scores = self.trainer.callback_metrics
         if "val/mad_to_float" in scores:
             end_fit_record(self.folder, self.model, self.datamodule, self.trainer, scores)
+            console.print(f"MAD to float     {scores['val/mad_to_float']:.2f} ×10⁻³")
         console.print(f"quantized model  {self.model.output}", soft_wrap=True)
         for path in saved_checkpoints(self.trainer):
             console.print(f"checkpoint       {path}", soft_wrap=True)

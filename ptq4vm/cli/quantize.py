@@ -42,7 +42,7 @@ result with the float model. Run the same command to resume after an interruptio
   --target RUNTIME         runtime: openvino (default), onnxruntime, tensorrt, executorch
   --size HxW               frame size for which speed is measured; by default 720x1280
   --output DIR             run folder; by default a new one in runs/
-  --export false           only compare methods: no exported models, no speed
+  --export false           only compare methods, in a table: no exported models, no speed
   --verbose                print all scores and files, not only the summary
 
   --data.num_sequences N   calibration sequences: more take longer

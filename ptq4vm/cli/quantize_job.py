@@ -106,7 +106,7 @@ def run_job(args: list[str], verbose: bool = False) -> None:
         export=config.export,
     )
     if distributed.is_main_process():
-        print_result(result, verbose)
+        print_result(result, verbose or not config.export)  # the table is all that it makes
 
 
 def _devices(folder: Path | None) -> Any:
