@@ -3,7 +3,6 @@
 import copy
 import math
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,6 @@ from ptq4vm.data.shared_results import SharedResults
 from ptq4vm.data.sources import DataSettings, Progress, check_numbers
 from ptq4vm.data.storage import FORMAT_VERSION
 from ptq4vm.data.videos import Videos
-from ptq4vm.data.workers import choose_workers
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
@@ -241,30 +239,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
         distributed.first_alone(prepare)
         if flow is not None:
-            distributed.together(lambda: self._build(teacher, flow, progress))
+            folder = self.cache_dir / "calibration"
+            distributed.together(lambda: self._made.build(teacher, flow, folder, progress))
             distributed.run_on_main(self.calibration_set.look_for_people)
-
-    def _build(self, teacher: Teacher, flow: FlowEstimator, progress: Progress | None) -> None:
-        """Build this rank's share of the missing calibration sequences."""
-        shared = self._made
-        # Outputs of a GPU are cached in a folder of their own.
-        workers = choose_workers(self._given.num_workers, on_gpu=bool(teacher.cache_folder))
-        settings = replace(shared.settings, num_workers=workers)
-        if settings.num_sequences < distributed.count():
-            raise PTQ4VMError(
-                f"Expected a calibration sequence for each of {distributed.count()} processes, got "
-                f"num_sequences = {settings.num_sequences}. Raise it, or lower devices."
-            )
-        shared.calibration_set = calibration.build_sequences(
-            shared.places,
-            settings,
-            key=shared.calibration_key(),
-            teacher=teacher,
-            flow=flow,
-            folder=self.cache_dir / "calibration",
-            progress=progress,
-            files=shared.files,
-        )
 
     def add_references(
         self, teacher: Teacher, flow: FlowEstimator, progress: Progress | None = None

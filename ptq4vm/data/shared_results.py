@@ -1,15 +1,20 @@
 """What a datamodule has made, for itself and its views."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
+from ptq4vm import distributed
 from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.drawing import SequencePlace, fingerprint_sequences
 from ptq4vm.data.own_code import digest_code
-from ptq4vm.data.sources import ClipSource, DataSettings
+from ptq4vm.data.sources import ClipSource, DataSettings, Progress
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
+from ptq4vm.data.workers import choose_workers
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.types import FlowEstimator, Teacher
 
 
 @dataclass
@@ -71,3 +76,26 @@ class SharedResults:
         if users_code:
             key["code"] = users_code
         return {**key, "format": FORMAT_VERSION}
+
+    def build(
+        self, teacher: Teacher, flow: FlowEstimator, folder: Path, progress: Progress | None
+    ) -> None:
+        """Build this rank's share of the missing calibration sequences."""
+        # Outputs of a GPU are cached in a folder of their own.
+        workers = choose_workers(self.unresolved.num_workers, on_gpu=bool(teacher.cache_folder))
+        settings = replace(self.settings, num_workers=workers)
+        if settings.num_sequences < distributed.count():
+            raise PTQ4VMError(
+                f"Expected a calibration sequence for each of {distributed.count()} processes, got "
+                f"num_sequences = {settings.num_sequences}. Raise it, or lower devices."
+            )
+        self.calibration_set = calibration.build_sequences(
+            self.places,
+            settings,
+            key=self.calibration_key(),
+            teacher=teacher,
+            flow=flow,
+            folder=folder,
+            progress=progress,
+            files=self.files,
+        )
