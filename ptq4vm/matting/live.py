@@ -84,7 +84,7 @@ def matte_live(
         ratio = ratio_for(size, downsample_ratio, working_size)
         function: MatteFunction
         if ratio == "auto" and isinstance(backend, ExportedModel) and backend.takes_any_ratio:
-            steady = SteadyModel(backend, size, threads, 1 / min(camera.rate, RATE))
+            steady = SteadyModel(backend, size, threads, 1 / min(camera.rate, float(RATE)))
             function = stack.enter_context(closing(steady))
         else:
             # Over their own background, blurred, people can keep the colors of the frame.
