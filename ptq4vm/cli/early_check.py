@@ -23,19 +23,17 @@ def check_options(parser: ArgumentParser, words: Iterable[str]) -> None:
     for name in _data_arguments():
         parser.add_argument(f"--data.{name}", nargs="?")
     checked = []
-    is_later = False
+    awaits_value = False  # after an option that is left out
     for word in words:
-        if word.startswith("--"):
-            name, has_value, _ = word.partition("=")
-            levels = name.removeprefix("--").split(".")
-            if levels[0] == "data" and len(levels) > 1:
-                checked.append(f"--data.{levels[1].removesuffix('+')}=")
-            if levels[0] in _LATER:
-                is_later = not has_value  # the next word is its value
-                continue
-        if not is_later:
+        name, has_value, _ = word.partition("=")
+        group, *below = name.removeprefix("--").split(".")
+        is_option = word.startswith("--")
+        is_later = is_option and group in _LATER
+        if is_later and group == "data" and below:
+            checked.append(f"--data.{below[0].removesuffix('+')}=")
+        elif not is_later and (is_option or not awaits_value):
             checked.append(word)
-        is_later = False
+        awaits_value = is_later and not has_value
     parser.parse_args(checked)
 
 

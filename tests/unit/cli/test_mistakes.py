@@ -3,6 +3,10 @@
 import pytest
 from jobs import refused
 
+from ptq4vm.cli.early_check import check_options
+from ptq4vm.cli.quantize import make_parser
+from ptq4vm.errors import PTQ4VMError
+
 TINY = "--model BlockReconstructionModule --model.network tiny"
 
 
@@ -32,3 +36,17 @@ def test_a_mistyped_option_is_answered_in_a_line(line, parts, capsys):
 def test_a_mistyped_setting_of_a_file_is_answered_in_a_line(tmp_path, capsys):
     (tmp_path / "mine.yaml").write_text("data: {heigt: 64}")
     assert "--data.height?" in refused(capsys, f"quantize --config {tmp_path}/mine.yaml")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--print_config --gac.lr 1",
+        "--data.source+ Videos --data.source.videos v --data.seed -1 --block_steps 3",
+        "--trainer.devices 2 --rows.brecq.options.warmup=0 --config mine.yaml --bits [W4A4]",
+    ],
+)
+def test_the_early_check_leaves_options_to_lightning(line):
+    check_options(make_parser(), line.split())
+    with pytest.raises(PTQ4VMError, match="--gac_epochs"):
+        check_options(make_parser(), [*line.split(), "--gac_epochs", "many"])
