@@ -20,6 +20,7 @@ def check_options(parser: ArgumentParser, words: Iterable[str]) -> None:
     Raises:
         PTQ4VMError: An option doesn't exist, or its value has another type.
     """
+    parser.allow_abbrev = False  # --block_step is a mistake
     for name in _data_arguments():
         parser.add_argument(f"--data.{name}", nargs="?")
     checked = []
