@@ -18,6 +18,7 @@ from jobs import skip_report
 from ptq4vm.data import builtin
 from ptq4vm.files import cache_folder
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry
+from ptq4vm.phases.seeds import seeded_inside
 
 torch.set_num_threads(1)
 # The people of the built-in portraits are cut out in a quarter of the time, not quite as well.
@@ -44,6 +45,13 @@ def _usual_algorithms():
     """Turn off what a Trainer with ``deterministic`` has set for the whole process."""
     yield
     torch.use_deterministic_algorithms(False)
+
+
+@pytest.fixture(autouse=True)
+def _no_global_seed():
+    """Undo ``seed_everything``, which would seed the fits of later tests."""
+    with seeded_inside():
+        yield
 
 
 @pytest.fixture

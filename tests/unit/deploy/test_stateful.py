@@ -24,7 +24,8 @@ def test_one_frame_in_one_matte_out(tmp_path, frame_bits, tolerance):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["matte.bin", "matte.xml"]
     assert (exported.layout.inputs, exported.layout.outputs) == (("src",), ("pha",))
 
-    model = openvino.Core().compile_model(tmp_path / "matte.xml", "CPU")
+    in_float32 = {"INFERENCE_PRECISION_HINT": "f32"}  # newer CPUs take bfloat16 by default
+    model = openvino.Core().compile_model(tmp_path / "matte.xml", "CPU", in_float32)
     request = model.create_infer_request()
 
     def matte(frame):
