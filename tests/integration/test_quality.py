@@ -1,9 +1,13 @@
 """The mattes of RVM, quantized by the recipe `quick`, next to those of the float model.
 
 They are scored on people that calibration hasn't seen, and compared with the values in
-`tests/data/quality.json`. If a change is meant to move them, update the file:
+`tests/data/quality.json`. Each kind of CPU has its own, since it rounds differently and so learns
+another model. If a change is meant to move them, update the file:
 
-    UPDATE_QUALITY=1 python -m pytest tests/integration/test_quality.py
+    UPDATE_QUALITY=1 python -m pytest -m slow tests/integration/test_quality.py
+
+A CPU with AVX-512 gives the values for AVX2 with ATEN_CPU_CAPABILITY=avx2, ONEDNN_MAX_CPU_ISA=AVX2
+and MKL_ENABLE_INSTRUCTIONS=AVX2.
 """
 
 import json
@@ -12,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 from jobs import skip_report
 
 from ptq4vm import VideoMattingDataModule, evaluate, quantize
@@ -22,6 +27,7 @@ from ptq4vm.graph import load_model
 from ptq4vm.pipeline.recipe import open_settings
 
 REFERENCE = Path(__file__).parents[1] / "data" / "quality.json"
+CPU = torch.backends.cpu.get_cpu_capability()
 MARGIN = 1.15
 """Allowed increase: processors and releases of PyTorch round differently."""
 
@@ -56,14 +62,16 @@ def measured(cache, tmp_path_factory):
             name: {metric: round(value, 4) for metric, value in errors.items()}
             for name, errors in values.items()
         }
-        REFERENCE.write_text(json.dumps(rounded, indent=2) + "\n")
+        references = {**json.loads(REFERENCE.read_text()), CPU: rounded}
+        REFERENCE.write_text(json.dumps(references, indent=2) + "\n")
     return values
 
 
 @pytest.mark.usefixtures("official_weights")
 @pytest.mark.parametrize("model", ["PyTorch", "exported"])
 def test_quantized_mattes_are_as_good_as_ever(measured, model):
-    reference = json.loads(REFERENCE.read_text())
+    references = json.loads(REFERENCE.read_text())
+    reference = references.get(CPU, references["AVX512"])
     for metric, error in measured[model].items():
         assert error < measured["camera noise"][metric]
         assert error < MARGIN * reference[model][metric]
