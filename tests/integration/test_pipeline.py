@@ -79,6 +79,7 @@ def test_each_row_has_curves_and_scores_of_its_own(small):
         assert steps == list(range(len(steps)))
         assert len(steps) > 1
     results = events.Scalars("result/mad_to_float")  # all are known before the export
+    results.sort(key=lambda event: event.step)  # of several files, which are read by name
     distances = [row.fidelity.mad for row in small.rows[1:]]
     assert [event.value for event in results] == pytest.approx(distances)
     assert events.Scalars("w4a8/ofa/mad_to_float")[0].value == pytest.approx(distances[-1])
