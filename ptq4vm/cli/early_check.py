@@ -21,8 +21,7 @@ def check_options(parser: ArgumentParser, words: Iterable[str]) -> None:
         PTQ4VMError: An option doesn't exist, or its value has another type.
     """
     parser.allow_abbrev = False  # --block_step is a mistake
-    for name in _data_arguments():
-        parser.add_argument(f"--data.{name}", nargs="?")
+    add_data_names(parser)
     checked = []
     awaits_value = False  # after an option that is left out
     for word in words:
@@ -38,9 +37,10 @@ def check_options(parser: ArgumentParser, words: Iterable[str]) -> None:
     parser.parse_args(checked)
 
 
-def _data_arguments() -> list[str]:
-    """Read the arguments of the datamodule in its source code, since it is a class of Lightning."""
+def add_data_names(parser: ArgumentParser) -> None:
+    """Add the datamodule's arguments, read in its source code since it is a class of Lightning."""
     source = (Path(__file__).parents[1] / "data" / "datamodule.py").read_text(encoding="utf-8")
     functions = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.FunctionDef)]
     (constructor,) = [function for function in functions if function.name == "__init__"]
-    return [argument.arg for argument in constructor.args.args[1:]]
+    for argument in constructor.args.args[1:]:
+        parser.add_argument(f"--data.{argument.arg}", nargs="?")

@@ -88,7 +88,7 @@ def run_quantize(args: list[str]) -> None:
     configurations = _as_words(files, own_clips=named.data is not None)
     words = configurations if named.help else [*configurations, *_expand(named, rest, files)]
     words = by_todays_names("quantize", words)
-    check_options(make_parser(), words)
+    check_options(make_options(), words)
     from ptq4vm.cli import quantize_job  # Lightning takes seconds to import
 
     if named.help:
@@ -97,7 +97,7 @@ def run_quantize(args: list[str]) -> None:
         quantize_job.run_job(words, named.verbose)
 
 
-def make_parser() -> ArgumentParser:
+def make_options() -> ArgumentParser:
     """Return the parser of all settings but ``data`` and ``trainer``, which need Lightning."""
     parser = ArgumentParser(prog="ptq4vm quantize", epilog=TRUST, description=run_quantize.__doc__)
     parser.add_argument(

@@ -14,7 +14,7 @@ from ptq4vm import distributed
 from ptq4vm.cli.common import built, console, parse_settings, parse_size
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.cli.quantize import GROUPS, make_parser
+from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
 from ptq4vm.data import Builtin, VideoMattingDataModule
 from ptq4vm.earlier.command_line import help_on_earlier
@@ -173,7 +173,7 @@ def print_result(result: QuantizeResult, verbose: bool = False) -> None:
 
 
 def _settings() -> ArgumentParser:
-    parser = make_parser()
+    parser = make_options()
     for group in ("data", "trainer"):
         _add_group(parser, group)
     return parser

@@ -15,10 +15,10 @@ from ptq4vm.settings.qconfig import QConfig, canonical_bits
 def run_sensitivity(args: list[str]) -> None:
     """Measure the sensitivity of each layer, and write a table and a chart."""
     if not ({"-h", "--help"} & set(args) or configurations_in(args)):  # which may name the model
-        check_options(_make_parser(), args)
+        check_options(make_options(), args)
     from ptq4vm.data import VideoMattingDataModule
 
-    parser = _make_parser()
+    parser = make_options()
     skipped = {"batch_size", "steps_per_epoch"}
     parser.add_class_arguments(VideoMattingDataModule, "data", skip=skipped)
     config = vars(parse_settings(parser, args))
@@ -26,7 +26,7 @@ def run_sensitivity(args: list[str]) -> None:
     _sensitivity(**config)
 
 
-def _make_parser() -> ArgumentParser:
+def make_options() -> ArgumentParser:
     parser = make_parser(_sensitivity, "data", "qconfig")
     parser.epilog = TRUST
     parser.add_argument(

@@ -144,3 +144,18 @@ def run_quantize_job(args: list[str], size: str | None, tolerance: float) -> Non
 def add_size_option(parser: Any) -> None:
     """Write parser.add_argument("--size")."""
     parser.add_argument("--size", type=str, required=True, help="height x width, e.g. 288x512")
+
+
+def list_settings(command: str) -> set[str]:
+    """Write ptq4vm COMMAND --print_config."""
+    parser = todays(f"cli.{command}").make_options()
+    todays("cli.early_check").add_data_names(parser)
+    return {name for name, _ in parser.get_defaults().items()}
+
+
+def require_settings(command: str, words: Iterable[str]) -> None:
+    """Write nothing: the commands check their options."""
+    settings = list(words)
+    if command == "sensitivity" and (not settings or settings[0].startswith("--")):
+        settings.insert(0, "MODEL")
+    todays("cli.early_check").check_options(todays(f"cli.{command}").make_options(), settings)

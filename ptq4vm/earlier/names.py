@@ -15,6 +15,7 @@ _CAME_FROM = {
     "earlier.functions": (
         "export export.onnx former_names graph.equalize inference inference.runner "
         "mixed_precision cli.common:add_size_option cli.quantize_job:run=run_quantize_job "
+        "cli.setting_names:list_settings,require_settings "
         "data.builtin:cut_out_portrait data.files:files_fingerprint data.storage:is_whole "
         "earlier.stored:numbered "
         "graph:float_twin_ graph.convert:float_twin_ models.module_network:as_traced "

@@ -4,7 +4,7 @@ import pytest
 from jobs import refused
 
 from ptq4vm.cli.early_check import check_options
-from ptq4vm.cli.quantize import make_parser
+from ptq4vm.cli.quantize import make_options
 from ptq4vm.errors import PTQ4VMError
 
 TINY = "--model BlockReconstructionModule --model.network tiny"
@@ -47,6 +47,6 @@ def test_a_mistyped_setting_of_a_file_is_answered_in_a_line(tmp_path, capsys):
     ],
 )
 def test_the_early_check_leaves_options_to_lightning(line):
-    check_options(make_parser(), line.split())
+    check_options(make_options(), line.split())
     with pytest.raises(PTQ4VMError, match="--gac_epochs"):
-        check_options(make_parser(), [*line.split(), "--gac_epochs", "many"])
+        check_options(make_options(), [*line.split(), "--gac_epochs", "many"])

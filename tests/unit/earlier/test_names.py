@@ -9,6 +9,7 @@ import pytest
 
 import ptq4vm
 from ptq4vm.earlier import names
+from ptq4vm.errors import PTQ4VMError
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"
 
@@ -29,3 +30,14 @@ def test_every_public_name_is_found():
         module = import_module(path)
         missing = [name for name in public_names.split() if not hasattr(module, name)]
         assert not missing, path
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("command", ["quantize", "sensitivity"])
+def test_names_of_settings_are_listed_and_checked(command):
+    from ptq4vm.cli.setting_names import list_settings, require_settings
+
+    assert list_settings(command) >= {"output", "data.height", "qconfig.placement"}
+    require_settings(command, ["--data.height", "64"])
+    with pytest.raises(PTQ4VMError, match=r"--data\.height"):
+        require_settings(command, ["--data.hieght", "64"])
