@@ -27,6 +27,7 @@ def run_sensitivity(args: list[str]) -> None:
 
 
 def make_options() -> ArgumentParser:
+    """Return the parser of all settings but ``data``, which needs Lightning."""
     parser = make_parser(_sensitivity, "data", "qconfig")
     parser.epilog = TRUST
     parser.add_argument(
