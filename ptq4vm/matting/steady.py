@@ -21,6 +21,8 @@ _LATE, _ROOM = 1.15, 0.85
 """In intervals of the camera: time for a frame that is too long, and that another side may need."""
 _PATIENCE, _LONGEST = 2.0, 60.0
 """Seconds after which a larger side is tried: at first, and at most."""
+_FADE = 10
+"""Frames over which alpha fades from that of one side to that of another."""
 _FEWEST = 5
 """Least number of frames whose median time counts; else those of the last second."""
 
@@ -101,6 +103,8 @@ class SteadyModel:
         # All stay open: a smaller side is needed when the machine has no time to open it.
         self._opened = {self.side: self._pool.submit(self._open, self.side)}
         self._opened[self.side].result()
+        self._fading = 0
+        self._difference: Any = None
 
     def _open(self, side: int) -> OpenedModel:
         return self._model.open(self._size, side / max(self._size), "alpha", self._threads)
@@ -111,12 +115,20 @@ class SteadyModel:
         fgr, pha, state = self._opened[self.side].result()(frame, state)
         if self._chooser.side == self.side:
             self._chooser.add(time.perf_counter() - start)
+        if self._fading:
+            share = self._fading / (_FADE + 1)
+            pha = np.asarray(cv2.addWeighted(pha, 1, self._difference, share, 0, dtype=cv2.CV_8U))
+            self._fading -= 1
         side = self._chooser.side
         if side not in self._opened:
             self._opened[side] = self._pool.submit(self._open, side)
         if side != self.side and self._opened[side].done():
-            self.side = side
-            state = resize_state(state, self._opened[side].result().state_shapes)
+            # Sizes may disagree about a hand or an arm, which would vanish from one frame to the
+            # next. Only this frame is matted at both: the machine may be too busy for more.
+            opened = self._opened[side].result()
+            _, new_pha, state = opened(frame, resize_state(state, opened.state_shapes))
+            self.side, self._fading = side, _FADE
+            self._difference = pha.astype(np.int16) - new_pha
         return fgr, pha, state
 
     def close(self) -> None:

@@ -87,6 +87,23 @@ def test_no_frame_waits_for_a_size(exported, monkeypatch):
     steady.close()
 
 
+def test_alpha_fades_between_sizes_that_disagree(monkeypatch):
+    def open_size(self, side):
+        def opened(frame, state):
+            return frame, np.full((4, 4), 220 if side == 192 else 0, np.uint8), []
+
+        opened.state_shapes = []
+        return opened
+
+    monkeypatch.setattr(SteadyModel, "_open", open_size)
+    monkeypatch.setattr(SideChooser, "add", lambda self, _: setattr(self, "side", 256))
+    steady = SteadyModel(None, (720, 1280), 1, INTERVAL)
+    while steady.side == 192:
+        steady(None, [])
+    assert [steady(None, [])[1][0, 0] for _ in range(12)] == [*range(200, -1, -20), 0]
+    steady.close()
+
+
 def test_the_status_has_rate_delay_and_working_size(exported, video, monkeypatch):
     monkeypatch.setattr(_Meter, "add", lambda self, now, delay: "25 frames per second")
     shown, lines = [], []
