@@ -187,7 +187,7 @@ def test_rounding_each_result_is_what_float16_does(script):
         float32 = network.unroll(src[None]).pha[0]
         float16 = to_float16(network).unroll(src[None].half()).pha[0]
         rounded = script("gpu_float16").matte_in_float16(network, src)
-    assert (rounded - float16).abs().mean() < 0.3 * (float16 - float32).abs().mean()
+    assert 0 < (rounded - float16).abs().mean() < 0.3 * (float16 - float32).abs().mean()
 
 
 @pytest.mark.usefixtures("_tiny_for_rvm")
