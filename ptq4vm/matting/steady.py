@@ -22,9 +22,9 @@ _LATE, _ROOM = 1.15, 0.85
 _PATIENCE, _LONGEST = 2.0, 60.0
 """Seconds after which a larger side is tried: at first, and at most."""
 _FADE = 10
-"""Frames over which alpha fades from that of one side to that of another."""
+"""Frames over which alpha fades after a change of the working size."""
 _FEWEST = 5
-"""Least number of frames whose median time counts; else those of the last second."""
+"""The median time is taken over the last second, and over at least this many frames."""
 
 
 class SideChooser:
