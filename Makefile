@@ -1,5 +1,6 @@
 # `make demo` runs the main job on built-in data; `make test` runs the tests. Both make .venv first.
 # `make stress` runs the random and exhaustive tests, before a release.
+# `make test-windows` and `make test-arm` run a short check under Wine and QEMU, before a release.
 # `make results` measures the tables of docs/results.md on public data that it fetches, or on a folder of yours, with
 # DATA=folder [VIDEOS=subfolder]. That takes hours; SCALE=1/50 is a trial. `make bench` measures speed.
 # `make gpu [MINUTES=20]` runs and measures what only a GPU can show.
@@ -9,7 +10,7 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test stress lint docs results bench gpu paper clean
+.PHONY: demo test stress test-windows test-arm lint docs results bench gpu paper clean
 
 demo: $(VENV)/installed
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
@@ -20,6 +21,12 @@ test: $(VENV)/installed-test
 
 stress: $(VENV)/installed-test
 	$(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal -m stress
+
+test-windows: $(VENV)/installed
+	tests/machines/windows.sh $(BIN)
+
+test-arm: $(VENV)/installed-test
+	tests/machines/arm.sh $(BIN)
 
 lint: $(VENV)/installed-dev
 	$(BIN)/ruff check .
