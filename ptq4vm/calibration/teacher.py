@@ -8,10 +8,10 @@ from torch import Tensor
 from torch.utils.data import get_worker_info
 
 from ptq4vm.graph import fold_batch_norm_
-from ptq4vm.matting.model import auto_downsample_ratio
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
+from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import MattingOutput, RecurrentState, Teacher
 
 _FINDER = "rvm_mobilenetv3"

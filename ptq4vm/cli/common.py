@@ -14,8 +14,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, TimeRemainingColumn
 from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.words import configurations_first
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.model import WORKING_SIDE, Ratio
+from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
+from ptq4vm.settings.frames import WORKING_SIDE
 from ptq4vm.terminal import plain_console, text_column
 from ptq4vm.video.frames import require_size
 from ptq4vm.yaml_files import parse_yaml

@@ -11,8 +11,9 @@ from typing import Any, Literal
 from ptq4vm.cli.common import command, console, make_parser, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
+from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.progress import WorkBar
-from ptq4vm.settings.export import OBS_SIZE, ExportOptions, require_runtime
+from ptq4vm.settings.export import OBS_SIZE, ExportOptions
 
 
 def run_export(args: list[str]) -> None:

@@ -14,8 +14,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.clip import ClipResult
 from ptq4vm.matting.jobs import MatteSettings, matte_clips, name_outputs
 from ptq4vm.matting.live import Screen, matte_live
-from ptq4vm.matting.model import Backend, Ratio
-from ptq4vm.matting.opening import Precision, RuntimeName, open_model
+from ptq4vm.matting.model import Backend, Precision, Ratio
+from ptq4vm.matting.opening import RuntimeName, open_model
 from ptq4vm.matting.outputs import MatteOutputs
 from ptq4vm.progress import SteadyProgress
 from ptq4vm.terminal import text_column

@@ -11,7 +11,7 @@ from ptq4vm.cli.common import TRUST, parse_size
 from ptq4vm.cli.early_check import check_options
 from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.own_files import find_classes_beside
-from ptq4vm.matting.runtimes import RUNTIMES
+from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.recipes import (
     DEFAULT_RECIPE,
     find_recipe,
@@ -21,7 +21,6 @@ from ptq4vm.recipes import (
     settings_of_run,
     with_bases,
 )
-from ptq4vm.settings.export import require_runtime
 from ptq4vm.settings.quantize import QuantizeSettings
 
 GROUPS = ("data", "qconfig", "block_reconstruction", "gac", "trainer")

@@ -7,11 +7,11 @@ import torch
 from torch import Tensor
 
 from ptq4vm.data.files import require_one_size
-from ptq4vm.matting import alpha
+from ptq4vm.video import alpha
 
 
 def read_alpha(paths: Sequence[Path], clip: Sequence[Path]) -> Tensor:
-    """Read the alpha of some frames of a clip, as :func:`ptq4vm.matting.alpha.read_alpha` does.
+    """Read the alpha of some frames of a clip, as :func:`ptq4vm.video.alpha.read_alpha` does.
 
     Args:
         paths: Files of the frames.

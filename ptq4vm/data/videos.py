@@ -25,7 +25,7 @@ from ptq4vm.data.sources import ClipSource, DataSettings
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.model import auto_downsample_ratio
+from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import MattingClip
 from ptq4vm.video.cuts import MEMORY, CutDetector, find_cuts
 from ptq4vm.video.folders import list_clips

@@ -12,8 +12,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from ptq4vm import distributed
-from ptq4vm.matting.cpu import available_cores
-from ptq4vm.matting.memory import available_memory
+from ptq4vm.machine import available_cores, available_memory
 
 _SHARED_MEMORY = Path("/dev/shm")
 _USUAL = 4

@@ -31,12 +31,13 @@ if TYPE_CHECKING:  # also read below
     from ptq4vm.matting.description import METADATA, state_names
     from ptq4vm.matting.jobs import MatteSettings, matte_clips, matte_video, name_outputs
     from ptq4vm.matting.live import Screen, matte_live
-    from ptq4vm.matting.model import Ratio, auto_downsample_ratio
-    from ptq4vm.matting.opening import Precision, RuntimeName
+    from ptq4vm.matting.model import Precision, Ratio
+    from ptq4vm.matting.opening import RuntimeName
     from ptq4vm.matting.outputs import MatteOutputs
     from ptq4vm.matting.runner import MatteReport
     from ptq4vm.matting.runtimes import RUNTIMES, Runtime
     from ptq4vm.settings.export import OPSETS, ExportOptions, TargetName
+    from ptq4vm.settings.frames import auto_downsample_ratio
     from ptq4vm.settings.targets import TARGETS, Target, find_target
 
 __all__ = [

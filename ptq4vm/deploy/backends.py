@@ -22,22 +22,21 @@ from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.deploy.exported import ExportedNetwork, one_thread
 from ptq4vm.errors import ModelError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
-from ptq4vm.matting.cache import cached_path, remove_oldest_models
-from ptq4vm.matting.description import MaskUse, OutputNames, is_exported
+from ptq4vm.matting.cache import cache_key, cached_path, remove_oldest_models
+from ptq4vm.matting.description import is_exported
 from ptq4vm.matting.model import (
-    WORKING_SIDE,
     Backend,
     ExportedModel,
     MatteFunction,
+    Precision,
     Ratio,
     State,
-    auto_downsample_ratio,
     require_ratio,
 )
-from ptq4vm.matting.opening import Precision, cache_key
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import pick_device
 from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.frames import WORKING_SIDE, MaskUse, OutputNames, auto_downsample_ratio
 from ptq4vm.types import FrameModel, MattingOutput
 from ptq4vm.video.frames import Frame
 

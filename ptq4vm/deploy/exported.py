@@ -15,19 +15,12 @@ from torch import Tensor
 from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions
-from ptq4vm.matting.description import METADATA, REMEDY, Description
+from ptq4vm.matting.description import METADATA, REMEDY
 from ptq4vm.matting.model import ExportedModel, OpenedModel
-from ptq4vm.models.base import MattingModel, unroll_frames
-from ptq4vm.models.registry import create_described, require_own
+from ptq4vm.models.base import unroll_frames
+from ptq4vm.models.registry import require_own
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair
 from ptq4vm.types import MattingOutput, NetworkFacts, RecurrentState
-
-
-def network_of(description: Description, path: Path) -> MattingModel:
-    """Create the network of an exported model, with any weights."""
-    ratio = description["downsample_ratio"]
-    arguments = {**description["arguments"], "downsample_ratio": ratio}
-    return create_described(description["network"], arguments, path)
 
 
 def amend_description(model: onnx.ModelProto, **values: object) -> None:

@@ -11,10 +11,11 @@ from torch import Tensor
 
 from ptq4vm.deploy.simplify import parse_nodes, rename, set_nodes, store
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import Layout, Mattes, OutputNames, state_names
+from ptq4vm.matting.description import Layout, Mattes, state_names
 from ptq4vm.models import RobustVideoMatting
 from ptq4vm.models.base import MattingModel
 from ptq4vm.settings.export import OBS_SIZE, LayoutName
+from ptq4vm.settings.frames import OutputNames
 
 _MATTES: dict[str, Mattes] = {"both": ("fgr", "pha"), "alpha": ("pha",)}
 _OBS_SHAPES = [

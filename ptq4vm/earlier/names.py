@@ -26,12 +26,14 @@ _CAME_FROM = {
         "deploy.frames deploy.opening deploy.outputs deploy.runner inference inference.runner "
         "cli.devices:open_model matting.cache:model_cache"
     ),
-    "earlier.stored": "earlier.stored:present=upgrade",
+    "earlier.stored": (
+        "earlier.stored:present=upgrade deploy.exported:network_of "
+        "matting.pytorch:state_shapes_by_network"
+    ),
     "earlier.names": (
         "deploy.encodings:ENCODINGS_VERSION deploy.layout:Matte deploy.options:BITS_OUTSIDE"
     ),
     # ---- today's modules ----
-    "matting.alpha": "data.true_alpha:find_white,read_levels",
     "calibration": "phases:make_teacher phases.base:make_teacher,teacher_key",
     "calibration.sensitivity": (
         "calibration.layer_errors sensitivity "
@@ -104,7 +106,8 @@ _CAME_FROM = {
     ),
     "matting.runner": "deploy.runner",
     "matting.runtimes": (
-        "deploy.runtimes deploy.runtimes:RUNTIMES,import_runtime,checking_runtime=choose_runtime"
+        "deploy.runtimes deploy.runtimes:RUNTIMES,import_runtime,checking_runtime=choose_runtime "
+        "settings.export:require_runtime"
     ),
     "metrics.functional": "metrics.gradient",
     "models.download": "models.weights:WEIGHTS,WeightSource,fetch_weights",
@@ -160,6 +163,7 @@ _CAME_FROM = {
     "settings.targets": "deploy.options export.targets deploy.targets:TARGETS,find_target",
     "torch_files": "reading:load_safetensors",
     "video": "inference inference.video_io video:COLOURS=COLORS",
+    "video.alpha": "matting.alpha data.true_alpha:find_white,read_levels",
     "video.backgrounds": (
         "inference.backgrounds video.backgrounds:COLOURS=COLORS,parse_colour=parse_color"
     ),

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from ptq4vm.earlier import stored_runs
+from ptq4vm.earlier.names import todays
 from ptq4vm.earlier.settings import todays_qconfig
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import read_json, validate
@@ -275,3 +276,20 @@ _TRANSLATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     "sensitivity": (stored_runs.sensitivity,),
 }
 """For each kind of file, the translations from format 1 to 2, from 2 to 3, and so on."""
+
+
+def state_shapes_by_network(
+    description: Mapping[str, Any], path: Path, size: tuple[int, int]
+) -> list[tuple[int, ...]]:
+    """Return the shapes of the states of an exported model that doesn't describe them."""
+    import torch
+
+    network = network_of(description, path)
+    src = torch.zeros(1).expand(description["layout"].batch, 3, *size)  # which takes no memory
+    return [tuple(state.shape) for state in network.initial_state(src)]
+
+
+def network_of(description: Mapping[str, Any], path: Path) -> Any:
+    """Create the network of an exported model, with any weights."""
+    arguments = {**description["arguments"], "downsample_ratio": description["downsample_ratio"]}
+    return todays("models.registry").create_described(description["network"], arguments, path)

@@ -31,7 +31,7 @@ from ptq4vm.graph.convert import (
 from ptq4vm.graph.loading import add_description, find_checkpoint, load_fit, load_model
 from ptq4vm.graph.multiplications import float_multiplications
 from ptq4vm.graph.trace import TracedLayer, trace
-from ptq4vm.matting.opening import FINAL_CHECKPOINT
+from ptq4vm.model_files import FINAL_CHECKPOINT
 
 __all__ = [
     "FINAL_CHECKPOINT",

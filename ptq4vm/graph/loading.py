@@ -16,7 +16,7 @@ from ptq4vm.graph.checkpoint import (
     require_calibrated,
 )
 from ptq4vm.graph.convert import quantized_layers
-from ptq4vm.matting.opening import FINAL_CHECKPOINT, find_checkpoint
+from ptq4vm.model_files import FINAL_CHECKPOINT, find_checkpoint
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described

@@ -5,8 +5,12 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from ptq4vm.digests import digest_file
 from ptq4vm.files import cache_folder
+from ptq4vm.model_files import find_checkpoint
 
+_PUBLISHED = ("rvm_mobilenetv3", "rvm_resnet50")
+"""Models whose weights are downloaded by name."""
 _KEPT = 2e9
 """Maximum bytes in the folder; the oldest files are removed."""
 _ABOVE_EXPORTS = ("cli", "pipeline", "phases", "reporting", "calibration")
@@ -37,3 +41,11 @@ def remove_oldest_models() -> None:
             room -= path.stat().st_size
             if room < 0:
                 path.unlink()
+
+
+def cache_key(model: Path, network: str) -> str | None:
+    """Return a text for each model that is loaded by name or from a file; None for others."""
+    if str(model) in _PUBLISHED:
+        return str(model)
+    path = find_checkpoint(model)
+    return f"{network}-{digest_file(path)}" if path.is_file() else None

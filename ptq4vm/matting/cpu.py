@@ -1,13 +1,12 @@
 """Cores and instructions of this machine's CPU."""
 
-import math
-import os
 from importlib import import_module
 from pathlib import Path
 
 import numpy as np
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.machine import available_cores
 
 
 def count_threads(threads: int | None) -> int:
@@ -17,33 +16,6 @@ def count_threads(threads: int | None) -> int:
     if threads < 1:
         raise PTQ4VMError(f"Expected at least one thread, got {threads}. Leave it out for all.")
     return threads
-
-
-def available_cores() -> int:
-    """Return the number of cores that this process may use.
-
-    Containers limit the CPU time of a process group, and leave all cores visible to it.
-    """
-    cores = os.cpu_count() or 1
-    if hasattr(os, "sched_getaffinity"):  # on Linux
-        cores = len(os.sched_getaffinity(0))
-    limit = _container_limit()
-    return cores if limit is None else min(cores, limit)
-
-
-def _container_limit(root: Path = Path("/sys/fs/cgroup")) -> int | None:
-    """Return the number of cores whose time the container may use, rounded up; None for all."""
-    try:
-        quota, period = (root / "cpu.max").read_text().split()  # version 2
-    except (OSError, ValueError):
-        try:
-            quota = (root / "cpu/cpu.cfs_quota_us").read_text()  # version 1
-            period = (root / "cpu/cpu.cfs_period_us").read_text()
-        except OSError:
-            return None
-    if quota == "max" or int(quota) <= 0:
-        return None
-    return math.ceil(int(quota) / int(period))
 
 
 def integer_instructions() -> str:

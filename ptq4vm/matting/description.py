@@ -13,6 +13,7 @@ from typing_extensions import TypedDict
 from ptq4vm.earlier.stored import NUMBER, upgrade
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
 from ptq4vm.files import parse_json, validate
+from ptq4vm.settings.frames import Bits, MaskUse
 
 METADATA = "ptq4vm"
 """Metadata key of the JSON description of an exported model."""
@@ -20,11 +21,7 @@ FORMAT_VERSION = 4
 """Format of models that take a mask. Others are of format 3, which earlier versions read too."""
 REMEDY = "Export it again."
 
-OutputNames = Literal["both", "alpha"]
 Mattes = tuple[Literal["fgr"], Literal["pha"]] | tuple[Literal["pha"]]
-Bits = Literal[8, 32]
-MaskUse = Literal["first", "each"]
-"""Frames with which a model takes a mask of the people: the first frame, or each frame."""
 
 
 def state_names(count: int) -> tuple[tuple[str, ...], tuple[str, ...]]:

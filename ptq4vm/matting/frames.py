@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.model import Ratio
-from ptq4vm.matting.opening import Precision, open_model
+from ptq4vm.matting.model import Precision, Ratio
+from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.outputs import Matte
 from ptq4vm.matting.runner import ReadFrame, matte_frames
 from ptq4vm.video.cuts import Cuts, cut_test

@@ -14,13 +14,13 @@ from typing import Any
 from ptq4vm.errors import OutputError, PTQ4VMError, SourceError
 from ptq4vm.matting.clip import ClipJob, ClipResult, hash_file
 from ptq4vm.matting.cpu import count_threads
-from ptq4vm.matting.description import OutputNames
 from ptq4vm.matting.masks import check_mask
 from ptq4vm.matting.memory import count_fitting
-from ptq4vm.matting.model import Backend, MatteFunction, Ratio, ratio_for
-from ptq4vm.matting.opening import Precision, open_model
+from ptq4vm.matting.model import Backend, MatteFunction, Precision, Ratio, ratio_for
+from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.outputs import CutoutAlpha, MatteOutputs
 from ptq4vm.matting.runner import MatteReport
+from ptq4vm.settings.frames import OutputNames
 from ptq4vm.video.folders import list_clips, name_clips
 from ptq4vm.video.frames import MAX_PIXELS
 from ptq4vm.video.images import holds_image

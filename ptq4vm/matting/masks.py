@@ -9,10 +9,10 @@ import cv2
 import numpy as np
 
 from ptq4vm.errors import PTQ4VMError, SourceError
-from ptq4vm.matting.alpha import read_alpha
-from ptq4vm.matting.description import MaskUse
 from ptq4vm.matting.model import MatteFunction, State
 from ptq4vm.matting.runner import ReadFrame
+from ptq4vm.settings.frames import MaskUse
+from ptq4vm.video.alpha import read_alpha
 from ptq4vm.video.frames import Frame, FrameReader
 from ptq4vm.video.images import ImageReader, list_frames
 from ptq4vm.video.videos import open_frames
@@ -40,7 +40,7 @@ class Masks:
 
     Args:
         path: Picture of the first frame's mask, or a video or a folder with the mask of each frame.
-            Pictures may be saved in all ways that :mod:`ptq4vm.matting.alpha` reads.
+            Pictures may be saved in all ways that :mod:`ptq4vm.video.alpha` reads.
         use: Frames with which the model takes a mask.
         reader: The video.
 

@@ -10,19 +10,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ptq4vm.digests import content_digest
+from ptq4vm.earlier.stored import state_shapes_by_network
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions
 from ptq4vm.matting.description import (
     REMEDY,
     Description,
-    MaskUse,
-    OutputNames,
     read_description,
     state_names,
     state_shapes,
     working_size,
 )
-from ptq4vm.matting.pytorch import state_shapes_by_network
 from ptq4vm.matting.runtimes import (
     Array,
     ModelSettings,
@@ -31,12 +29,13 @@ from ptq4vm.matting.runtimes import (
     naming_model,
     open_session,
 )
+from ptq4vm.settings.frames import MaskUse, OutputNames, auto_downsample_ratio
 from ptq4vm.video.frames import Frame
 
-WORKING_SIDE = 512
-"""Length in pixels of a frame's longer side at which models work, as RVM's authors advise."""
 Ratio = float | Literal["auto"]
 """Downsample ratio in (0, 1], or ``auto`` for :func:`auto_downsample_ratio`."""
+Precision = Literal["float32", "float16"]
+"""Numbers in which PyTorch computes a float model."""
 State = Any
 """Recurrent state, as the backend keeps it."""
 MatteFunction = Callable[[Frame, State | None], tuple[Frame, Frame, State]]
@@ -88,11 +87,6 @@ class Backend(Protocol):
             streams: number of your threads that call the function at a time, each with its clip.
                 More may call it too, but the first frame of each takes longer.
         """
-
-
-def auto_downsample_ratio(height: int, width: int) -> float:
-    """Return the ratio for a longer side of 512 pixels, at most 1; recommended by RVM."""
-    return min(WORKING_SIDE / max(height, width), 1.0)
 
 
 def ratio_for(size: tuple[int, int], ratio: Ratio, working_size: int | None) -> Ratio:

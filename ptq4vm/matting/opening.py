@@ -10,20 +10,15 @@ from typing import Any, Literal
 
 from ptq4vm.digests import digest_file
 from ptq4vm.errors import ModelError
-from ptq4vm.matting.cache import cached_path
+from ptq4vm.matting.cache import cache_key, cached_path
 from ptq4vm.matting.description import is_exported, read_description
-from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel
+from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
 from ptq4vm.matting.runtimes import Runtime
+from ptq4vm.model_files import FINAL_CHECKPOINT, MODEL_FILE, find_checkpoint
 
 RuntimeName = Runtime | Literal["pytorch"]
 """Runtime of an exported model, or PyTorch, where quantization is simulated."""
-Precision = Literal["float32", "float16"]
-"""Numbers in which PyTorch computes a float model."""
-FINAL_CHECKPOINT = "quantized.safetensors"
-"""Name of the finished quantized checkpoint in a run folder."""
-MODEL_FILE = "model.onnx"
-"""Name of the exported model next to it."""
 _DEVICES = Path("/dev")
 _GPU_FILES = (
     "nvidiactl",  # nvidia0 may be missing: containers have the host's numbers
@@ -33,8 +28,6 @@ _GPU_FILES = (
     "kfd",  # of AMD
 )
 """Files that the drivers of GPUs make in Linux."""
-_PUBLISHED = ("rvm_mobilenetv3", "rvm_resnet50")
-"""Models whose weights are downloaded by name."""
 
 
 def open_model(
@@ -123,36 +116,3 @@ def find_exported(model: Path, network: str) -> Path | None:
     with suppress(OSError):  # in a cache that can only be read
         os.utime(path)
     return path
-
-
-def cache_key(model: Path, network: str) -> str | None:
-    """Return a text for each model that is loaded by name or from a file; None for others."""
-    if str(model) in _PUBLISHED:
-        return str(model)
-    path = find_checkpoint(model)
-    return f"{network}-{digest_file(path)}" if path.is_file() else None
-
-
-def find_checkpoint(path: Path) -> Path:
-    """Return the finished checkpoint of a run folder; any other path unchanged.
-
-    Earlier fits wrote it into the folder itself, today's into one for each start: the path of a
-    missing one is that of the newest below its folder.
-
-    Raises:
-        ModelError: the folder has none, or several.
-    """
-    if path.name == FINAL_CHECKPOINT and not path.exists():
-        below = path.parent.rglob(FINAL_CHECKPOINT)
-        return max(below, key=lambda checkpoint: checkpoint.stat().st_mtime, default=path)
-    if not path.is_dir():
-        return path
-    checkpoints = sorted(path.rglob(FINAL_CHECKPOINT))
-    if len(checkpoints) == 1:
-        return checkpoints[0]
-    if checkpoints:
-        folders = ", ".join(str(checkpoint.parent) for checkpoint in checkpoints)
-        raise ModelError(f"{path} has several models. Choose one of {folders}.", path)
-    raise ModelError(
-        f"{path} has no finished {FINAL_CHECKPOINT}. Finish the run with `ptq4vm quantize`.", path
-    )

@@ -12,7 +12,7 @@ import cv2
 import numpy as np
 
 from ptq4vm.errors import OutputError, PTQ4VMError
-from ptq4vm.matting.description import OutputNames
+from ptq4vm.settings.frames import OutputNames
 from ptq4vm.video.backgrounds import Background, parse_color
 from ptq4vm.video.frames import Frame, FrameReader, FrameWriter
 from ptq4vm.video.reader import VideoReader

@@ -1,22 +1,8 @@
-"""The only way from matting to PyTorch: a GPU, models without an export, and their details."""
+"""The only way from matting to PyTorch: for a GPU, and for models without an export."""
 
-from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import ModelError
-from ptq4vm.matting.description import Description
-
-
-def state_shapes_by_network(
-    description: Description, path: Path, size: tuple[int, int]
-) -> list[tuple[int, ...]]:
-    """Return the shapes of the states of an earlier file that doesn't describe them."""
-    import torch
-
-    from ptq4vm.deploy.exported import network_of
-
-    src = torch.zeros(1).expand(description["layout"].batch, 3, *size)  # which takes no memory
-    return [tuple(state.shape) for state in network_of(description, path).initial_state(src)]
 
 
 def open_in_pytorch(model: Any, **options: Any) -> Any:

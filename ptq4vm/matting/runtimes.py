@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Literal, get_args
@@ -375,3 +376,17 @@ def is_installed(runtime: str) -> bool:
         return hasattr(import_runtime(runtime), "__version__")
     except PTQ4VMError:
         return False
+
+
+def require_runtime(target: str) -> None:
+    """Check that the runtime of a target is installed, without importing PyTorch.
+
+    Exported files are compared with PyTorch in this runtime. It is ONNX Runtime for targets that
+    have none of their own: ``tensorrt``, ``qonnx`` and ``aimet``.
+
+    Raises:
+        PTQ4VMError: it isn't installed; the message names the extra of ptq4vm that installs it.
+    """
+    if target == "executorch" and find_spec(target) and find_spec("executorch.runtime"):
+        return  # importing it takes ten seconds
+    import_runtime(target if target in RUNTIMES else "onnxruntime")

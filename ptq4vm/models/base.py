@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import MaskUse
+from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import FrameModel, MattingOutput, NetworkFacts, RecurrentState
 
 

@@ -13,7 +13,6 @@ from torch.nn.functional import interpolate
 
 from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import MaskUse
 from ptq4vm.models.base import MattingModel, frame_channels, never_in_place
 from ptq4vm.models.devices import full_float32
 from ptq4vm.models.frame_graph import FrameGraph
@@ -22,6 +21,7 @@ from ptq4vm.models.plain_layers import PlainWeights, add_layers, plain_copy, unw
 from ptq4vm.models.registry import register_copies
 from ptq4vm.models.states import InitialState, find_states, initial_state, state_at
 from ptq4vm.models.tracing import FixedBatch, describe_error, trace_frame
+from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import RecurrentState
 
 _MORE_SIZES = ((64, 32), (5, 3))

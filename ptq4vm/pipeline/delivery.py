@@ -25,7 +25,7 @@ from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.deploy.targets import misfits
 from ptq4vm.digests import digest_file
 from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
-from ptq4vm.matting.opening import MODEL_FILE
+from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.reporting import write_speeds
 from ptq4vm.reporting.run_folder import GPU, SPEED

@@ -14,7 +14,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
-from ptq4vm.matting.runtimes import RUNTIMES
+from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.phases import BlockReconstructionModule, BlockReconstructionSettings, GACModule
@@ -29,7 +29,7 @@ from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.quiet import quiet_lightning
 from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting.run_folder import read_run, record_end
-from ptq4vm.settings.export import TargetName, require_runtime
+from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
 from ptq4vm.video import require_size
 

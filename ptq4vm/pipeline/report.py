@@ -13,7 +13,8 @@ from ptq4vm.deploy import TARGETS, as_network, is_exported
 from ptq4vm.deploy.targets import misfits
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized
-from ptq4vm.matting.opening import MODEL_FILE, open_model
+from ptq4vm.matting.opening import open_model
+from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.result import QuantizeResult

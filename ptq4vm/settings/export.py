@@ -2,13 +2,11 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from importlib.util import find_spec
 from typing import Any, Literal, get_args
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import check_fields
-from ptq4vm.matting.description import Bits, OutputNames
-from ptq4vm.matting.runtimes import RUNTIMES, import_runtime
+from ptq4vm.settings.frames import Bits, OutputNames
 
 TargetName = Literal["onnxruntime", "openvino", "tensorrt", "executorch", "qonnx", "aimet"]
 LayoutName = Literal["ptq4vm", "rvm", "obs"]
@@ -48,20 +46,6 @@ def require_target(name: str) -> TargetName:
             return target  # type: ignore[no-any-return]
     names = ", ".join(get_args(TargetName))
     raise PTQ4VMError(f"Expected a target of {names}, got {name!r}. Choose one of those.")
-
-
-def require_runtime(target: TargetName) -> None:
-    """Check that the runtime of a target is installed, without importing PyTorch.
-
-    Exported files are compared with PyTorch in this runtime. It is ONNX Runtime for targets that
-    have none of their own: ``tensorrt``, ``qonnx`` and ``aimet``.
-
-    Raises:
-        PTQ4VMError: it isn't installed; the message names the extra of ptq4vm that installs it.
-    """
-    if target == "executorch" and find_spec(target) and find_spec("executorch.runtime"):
-        return  # importing it takes ten seconds
-    import_runtime(target if target in RUNTIMES else "onnxruntime")
 
 
 @dataclass(frozen=True)

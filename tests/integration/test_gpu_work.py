@@ -17,11 +17,11 @@ from pretend_device import pretend_gpus
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 from ptq4vm.deploy.backends import PyTorchBackend, to_float16
-from ptq4vm.matting.model import auto_downsample_ratio
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.registry import callers_models
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.frames import auto_downsample_ratio
 
 NETWORKS = ("rvm_mobilenetv3", "rvm_resnet50", "modnet")
 

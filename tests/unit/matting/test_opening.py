@@ -12,12 +12,13 @@ import torch
 from networks import Enlarged, PerFrame, calibrated
 from safetensors.torch import save_file
 
+from ptq4vm import machine
 from ptq4vm.deploy import any_size, as_network, backends, export_onnx
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.errors import ModelError, PTQ4VMError
-from ptq4vm.matting import ExportedModel, cpu, matte_video, open_model
+from ptq4vm.matting import ExportedModel, matte_video, open_model
 from ptq4vm.matting import model as matting_model
-from ptq4vm.matting.opening import find_checkpoint
+from ptq4vm.model_files import find_checkpoint
 from ptq4vm.quantizers import QConfig
 
 SIZE = 36, 52
@@ -222,7 +223,7 @@ def test_limits_of_containers(tmp_path, files, limit):
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert cpu._container_limit(tmp_path) == limit
+    assert machine._container_limit(tmp_path) == limit
 
 
 def test_float16_is_for_float_networks_in_pytorch(network):

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.alpha import read_levels
 from ptq4vm.video import open_frames
+from ptq4vm.video.alpha import read_levels
 from ptq4vm.video.images import read_image
 
 LIGHT = [0, 0.18, 0.5, 1, 40, np.inf, np.nan, -1]
