@@ -19,6 +19,24 @@ def recipes_folder() -> Path:
     return (installed if installed.is_dir() else _HERE.parent / "lightning_configs") / "quantize"
 
 
+def find_shipped(name: str, folder: Path = Path()) -> Path | None:
+    """Return the configuration in the package that a relative path stands for.
+
+    Args:
+        name: a path such as ``fit/biq.yaml`` or ``lightning_configs/fit/biq.yaml``.
+        folder: where the user's own file of this name would be, which takes precedence.
+
+    Returns:
+        The file; None if the user has one, or if the package has none.
+    """
+    configs = recipes_folder().parent
+    path = Path(name)
+    for shipped in configs.rglob("*.yaml"):
+        if path in (shipped.relative_to(configs), shipped.relative_to(configs.parent)):
+            return None if (folder / path).exists() else shipped
+    return None
+
+
 def list_recipes() -> dict[str, str]:
     """Return the first comment line of each recipe, by name."""
     summaries = {}
@@ -44,25 +62,25 @@ def find_recipe(name: str) -> Path:
 
 
 def find_configuration(name: str) -> Path:
-    """Return the file of a configuration: a file of the user's, or a recipe by its name.
+    """Return the file of a configuration: the user's, a shipped one, or a recipe by its name.
 
     Raises:
-        PTQ4VMError: There is neither.
+        PTQ4VMError: There is none.
     """
-    return Path(name) if Path(name).is_file() else find_recipe(name)
+    return Path(name) if Path(name).is_file() else find_shipped(name) or find_recipe(name)
 
 
 def with_bases(path: Path) -> list[Path]:
     """Return the files of a configuration: its chain of ``base`` files first, then ``path``.
 
-    A base is a file, relative to the one that names it, or the name of a recipe.
+    A base is a file, relative to the one that names it, a shipped file, or the name of a recipe.
 
     Raises:
         PTQ4VMError: The base is missing or circular.
     """
     files = [path]
     while isinstance(base := read_settings(files[0]).get("base"), str):
-        base_file = files[0].parent / base
+        base_file = find_shipped(base, files[0].parent) or files[0].parent / base
         if not base_file.is_file() and base in list_recipes():
             base_file = find_recipe(base)
         if not base_file.is_file() or base_file.resolve() in {path.resolve() for path in files}:

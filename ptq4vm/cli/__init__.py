@@ -23,7 +23,9 @@ from ptq4vm.cli.words import (
     with_home,
     with_long_config,
     with_plain_dashes,
+    with_shipped_configurations,
     with_underscores,
+    with_wildcards_expanded,
 )
 from ptq4vm.earlier.command_line import help_on_earlier, translate
 from ptq4vm.errors import PTQ4VMError, remedy
@@ -34,6 +36,8 @@ _HELP = """\
 Post-training quantization for video matting models.
 
 Quantize a model to 8 or 4 bits:
+  ptq4vm fit --config fit/biq.yaml            block reconstruction (BIQ), as a PyTorch Lightning fit
+  ptq4vm fit --config fit/gac.yaml            global calibration (GAC) of that model, the second fit
   ptq4vm quantize MODEL --data CLIPS          quantize, then report speed, size and difference
   ptq4vm adapt RUN CLIP                       fine-tune a quantized model on the clip to matte
   ptq4vm sensitivity MODEL                    measure how much each layer loses
@@ -52,7 +56,6 @@ Compare:
 Other commands:
   ptq4vm data FOLDER                          download public clips for calibration and evaluation
   ptq4vm weights MODEL                        download official weights
-  ptq4vm fit --config FILE                    run one phase of quantize as a PyTorch Lightning fit
   ptq4vm validate|test|predict --config FILE  the other commands of Lightning
 
 MODEL is rvm_mobilenetv3, rvm_resnet50, modnet, a weights file, or a run folder.
@@ -100,12 +103,8 @@ def main(args: list[str] | None = None) -> int:
         standard output was closed by its reader.
     """
     is_program = args is None
-    args = sys.argv[1:] if args is None else args
+    args = _begin_program() if args is None else args
     _, stopped = _COMMANDS.get(args[0] if args else "", ("", _AGAIN))
-    if is_program and sys.platform == "win32":  # else files and pipes can't take a Δ
-        sys.stdout.reconfigure(encoding="utf-8")
-    if is_program and "LOCAL_RANK" in os.environ:
-        import_module("ptq4vm.distributed").follow_starter()
     with _stopped_by_signals(is_program) as quiet, _own_warnings_in_one_line(), quiet_lightning():
         try:
             _run(args)
@@ -125,6 +124,24 @@ def main(args: list[str] | None = None) -> int:
     return 0 if args else _ERROR
 
 
+def _begin_program() -> list[str]:
+    """Set up a process whose program is ptq4vm, and return its arguments."""
+    program = sys.modules["__main__"]
+    if program.__spec__ is not None and program.__spec__.name == "__main__":
+        # On Windows, pip's ptq4vm.exe is a zip archive. Lightning starts further ranks by the name
+        # of the main module, and `python -m __main__` would fail.
+        program.__spec__ = find_spec("ptq4vm.__main__")
+        os.environ["PYTHONSAFEPATH"] = "1"  # or -m would prefer files of the working directory
+    if "LOCAL_RANK" in os.environ:
+        import_module("ptq4vm.distributed").follow_starter()
+    if sys.platform == "win32":
+        # Files and pipes get a code page, which has no Δ and only one alphabet.
+        for stream in (sys.stdout, sys.stderr):
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+        return with_wildcards_expanded(sys.argv[1:])
+    return sys.argv[1:]
+
+
 def _run(args: list[str]) -> None:
     args = with_plain_dashes(args)
     if not args or args[0] in ("-h", "--help"):
@@ -142,7 +159,7 @@ def _run(args: list[str]) -> None:
             return
         args = ["--help" if word == "--help=all" else word for word in args]
     words = with_long_config(args[1:]) if args[0] in _LIGHTNING else args[1:]
-    words = with_home(with_underscores(words))
+    words = with_shipped_configurations(with_home(with_underscores(words)))
     if args[0] != "quantize":  # which has a short form, and expands that first
         words = by_todays_names(args[0], words)
     module, function = _COMMANDS[args[0]][0].split(".")

@@ -1,11 +1,13 @@
 """Words of a command line, as the parsers of the commands expect them."""
 
+import glob
 import os
 import re
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.recipes import find_shipped
 
 _MAPPINGS = ("rows", "layer_bits", "dict_kwargs")
 """Settings below which users choose the names, which may have dashes."""
@@ -66,6 +68,30 @@ def with_home(words: Sequence[str]) -> list[str]:
         value = os.path.expanduser(value)  # noqa: PTH111  Path would drop a slash at the end
         expanded.append(f"{name}{equals}{value}")
     return expanded
+
+
+def with_wildcards_expanded(words: Sequence[str]) -> list[str]:
+    """Return the words with the matching paths for ``*`` and ``?``, which Windows shells leave.
+
+    Brackets are no wildcards on Windows. A pattern that matches nothing stays as it is.
+    """
+    expanded = []
+    for word in words:
+        is_pattern = not word.startswith("-") and ("*" in word or "?" in word)
+        paths = glob.glob(word.replace("[", "[[]")) if is_pattern else []  # noqa: PTH207
+        expanded += sorted(paths) or [word]
+    return expanded
+
+
+def with_shipped_configurations(words: Sequence[str]) -> list[str]:
+    """Return the words with the package's files for paths such as ``--config fit/biq.yaml``."""
+    found: list[str] = []
+    for word in words:
+        option = "--config=" if word.startswith("--config=") else ""
+        is_configuration = option or found[-1:] == ["--config"]
+        shipped = find_shipped(word.removeprefix(option)) if is_configuration else None
+        found.append(word if shipped is None else f"{option}{shipped}")
+    return found
 
 
 def configurations_first(words: Sequence[str]) -> list[str]:

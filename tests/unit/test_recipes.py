@@ -7,7 +7,7 @@ import pytest
 
 from ptq4vm import cli
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import find_recipe, list_recipes, read_recipe, with_bases
+from ptq4vm.recipes import find_recipe, find_shipped, list_recipes, read_recipe, with_bases
 
 ROOT = Path(__file__).parents[2]
 
@@ -21,6 +21,22 @@ def test_recipes_are_the_shipped_files_and_have_a_line_of_help():
 def test_an_unknown_recipe_is_refused_with_the_names_there_are():
     with pytest.raises(PTQ4VMError, match=r"demo, full, .*'w3a3'"):
         find_recipe("w3a3")
+
+
+def test_a_shipped_file_is_found_unless_the_user_has_one(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shipped = ROOT / "lightning_configs/fit/gac.yaml"
+    assert find_shipped("fit/gac.yaml") == find_shipped("lightning_configs/fit/gac.yaml") == shipped
+    assert find_shipped("fit/missing.yaml") is find_shipped("../setup.cfg") is None
+    (tmp_path / "fit").mkdir()
+    (tmp_path / "fit/gac.yaml").touch()
+    assert find_shipped("fit/gac.yaml") is None
+
+
+def test_a_base_can_be_a_shipped_file(tmp_path):
+    path = tmp_path / "mine.yaml"
+    path.write_text("base: lightning_configs/compare/methods.yaml\n")
+    assert with_bases(path)[-2] == ROOT / "lightning_configs/compare/methods.yaml"
 
 
 def test_settings_of_a_recipe_overrule_those_of_its_base(tmp_path):

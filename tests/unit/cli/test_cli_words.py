@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import zipfile
 from importlib.metadata import version
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from ptq4vm.cli.words import (
     with_long_config,
     with_plain_dashes,
     with_underscores,
+    with_wildcards_expanded,
 )
 
 
@@ -127,3 +129,52 @@ def test_a_file_name_in_another_encoding_reaches_the_command(monkeypatch):
 
     command(run_show)([name, "--alpha", name])
     assert seen == [Path(name)] * 2
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [
+        ("*.mp4 --alpha out", ["a.mp4", "b [1].mp4", "--alpha", "out"]),
+        ("?.mp4 *.mkv", ["a.mp4", "*.mkv"]),
+        ("*[1].mp4", ["b [1].mp4"]),
+        ("--bits [W8A8] --data.held_out [W*]", ["--bits", "[W8A8]", "--data.held_out", "[W*]"]),
+    ],
+)
+def test_wildcards_match_as_on_windows(typed, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("b [1].mp4", "a.mp4", "W"):
+        (tmp_path / name).touch()
+    assert with_wildcards_expanded(typed.split()) == expected
+
+
+def test_on_windows_the_program_expands_wildcards_and_writes_utf8(tmp_path):
+    (tmp_path / "\u89c6\u9891.mp4").touch()
+    code = "import sys, rich.console, ptq4vm.cli as cli; sys.platform = 'win32'; cli.main()"
+    environment = {**os.environ, "PYTHONIOENCODING": "cp1252"}
+    line = [sys.executable, "-c", code, "*.mp4"]
+    done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, check=True)
+    assert "Unknown command '\u89c6\u9891.mp4'" in done.stderr.decode()
+
+
+def test_further_ranks_can_be_started_from_the_windows_launcher(tmp_path):
+    """pip's ptq4vm.exe is an archive. Lightning starts ranks by the name of the main module."""
+    with zipfile.ZipFile(tmp_path / "ptq4vm.exe", "w") as launcher:
+        launcher.writestr(
+            "__main__.py",
+            "import subprocess, sys, ptq4vm.cli\n"
+            "ptq4vm.cli.main()\n"
+            "subprocess.run([sys.executable, '-m', __spec__.name, *sys.argv[1:]], check=True)\n",
+        )
+    (tmp_path / "yaml.py").write_text("raise SystemExit('a file of the working directory was run')")
+    line = [sys.executable, "ptq4vm.exe", "--version"]
+    assert subprocess.check_output(line, cwd=tmp_path, text=True).count("ptq4vm") == 2
+
+
+@pytest.mark.parametrize(
+    "typed", ["--config fit/qdrop.yaml", "-c=lightning_configs/fit/qdrop.yaml"]
+)
+def test_fit_finds_a_shipped_configuration_outside_a_checkout(typed, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SystemExit):
+        cli.main(["fit", *typed.split(), "--print_config"])
+    assert "BlockReconstructionModule" in capsys.readouterr().out
