@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -11,6 +10,7 @@ from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, values_by_frame
 from ptq4vm.reporting.run_folder import GPU, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
+from ptq4vm.terminal import format_command
 
 if TYPE_CHECKING:  # run folders are read without torch
     from ptq4vm.deploy import Speed
@@ -129,14 +129,15 @@ def summary_lines(run: RunFolder) -> list[str]:
 def next_command(run: RunFolder) -> str:
     """Return the command that mattes one of the run's clips, or any clip, with its first model."""
     model = run.folder if len(run.bits) == 1 else run.folder / run.bits[0].lower()
-    return f"ptq4vm matte {_example_clip(run)} --model {model}{_mask_option(run)} --alpha alpha.mp4"
+    options = ["--model", model, *_mask_option(run), "--alpha", "alpha.mp4"]
+    return format_command("ptq4vm", "matte", _example_clip(run), *options)
 
 
-def _mask_option(run: RunFolder) -> str:
+def _mask_option(run: RunFolder) -> list[str]:
     """Return the option for the mask of the people, if the model takes one."""
     path = run.folder / run.record.get("exported", {}).get(run.bits[0], "")
     mask = read_description(path).get("mask") if is_exported(path) else None
-    return {None: "", "first": " --mask first.png", "each": " --mask masks.mp4"}[mask]
+    return {None: [], "first": ["--mask", "first.png"], "each": ["--mask", "masks.mp4"]}[mask]
 
 
 def _example_clip(run: RunFolder) -> str:
@@ -150,4 +151,4 @@ def _example_clip(run: RunFolder) -> str:
     clips = [place] if place.is_file() else []
     for pattern in data.get("held_out", ()):
         clips += [*place.glob(pattern), *place.glob(f"{pattern}.*")]
-    return shlex.quote(str(clips[0])) if clips else "CLIP"
+    return str(clips[0]) if clips else "CLIP"

@@ -1,12 +1,18 @@
-"""Tests that external text is printed verbatim, without Rich markup."""
+"""Tests that external text is printed verbatim, without Rich markup, and of quoted commands."""
 
 import ast
+import json
+import subprocess
+import sys
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
 
 import ptq4vm
 from ptq4vm.pipeline.run import Run
 from ptq4vm.reporting import Fidelity, ResultRow, render_table
-from ptq4vm.terminal import plain_console
+from ptq4vm.terminal import format_command, plain_console
 
 NAMES = ("a[/b]c", "[red]x[/red]", ":warning:", "back\\")
 SOURCES = sorted(Path(ptq4vm.__file__).parent.rglob("*.py"))
@@ -47,3 +53,37 @@ def test_consoles_and_columns_are_made_in_one_place():
                 calls.add((path.name, node.func.id))
     places = {(file, name) for file, name in calls if name in ("Console", "TextColumn")}
     assert places == {("terminal.py", "Console"), ("terminal.py", "TextColumn")}
+
+
+def test_the_shell_of_this_system_passes_on_the_words_of_a_formatted_command():
+    words = [
+        "clips\\a.mp4",
+        "José 结果",
+        "a&b (1)",
+        "it's",
+        "a b\\",
+        'say "a"',
+        "#ff0000",
+        "a,b",
+        "",
+    ]
+    script = "import json, sys; print(json.dumps(sys.argv[1:]))"
+    command = format_command(sys.executable, "-c", script, *words)
+    assert json.loads(subprocess.check_output(command, shell=True)) == words
+
+
+@pytest.mark.parametrize(
+    ("word", "in_cmd", "in_powershell"),
+    [
+        ("C:\\clips\\é.mp4", "C:\\clips\\é.mp4", "C:\\clips\\é.mp4"),
+        ("my clips\\", '"my clips\\\\"', '"my clips\\\\"'),
+        ("a;b", '"a;b"', '"a;b"'),
+        ("it's $5", '"it\'s $5"', "'it''s $5'"),
+    ],
+)
+def test_words_are_quoted_for_cmd_and_powershell(monkeypatch, word, in_cmd, in_powershell):
+    monkeypatch.setattr("ptq4vm.terminal.sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setenv("PROMPT", "$P$G")
+    assert format_command("ptq4vm", word) == f"ptq4vm {in_cmd}"
+    monkeypatch.delenv("PROMPT")
+    assert format_command("ptq4vm", word) == f"ptq4vm {in_powershell}"

@@ -1,5 +1,7 @@
 """Test of the summary that ends `ptq4vm quantize`."""
 
+import sys
+
 import pytest
 from folders import write_run
 
@@ -13,6 +15,12 @@ from ptq4vm.reporting.summary import next_command, summary_lines
 def test_the_next_command_names_one_model(tmp_path, bits, model):
     run = read_run(write_run(tmp_path / "run", bits))
     assert f" --model {tmp_path / model} " in next_command(run)
+
+
+def test_the_next_command_quotes_a_folder_with_a_space(tmp_path):
+    run = read_run(write_run(tmp_path / "my run", ["W8A8"]))
+    quote = '"' if sys.platform == "win32" else "'"
+    assert f" --model {quote}{tmp_path / 'my run'}{quote} " in next_command(run)
 
 
 def test_the_next_command_names_the_mask_that_a_model_needs(tmp_path, monkeypatch):
