@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import lightning.pytorch as L
+import torch
 from common import QUANTIZE
 
 from ptq4vm import distributed
@@ -48,6 +49,16 @@ class EqualRanks(L.Callback):
         checksums = distributed.gather(weights_checksum(pl_module.network))
         if len(checksums) < 2 or len({*checksums}) > 1:
             raise RuntimeError(f"Expected several processes with one network, got {checksums}")
+
+
+class FullCard(L.Callback):
+    """Callback that occupies half of a GPU's memory, so that all activations go to disk."""
+
+    def setup(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:  # noqa: D102
+        device = trainer.strategy.root_device
+        free, total = torch.cuda.mem_get_info(device)
+        if free > total // 2:
+            self.ballast = torch.empty(free - total // 2, dtype=torch.uint8, device=device)
 
 
 class Failing(L.Callback):
@@ -90,6 +101,11 @@ def list_parts(output: Path, sizes: Sequence[str], network: str, weights: str) -
     short = {recipe: Part([quantize(recipe, recipe, *SHORT)]) for recipe in recipes}
     killed = quantize("w8a8", "resume", *SHORT, "--trainer.callbacks=[gpu_parts.KilledOnce]")
     ranks = ("--trainer.devices=2", "--trainer.callbacks=[gpu_parts.EqualRanks]")
+    full = "--trainer.callbacks=[gpu_parts.FullCard]"
+    both_full = (
+        "--trainer.devices=2",
+        "--trainer.callbacks=[gpu_parts.FullCard, gpu_parts.EqualRanks]",
+    )
     fails = ("--trainer.devices=2", "--trainer.callbacks=[gpu_parts.Failing]")
     failure = (str(SCRIPTS / "gpu_failure.py"), f"--output={output / 'one-fails' / ROWS}", "--")
     sums = (
@@ -104,6 +120,8 @@ def list_parts(output: Path, sizes: Sequence[str], network: str, weights: str) -
         **{f"speed-{size}": speed(size) for size in sizes},
         "w8a8": Part([*short.pop("w8a8").commands, sums]),
         "two-gpus": Part([quantize("w4a4", "two-gpus", *SHORT, *ranks)], gpus=2),
+        "on-disk": Part([quantize("w8a8", "on-disk", *SHORT, full)]),
+        "two-on-disk": Part([quantize("w8a8", "two-on-disk", *SHORT, *both_full)], gpus=2),
         "one-fails": Part([(*failure, *quantize("w4a4", "one-fails/run", *SHORT, *fails))], gpus=2),
         "resume": Part([killed, killed]),
         "fit": Part(list_fits(output / "fit", network, weights)),

@@ -94,6 +94,16 @@ def run_on_main(work: Callable[..., Any], *arguments: Any) -> None:
     together(lambda: work(*arguments) if rank() == 0 else None)
 
 
+def ask_main(work: Callable[..., Result], *arguments: Any) -> Result:
+    """Run work in rank 0, and return its result in every process; errors as for :func:`together`.
+
+    Use it to look for files that rank 0 writes. On NFS, a machine that has looked for a file
+    remembers for up to a minute that it was missing.
+    """
+    result = together(lambda: work(*arguments) if rank() == 0 else None)
+    return gather(result)[0]  # type: ignore[return-value]
+
+
 def first_alone(work: Callable[[], Result]) -> Result:
     """Run work in rank 0 and then in the others, which can use its files; see :func:`together`."""
     result = together(lambda: work() if rank() == 0 else None)
@@ -132,28 +142,34 @@ def end_joint_work() -> None:
     _joint = max(0, _joint - 1)
 
 
-def end_run() -> None:
+def end_run(status: int = 1) -> None:
     """End this process and the others within seconds, after an error in this one.
 
     The others wait in an operation that this process never began. With NCCL, this process would
     wait for them too: at exit, Lightning destroys the process group, which takes all ranks.
     Call this from an exit handler, when the error is printed.
+
+    Args:
+        status: exit status of this process, by which W&B marks its run as failed.
     """
-    if count() == 1:
-        return
-    if rank() == 0:
+    if count() > 1 and rank() == 0:
         _wait_for_end(_others(), _PATIENCE)  # they may have errors of their own to print
         end_others()
+    if "wandb" in sys.modules and rank() == 0:
+        # W&B's own exit handler doesn't see a returned status, and the timer would cut its upload.
+        sys.modules["wandb"].teardown(status)
+    if count() == 1:
+        return
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError):  # closed
             stream.flush()
-    # In the first process, loggers still upload. This timer needs no lock of the interpreter.
+    # In the first process, other loggers still write. This timer needs no lock of the interpreter.
     seconds = _GRACE if rank() == 0 else _PATIENCE
     faulthandler.dump_traceback_later(seconds, exit=True, file=os.open(os.devnull, os.O_WRONLY))
 
 
 def _end_joint_run() -> None:
-    if _joint:
+    if _joint and count() > 1:
         end_run()
 
 
@@ -189,7 +205,7 @@ def _watch(first: str) -> None:
 
 
 def lost(error: BaseException) -> str | None:
-    """Describe the lost process that broke a connection; None for other errors."""
+    """Name the lost process that broke a connection, or else quote the error; None for others."""
     broken = isinstance(error, distributed.DistError) or any(mark in str(error) for mark in _BROKEN)
     if not isinstance(error, RuntimeError) or not broken:
         return None
@@ -197,10 +213,12 @@ def lost(error: BaseException) -> str | None:
     end = time.monotonic() + _PATIENCE
     while not (gone := _gone()) and time.monotonic() < end:
         time.sleep(0.05)
+    if not gone:  # NCCL couldn't start, or the lost process is on another machine
+        return f"the processes of this run can't communicate: {str(error).strip().rstrip('.')}"
     names = [
         f"rank {number} of {len(_known)} (pid {process_id(_known[number])})" for number in gone
     ]
-    return f"{' and '.join(names) or 'another process of this run'} was lost"
+    return f"{' and '.join(names)} was lost"
 
 
 def is_main_process() -> bool:

@@ -111,11 +111,11 @@ def main(args: list[str] | None = None) -> int:
             sys.stdout.flush()
         except BaseException as end:
             quiet()
-            if is_program and "ptq4vm.distributed" in sys.modules:
-                atexit.register(sys.modules["ptq4vm.distributed"].end_run)
             status, message = _explain(end, stopped)
             if status is None and (shortage := explain_memory(end, args[0] if args else "")):
                 status, message = _ERROR, shortage
+            if is_program and "ptq4vm.distributed" in sys.modules:
+                atexit.register(sys.modules["ptq4vm.distributed"].end_run, status or 1)
             if status is None:
                 raise
             if message:
@@ -306,10 +306,17 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
         return _ERROR, getattr(mistake, "details", str(mistake)) if speaks else ""
     lost = None if distributed is None else distributed.lost(end)
     if distributed is None or lost is None:
-        return None, ""
+        refusal = _refused_setting(end)
+        return (None, "") if refusal is None else (_ERROR, refusal)
     is_first_left = distributed.is_first_left()
     distributed.end_others()
     return _ERROR, f"{lost}; {stopped}" if is_first_left else ""
+
+
+def _refused_setting(error: BaseException) -> str | None:
+    """Return why jsonargparse couldn't instantiate a setting's class; None for other errors."""
+    mistakes = sys.modules.get("ptq4vm.cli.mistakes")
+    return None if mistakes is None else mistakes.why_not_instantiated(error)
 
 
 def _stop_all(message: str) -> str:

@@ -72,6 +72,16 @@ def explain(message: str, options: list[str]) -> str:
     return f"{start[:1].upper()}{start[1:]}."
 
 
+def why_not_instantiated(error: BaseException) -> str | None:
+    """Return a line for a value that fits none of a setting's types when its class is instantiated.
+
+    That happens, for example, to a logger whose package is missing. None for other errors.
+    """
+    if not isinstance(error, ValueError) or "any of the Union subtypes" not in str(error):
+        return None
+    return f"Invalid configuration: {error}"
+
+
 def _names(settings: jsonargparse.Namespace, group: str = "--") -> list[str]:
     return [f"{group}{name}" for name, _ in settings.items()]
 

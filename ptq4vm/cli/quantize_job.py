@@ -22,7 +22,7 @@ from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
 from ptq4vm.pipeline.folder import describe_run, find_same_run
-from ptq4vm.pipeline.trainers import fork_ranks
+from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, read_record
@@ -137,6 +137,7 @@ def _cpu_processes(folder: Path | None, sequences: int) -> int:
 
     Its operations are too small for several threads, but two processes share the sequences. A step
     then sees sequences of both. Global calibration would have half of its steps, and keeps one.
+    A new run gets a second process only where it can be forked safely.
 
     Args:
         folder: run folder of the interrupted run, if it is resumed.
@@ -151,7 +152,7 @@ def _cpu_processes(folder: Path | None, sequences: int) -> int:
     if folder is not None:  # as many as before the interruption
         devices = read_record(folder).get("trainer", {}).get("devices")
         return devices if isinstance(devices, int) else 1
-    return 2 if min(sequences, torch.get_num_threads()) > 1 else 1
+    return 2 if min(sequences, torch.get_num_threads()) > 1 and can_fork() else 1
 
 
 def print_result(result: QuantizeResult, verbose: bool = False) -> None:

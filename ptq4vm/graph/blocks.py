@@ -243,7 +243,10 @@ class SequenceStore:
 
     def read(self, name: str, index: Tensor | slice) -> Tensor:
         """Return sequences ``index`` of ``name``, (B, T, ...), on the device."""
-        return self._tensors[name][index].to(self.device)
+        sequences = self._tensors[name]
+        if isinstance(index, Tensor) and sequences.device.type == "cpu":
+            index = index.cpu()  # DistributedDataParallel moves a step's indices to the GPU
+        return sequences[index].to(self.device)
 
     def drop(self, name: str) -> None:
         """Delete a name and free its space."""

@@ -27,6 +27,7 @@ from ptq4vm.digests import digest_file
 from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, frame_channels
+from ptq4vm.models.devices import usable_gpus
 from ptq4vm.reporting import write_speeds
 from ptq4vm.reporting.run_folder import GPU, SPEED
 
@@ -134,15 +135,19 @@ def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[
         size: height and width of the frames.
 
     Returns:
-        The result; empty without a GPU, or if its memory is too small.
+        The result; empty without a GPU that PyTorch can use, or if its memory is too small.
     """
-    if not torch.cuda.is_available():
+    gpus = usable_gpus()
+    if not gpus:
         return []
+    current = torch.cuda.current_device()
+    device = torch.device("cuda", current if current in gpus else gpus[0])
+    torch.cuda.reset_peak_memory_stats(device)  # which is that of the last fit
     frame = np.random.default_rng(0).integers(0, 256, (*size, frame_channels(model)), np.uint8)
     seconds = []
     state = None
     try:
-        backend = PyTorchBackend(deepcopy(model).to(torch.device("cuda")))
+        backend = PyTorchBackend(deepcopy(model).to(device))
         matte = backend.open(size)
         for _ in range(_WARM_UP + _ROUNDS):
             start = time.perf_counter()
@@ -160,7 +165,7 @@ def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[
         median_ms=float(median),
         p90_ms=float(p90),
         fps=1e3 / float(median),
-        memory_mb=torch.cuda.max_memory_allocated() / 1e6,
+        memory_mb=torch.cuda.max_memory_allocated(device) / 1e6,
     )
     return [speed]
 

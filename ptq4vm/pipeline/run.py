@@ -221,7 +221,7 @@ class Run:
         """
         folder = output.with_suffix("")
         title = f"{output.parent.name.upper()}: {title}"
-        if output.is_file():
+        if distributed.ask_main(output.is_file):
             self.progress.say(f"{title} (done before)")
             self.progress.advance(self._fit_work[output.stem])
             return
@@ -233,7 +233,7 @@ class Run:
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True
         )
         last = folder / "last.ckpt"
-        resume = str(last) if last.is_file() else None
+        resume = str(last) if distributed.ask_main(last.is_file) else None
         with measured(self.device) as usage:
             phase = make()
             prefix = f"{output.parent.name}/{output.stem}/"
@@ -267,6 +267,8 @@ class Run:
         Raises:
             PTQ4VMError: One of the two files was not made by this run.
         """
+        for folder in (self.folder, path.parent):
+            list(folder.iterdir())  # on NFS, shows this machine what rank 0 has just written
         network, qconfig = load_quantized(path)
         require_row(path, start, qconfig, plan)
         return network, qconfig
@@ -318,9 +320,9 @@ class Run:
     ) -> Scores:
         """Return the scores of a network, measured unless they are cached at ``path``."""
         checksum = weights_checksum(network)
-        if path.is_file():
+        if distributed.ask_main(path.is_file):
             self.progress.advance(self._scoring_work)
-            return read_scores(path, checksum)
+            return distributed.ask_main(read_scores, path, checksum)
 
         self.progress.say(title)
         module = kind(network, self.scoring, choose_protocol(*self._size))
@@ -336,7 +338,7 @@ class Run:
             held_out = fidelity_of(self._test(path.parent, module, dataloaders=held_out_clips))
         scores = Scores(truth_metrics(metrics), fidelity_of(metrics), held_out)
         distributed.run_on_main(write_scores, path, scores, checksum)
-        return read_scores(path, checksum)
+        return distributed.ask_main(read_scores, path, checksum)
 
     def _test(self, folder: Path, module: MattingModule, **clips: Any) -> dict[str, float]:
         """Score a network on clips, which are an argument of ``Trainer.test``."""

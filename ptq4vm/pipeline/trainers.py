@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
+import torch
 from lightning.fabric import Fabric
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.pytorch.loggers import CSVLogger
@@ -89,13 +90,21 @@ class Trainers:
             return L.Trainer(**settings)
 
 
+def can_fork() -> bool:
+    """Return whether this process can be forked safely.
+
+    That takes Linux and no GPU: every fit reads CUDA's random state, which a fork may not. And no
+    network may have run, as it does in `from_module`: the threads of torch aren't forked.
+    """
+    return sys.platform == "linux" and torch.cuda.device_count() == 0 and not has_copied_models()
+
+
 def fork_ranks(count: int) -> None:
     """Fork this process into several, which Lightning treats as ranks that a launcher started.
 
-    On other systems, Lightning starts the ranks itself, and each imports everything again. So it
-    does after `from_module`, which runs the network: the threads of torch aren't forked.
+    Where that isn't safe, Lightning starts the ranks itself, and each imports everything again.
     """
-    if sys.platform != "linux" or "LOCAL_RANK" in os.environ or has_copied_models():
+    if "LOCAL_RANK" in os.environ or not can_fork():
         return
     port = str(find_free_network_port())
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port, WORLD_SIZE=str(count))

@@ -246,6 +246,13 @@ def test_activations_stay_on_a_gpu_whose_memory_torch_only_keeps(tmp_path, monke
     assert [path.name for path in tmp_path.iterdir()] == ["full"]  # in a file
 
 
+def test_activations_on_disk_are_read_by_indices_on_the_gpu(tmp_path):
+    with pretend_gpus(free=2**30):
+        store = SequenceStore(tmp_path, 2, "cuda")
+        store.write("a", slice(0, 2), torch.tensor([[1.0], [2.0]]))
+        assert store.read("a", torch.tensor([1], device="cuda")).cpu().tolist() == [[2.0]]
+
+
 def test_the_peak_is_that_of_the_device_that_works():
     with pretend_gpus():
         peaks = []

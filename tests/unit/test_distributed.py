@@ -1,5 +1,8 @@
 """Tests of processes that share a run."""
 
+import sys
+from types import SimpleNamespace
+
 import pytest
 
 from ptq4vm import distributed
@@ -38,6 +41,24 @@ def test_the_first_process_works_before_the_others(monkeypatch):
     assert log == [0, "met", "met", "met", 1, "met"]
     distributed.run_on_main(log.append, "never in the second")
     assert "never in the second" not in log
+
+
+def test_only_the_first_process_looks_for_a_file(monkeypatch):
+    sent = iter([[None, None], [True, None]])  # no errors, then the answers
+    monkeypatch.setattr(distributed, "rank", lambda: 1)
+    monkeypatch.setattr(distributed, "gather", lambda value: next(sent))
+    assert distributed.ask_main(pytest.fail, "the second process has looked") is True
+
+
+def test_wandb_gets_the_status_and_uploads_before_the_timer_starts(monkeypatch):
+    log = []
+    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(teardown=log.append))
+    monkeypatch.setattr(distributed, "count", lambda: 2)
+    monkeypatch.setattr(distributed, "rank", lambda: 0)
+    monkeypatch.setattr(distributed, "_known", [])
+    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: log.append("timer"))
+    distributed.end_run(143)
+    assert log == [143, "timer"]
 
 
 VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK", "GROUP_RANK", "SLURM_PROCID")

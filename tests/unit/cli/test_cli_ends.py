@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
+import tiny
+from lightning.pytorch.loggers import CSVLogger
 
 from ptq4vm import cli, distributed
 from ptq4vm.processes import _started, this_process
@@ -170,6 +172,32 @@ def test_a_lost_rank_is_named(monkeypatch, capsys, ended):
     assert f"rank 1 of 2 (pid {pid})" in message
     assert "resume" in message
     assert "gloo" not in message
+
+
+def test_nccls_error_is_printed_if_no_rank_is_lost(monkeypatch, capsys):
+    def fails(args):
+        raise RuntimeError("NCCL error: can't create shared memory segment /dev/shm/nccl-x")
+
+    monkeypatch.setattr(cli, "_run", fails)
+    monkeypatch.setattr(distributed, "_known", [this_process()])
+    monkeypatch.setattr(distributed, "_PATIENCE", 0)
+    assert cli.main(["quantize"]) == 2
+    message = capsys.readouterr().err
+    assert "/dev/shm/nccl-x" in message
+    assert "lost" not in message
+
+
+class MissingLogger(CSVLogger):
+    def __init__(self):
+        raise ModuleNotFoundError("Its package isn't installed.")
+
+
+def test_a_logger_in_a_list_that_cant_be_made_is_an_error_without_traceback(tmp_path, capsys):
+    loggers = f"[{{class_path: {__name__}.MissingLogger}}]"
+    words = ["--config=fit/qdrop.yaml", "--model.network=tiny", f"--trainer.logger={loggers}"]
+    weights = tiny.save_weights(tmp_path / "tiny.safetensors")
+    assert cli.main(["fit", *words, f"--model.weights={weights}"]) == 2
+    assert "package isn't installed" in capsys.readouterr().err
 
 
 def test_one_of_those_left_speaks(monkeypatch, capsys, ended):

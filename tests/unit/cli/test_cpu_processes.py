@@ -13,6 +13,9 @@ from ptq4vm.cli.quantize_job import _cpu_processes
 def two_cores(monkeypatch):
     monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
     monkeypatch.setattr(sys, "argv", ["ptq4vm", "quantize"])
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
+    monkeypatch.setattr("ptq4vm.pipeline.trainers.has_copied_models", lambda: False)
     for name in ("LOCAL_RANK", "WORLD_SIZE", "TORCHELASTIC_RUN_ID"):
         monkeypatch.delenv(name, raising=False)
 
@@ -46,3 +49,13 @@ def test_other_processes_follow_the_first(tmp_path, monkeypatch):
     assert _cpu_processes(tmp_path, 16) == 2
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "1")
     assert _cpu_processes(tmp_path, 16) == 1
+
+
+def test_one_process_runs_on_other_systems(monkeypatch):
+    monkeypatch.setattr(sys, "platform", "win32")
+    assert _cpu_processes(None, 16) == 1
+
+
+def test_one_process_runs_on_the_cpu_of_a_machine_with_a_gpu(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    assert _cpu_processes(None, 16) == 1

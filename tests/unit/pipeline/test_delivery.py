@@ -29,3 +29,12 @@ def test_the_float_model_is_timed_on_the_gpu(tmp_path):
     assert speed.runtime == "pytorch on Pretended GPU"
     assert 0 < speed.median_ms <= speed.p90_ms
     assert model.runs_on.type == "cpu"
+
+
+def test_speed_is_measured_only_on_a_gpu_that_pytorch_can_use(tmp_path):
+    model = tiny.TinyMatting().eval()
+    with pretend_gpus(1, old=[0]):
+        assert time_on_gpu(model, tmp_path / "float", (32, 48)) == []
+    with pretend_gpus(2, old=[0]) as asked:
+        assert len(time_on_gpu(model, tmp_path / "float", (32, 48))) == 1
+    assert asked == {"cuda:1"}
