@@ -14,12 +14,13 @@ from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.progress import WorkBar
 from ptq4vm.settings.export import OBS_SIZE, ExportOptions
+from ptq4vm.settings.targets import TARGETS
 
 
 def run_export(args: list[str]) -> None:
     """Write a model as a file for other programs, and check it in its runtime."""
     parser = make_parser(_export, "out")
-    text = "the ONNX file; for executorch a .pte file, with --stateful an .xml file"
+    text = "the ONNX file; a .tflite file for litert, .pte for executorch, .xml with --stateful"
     parser.add_argument("--out", "--output", type=Path, required=True, help=text)
     _export(**vars(parser.parse_args(args)))
 
@@ -57,6 +58,8 @@ def _export(
         frames: number of frames to compare, at least 30
         tolerance: largest mean difference of alpha between PyTorch and the runtime
     """
+    if options.get("target") is None and out.suffix == TARGETS["litert"].suffix:
+        options["target"] = "litert"
     chosen = ExportOptions(**options)
     require_runtime(chosen.graph_target)
     if size is None and chosen.layout != "obs":

@@ -30,6 +30,7 @@ from ptq4vm.models.base import frame_channels
 from ptq4vm.models.download import WEIGHTS
 from ptq4vm.models.registry import callers_models
 from ptq4vm.processes import peak_memory, python_program
+from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import NetworkFacts
 from ptq4vm.video import require_size
 
@@ -44,7 +45,7 @@ class Speed:
     model: str
     bits: str
     runtime: str
-    """``torch``, ``onnxruntime`` or ``openvino``."""
+    """``torch``, or the runtime of an exported model, such as ``openvino``."""
     layers: str
     """Convolutions and linear layers by arithmetic, e.g. ``77 int8``; empty for torch."""
     size_mb: float
@@ -169,12 +170,12 @@ def _in_one_runtime(plans: list[_Plan]) -> list[_Plan]:
         for model in models.values()
         if not _is_float(model) and model.description["target"] in RUNTIMES
     ]
-    if not quantized or quantized[0] == "executorch":
+    if not quantized or not TARGETS[quantized[0]].reads_onnx:
         return plans
     follow = [
         plan
         for plan, model in models.items()
-        if _is_float(model) and plan.runtime is None and model.runtime != "executorch"
+        if _is_float(model) and plan.runtime is None and TARGETS[model.runtime].reads_onnx
     ]
     return [plan._replace(runtime=quantized[0]) if plan in follow else plan for plan in plans]
 

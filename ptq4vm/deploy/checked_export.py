@@ -17,8 +17,8 @@ from ptq4vm.data.evaluation import working_size
 from ptq4vm.data.masks import with_any_mask
 from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.deploy.compilers import encodings_path, split_encodings
-from ptq4vm.deploy.executorch import is_program
 from ptq4vm.deploy.exported import ExportedNetwork, may_saturate
+from ptq4vm.deploy.litert import export_litert
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.deploy.operators import describe_float_operations
 from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, Parity, ParityError, measure_parity
@@ -37,7 +37,7 @@ from ptq4vm.video import open_frames, require_size
 
 MIN_FRAMES = 30
 """Minimum number of frames of the parity check: drift shows only after the state has settled."""
-_WRITERS = {"executorch": export_program}
+_WRITERS = {"executorch": export_program, "litert": export_litert}
 """Functions that write files for targets which don't read ONNX."""
 
 
@@ -77,8 +77,8 @@ def export(
         height: frame height in pixels.
         width: frame width in pixels.
         path: ONNX file to write; for target ``aimet`` also the encodings beside it; for
-            ``executorch`` a program (``.pte``) instead; with ``stateful`` an OpenVINO model
-            (``.xml``) with its weights beside it.
+            ``litert`` a ``.tflite`` file and for ``executorch`` a program (``.pte``) instead; with
+            ``stateful`` an OpenVINO model (``.xml``) with its weights beside it.
         options: target, opset and storage.
         clip: video or folder of images for the parity check; a built-in clip by default. Frames are
             resized to the export size; a clip that is too short is repeated back and forth.
@@ -210,7 +210,7 @@ def _storage(exported: ExportedNetwork) -> str:
             f"{exported.description['bits']} for a compiler that reads {target.title}; "
             f"{exported.runtime} simulates it"
         )
-    if is_program(exported.path):
+    if not target.reads_onnx:
         widths = [8 if counts["int8"] else 32]
     else:
         stored = {tensor.data_type for tensor in onnx.load(exported.path).graph.initializer}

@@ -10,16 +10,17 @@ import torch
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting import description as descriptions
 from ptq4vm.matting.description import METADATA, parse_description, state_names
+from ptq4vm.matting.litert import is_litert
 from ptq4vm.matting.model import ExportedModel
 from ptq4vm.matting.runtimes import Array, ModelSettings, Port, import_runtime, naming_model
 
 
 def is_exported(path: Path) -> bool:
-    """Return whether the path is an export: a program, or an ONNX file with ptq4vm's metadata.
+    """Return whether the path is an export: for a phone, or in ONNX with ptq4vm's metadata.
 
     The metadata may be invalid. ONNX files of float weights have none.
     """
-    return is_program(path) or descriptions.is_exported(path)
+    return is_program(path) or is_litert(path) or descriptions.is_exported(path)
 
 
 def is_program(path: Path) -> bool:

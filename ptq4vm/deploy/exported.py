@@ -16,6 +16,7 @@ from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions
 from ptq4vm.matting.description import METADATA, REMEDY
+from ptq4vm.matting.litert import LiteRTModel, is_litert
 from ptq4vm.matting.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames
 from ptq4vm.models.registry import require_own
@@ -45,8 +46,8 @@ def weights_may_saturate(model: onnx.ModelProto) -> bool:
 
 def may_saturate(path: Path) -> bool:
     """Return whether the kernels of this CPU may saturate on the integer weights of a file."""
-    if integer_instructions() != "AVX2" or is_program(path):  # ExecuTorch's kernels never do
-        return False
+    if integer_instructions() != "AVX2" or is_program(path) or is_litert(path):
+        return False  # XNNPACK's kernels never do
     return weights_may_saturate(onnx.load(path))
 
 
@@ -92,6 +93,8 @@ class ExportedNetwork:
         self._streams = streams
         if is_program(self.path):
             self.model: ExportedModel = ProgramModel(self.path, runtime)
+        elif is_litert(self.path):
+            self.model = LiteRTModel(self.path, runtime)
         else:
             self.model = ExportedModel(self.path, runtime)
         self.description = description = self.model.description

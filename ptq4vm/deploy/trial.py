@@ -6,10 +6,12 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import copy
 from pathlib import Path
 
 import torch
 
+from ptq4vm.deploy.litert import export_litert
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
@@ -23,19 +25,24 @@ def require_expressible(
     network: MattingModel,
     options: ExportOptions = ExportOptions(),  # noqa: B008  (frozen)
 ) -> None:
-    """Export a float network from ``from_module`` to a temporary file. It takes seconds.
+    """Export a float network to a temporary file. It takes seconds.
 
-    Built-in networks can be exported, and aren't tried.
+    Built-in networks are tried only for LiteRT, which has fewer operators than ONNX.
 
     Raises:
-        PTQ4VMError: ONNX can't express an operation, which the message names.
+        PTQ4VMError: the format can't express an operation, which the message names.
     """
-    if not isinstance(network, ModuleNetwork):
+    for_litert = options.target == "litert"
+    if not for_litert and not isinstance(network, ModuleNetwork):
         return
+    write = export_litert if for_litert else export_onnx
+    if for_litert and network.working_multiple is not None:
+        network = copy(network)
+        network.downsample_ratio = 0.5  # with the refiner, which large frames need
     with tempfile.TemporaryDirectory() as folder:
         try:
             with _without_output(), torch.no_grad():
-                export_onnx(network, *network.example_size, Path(folder) / "trial.onnx", options)
+                write(network, *network.example_size, Path(folder) / "trial.onnx", options)
         except PTQ4VMError as error:
             operator = _OPERATOR.search(str(error))
             if operator is None:

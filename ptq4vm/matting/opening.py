@@ -11,7 +11,8 @@ from typing import Any, Literal
 from ptq4vm.digests import digest_file
 from ptq4vm.errors import ModelError
 from ptq4vm.matting.cache import cache_key, cached_path
-from ptq4vm.matting.description import is_exported, read_description
+from ptq4vm.matting.description import is_exported, read_description, read_metadata
+from ptq4vm.matting.litert import LiteRTModel, is_litert
 from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
 from ptq4vm.matting.runtimes import Runtime
@@ -58,12 +59,12 @@ def open_model(
         return model.model
     if isinstance(model, str | Path):
         path = Path(model)
-        if is_exported(path):
+        if is_litert(path) or _is_exported_onnx(path):
             if precision == "float16":
                 raise ModelError(
                     f"{path} computes as it was exported. Leave the precision out.", path
                 )
-            return ExportedModel(path, runtime)
+            return LiteRTModel(path, runtime) if is_litert(path) else ExportedModel(path, runtime)
         path = find_checkpoint(path)
         if not path.exists() and (path.suffix or len(path.parts) > 1):  # not a name
             raise ModelError(f"There is no model {path}. Check the path.", path)
@@ -79,6 +80,15 @@ def open_model(
         model, network=network, runtime=runtime, device=device, precision=precision
     )
     return backend
+
+
+def _is_exported_onnx(path: Path) -> bool:
+    """Return whether a path is an exported ONNX model, and not one of float weights.
+
+    Raises:
+        ModelError: it is a damaged ONNX file.
+    """
+    return path.suffix.lower() == ".onnx" and path.is_file() and bool(read_metadata(path)[0])
 
 
 def may_have_gpu() -> bool:

@@ -25,7 +25,7 @@ from ptq4vm.matting.cpu import cpu_features
 from ptq4vm.matting.description import REMEDY
 from ptq4vm.matting.session import Array, ModelSettings, Port, Session, require_process
 
-Runtime = Literal["onnxruntime", "openvino", "executorch"]
+Runtime = Literal["onnxruntime", "openvino", "executorch", "litert"]
 RUNTIMES: tuple[str, ...] = get_args(Runtime)
 _ONNX_RUNTIME_LAYERS = {
     "int8": ("QLinearConv", "ConvInteger", "QGemm", "QLinearMatMul", "MatMulIntegerToFloat"),
@@ -294,10 +294,10 @@ _SESSIONS: dict[str, Callable[..., Session]] = {
     "openvino": OpenVINOSession,
     "onnxruntime": ONNXRuntimeSession,
 }
-_EXTRAS = {"openvino": "openvino", "onnxruntime": "onnx", "executorch": "executorch"}
-"""Extras of ptq4vm that install the runtimes."""
+_EXTRAS = {"onnxruntime": "onnx"}
+"""Extras of ptq4vm that aren't named after the runtime that they install."""
 # executorch itself is a namespace, which exists even where its files are gone.
-_MODULES = {"executorch": "executorch.runtime"}
+_MODULES = {"executorch": "executorch.runtime", "litert": "ai_edge_litert.interpreter"}
 
 
 def open_session(
@@ -353,9 +353,8 @@ def import_runtime(runtime: str) -> Any:
     try:
         package = importlib.import_module(_MODULES.get(runtime, runtime))
     except ImportError as error:
-        raise ModelError(
-            f'{runtime} isn\'t installed. Install it with pip install "ptq4vm[{_EXTRAS[runtime]}]".'
-        ) from error
+        command = f'pip install "ptq4vm[{_EXTRAS.get(runtime, runtime)}]"'
+        raise ModelError(f"{runtime} isn't installed. Install it with {command}.") from error
     if runtime == "onnxruntime" and sys.platform == "win32":
         package.disable_telemetry_events()  # elsewhere an environment variable does it
     return package

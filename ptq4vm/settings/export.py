@@ -8,7 +8,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import check_fields
 from ptq4vm.settings.frames import Bits, OutputNames
 
-TargetName = Literal["onnxruntime", "openvino", "tensorrt", "executorch", "qonnx", "aimet"]
+TargetName = Literal[
+    "onnxruntime", "openvino", "tensorrt", "litert", "executorch", "qonnx", "aimet"
+]
 LayoutName = Literal["ptq4vm", "rvm", "obs"]
 OBS_SIZE = "192x320"
 """Frame size of layout ``obs``."""
@@ -28,6 +30,7 @@ _OF_RUNTIMES = ("pack", "simulate", "frame_bits", "state_bits")
 REFUSED: Mapping[TargetName, tuple[str, ...]] = {
     # It reads packed weights only where the other factor is a float.
     "tensorrt": ("pack",),
+    "litert": ("pack", "simulate", "state_bits", "opset", "dynamic_size", "layout", "batch"),
     "executorch": (*_OF_RUNTIMES, "opset", "dynamic_size", "layout", "outputs", "batch"),
     "qonnx": _OF_RUNTIMES,
     "aimet": _OF_RUNTIMES,
@@ -54,10 +57,11 @@ class ExportOptions:
 
     Args:
         target: runtime that must execute the quantized network: ``onnxruntime``, ``openvino``,
-            ``tensorrt``, which is checked in ONNX Runtime, or ``executorch``, for which a program
-            is written instead of an ONNX graph. Or a format for compilers, in which activations may
-            have fewer than 8 bits: ``qonnx``, or ``aimet`` for a float graph and its encodings
-            (FILE.encodings). By default ``onnxruntime`` for layout ``obs``, else ``openvino``.
+            ``tensorrt``, which is checked in ONNX Runtime, or ``litert`` and ``executorch`` for
+            phones, which have their own files instead of ONNX. Or a format for compilers, in which
+            activations may have fewer than 8 bits: ``qonnx``, or ``aimet`` for a float graph and
+            its encodings (FILE.encodings). By default ``onnxruntime`` for layout ``obs``, else
+            ``openvino``.
         opset: ONNX opset version, 13 to 20; 17 by default, and 21 with ``pack``.
         dynamic_size: export with dynamic height and width; the model is then traced with the given
             ones.
@@ -67,6 +71,7 @@ class ExportOptions:
             the same, in wider arithmetic.
         frame_bits: 32 for float frames and mattes, (B, C, H, W) in [0, 1]; or 8 for uint8 ones,
             (B, H, W, C), as cameras, files and screens have them, which saves their conversion.
+            Target ``litert`` always has 8.
         state_bits: 32, or 8 for int8 states outside the graph: a quarter of the memory traffic, one
             scale for all states, which is stored in the file. Rounding the states in every frame
             changes the mattes slightly.

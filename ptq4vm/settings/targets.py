@@ -34,6 +34,11 @@ class Target:
         """Name on the command line."""
         return self.title.lower().replace(" ", "")
 
+    @property
+    def reads_onnx(self) -> bool:
+        """False for runtimes with a format of their own, in which a model has one frame size."""
+        return self.suffix == ".onnx"
+
     def fit(self, qconfig: QConfig) -> QConfig:
         """Return the configuration with a scheme that this target executes.
 
@@ -95,6 +100,7 @@ TARGETS: Mapping[str, Target] = {
         "TensorRT", ("deploy", "full"), zero_points=False, refused=REFUSED["tensorrt"]
     ),
     # XNNPACK, like ONNX Runtime, multiplies integers only between quantized tensors.
+    "litert": Target("LiteRT", ("full",), refused=REFUSED["litert"], suffix=".tflite"),
     "executorch": Target("ExecuTorch", ("full",), refused=REFUSED["executorch"], suffix=".pte"),
     "qonnx": Target(
         "QONNX", _ALL_PLACEMENTS, channel_grids=True, is_runtime=False, refused=REFUSED["qonnx"]

@@ -1,0 +1,194 @@
+"""Tests of models for LiteRT."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+import tiny
+import torch
+from networks import calibrated, calibrated_network, random_network
+from torch import nn
+from torch.nn import functional as F
+
+from ptq4vm import cli
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, is_exported
+from ptq4vm.deploy.litert import export_litert
+from ptq4vm.deploy.trial import require_expressible
+from ptq4vm.errors import ModelError, PTQ4VMError
+from ptq4vm.graph import quantized_layers
+from ptq4vm.matting import open_model
+from ptq4vm.models.base import Block, MattingModel
+from ptq4vm.quantizers import QConfig
+
+litert = pytest.importorskip("ai_edge_litert.interpreter", reason="needs the extra litert")
+OPTIONS = ExportOptions("litert")
+SIZE = (33, 46)
+HALF_A_LEVEL = 0.51 / 255
+
+
+def tiny_network():
+    torch.manual_seed(0)
+    return tiny.TinyMatting().eval().requires_grad_(False)
+
+
+def random_clip(size, frames=3):
+    generator = torch.Generator().manual_seed(0)
+    return torch.randint(0, 256, (1, frames, 3, *size), generator=generator) / 255
+
+
+def run_both(network, size, path, options=OPTIONS):
+    """Return the outputs of the exported model and of PyTorch for a clip."""
+    exported = ExportedNetwork(export_litert(network, *size, path, options))
+    with torch.no_grad():
+        return exported.unroll(random_clip(size)), network.unroll(random_clip(size))
+
+
+def is_one_partition(path):
+    """Return whether one call of XNNPACK computes all outputs from the inputs."""
+    model = litert.Interpreter(str(path))
+    model.allocate_tensors()
+    (delegate,) = (op for op in model._get_ops_details() if op["op_name"] == "DELEGATE")
+    inputs = {port["index"] for port in model.get_input_details()}
+    outputs = {port["index"] for port in model.get_output_details()}
+    return inputs <= set(delegate["inputs"]) and outputs == set(delegate["outputs"])
+
+
+@pytest.fixture(scope="module")
+def path(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("litert")
+    return export_litert(tiny_network(), *SIZE, folder / "tiny.tflite", OPTIONS)
+
+
+class Wrapped(MattingModel):
+    """Network whose foreground is a function of the frame, enlarged to the frame's size."""
+
+    name = "wrapped"
+
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+        self.gain = nn.Parameter(torch.tensor(0.9))
+
+    def blocks(self):
+        return (Block("all", ("src",), ("fgr", "pha"), self._matte),)
+
+    def _matte(self, src):
+        fgr = F.interpolate(self.gain * self.function(src), src.shape[2:], mode="bilinear")
+        fgr = fgr.clamp(0, 1)
+        return fgr, fgr[:, 2:3]
+
+    def initial_state(self, src):
+        return ()
+
+
+def convolutions(**options):
+    return nn.Sequential(nn.Conv2d(3, 6, 1), nn.Conv2d(6, 12, **options), nn.Conv2d(12, 3, 1))
+
+
+FUNCTIONS = {
+    "stride": lambda: convolutions(kernel_size=5, stride=2, padding=2),
+    "no padding": lambda: convolutions(kernel_size=(3, 2), stride=(2, 1)),
+    "dilated depthwise": lambda: convolutions(kernel_size=3, padding=2, dilation=2, groups=6),
+    "groups": lambda: convolutions(kernel_size=3, padding=1, groups=2),
+    "maximum": lambda: nn.Sequential(nn.Conv2d(3, 3, 1), nn.ReLU(), nn.MaxPool2d(3, 2, 1)),
+    "average with zeros": lambda: nn.AvgPool2d(3, 1, 1),
+    "average to the edge": lambda: nn.AvgPool2d(2, ceil_mode=True, count_include_pad=False),
+    "scale of no whole size": lambda: nn.Upsample(scale_factor=0.4, mode="bilinear"),
+    "padding": lambda: nn.ZeroPad2d((1, 2, 3, 0)),
+    "crop": lambda: lambda x: x[:, :, 2:-3, -20:],
+    "means": lambda: lambda x: x * x.mean(1, keepdim=True) / F.adaptive_avg_pool2d(x, 1),
+    "gates": lambda: lambda x: F.hardsigmoid(9 * x - 4) * F.hardswish(x).clamp(0.1, 0.5),
+}
+
+
+@pytest.mark.parametrize("name", FUNCTIONS)
+def test_an_operator_computes_as_in_pytorch(name, tmp_path):
+    torch.manual_seed(0)
+    network = Wrapped(FUNCTIONS[name]()).eval()
+    output, expected = run_both(network, SIZE, tmp_path / "a.tflite")
+    assert float(expected.fgr.std((3, 4)).max()) > 0.01, "the picture isn't constant"
+    torch.testing.assert_close(output.fgr, expected.fgr, atol=HALF_A_LEVEL, rtol=0)
+    torch.testing.assert_close(output.pha, expected.pha, atol=HALF_A_LEVEL, rtol=0)
+    assert is_one_partition(tmp_path / "a.tflite")
+
+
+@pytest.mark.parametrize(("function", "operator"), [
+    (lambda x: x.exp().sin(), "Exp, Sin"),
+    (lambda x: F.interpolate(x, scale_factor=2.0), "Resize other than bilinear"),
+    (lambda x: F.pad(x, (1, 1, 1, 1), mode="reflect"), "Pad other than with zeros"),
+    (lambda x: F.max_pool2d(x - 1, 3, 2, 1), "MaxPool with this padding"),
+    (lambda x: x[:, :, ::2], "Slice with a step"),
+])  # fmt: skip
+def test_an_operator_that_cannot_be_written_is_named(function, operator):
+    with pytest.raises(PTQ4VMError, match=f"wrapped .*LiteRT.* {operator}"):
+        require_expressible(Wrapped(function).eval(), OPTIONS)
+
+
+def test_a_quantized_model_and_its_state_equal_pytorch(tmp_path):
+    config = QConfig("W8A8", placement="full", depthwise_granularity="per_tensor")
+    network = calibrated(tiny_network(), config, SIZE)
+    output, expected = run_both(network, SIZE, tmp_path / "a.tflite")
+    assert float((output.pha - (255 * expected.pha).round() / 255).abs().mean()) < 1e-5
+    assert float((output.state[0].movedim(3, 1) - expected.state[0]).abs().mean()) < 1e-5
+    layers = quantized_layers(network).values()
+    integer = sum(layer.output_quantizer is not None for layer in layers)
+    assert 0 < integer < 4
+    assert ExportedNetwork(tmp_path / "a.tflite").layers == {
+        "int8": integer,
+        "float32": 4 - integer,
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["deep_guided_filter", "fast_guided_filter", "quantized"])
+def test_rvm_with_its_refiner_is_one_partition(kind, tmp_path):
+    if kind == "quantized":
+        scheme = {"placement": "full", "depthwise_granularity": "per_tensor"}
+        network = calibrated_network(scaled=True, **scheme)
+    else:
+        network = random_network(refiner=kind)
+    network.downsample_ratio = 0.6
+    options = ExportOptions("litert", outputs="alpha")
+    output, expected = run_both(network, (107, 160), tmp_path / "a.tflite", options)
+    assert float(expected.pha.std()) > 0.01, "alpha isn't constant"
+    tolerance = 1e-2 if kind == "quantized" else 1e-5  # random weights amplify each rounding
+    assert float((output.pha - (255 * expected.pha).round() / 255).abs().mean()) < tolerance
+    assert is_one_partition(tmp_path / "a.tflite")
+
+
+def test_an_app_finds_bytes_with_channels_last_by_their_names(path):
+    run = litert.Interpreter(str(path)).get_signature_runner("serving_default")
+    src = random_clip(SIZE, frames=1)
+    frame = (255 * src[0]).round().byte().movedim(1, 3).numpy()
+    outputs = run(src=frame, r1i=np.zeros((1, 17, 23, 8), np.float32))
+    assert outputs.keys() == {"fgr", "pha", "r1o"}
+    assert (outputs["pha"].shape, outputs["pha"].dtype) == ((1, *SIZE, 1), np.uint8)
+    expected = 255 * tiny_network().unroll(src).pha[0, 0, 0]
+    np.testing.assert_allclose(outputs["pha"][0, ..., 0], expected, atol=0.51)
+
+
+def test_threads_matte_at_the_same_time(path):
+    frames = np.random.default_rng(0).integers(0, 256, (12, *SIZE, 3), np.uint8)
+    matte = open_model(path).open(SIZE, threads=1, streams=2)
+    expected = [matte(frame, None)[1] for frame in frames]
+    with ThreadPoolExecutor(4) as pool:
+        alphas = list(pool.map(lambda frame: matte(frame, None)[1], frames))
+    np.testing.assert_array_equal(alphas, expected)
+
+
+def test_a_damaged_file_and_another_runtime_are_refused(path, tmp_path):
+    assert is_exported(path)
+    with pytest.raises(ModelError, match=r"tiny\.tflite .*openvino"):
+        open_model(path, runtime="openvino")
+    (tmp_path / "half.tflite").write_bytes(path.read_bytes()[:5000])
+    with pytest.raises(ModelError, match=r"half\.tflite"):
+        open_model(tmp_path / "half.tflite").open(SIZE)
+
+
+@pytest.mark.slow
+def test_export_chooses_litert_by_the_suffix(tmp_path, capsys):
+    weights, path = tiny.save_weights(tmp_path / "tiny.safetensors"), tmp_path / "tiny.tflite"
+    command = ["export", str(weights), "--network=tiny", "--size=32x48", "--outputs=alpha"]
+    assert cli.main([*command, f"--out={path}"]) == 0
+    assert "30 frames in litert" in capsys.readouterr().out
+    assert ExportedNetwork(path).layout.outputs == ("pha", "r1o")
