@@ -1,5 +1,6 @@
 """Recipes included in the package."""
 
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -92,6 +93,28 @@ def with_bases(path: Path) -> list[Path]:
     return files
 
 
+def find_classes_beside(configurations: Iterable[str | Path]) -> None:
+    """Let Python import files from the folders of configurations, and from the working directory.
+
+    They come last in ``sys.path``, so that none of them hides an installed package.
+
+    Args:
+        configurations: paths of YAML files; anything else is ignored.
+    """
+    folders = [Path(path).parent for path in configurations if _is_file(path)]
+    for folder in (*folders, Path()):
+        name = str(folder.resolve())
+        if name not in sys.path:
+            sys.path.append(name)
+
+
+def _is_file(path: str | Path) -> bool:
+    try:
+        return Path(path).is_file()
+    except OSError:  # settings themselves instead of a path: too long for one
+        return False
+
+
 def is_plain(path: Path) -> bool:
     """Return whether a file is in ASCII, which parsers read alike on every system."""
     data = path.read_bytes()
@@ -112,7 +135,10 @@ def read_settings(path: Path) -> dict[str, Any]:
 
 
 def read_recipe(path: Path) -> dict[str, Any]:
-    """Return the settings of a configuration, merged group by group into those of its base."""
+    """Return the settings of a configuration, merged group by group into those of its base.
+
+    This is for looking at a recipe. Jobs get their settings from `ptq4vm.settings.resolve`.
+    """
     merged: dict[str, Any] = {}
     for file in with_bases(path):
         for key, value in read_yaml(file).items():
@@ -123,18 +149,21 @@ def read_recipe(path: Path) -> dict[str, Any]:
     return merged
 
 
-def settings_of_run(path: Path, own_clips: bool = False) -> dict[str, Any] | None:
+def settings_of_run(
+    path: Path, own_clips: bool = False, stored: dict[str, Any] | None = None
+) -> dict[str, Any] | None:
     """Return the settings of a run as a configuration of `ptq4vm quantize` has them.
 
     Args:
         path: ``settings.json`` in a run folder.
         own_clips: leave out which of the run's clips are scored and how they are found, since the
             user gives others.
+        stored: content of the file in the current format; by default it is read.
 
     Returns:
         The configuration; None if the file is something else.
     """
-    stored = read_settings(path)
+    stored = stored or read_settings(path)
     if not {"content", "format_version", "data"} <= stored.keys():
         return None
     data = dict(stored["data"])

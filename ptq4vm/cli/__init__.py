@@ -160,7 +160,7 @@ def _run(args: list[str]) -> None:
         args = ["--help" if word == "--help=all" else word for word in args]
     words = with_long_config(args[1:]) if args[0] in _LIGHTNING else args[1:]
     words = with_shipped_configurations(with_home(with_underscores(words)))
-    if args[0] != "quantize":  # which has a short form, and expands that first
+    if args[0] != "quantize":  # which translates its options together with its recipe
         words = by_todays_names(args[0], words)
     module, function = _COMMANDS[args[0]][0].split(".")
     command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
@@ -201,12 +201,17 @@ def by_todays_names(command: str, words: list[str]) -> list[str]:
     Configurations come first, so that options win wherever they stand.
     """
     words, notes = translate(command, configurations_first(words))
+    tell_notes(notes)
+    return words
+
+
+def tell_notes(notes: list[str]) -> None:
+    """Print notes on earlier names, in the main process."""
     if notes:
         from ptq4vm import distributed  # it imports torch
 
         for note in notes if distributed.is_main_process() else ():
             _tell(note, "yellow")
-    return words
 
 
 # ---- exit status ---------------------------------------------------------------------------------

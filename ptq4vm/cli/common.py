@@ -1,6 +1,5 @@
 """Options and helpers shared by several commands."""
 
-import re
 from collections.abc import Callable
 from dataclasses import fields
 from inspect import getfullargspec
@@ -17,8 +16,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
 from ptq4vm.settings.frames import WORKING_SIDE
+from ptq4vm.settings.sizes import parse_size as parse_size
 from ptq4vm.terminal import plain_console, text_column
-from ptq4vm.video.frames import require_size
 from ptq4vm.yaml_files import parse_yaml
 
 console = plain_console()
@@ -118,20 +117,6 @@ def _require_values(parser: ArgumentParser, config: Namespace) -> None:
         is_set = key in config and not key.startswith("trainer.")
         if default is not None and is_set and config[key] is None:
             raise PTQ4VMError(f"{key} has no value. Give one, or leave it out.")
-
-
-def parse_size(text: str) -> tuple[int, int]:
-    """Parse ``288x512`` as (height, width) = (288, 512).
-
-    Raises:
-        PTQ4VMError: The text has another form, or the size is out of range.
-    """
-    match = re.fullmatch(r"(\d{1,9})x(\d{1,9})", text)
-    if match is None:
-        raise PTQ4VMError(f"Expected a size as HEIGHTxWIDTH, e.g. 288x512, got {text!r}.")
-    size = int(match[1]), int(match[2])
-    require_size(*size)
-    return size
 
 
 def add_network_option(parser: ArgumentParser) -> None:

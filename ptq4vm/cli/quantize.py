@@ -1,27 +1,17 @@
 """Command `ptq4vm quantize`: short form, options and help, without slow imports."""
 
 import argparse
-import json
 import sys
 from pathlib import Path
 from typing import Any
 
-from ptq4vm.cli import by_todays_names
+from ptq4vm.cli import tell_notes
 from ptq4vm.cli.common import TRUST, parse_size
 from ptq4vm.cli.early_check import check_options
 from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.cli.own_files import find_classes_beside
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
-from ptq4vm.recipes import (
-    DEFAULT_RECIPE,
-    find_recipe,
-    list_recipes,
-    names_sources,
-    read_settings,
-    settings_of_run,
-    with_bases,
-)
-from ptq4vm.settings.quantize import QuantizeSettings
+from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes, read_settings, with_bases
+from ptq4vm.settings.resolve import add_job_settings, resolve
 
 GROUPS = ("data", "qconfig", "block_reconstruction", "gac", "trainer")
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--SETTING VALUE ...]"
@@ -58,8 +48,6 @@ recipes:
 All settings: --help=all, or one group: --help={"|".join(GROUPS)}
 --config FILE reads settings from a YAML file. It can run any installed code: use files you trust.
 """
-_BUILTIN = "builtin"
-"""Value of ``--data`` for the built-in clips, unless there is such a folder."""
 _BEFORE_NETWORK = ("target", "weights", "output", "size", "tolerance", "export")
 """Settings that may stand before the network's name."""
 
@@ -78,15 +66,18 @@ def run_quantize(args: list[str]) -> None:
         recipes = "".join(f"  {name:18}{text}\n" for name, text in list_recipes().items())
         sys.stdout.write(_HELP.format(recipes=recipes))
         return
-    files = _list_configurations(named)
+    files = [] if named.recipe is None else [find_recipe(named.recipe)]
+    files += map(Path, named.config)
+    if not files and named.data is not None:
+        files = [find_recipe(DEFAULT_RECIPE)]
     if named.size is not None:
         parse_size(named.size)  # a mistake is told at once
-    find_classes_beside(files)
-    if not named.help:
+    if named.help:
+        words, notes = resolve(files)
+    else:
+        words, notes = resolve(files, named.data, _as_options(named, rest))
         _require_runtime(named, files)
-    configurations = _as_words(files, own_clips=named.data is not None)
-    words = configurations if named.help else [*configurations, *_expand(named, rest, files)]
-    words = by_todays_names("quantize", words)
+    tell_notes(notes)
     check_options(make_options(), words)
     from ptq4vm.cli import quantize_job  # Lightning takes seconds to import
 
@@ -99,63 +90,25 @@ def run_quantize(args: list[str]) -> None:
 def make_options() -> ArgumentParser:
     """Return the parser of all settings but ``data`` and ``trainer``, which need Lightning."""
     parser = ArgumentParser(prog="ptq4vm quantize", epilog=TRUST, description=run_quantize.__doc__)
-    parser.add_argument(
-        "--config", action="config", help="YAML file; may be repeated, later files take precedence"
-    )
-    for name, kind, default, text in (
-        ("base", str | None, None, "in a YAML file: path of the file with its defaults"),
-        ("network", str, "rvm_mobilenetv3", "registry name of the network"),
-        ("weights", str, "official", "official, or a file of float weights"),
-        ("downsample_ratio", float, 1.0, "fraction of the frame size at which the body works"),
-        ("output", Path | None, None, "run folder; by default a new one in runs"),
-        ("export", bool, True, "export the models and measure their speed"),
-        ("size", str | None, None, "frame size to time and to export models for, e.g. 720x1280"),
-        ("tolerance", float, 5e-4, "largest mean difference of an exported model's alpha"),
-    ):
-        parser.add_argument(f"--{name}", type=kind, default=default, help=text)
-    parser.add_class_arguments(QuantizeSettings)
+    add_job_settings(parser)
     return parser
-
-
-def _list_configurations(named: argparse.Namespace) -> list[Path]:
-    """Return the files of the recipe and of the user's configurations, each behind its bases."""
-    files = [] if named.recipe is None else [find_recipe(named.recipe)]
-    files += map(Path, named.config)
-    if not files and named.data is not None:
-        files = [find_recipe(DEFAULT_RECIPE)]
-    return [base for file in files for base in with_bases(file)]
 
 
 def _require_runtime(named: argparse.Namespace, files: list[Path]) -> None:
     """Check that the runtime for which models are exported is installed, before slow imports."""
     settings: dict[str, Any] = {}
-    for file in files:
-        settings |= read_settings(file)
+    for configuration in files:
+        for file in with_bases(configuration):
+            settings |= read_settings(file)
     target = named.target or settings.get("target")
     export = settings.get("export", True) if named.export is None else named.export
     if target in RUNTIMES and str(export).lower() != "false":
         require_runtime(target)
 
 
-def _as_words(files: list[Path], own_clips: bool) -> list[str]:
-    """Return configurations as words ``--config=FILE``; a run's settings as ``--config=YAML``."""
-    words = []
-    for file in files:
-        settings = settings_of_run(file, own_clips)
-        words.append(f"--config={file if settings is None else json.dumps(settings)}")
-    return words
-
-
-def _expand(named: argparse.Namespace, rest: list[str], files: list[Path]) -> list[str]:
-    """Return the short form's other options as settings."""
-    settings = ["--base=null"]  # whose settings are among the files already
+def _as_options(named: argparse.Namespace, rest: list[str]) -> list[str]:
+    """Return the words that are no configurations or clips, with the network as an option."""
     if rest and not rest[0].startswith("-"):
-        settings += ["--network", rest.pop(0)]
-    if named.data == _BUILTIN and not Path(_BUILTIN).exists():
-        settings += ["--data.source", "Builtin", "--data.evaluation", "null"]
-    elif named.data is not None:
-        settings += [] if names_sources(files) else ["--data.source", "Auto"]
-        settings += ["--data.root", named.data]
+        rest = ["--network", *rest]
     options = {name: getattr(named, name) for name in _BEFORE_NETWORK}
-    settings += [f"--{name}={value}" for name, value in options.items() if value is not None]
-    return [*settings, *rest]
+    return [*(f"--{name}={value}" for name, value in options.items() if value is not None), *rest]

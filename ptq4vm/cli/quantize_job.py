@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import lightning.pytorch as L
 import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
@@ -16,12 +15,13 @@ from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
-from ptq4vm.data import Builtin, VideoMattingDataModule
+from ptq4vm.data import Builtin
 from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
 from ptq4vm.pipeline.folder import describe_run, find_same_run
+from ptq4vm.pipeline.recipe import add_data_settings, add_trainer_settings
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
@@ -182,13 +182,9 @@ def _settings() -> ArgumentParser:
 
 def _add_group(parser: ArgumentParser, group: str) -> None:
     if group == "data":
-        skip = {"batch_size", "steps_per_epoch"}
-        parser.add_class_arguments(VideoMattingDataModule, "data", skip=skip)
+        add_data_settings(parser)
     elif group == "trainer":
-        skip = {"max_epochs", "max_steps", "default_root_dir", "num_sanity_val_steps"}
-        skip |= {f"limit_{stage}_batches" for stage in ("train", "val", "test", "predict")}
-        parser.add_class_arguments(L.Trainer, "trainer", skip=skip, instantiate=False)
-        parser.set_defaults({"trainer.devices": None})  # tells "auto" from nothing
+        add_trainer_settings(parser)
     else:
         kinds = {
             "qconfig": QConfig,

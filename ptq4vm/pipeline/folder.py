@@ -13,12 +13,11 @@ from ptq4vm.data.sources import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
 from ptq4vm.earlier.stored import upgrade
 from ptq4vm.errors import PTQ4VMError, differences
-from ptq4vm.files import read_json
+from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.pipeline.progress import RunProgress
 from ptq4vm.quantizers import QConfig
-from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings
 
@@ -153,7 +152,7 @@ def claim(folder: Path, settings: Mapping[str, Any]) -> None:
     """
     _find_folder(folder, False, settings)
     if _read_settings(folder) != settings:
-        write_sorted_json(folder / SETTINGS, settings)
+        write_json(folder / SETTINGS, settings, default=str)  # unsorted: rows have an order
 
 
 def _read_settings(folder: Path) -> dict[str, Any]:

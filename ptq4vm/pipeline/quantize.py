@@ -21,7 +21,7 @@ from ptq4vm.phases import BlockReconstructionModule, BlockReconstructionSettings
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
 from ptq4vm.pipeline.folder import choose_folder, claim, describe_run
-from ptq4vm.pipeline.recipe import open_clips, open_settings
+from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run import Run
@@ -40,18 +40,19 @@ def quantize(
     data: VideoMattingDataModule | str | Path,
     settings: QuantizeSettings | None = None,
     output: Path | None = None,
-    weights: str = "official",
-    downsample_ratio: float = 1.0,
+    weights: str | None = None,
+    downsample_ratio: float | None = None,
     trainer: dict[str, Any] | None = None,
     size: tuple[int, int] | None = None,
-    tolerance: float = 5e-4,
+    tolerance: float | None = None,
     recipe: str | None = None,
     numbered: bool = False,
-    export: bool = True,
+    export: bool | None = None,
 ) -> QuantizeResult:
     """Quantize a model, compare it with the float model, and measure its speed.
 
-    The same call resumes an interrupted run, and returns the result of a finished one.
+    The same call resumes an interrupted run, and returns the result of a finished one. Arguments
+    that are None are taken from the recipe, or have the defaults of ``ptq4vm quantize``.
 
     Args:
         network: name of the model, or the float model itself.
@@ -83,18 +84,27 @@ def quantize(
         >>> result.checkpoints  # doctest: +SKIP
         {'W8A8': PosixPath('runs/quick/w8a8/quantized.safetensors')}
     """
-    if not isinstance(data, VideoMattingDataModule):
-        recipe = recipe or DEFAULT_RECIPE
-        data = open_clips(recipe, data)
-    if settings is None:
-        settings = QuantizeSettings() if recipe is None else open_settings(recipe)
+    # Arguments override the recipe, as options do on the command line.
+    if isinstance(data, VideoMattingDataModule):
+        given = Recipe() if recipe is None else open_recipe(recipe)
+    else:
+        given = open_recipe(recipe or DEFAULT_RECIPE, data)
+        data = cast(VideoMattingDataModule, given.data)
+    of_network = given if isinstance(network, str) else Recipe()
+    weights = of_network.weights if weights is None else weights
+    downsample_ratio = of_network.downsample_ratio if downsample_ratio is None else downsample_ratio
+    settings = settings or given.settings
+    trainer = {**given.trainer, **(trainer or {})}
+    size = size or given.size
+    tolerance = given.tolerance if tolerance is None else tolerance
+    export = given.export if export is None else export
     settings.require_data(data)
     check_checkpoints(settings)
     for options in map(settings.options, settings.methods.values()):
         if isinstance(options, BlockReconstructionSettings):
             find_rounding(options.rounding)  # a mistake in the user's file is told before any work
     if output is None:
-        output, numbered = Path("runs", Path(recipe or "quantize").stem), True
+        output, numbered = given.output, True
     output = Path(output)
     if size is not None:
         require_size(*size)
@@ -108,7 +118,7 @@ def quantize(
     origin = weights if isinstance(network, str) else None
     described = describe_run(teacher.name, origin, teacher.downsample_ratio, settings, data)
     plans = settings.run_plans()
-    run = Run(output, data, dict(trainer or {}), settings.scoring)
+    run = Run(output, data, trainer, settings.scoring)
     threads = torch.get_num_threads()
 
     checksum = weights_checksum(teacher)

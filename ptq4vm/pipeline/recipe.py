@@ -1,67 +1,102 @@
-"""Recipes as objects, for jobs that are started from Python."""
+"""Recipes as objects, read by the same parser as the options of `ptq4vm quantize`."""
 
+import warnings
+from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from jsonargparse import ArgumentParser
+import lightning.pytorch as L
+import yaml
+from jsonargparse import ArgumentError, ArgumentParser, get_loader, set_loader
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import (
-    find_configuration,
-    names_sources,
-    read_recipe,
-    settings_of_run,
-    with_bases,
-)
+from ptq4vm.recipes import find_configuration, read_settings
 from ptq4vm.settings.quantize import QuantizeSettings
+from ptq4vm.settings.resolve import add_job_settings, resolve
+from ptq4vm.settings.sizes import parse_size
+from ptq4vm.yaml_files import parse_yaml
 
-Made = TypeVar("Made")
+# Under a name of its own, so that other parsers of the caller's program stay as they are.
+_load_yaml = get_loader("yaml")
+set_loader("ptq4vm", lambda text: parse_yaml(text, _load_yaml), (yaml.YAMLError, UnicodeError))
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """Arguments of `quantize` as a recipe gives them; the defaults are those without a recipe."""
+
+    settings: QuantizeSettings = field(default_factory=QuantizeSettings)
+    data: Any = None
+    output: Path = Path("runs/quantize")
+    weights: str = "official"
+    downsample_ratio: float = 1.0
+    trainer: dict[str, Any] = field(default_factory=dict)
+    size: tuple[int, int] | None = None
+    tolerance: float = 5e-4
+    export: bool = True
+
+
+def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
+    """Return all that a recipe sets, as ``ptq4vm quantize --config RECIPE --data CLIPS`` reads it.
+
+    Args:
+        recipe: name of a recipe, a YAML file, or ``settings.json`` of a run.
+        clips: a video or a folder of clips; None to leave out the data.
+
+    Raises:
+        PTQ4VMError: There is no such recipe, or it has invalid settings.
+    """
+    path = find_configuration(str(recipe))
+    words, notes = resolve([path], None if clips is None else str(clips))
+    for note in notes:
+        warnings.warn(note, DeprecationWarning, stacklevel=2)
+    parser = ArgumentParser(exit_on_error=False, parser_mode="ptq4vm")
+    add_job_settings(parser)
+    add_data_settings(parser)
+    add_trainer_settings(parser)
+    try:
+        parsed = parser.parse_args(words)
+        if clips is None:
+            parsed.data = parser.get_defaults().data
+        config = parser.instantiate(parsed)
+    except (ArgumentError, TypeError, ValueError) as error:
+        raise PTQ4VMError(f"{recipe} has an invalid setting: {error}") from error
+    usual = vars(parser.get_defaults().trainer)
+    # A file that only inherits a run folder gets one of its own name.
+    names_output = path.suffix == ".json" or "output" in read_settings(path)
+    return Recipe(
+        QuantizeSettings(**{item.name: config[item.name] for item in fields(QuantizeSettings)}),
+        data=None if clips is None else config.data,
+        output=config.output if names_output and config.output else Path("runs", path.stem),
+        weights=config.weights or Recipe.weights,  # a run of a model in memory names none
+        downsample_ratio=config.downsample_ratio,
+        trainer={key: value for key, value in vars(config.trainer).items() if value != usual[key]},
+        size=None if config.size is None else parse_size(config.size),
+        tolerance=config.tolerance,
+        export=config.export,
+    )
 
 
 def open_settings(recipe: str | Path) -> QuantizeSettings:
-    """Return the settings of a recipe.
-
-    Args:
-        recipe: name of a recipe, a YAML file, or ``settings.json`` of a run. Settings of the data
-            and of the trainer aren't used.
-
-    Raises:
-        PTQ4VMError: There is no such recipe, or it has settings of another type.
-    """
-    fields = QuantizeSettings.__dataclass_fields__
-    values = {name: value for name, value in _read(recipe).items() if name in fields}
-    return _make(QuantizeSettings, values, recipe)
+    """Return the bits, methods and steps of a recipe; see :func:`open_recipe`."""
+    return open_recipe(recipe).settings
 
 
 def open_clips(recipe: str | Path, clips: str | Path) -> VideoMattingDataModule:
-    """Return calibration and evaluation clips as a recipe chooses them.
-
-    Args:
-        recipe: as for :func:`open_settings`.
-        clips: a video or a folder of clips.
-
-    Raises:
-        PTQ4VMError: There is no such recipe, or it has settings of another type.
-    """
-    data = {**_read(recipe).get("data", {}), "root": str(clips)}
-    source = data.get("source")
-    is_auto = isinstance(source, dict) and source["class_path"].endswith("Auto")
-    if not is_auto and not names_sources(with_bases(find_configuration(str(recipe)))):
-        data["source"] = "Auto"  # the recipe has no source for clips in a folder
-    return _make(VideoMattingDataModule, data, recipe)
+    """Return calibration and evaluation clips as a recipe chooses them; see :func:`open_recipe`."""
+    return open_recipe(recipe, clips).data  # type: ignore[no-any-return]
 
 
-def _read(recipe: str | Path) -> dict[str, Any]:
-    path = find_configuration(str(recipe))
-    return settings_of_run(path, own_clips=True) or read_recipe(path)
+def add_data_settings(parser: ArgumentParser) -> None:
+    """Add the group ``data``, without what each phase chooses itself."""
+    skip = {"batch_size", "steps_per_epoch"}
+    parser.add_class_arguments(VideoMattingDataModule, "data", skip=skip)
 
 
-def _make(kind: type[Made], values: dict[str, Any], recipe: str | Path) -> Made:
-    """Return an object of a class, whose arguments are checked and converted."""
-    parser = ArgumentParser(exit_on_error=False)
-    parser.add_class_arguments(kind, "made")
-    try:
-        return parser.instantiate(parser.parse_object({"made": values})).made  # type: ignore[no-any-return]
-    except (TypeError, ValueError) as error:
-        raise PTQ4VMError(f"{recipe} has a setting of another type: {error}") from error
+def add_trainer_settings(parser: ArgumentParser) -> None:
+    """Add the group ``trainer``, without what each phase chooses itself."""
+    skip = {"max_epochs", "max_steps", "default_root_dir", "num_sanity_val_steps"}
+    skip |= {f"limit_{stage}_batches" for stage in ("train", "val", "test", "predict")}
+    parser.add_class_arguments(L.Trainer, "trainer", skip=skip, instantiate=False)
+    parser.set_defaults({"trainer.devices": None})  # tells "auto" from nothing

@@ -1,0 +1,120 @@
+"""From recipes, files and options to the settings of `quantize`, for the command and for Python."""
+
+import json
+from collections.abc import Sequence
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import Any
+
+from jsonargparse import ArgumentParser
+
+from ptq4vm.earlier.command_line import translate
+from ptq4vm.earlier.stored import upgrade
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.recipes import (
+    find_classes_beside,
+    names_sources,
+    read_settings,
+    settings_of_run,
+    with_bases,
+)
+from ptq4vm.settings.quantize import AUTO, DEFAULT_ROWS, QuantizeSettings
+
+_BUILTIN = "builtin"
+"""Name of the built-in clips, unless there is such a folder."""
+
+
+def resolve(
+    configurations: Sequence[Path], clips: str | None = None, options: Sequence[str] = ()
+) -> tuple[list[str], list[str]]:
+    """Return all that sets a job, in order of precedence: bases, files, clips, options.
+
+    Args:
+        configurations: YAML files, or ``settings.json`` of runs. Their classes become importable.
+        clips: a video, a folder of clips or ``builtin``; None for those of the configurations.
+        options: words of a command line, such as ``--block_steps=8``.
+
+    Returns:
+        Arguments for a parser with :func:`add_job_settings`, by their current names, and a note on
+        each earlier name.
+
+    Raises:
+        PTQ4VMError: A base is missing, or the settings of a run are damaged.
+    """
+    files = [file for configuration in configurations for file in with_bases(configuration)]
+    find_classes_beside(files)
+    words = []
+    for file in files:
+        run = _read_run(file, own_clips=clips is not None)
+        words.append(f"--config={file if run is None else json.dumps(run)}")
+    words.append("--base=null")  # its settings are among the files
+    if clips == _BUILTIN and not Path(_BUILTIN).exists():
+        words += ["--data.source=Builtin", "--data.evaluation=null"]
+    elif clips is not None:
+        words += [] if names_sources(files) else ["--data.source=Auto"]
+        words.append(f"--data.root={clips}")
+    return translate("quantize", [*words, *options])
+
+
+def add_job_settings(parser: ArgumentParser) -> None:
+    """Add all settings of `quantize` but ``data`` and ``trainer``, which need Lightning."""
+    parser.add_argument(
+        "--config", action="config", help="YAML file; may be repeated, later files take precedence"
+    )
+    for name, kind, default, text in (
+        ("base", str | None, None, "in a YAML file: path of the file with its defaults"),
+        ("network", str, "rvm_mobilenetv3", "registry name of the network"),
+        ("weights", str, "official", "official, or a file of float weights"),
+        ("downsample_ratio", float, 1.0, "fraction of the frame size at which the body works"),
+        ("output", Path | None, None, "run folder; by default a new one in runs"),
+        ("export", bool, True, "export the models and measure their speed"),
+        ("size", str | None, None, "frame size to time and to export models for, e.g. 720x1280"),
+        ("tolerance", float, 5e-4, "largest mean difference of an exported model's alpha"),
+    ):
+        parser.add_argument(f"--{name}", type=kind, default=default, help=text)
+    parser.add_class_arguments(QuantizeSettings)
+
+
+def _read_run(path: Path, own_clips: bool) -> dict[str, Any] | None:
+    """Return ``settings.json`` of a run of any version as a configuration; None for other files."""
+    stored = read_settings(path)
+    data = stored.get("data")
+    if not isinstance(data, dict) or "sources" not in data:
+        return None
+    stored = upgrade("run", stored, path)
+    try:
+        settings = settings_of_run(path, own_clips, stored)
+        if settings is None:
+            return None
+        if AUTO not in settings["bits"]:
+            settings["budget"] = None  # the first release stored one that decided nothing
+        if isinstance(settings["budget"], str):
+            raise PTQ4VMError(
+                f"{path} has a budget of {settings['budget']}, which this version can't express. "
+                "Use the run's recipe, with a --budget above the operations of W4A4."
+            )
+        order = _row_order(stored, path.with_name("metrics.json"))
+        return {**settings, "rows": {name: stored["rows"][name] for name in order}}
+    except (AttributeError, CycleError, LookupError, TypeError, ValueError) as error:
+        raise PTQ4VMError(f"{path} is damaged ({error!r}). Use the run's recipe.") from error
+
+
+def _row_order(stored: dict[str, Any], table: Path) -> list[str]:
+    """Return the names of a run's rows in the order in which they ran; the last is its result.
+
+    Versions up to 0.1 stored them alphabetically. The table of a finished run has their order.
+    """
+    rows = stored["rows"]
+    names = list(rows)
+    if names != sorted(names):
+        return names
+    results = upgrade("results", read_settings(table), table, settings=stored)
+    scored = [row.get("method") for row in results.get("rows", ())]
+    for known in (scored, DEFAULT_ROWS):
+        order = [name for name in dict.fromkeys(known) if name in rows]
+        if len(order) == len(rows) and (known is scored or len(known) == len(rows)):
+            return order
+    starts = {name: [row["start"]] if row["start"] else [] for name, row in rows.items()}
+    if all(start < name for name in names for start in starts[name]):
+        return names
+    return list(TopologicalSorter(starts).static_order())
