@@ -27,6 +27,7 @@ from ptq4vm.deploy.onnx import (
     trace_to,
 )
 from ptq4vm.deploy.operators import fit_options
+from ptq4vm.deploy.packing import pack_in_bytes
 from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, ParityError, measure_parity
 from ptq4vm.deploy.simplify import drop_unread, share_weights
 from ptq4vm.deploy.targets import misfits
@@ -99,6 +100,7 @@ def export_any_size(
             description |= {"any_ratio": True, "refines": network.refines}
         if state_sizes is not None:
             description["state_sizes"] = state_sizes
+        pack_in_bytes(model)
         onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
         onnx.save(model, temporary)
         _compare(network, ExportedNetwork(temporary), tolerance)

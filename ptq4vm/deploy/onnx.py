@@ -25,6 +25,7 @@ from ptq4vm.deploy.layout import (
     store_pixels_as_bytes,
 )
 from ptq4vm.deploy.operators import fit_options
+from ptq4vm.deploy.packing import pack_in_bytes
 from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write
@@ -60,7 +61,8 @@ def export_onnx(
     is constant and BatchNorm is folded.
     Layers of a quantized network are exported in QDQ format: QuantizeLinear and DequantizeLinear
     around the activations and DequantizeLinear behind the integer weights; γ, β and learned
-    rounding are folded into the codes. For targets ``qonnx`` and ``aimet`` they are float layers
+    rounding are folded into the codes. For OpenVINO and ONNX Runtime, codes of up to 4 bits are
+    stored two in a byte. For targets ``qonnx`` and ``aimet`` the layers are float layers
     with Quant nodes, which :func:`ptq4vm.deploy.export` turns into encodings for ``aimet``.
 
     Args:
@@ -102,6 +104,8 @@ def export_onnx(
                 simplify.store_biases_as_floats(model)
             simplify.drop_unread(model)
             simplify.share_weights(model)
+            if options.graph_target in ("openvino", "onnxruntime"):
+                pack_in_bytes(model)
             onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
             if not is_runtime:
                 define_quant(model)
