@@ -16,6 +16,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel, frame_channels, never_in_place
 from ptq4vm.models.devices import full_float32
 from ptq4vm.models.frame_graph import FrameGraph
+from ptq4vm.models.lengths import LenCallers
 from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.models.plain_layers import PlainWeights, add_layers, plain_copy, unwrapped
 from ptq4vm.models.registry import register_copies
@@ -100,12 +101,15 @@ def from_module(
         function.own_size = size
         initial = partial(state_at, size, initial)
     reference = copy.deepcopy(function)
-    with_fgr = _has_fgr(reference, src, initial(src))
-    try:
-        two_frames = src.repeat(2, 1, 1, 1)
-        traced = _trace(function, two_frames, initial, with_fgr)
-    except FixedBatch:
-        traced = _trace(copy.deepcopy(reference), src, initial, with_fgr)
+    len_callers = LenCallers()
+    with len_callers:
+        with_fgr = _has_fgr(reference, src, initial(src))
+    with len_callers.open_lengths():
+        try:
+            two_frames = src.repeat(2, 1, 1, 1)
+            traced = _trace(function, two_frames, initial, with_fgr)
+        except FixedBatch:
+            traced = _trace(copy.deepcopy(reference), src, initial, with_fgr)
     weights.moved = add_layers(traced)
     pieces = cut(traced, max_layers)
     for piece in pieces:

@@ -1,6 +1,5 @@
 """Tracing of a network's frame function by ``torch.export``."""
 
-import builtins
 import io
 import logging
 import sys
@@ -85,9 +84,9 @@ def _export(root: nn.Module, src: Tensor, states: tuple[Tensor, ...]) -> Exporte
         # If it fails, torch.export prints the whole graph, which hides the error.
         with (
             torch.no_grad(),
-            _open_lengths(),
             _known_constants(),
-            _silent_shapes(),
+            # It logs sizes that it can't describe, which are checked all the same.
+            errors_only("torch.fx.experimental.symbolic_shapes"),
             redirect_stderr(printed),
             warnings.catch_warnings(),
         ):
@@ -136,30 +135,15 @@ def _known_constants() -> Iterator[None]:
 
 
 @contextmanager
-def _silent_shapes() -> Iterator[None]:
-    """Keep PyTorch from logging sizes that it can't describe, which are checked all the same."""
-    logger = logging.getLogger("torch.fx.experimental.symbolic_shapes")
+def errors_only(logger_name: str) -> Iterator[None]:
+    """Let a logger report nothing but errors for the duration of a context."""
+    logger = logging.getLogger(logger_name)
     level = logger.level
     logger.setLevel(logging.ERROR)
     try:
         yield
     finally:
         logger.setLevel(level)
-
-
-@contextmanager
-def _open_lengths() -> Iterator[None]:
-    """Let ``len`` of a tensor stay open in a trace, as its shape does, not become a number."""
-    builtin_len = builtins.len
-
-    def length(x: Any) -> Any:
-        return x.shape[0] if isinstance(x, Tensor) and x.dim() else builtin_len(x)
-
-    builtins.len = length
-    try:
-        yield
-    finally:
-        builtins.len = builtin_len
 
 
 def _inline_contexts(module: fx.GraphModule) -> None:
