@@ -13,6 +13,7 @@ from torch.nn.functional import interpolate
 from ptq4vm.data.builtin import PORTRAITS, read_bundled
 from ptq4vm.data.masks import with_any_mask
 from ptq4vm.deploy.exported import ExportedNetwork, weights_may_saturate
+from ptq4vm.deploy.exporters import trace_to
 from ptq4vm.deploy.few_channels import resize
 from ptq4vm.deploy.integer import IntegerLayer
 from ptq4vm.deploy.layout import make_layout
@@ -24,7 +25,6 @@ from ptq4vm.deploy.onnx import (
     require_exportable,
     simplify_graph,
     state_strides,
-    trace_to,
 )
 from ptq4vm.deploy.operators import fit_options
 from ptq4vm.deploy.packing import pack_in_bytes

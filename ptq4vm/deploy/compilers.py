@@ -11,6 +11,7 @@ from onnx.helper import get_node_attr_value, make_node
 from torch import Tensor, nn
 
 from ptq4vm.deploy.exported import amend_description
+from ptq4vm.deploy.exporters import in_torch_export
 from ptq4vm.deploy.integer import IntegerLayer
 from ptq4vm.deploy.simplify import Links, drop_unread, set_nodes
 from ptq4vm.errors import PTQ4VMError
@@ -62,7 +63,14 @@ class QuantNode(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """Round x to the grid."""
-        return _Quant.apply(x, self.scale, self.zero_point, self.bits, self.spec)
+        inputs = (x, self.scale, self.zero_point, self.bits)
+        if not in_torch_export():
+            return _Quant.apply(*inputs, self.spec)
+        signed = int(self.spec.quant_min < 0)
+        attributes: dict[str, Any] = {"signed": signed, "narrow": 0, "rounding_mode": ROUNDING}
+        return torch.onnx.ops.symbolic(
+            f"{DOMAIN}::Quant", inputs, attributes, dtype=x.dtype, shape=x.shape, version=1
+        )
 
 
 def _activation_node(quantizer: LearnedScaleFakeQuantize) -> QuantNode:

@@ -1,12 +1,14 @@
 """Quantized layers in ONNX's QDQ format: QuantizeLinear, DequantizeLinear and float operators."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from ptq4vm.deploy.exporters import in_torch_export
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer
 from ptq4vm.quantizers.convolution import pad_and_shift
 
@@ -38,7 +40,7 @@ class IntegerGrid(nn.Module):
             lowest = (self.spec.quant_min - zero_point) * scale
             highest = (self.spec.quant_max - zero_point) * scale
             x = torch.minimum(torch.maximum(x, lowest), highest)
-        return _QuantizeDequantize.apply(x, self.scale, self.zero_point)
+        return _quantize_dequantize(x, self.scale, self.zero_point)
 
 
 class IntegerLayer(nn.Module):
@@ -116,9 +118,9 @@ class IntegerLayer(nn.Module):
         """Return the convolution or matrix product of x, with the bias."""
         bias = self.bias
         if self.bias_scale is not None:
-            bias = _Dequantize.apply(bias, self.bias_scale, None, 0)
+            bias = _dequantize(bias, self.bias_scale, None, 0)
         axis = 1 if self.geometry is None else 0  # of the outputs
-        weight = _Dequantize.apply(self.codes, self.weight_scale, self.weight_zero_point, axis)
+        weight = _dequantize(self.codes, self.weight_scale, self.weight_zero_point, axis)
         return self.product(x, weight, bias)
 
     def product(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
@@ -135,6 +137,25 @@ def like(parameter: Tensor, x: Tensor, axis: int) -> Tensor:
         return values
     axes_after = x.dim() - 1 - axis
     return values.reshape([-1] + [1] * axes_after)
+
+
+def _quantize_dequantize(x: Tensor, scale: Tensor, zero_point: Tensor) -> Tensor:
+    """Apply :class:`_QuantizeDequantize`, whose ``symbolic`` only TorchScript's exporter reads."""
+    if not in_torch_export():
+        return _QuantizeDequantize.apply(x, scale, zero_point)
+    node = partial(torch.onnx.ops.symbolic, attrs={"axis": 1} if scale.dim() else {}, shape=x.shape)
+    codes = node("QuantizeLinear", (x, scale, zero_point), dtype=zero_point.dtype)
+    return node("DequantizeLinear", (codes, scale, zero_point), dtype=x.dtype)
+
+
+def _dequantize(codes: Tensor, scale: Tensor, zero_point: Tensor | None, axis: int) -> Tensor:
+    """Apply :class:`_Dequantize`, whose ``symbolic`` only TorchScript's exporter reads."""
+    if not in_torch_export():
+        return _Dequantize.apply(codes, scale, zero_point, axis)
+    inputs = (codes, scale) if zero_point is None else (codes, scale, zero_point)
+    return torch.onnx.ops.symbolic(
+        "DequantizeLinear", inputs, {"axis": axis}, dtype=scale.dtype, shape=codes.shape
+    )
 
 
 class _QuantizeDequantize(torch.autograd.Function):

@@ -2,9 +2,6 @@
 
 import copy
 import json
-import warnings
-from collections.abc import Sequence
-from contextlib import nullcontext
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -15,7 +12,7 @@ from torch import Tensor, nn
 
 from ptq4vm.deploy import simplify
 from ptq4vm.deploy.compilers import QuantNodeLayer, define_quant
-from ptq4vm.deploy.few_channels import FewChannels
+from ptq4vm.deploy.exporters import has_torchscript_exporter, trace_to
 from ptq4vm.deploy.integer import IntegerLayer
 from ptq4vm.deploy.layout import (
     STATE_CODES,
@@ -38,7 +35,7 @@ from ptq4vm.settings.targets import find_target
 from ptq4vm.video import require_size
 
 _NOT_EXPRESSIBLE = (
-    torch.onnx.errors.OnnxExporterError,
+    torch.onnx.OnnxExporterError,
     onnx.checker.ValidationError,
     onnx.shape_inference.InferenceError,
 )
@@ -88,9 +85,7 @@ def export_onnx(
     description = describe(network, height, width, options, layout) | {"state_scale": scale}
     try:
         with atomic_write(Path(path)) as temporary:
-            names = layout.inputs[: len(example)]
-            function = FrameFunction(body, layout)
-            trace_to(temporary, function, example, names, layout.outputs, options)
+            _trace(temporary, body, example, layout, options)
             model = onnx.load(temporary)
             declare(model, layout, example, options.dynamic_size)
             simplify_graph(model, options)
@@ -119,6 +114,24 @@ def export_onnx(
     return Path(path)
 
 
+def _trace(
+    path: Path,
+    body: MattingModel,
+    example: tuple[Tensor, ...],
+    layout: Layout,
+    options: ExportOptions,
+) -> None:
+    """Write the graph of a network's frame function."""
+    names = layout.inputs[: len(example)]
+    constant: tuple[str, ...] = ()
+    if layout.short_start and not has_torchscript_exporter():
+        # The other exporter would drop the expansion of a state that has its size already.
+        src, *states = example
+        example = (src, *(torch.zeros(1, 1, 1, 1) for _ in states))
+        constant = tuple(names[1:])
+    trace_to(path, FrameFunction(body, layout), example, names, layout.outputs, options, constant)
+
+
 def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
     """Apply the exact transformations that make a graph faster in its runtime, in place."""
     simplify.drop_whole_slices(model)
@@ -132,44 +145,6 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
         simplify.repeat_sums(model)
     elif options.graph_target == "openvino" and options.dynamic_size:
         simplify.keep_zero_biases(model)
-
-
-def trace_to(
-    path: Path,
-    function: nn.Module,
-    example: tuple[Tensor, ...],
-    inputs: Sequence[str],
-    outputs: Sequence[str],
-    options: ExportOptions,
-    constant: Sequence[str] = (),
-) -> None:
-    """Write the graph of a function as torch's exporter makes it.
-
-    ``constant`` has the inputs and outputs whose size never changes.
-    """
-    axes = {}
-    if options.dynamic_size:
-        input_maps = [name for name, x in zip(inputs, example, strict=True) if x.dim() == 4]
-        for name in (*input_maps, *outputs):
-            if name not in constant:
-                axes[name] = {2: f"{name}_height", 3: f"{name}_width"}
-    for_openvino = options.graph_target == "openvino"
-    resizing = FewChannels(not options.dynamic_size) if for_openvino else nullcontext()
-    with torch.no_grad(), warnings.catch_warnings(), resizing:
-        # Of every size made constant, and of every crop that isn't folded.
-        warnings.simplefilter("ignore", torch.jit.TracerWarning)
-        warnings.filterwarnings("ignore", "Constant folding", UserWarning)
-        torch.onnx.export(
-            function,
-            example,
-            str(path),
-            input_names=inputs,
-            output_names=outputs,
-            opset_version=options.graph_opset,
-            dynamic_axes=axes,
-            # The newer exporter is ten times as slow, and writes source paths into the graph.
-            dynamo=False,
-        )
 
 
 def require_exportable(

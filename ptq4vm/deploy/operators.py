@@ -4,8 +4,8 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch.onnx.symbolic_helper import parse_args
 
+from ptq4vm.deploy.exporters import has_torchscript_exporter
 from ptq4vm.graph import float_multiplications, quantized_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.module_network import ModuleNetwork
@@ -44,7 +44,6 @@ def describe_float_operations(network: MattingModel, height: int, width: int) ->
     return f". Not quantized: {', '.join(parts)}" if parts else ""
 
 
-@parse_args("v", "v", "v", "v", "v", "i", "i", "i", "i", "i", "i", "i", "i", "b")
 def _deformable_convolution(
     g: Any,
     x: Any,
@@ -76,6 +75,10 @@ def _deformable_convolution(
     return output.setType(x.type().with_sizes([None] * 4))
 
 
-torch.onnx.register_custom_op_symbolic(
-    "torchvision::deform_conv2d", _deformable_convolution, _DEFORMABLE_OPSET
-)
+if has_torchscript_exporter():  # the other exporter knows the operator
+    from torch.onnx.symbolic_helper import parse_args
+
+    _with_types = parse_args("v", "v", "v", "v", "v", "i", "i", "i", "i", "i", "i", "i", "i", "b")
+    torch.onnx.register_custom_op_symbolic(
+        "torchvision::deform_conv2d", _with_types(_deformable_convolution), _DEFORMABLE_OPSET
+    )

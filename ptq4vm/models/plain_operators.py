@@ -65,7 +65,7 @@ _END = 2**63 - 1
 
 def _float(size: Any) -> Any:
     """Return a size as a float. In a trace for ONNX it is a tensor, and has to stay one."""
-    return size.float() if isinstance(size, Tensor) else float(size)
+    return size.float() if isinstance(size, Tensor) else torch.sym_float(size)
 
 
 def _whole(number: Any, rounded: Callable[[Any], Any] = math.floor) -> Any:
