@@ -82,11 +82,17 @@ class Published(nn.Module):
         return [x, nn.functional.interpolate(x, src.shape[2:])]
 
 
+def test_the_matanyone_example_is_traced(monkeypatch):
+    remembering.install(monkeypatch)
+    code = (PAGE.parent / "examples" / "matanyone_wrapper.py").read_text()
+    exec(code.replace("288", "64").replace("512", "96"), {})  # smaller frames
+    assert create_model("matanyone").mask == "first"
+
+
 def test_the_page_runs(folder, monkeypatch):
     names: dict = {}
     transformers = SimpleNamespace(AutoModelForImageSegmentation=Published)
     monkeypatch.setitem(sys.modules, "transformers", transformers)
-    remembering.install(monkeypatch)
     full_backbone = mobilenetv3.MobileNetV3
 
     def make_short_backbone(units, *args, **options):
@@ -94,8 +100,7 @@ def test_the_page_runs(folder, monkeypatch):
 
     monkeypatch.setattr(mobilenetv3, "MobileNetV3", make_short_backbone)
     torch.manual_seed(0)
-    page = PAGE.read_text().replace("288", "64").replace("512", "96")  # frames of MatAnyone
-    for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+    for code in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL):
         exec(code, names)
     rows = ["float", "round to nearest", "BIQ", "BIQ + GAC", "BIQ + GAC + OFA"]
     assert [row.name for row in names["result"].rows] == rows
