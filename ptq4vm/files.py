@@ -1,7 +1,6 @@
 """Atomic writing of files, exclusive use of folders, and reading into checked values."""
 
 import atexit
-import errno
 import json
 import math
 import os
@@ -10,6 +9,7 @@ import reprlib
 import shutil
 import socket
 import stat
+import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
@@ -173,8 +173,8 @@ def _remove_made() -> None:
 def owned(place: Path, folder: bool = False) -> Iterator[None]:
     """Use a file or folder exclusively among processes, inside the context.
 
-    This locks a hidden file. The system releases the lock when the process ends in any way. Windows
-    and file systems without locks don't enforce it.
+    This locks a hidden file. The system releases the lock when the process ends in any way. File
+    systems without locks don't enforce it.
 
     Args:
         place: file to be written, or folder.
@@ -189,48 +189,51 @@ def owned(place: Path, folder: bool = False) -> Iterator[None]:
     try:
         yield
     finally:
-        if lock is not None and not lock.closed:  # it is closed in forked processes
-            path.unlink(missing_ok=True)
+        if not lock.closed:  # it is closed in forked processes
+            if sys.platform == "win32":  # which removes a file only if no process has it open
+                lock.close()
+            with suppress(FileNotFoundError, PermissionError):
+                path.unlink()
             lock.close()
 
 
-def _acquire(path: Path, place: Path) -> IO[str] | None:
-    """Open and lock a file that names its owner; None on Windows."""
-    try:
-        import fcntl
-    except ImportError:
-        return None
+def _acquire(path: Path, place: Path) -> IO[str]:
+    """Open and lock a file that names its owner."""
+    # FileLock leaves its file behind, and can't tell who has it.
+    from filelock import lock_descriptor
+
     while True:
         lock = path.open("a+", encoding="utf-8")
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            # A Windows share answers EACCES. Other errors: the file system has no locks.
-            if error.errno in (errno.EAGAIN, errno.EACCES):
-                with lock:
-                    owner = _read_owner(lock)
-                raise OutputError(
-                    f"{place} is in use by {owner}. Wait for it to finish, or choose another "
-                    "place.",
-                    place,
-                ) from None
+            is_ours = lock_descriptor(lock.fileno(), blocking=False)
+        except OSError:  # the file system has no locks
+            is_ours = True
+        if not is_ours:
+            with lock:
+                owner = _read_owner(lock)
+            raise OutputError(
+                f"{place} is in use by {owner}. Wait for it to finish, or choose another place.",
+                place,
+            )
         with suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(lock.fileno()), path.stat()):
                 break
         lock.close()  # the previous owner has removed this file in the meantime
     # Loader workers, which may outlive this process for some seconds, must not keep the lock.
-    os.register_at_fork(after_in_child=lock.close)
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=lock.close)
     lock.truncate(0)
-    lock.write(f"process {os.getpid()} on {socket.gethostname()}")
+    # Windows locks the first byte, and refuses to read it. The owner therefore follows a space.
+    lock.write(f" process {os.getpid()} on {socket.gethostname()}")
     lock.flush()
     return lock
 
 
 def _read_owner(lock: IO[str]) -> str:
     try:
-        lock.seek(0)
-        return lock.read() or "another process"
-    except OSError:  # a Windows share also refuses to read what is locked
+        lock.seek(1 if sys.platform == "win32" else 0)
+        return lock.read().strip() or "another process"
+    except OSError:  # a Windows share refuses to read any part of a locked file
         return "another process"
 
 

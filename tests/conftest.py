@@ -25,7 +25,8 @@ torch.set_num_threads(1)
 builtin.WARMUP_FRAMES = 1
 # Background jobs of a shell ignore SIGINT, those of nohup SIGHUP, and so do processes they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-signal.signal(signal.SIGHUP, signal.SIG_DFL)
+if hasattr(signal, "SIGHUP"):  # not on Windows
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 @pytest.hookimpl(optionalhook=True)  # pytest-xdist may be off

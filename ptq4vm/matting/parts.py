@@ -2,7 +2,7 @@
 
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -54,6 +54,8 @@ class VideoParts:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
                 write_json(job, self._job)
             yield
+        with suppress(OSError):  # Windows can't remove it in `join`, while it is locked
+            self.folder.rmdir()
 
     def outputs_of(self, number: int) -> MatteOutputs:
         """Return the outputs of a part, which have no sound."""

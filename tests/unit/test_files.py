@@ -1,5 +1,4 @@
 import errno
-import fcntl
 import os
 import signal
 import socket
@@ -10,6 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import filelock
 import pytest
 
 from ptq4vm import files
@@ -18,21 +18,23 @@ from ptq4vm.files import atomic_write, owned, temporary_path, write_json
 from ptq4vm.processes import is_running, process_id, this_process
 
 ROOT = Path(__file__).parents[2]
+posix = pytest.mark.skipif(sys.platform == "win32", reason="needs forks, signals or file modes")
 
 
 def start(code, *args):
     """Start a subprocess and return it with its first line of output."""
-    command = [sys.executable, "-c", code, *map(str, args)]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    # On Windows, a virtual environment's python.exe only starts the process that has to be killed.
+    command = [sys._base_executable, "-c", code, *map(str, args)]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), *sys.path])}
     process = subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
     return process, process.stdout.readline().strip()
 
 
-def kill(process, number=signal.SIGKILL):
+def kill(process):
     with process:  # not communicate, which would wait for forks too
-        process.send_signal(number)
+        process.kill()
 
 
 SLEEPS = (
@@ -59,6 +61,7 @@ with atomic_write(Path(sys.argv[1])) as part:
 """
 
 
+@posix
 def test_a_process_runs_until_it_ends():
     assert is_running(this_process())
     process, name = start(SLEEPS)
@@ -71,12 +74,14 @@ def test_a_process_runs_until_it_ends():
     assert is_running(name) is False
 
 
+@posix
 def test_another_process_with_the_same_id_and_another_machines():
     machine, pid, start_ticks = this_process().split("-")
     assert is_running(f"{machine}-{pid}-{int(start_ticks) + 1}") is False
     assert is_running(f"{'0' * 8}-{pid}-{start_ticks}") is None
 
 
+@posix
 def test_a_killed_process_temporary_file_goes_with_the_next_start_and_a_living_ones_stays(tmp_path):
     target = tmp_path / "a.[x].json"  # contains glob characters
     living, living_file = start(WRITES, target)
@@ -120,6 +125,7 @@ def test_long_names_get_a_temporary_one(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == [target.name]
 
 
+@posix
 def test_files_have_the_mode_of_the_umask(tmp_path):
     before = os.umask(0o027)
     try:
@@ -139,11 +145,11 @@ def test_files_have_the_mode_of_the_umask(tmp_path):
 
 def test_a_place_has_one_owner(tmp_path):
     place = tmp_path / "run"
-    process, _ = start(OWNS, place)
-    owner = f"process {process.pid} on {socket.gethostname()}"
+    process, pid = start(OWNS, place)
+    owner = f"is in use by process {pid} on {socket.gethostname()}"
     with pytest.raises(PTQ4VMError, match=owner), owned(place, folder=True):
         pass
-    kill(process, signal.SIGTERM)
+    kill(process)
     with (
         owned(place, folder=True),
         pytest.raises(PTQ4VMError, match=f"process {os.getpid()}"),
@@ -159,29 +165,29 @@ def test_a_file_is_owned_beside_it(tmp_path):
     assert not list((tmp_path / "new").iterdir())
 
 
-@pytest.mark.parametrize("forked", [[], ["fork"]])
+@pytest.mark.parametrize("forked", [[], pytest.param(["fork"], marks=posix)])
 def test_a_dead_owners_place_is_taken_over(tmp_path, forked):
     """Take over the lock even if a fork of the owner, e.g. a loader worker, still runs."""
     process, child = start(OWNS, tmp_path, *forked)
     kill(process)
     try:
         assert (tmp_path / ".lock").exists()
-        with owned(tmp_path, folder=True):
-            assert f"process {os.getpid()} on" in (tmp_path / ".lock").read_text()
+        with owned(tmp_path, folder=True), pytest.raises(PTQ4VMError, match=f"{os.getpid()} on"):
+            owned(tmp_path, folder=True).__enter__()
     finally:
         if forked:
             os.kill(int(child), signal.SIGKILL)
 
 
 def test_what_a_dead_owner_left_is_free_and_so_is_a_place_without_locks(tmp_path, monkeypatch):
-    def no_locks(*_):
+    def no_locks(*_, **__):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
     (tmp_path / ".lock").write_text("process 12 on elsewhere")
     with owned(tmp_path, folder=True):
         pass
-    monkeypatch.setattr(fcntl, "flock", no_locks)
-    with owned(tmp_path, folder=True):
+    monkeypatch.setattr(filelock, "lock_descriptor", no_locks)
+    with owned(tmp_path, folder=True), owned(tmp_path, folder=True):
         pass
 
 
@@ -215,8 +221,11 @@ def test_a_place_that_cannot_be_written(tmp_path):
         pass
 
 
+@posix
 def test_a_windows_share_says_otherwise_that_a_place_is_in_use(tmp_path, monkeypatch):
     """Imitate Linux, which answers EACCES where another process has the lock over SMB."""
+    import fcntl
+
     lock = fcntl.flock
 
     def flock(file, how):
@@ -239,7 +248,7 @@ def test_a_long_process_forgets_the_names_of_finished_files(tmp_path):
 def test_the_cache_is_in_the_home_folder_unless_there_is_none_to_write_to(tmp_path, monkeypatch):
     for name in ("PTQ4VM_CACHE", "XDG_CACHE_HOME"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE" if sys.platform == "win32" else "HOME", str(tmp_path))
     assert files.cache_folder() == tmp_path / ".cache" / "ptq4vm"
 
     monkeypatch.setattr(os, "access", lambda *_: False)
@@ -253,6 +262,7 @@ def test_the_cache_is_in_the_home_folder_unless_there_is_none_to_write_to(tmp_pa
     assert files.cache_folder().parent == Path(tempfile.gettempdir())
 
 
+@posix
 def test_a_forked_worker_leaves_its_parents_files(tmp_path):
     part = temporary_path(tmp_path / "a.mp4")
     part.touch()
