@@ -1,7 +1,9 @@
 """Cores and memory that this process may use."""
 
+import ctypes
 import math
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -46,7 +48,15 @@ def _container_limit(root: Path = Path("/sys/fs/cgroup")) -> int | None:
 def available_memory(
     meminfo: Path = Path("/proc/meminfo"), cgroups: Path = Path("/sys/fs/cgroup")
 ) -> int | None:
-    """Return the bytes that are free in this container and on this machine; None if unknown."""
+    """Return the bytes that are free in this container and on this machine; None if unknown.
+
+    On macOS, half of the installed memory counts as free.
+    """
+    if sys.platform == "win32":
+        return _available_on_windows()
+    if sys.platform == "darwin":
+        # macOS fills its memory with caches, and compresses idle programs when more is needed.
+        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
     free = []
     with suppress(OSError):  # not on Linux
         free.append(1024 * _read_table(meminfo)["MemAvailable"])
@@ -56,6 +66,13 @@ def available_memory(
             used = int((cgroups / use).read_text()) - _read_table(cgroups / details)[cache]
             free.append(max(maximum - used, 0))
     return min(free, default=None)
+
+
+def _available_on_windows() -> int | None:
+    # MEMORYSTATUSEX has eight words: its size, the total and the available memory, and others.
+    status = (ctypes.c_uint64 * 8)(64)
+    has_answered = ctypes.windll.kernel32.GlobalMemoryStatusEx(status)  # type: ignore[attr-defined]
+    return status[2] if has_answered else None
 
 
 def _read_table(path: Path) -> dict[str, int]:
