@@ -38,17 +38,26 @@ class _FrameMean(Metric):
         self.scoring = scoring
         self.latest = torch.zeros(0)
         """Values of the frames of the last update, (T,) or (B, T)."""
-        # MetricCollection merges metrics with equal state names and defaults, so names are unique.
+        prefix = self._state_prefix()
         # A float32 total loses precision over many frames, and not every device has float64.
         # Compensated (Kahan) summation therefore tracks the rounding error of each addition.
-        self._total = f"{self.metric_name}_total"
-        self._lost = f"{self.metric_name}_lost"
-        self._frames = f"{self.metric_name}_frames"
+        self._total = f"{prefix}_total"
+        self._lost = f"{prefix}_lost"
+        self._frames = f"{prefix}_frames"
         self.add_state(self._total, default=torch.zeros(()), dist_reduce_fx="sum")
         self.add_state(self._lost, default=torch.zeros(()), dist_reduce_fx="sum")
         self.add_state(
             self._frames, default=torch.zeros((), dtype=torch.int64), dist_reduce_fx="sum"
         )
+
+    def _state_prefix(self) -> str:
+        """Return a name that differs with the class and with each setting that affects the value.
+
+        MetricCollection merges metrics whose states have equal names, and equal values after the
+        first update.
+        """
+        name = type(self).__name__.lower()
+        return name if self.scoring == "float" else f"{name}_{self.scoring}"
 
     def update(
         self, preds: Tensor, target: Tensor, previous: tuple[Tensor, Tensor] | None = None
@@ -160,8 +169,11 @@ class Grad(_FrameMean):
     metric_name = "grad"
 
     def __init__(self, scoring: Scoring = "float", normalize: bool = True, **kwargs: Any) -> None:
+        self.normalize = normalize  # the base class names the states by it
         super().__init__(scoring, **kwargs)
-        self.normalize = normalize
+
+    def _state_prefix(self) -> str:
+        return super()._state_prefix() + ("" if self.normalize else "_unnormalized")
 
     def _per_frame(
         self, preds: Tensor, target: Tensor, previous: tuple[Tensor, Tensor] | None

@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from forked import Forked
+from torchmetrics import MetricCollection
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.metrics import DTSSD, MAD, MSE, Conn, Grad, dtssd, functional, matting_metrics, to_png8
@@ -169,3 +170,20 @@ def test_two_processes_with_uneven_shards_equal_one(tmp_path):
         metrics.update(preds, target)
     for rank in range(2):
         assert_close(torch.load(tmp_path / f"{rank}.pt", weights_only=True), metrics.compute())
+
+
+def test_a_collection_keeps_metrics_of_other_settings_apart_after_empty_frames():
+    class Doubled(MAD):
+        def _per_frame(self, *tensors):
+            return 2 * super()._per_frame(*tensors)
+
+    metrics = {"mad": MAD(), "png8": MAD("png8"), "doubled": Doubled()}
+    metrics |= {"grad": Grad(), "raw": Grad(normalize=False)}
+    together = MetricCollection({name: metric.clone() for name, metric in metrics.items()})
+    preds, target = torch.rand(2, 2, 1, 16, 16, generator=torch.Generator().manual_seed(0))
+    for metric in (together, *metrics.values()):
+        metric.update(0 * preds, 0 * target)
+        metric.update(preds / 2, target)
+    alone = {name: metric.compute() for name, metric in metrics.items()}
+    assert len({float(value) for value in alone.values()}) == len(metrics)
+    assert together.compute() == alone
