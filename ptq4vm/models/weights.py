@@ -44,7 +44,7 @@ def load_weights(network: nn.Module, path: str | Path) -> None:
     with ``weights_only=True``. Names may have a
     prefix, such as a wrapper's ``module.``. If a file has several sets of weights, a warning names
     the one that is used. If the network's refiner has no parameters, the refiner in the file is
-    ignored.
+    ignored. Counters and indices may be floats, as in averaged or halved checkpoints.
 
     Args:
         network: Changed in place; unchanged if an error is raised.
@@ -60,6 +60,7 @@ def load_weights(network: nn.Module, path: str | Path) -> None:
     expected = network.state_dict()
     state = _select(path, _read(path, network), network, expected.keys())
     _check_kinds(path, state)
+    state = _restore_integers(state, expected)
     _check_fit(path, state, expected)
     for name, tensor in state.items():
         # In the network's dtype: a finite float64 value may overflow float32. The network itself
@@ -196,6 +197,29 @@ def _check_kinds(path: Path, state: dict[str, Tensor]) -> None:
                 )
 
 
+def _restore_integers(state: dict[str, Tensor], expected: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Convert integers back that became floats when a checkpoint was averaged or halved."""
+    restored = dict(state)
+    for name, own in expected.items():
+        stored = state.get(name)
+        if name.endswith("num_batches_tracked"):
+            # Matting doesn't use BatchNorm's counters. In float16 they may be infinite.
+            if stored is None or stored.dtype in _FLOATS:
+                restored[name] = own
+        elif stored is not None and not own.is_floating_point() and _holds_integers(stored):
+            restored[name] = stored.round().to(own.dtype)
+    return restored
+
+
+def _holds_integers(tensor: Tensor) -> bool:
+    """Return True for floats near integers that are small enough to be stored exactly."""
+    if tensor.dtype not in _FLOATS:
+        return False
+    is_near = (tensor - tensor.round()).abs() < 0.01
+    is_exact = tensor.abs() < 2 / torch.finfo(tensor.dtype).eps
+    return bool((is_near & is_exact).all())
+
+
 def _check_fit(path: Path, state: dict[str, Tensor], expected: dict[str, Tensor]) -> None:
     problems = {
         "missing": [name for name in expected if name not in state],
@@ -229,7 +253,7 @@ def _check_fit(path: Path, state: dict[str, Tensor], expected: dict[str, Tensor]
 
 def _fits(got: Tensor, expected: Tensor) -> bool:
     kinds = _FLOATS if expected.is_floating_point() else _WHOLE_NUMBERS
-    return got.shape == expected.shape and got.dtype in kinds
+    return got.shape == expected.shape and got.dtype in (expected.dtype, *kinds)
 
 
 # ---- the authors' ONNX export of Robust Video Matting ------------------------------------------

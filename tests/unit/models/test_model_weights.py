@@ -223,3 +223,30 @@ def test_whatever_pytorch_loads_is_loaded(tmp_path, wrap):
     blank = Masked()
     load_weights(blank, tmp_path / "pytorch_model.bin")
     assert torch.equal(blank.linear.weight, trained.linear.weight)
+
+
+def with_integers(indices):
+    network = nn.Sequential(nn.Conv2d(3, 2, 1), nn.BatchNorm2d(2))
+    network.register_buffer("indices", torch.tensor(indices))
+    network.register_buffer("mask", torch.tensor(indices) > 5)
+    return network
+
+
+@pytest.mark.parametrize("dtype", [None, torch.float32, torch.float16])
+def test_counters_and_indices_may_have_become_floats(tmp_path, dtype):
+    trained = with_integers([3, 700])
+    trained[1].num_batches_tracked += 100_000  # infinite in float16
+    state = {name: tensor.to(dtype) for name, tensor in trained.state_dict().items()}
+    torch.save(state, tmp_path / "a.pth")
+    network = with_integers([0, 0])
+    load_weights(network, tmp_path / "a.pth")
+    assert (network.indices.tolist(), network.mask.tolist()) == ([3, 700], [False, True])
+    assert torch.equal(network[0].weight, state["0.weight"].float())
+
+
+@pytest.mark.parametrize("indices", [torch.tensor([3, 3.5]), torch.tensor([3, 2049]).half()])
+def test_indices_that_floats_have_changed_are_refused(tmp_path, indices):
+    network = with_integers([0, 0])
+    torch.save({**network.state_dict(), "indices": indices}, tmp_path / "a.pth")
+    with pytest.raises(PTQ4VMError, match="another shape or type: indices"):
+        load_weights(network, tmp_path / "a.pth")
