@@ -82,6 +82,8 @@ def matte_live(
         show = stack.enter_context(_SCREENS[screen](size))
         composite = compositor(background, size, RATE)
         ratio = ratio_for(size, downsample_ratio, working_size)
+        if hasattr(backend, "prepare"):  # a network that is exported on first use
+            backend = backend.prepare(ratio, size)
         function: MatteFunction
         if ratio == "auto" and isinstance(backend, ExportedModel) and backend.takes_any_ratio:
             steady = SteadyModel(backend, size, threads, 1 / min(camera.rate, float(RATE)))

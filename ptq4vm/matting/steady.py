@@ -15,6 +15,8 @@ from ptq4vm.video.frames import Frame
 
 SIDES = (192, 256, 320, 384, 448, 512)
 """Longer sides in pixels at which a model may work, for more and more time and sharpness."""
+_SHARP, _SLOWEST = 256, 1 / 20
+"""Side that is kept while a frame takes at most these seconds. At 192, the error nearly doubles."""
 _REFINER = 0.15
 """Work on the full frame takes as long as the model's body at this downsample ratio (measured)."""
 _LATE, _ROOM = 1.15, 0.85
@@ -30,9 +32,10 @@ _FEWEST = 5
 class SideChooser:
     """Choice of the longer side at which a model works, by the time that frames take.
 
-    A steady rate matters more than sharpness: the side begins as the smallest, grows by one step
-    after two seconds in which that would have been in time, and shrinks after a second of late
-    frames. Each time that growing was wrong, the next attempt waits four times as long.
+    The side begins at 256 pixels, grows by one step after two seconds in which that would have
+    been in time, and shrinks after a second of late frames. Each time that growing was wrong, the
+    next attempt waits four times as long. Above 256 pixels, the camera's rate matters more than
+    sharpness. The side is smaller only where 256 pixels give less than 20 frames a second.
 
     Args:
         longer: longer side of the frames.
@@ -42,7 +45,7 @@ class SideChooser:
     def __init__(self, longer: int, interval: float) -> None:
         self._sides = sorted({min(side, longer) for side in SIDES})
         self._longer, self._interval = longer, interval
-        self.side = self._sides[0]
+        self.side = min(_SHARP, longer)
         self._patience = _PATIENCE
         self._has_grown = False
         self._recent: deque[float] = deque()
@@ -57,17 +60,25 @@ class SideChooser:
         if len(self._recent) < _FEWEST or self._elapsed < 1:
             return self.side
         typical = median(self._recent)
-        in_time = [
-            side for side in self._sides if self._estimate(side, typical) < _ROOM * self._interval
-        ]
+        in_time = [side for side in self._sides if self._is_in_time(side, typical)]
         larger = [side for side in in_time if side > self.side]
-        if typical > _LATE * self._interval and self.side > self._sides[0]:
+        if typical > self._limit(self.side, _LATE) and self.side > self._sides[0]:
             was_wrong = self._has_grown and self._elapsed < _LONGEST
             self._patience = min(4 * self._patience, _LONGEST) if was_wrong else _PATIENCE
             self._change(max(in_time, default=self._sides[0]))
         elif larger and self._elapsed > self._patience:
             self._change(larger[0])
         return self.side
+
+    def _limit(self, side: int, intervals: float) -> float:
+        """Return the seconds that a frame may take at a side."""
+        return max(intervals * self._interval, _SLOWEST if side <= _SHARP else 0)
+
+    def _is_in_time(self, side: int, typical: float) -> bool:
+        seconds = self._estimate(side, typical)
+        if self.side < side <= _SHARP:  # with a margin, so that the side doesn't go back and forth
+            seconds *= 1.1
+        return seconds < self._limit(side, _ROOM)
 
     def _estimate(self, side: int, typical: float) -> float:
         """Return the time of a frame at another side."""

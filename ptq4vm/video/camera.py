@@ -1,5 +1,6 @@
 """Frames of a camera."""
 
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,9 +34,12 @@ class Camera:
             self._ask(SIZES if size is None else (size,))
         first = self._read()
         if first is None:
+            advice = "Close other programs that use it"
+            if sys.platform == "darwin":  # OpenCV asks for permission, but doesn't wait for it
+                advice = "Allow the terminal to use it, and rerun the command. Or " + advice.lower()
             raise SourceError(
-                f"The camera {device} gives no frames. Close other programs that use it, or name "
-                "another camera, such as 0 or /dev/video0."
+                f"The camera {device} gives no frames. {advice}, or name another camera, such as 0 "
+                "or /dev/video0."
             )
         self.height, self.width = first.shape[:2]
         rate = self._capture.get(cv2.CAP_PROP_FPS)
@@ -68,10 +72,17 @@ class Camera:
         self._capture.release()
 
     def _ask(self, sizes: tuple[tuple[int, int], ...]) -> None:
+        """Ask for a size, and for MJPG: uncompressed, USB 2 carries some 10 frames a second."""
+        driver = self._capture.getBackendName()
+        mjpg = cv2.VideoWriter.fourcc(*"MJPG")
+        if driver == "V4L2":  # whose sizes depend on the format
+            self._capture.set(cv2.CAP_PROP_FOURCC, mjpg)
+        self._ask_size(sizes)
+        if driver == "DSHOW":  # which forgets the format when the size is set
+            self._capture.set(cv2.CAP_PROP_FOURCC, mjpg)
+
+    def _ask_size(self, sizes: tuple[tuple[int, int], ...]) -> None:
         """Choose the first size to which the camera answers with one that isn't larger."""
-        if self._capture.getBackendName() == "V4L2":
-            # Uncompressed frames of this size fill a USB 2 cable at some 10 a second.
-            self._capture.set(cv2.CAP_PROP_FOURCC, cv2.VideoWriter.fourcc(*"MJPG"))
         most_rows, most_columns = sizes[0]
         for rows, columns in sizes:
             self._capture.set(cv2.CAP_PROP_FRAME_HEIGHT, rows)

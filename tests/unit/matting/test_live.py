@@ -112,6 +112,16 @@ def test_a_camera_gives_its_best_size_up_to_720_lines(monkeypatch, sizes, best):
     assert next(iter(camera)).shape == (*best, 3)
 
 
+@pytest.mark.parametrize(("driver", "place"), [("V4L2", 0), ("DSHOW", -1)])
+def test_mjpg_is_asked_for_when_the_driver_keeps_it(monkeypatch, driver, place):
+    capture = MagicMock(wraps=FakeCapture((720, 1280)))
+    capture.getBackendName.return_value = driver
+    monkeypatch.setattr(cv2, "VideoCapture", lambda _: capture)
+    Camera("0")
+    mjpg = int.from_bytes(b"MJPG", "little")
+    assert capture.set.call_args_list[place].args == (cv2.CAP_PROP_FOURCC, mjpg)
+
+
 def test_a_size_that_the_user_asks_for(model, monkeypatch, shown):
     monkeypatch.setattr(cv2, "VideoCapture", FakeCapture((480, 640), (96, 128)))
     matte_live(model, "0", size=(96, 128))
