@@ -122,7 +122,7 @@ class Masks:
             start: Number of the first of them.
         """
         masks = self._between(start)
-        for number, (frame, cut, time) in enumerate(frames, start):
+        for number, (frame, cut, time, opacity) in enumerate(frames, start):
             mask = next(masks, None)
             if mask is None:
                 path = self._masks.path
@@ -134,7 +134,7 @@ class Masks:
                     stacklevel=2,
                 )
                 cut = False  # an empty state would forget the mask
-            yield ReadFrame(np.dstack([frame, mask]), cut, time)
+            yield ReadFrame(np.dstack([frame, mask]), cut, time, opacity)
 
     def _between(self, start: int) -> Iterator[Frame]:
         """Yield the masks of the frames from ``start`` on."""

@@ -49,8 +49,8 @@ class MatteOutputs:
     """Files that are written with the mattes of a video; those that are None are not.
 
     Args:
-        alpha: file for alpha: .mp4, .mkv, .webm or .mov for a video, .png for a single image; no
-            suffix, or a slash at the end, for a folder of PNGs.
+        alpha: file for alpha: .mp4, .mkv, .webm or .mov for a video, .png, .jpg, .webp, .tif or
+            .bmp for a single image; no suffix, or a slash at the end, for a folder of PNGs.
         composite: file for the composite over the background, in the same formats.
         background: #rrggbb, a color's name, path of an image or a video, or blur for the source's
             own background, blurred. green is #78ff9b, as in papers on matting.

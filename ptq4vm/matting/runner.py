@@ -50,6 +50,8 @@ class ReadFrame(NamedTuple):
     cut: bool
     """True if a new shot begins with it."""
     time: Fraction | None = None
+    opacity: Frame | None = None
+    """(H, W) alpha of a source with transparent pixels, which the matte doesn't exceed."""
 
 
 class Part(NamedTuple):
@@ -74,7 +76,7 @@ def matte_frames(
     """
     state: State | None = None
     next_state: State | None = None
-    for number, (frame, cut, time) in enumerate(frames):
+    for number, (frame, cut, time, opacity) in enumerate(frames):
         if cut:
             state = next_state = None
         fgr, pha, state = model(frame, state)
@@ -82,6 +84,8 @@ def matte_frames(
             next_fgr, next_pha, next_state = model(frame, next_state)
             share = max(number - joint + _FADE + 1, 0) / (_FADE + 1)
             fgr, pha = _mix(fgr, next_fgr, share), _mix(pha, next_pha, share)
+        if opacity is not None:
+            pha = np.minimum(pha, opacity)
         yield Matte(frame[..., :3], fgr, pha, cut, time)
 
 
@@ -125,14 +129,20 @@ def write_mattes(
     listed = None if cuts in ("auto", "off") else CutList.read(Path(cuts))
     is_cut = listed or _cut_finder(reader, find=cuts == "auto")
 
+    def read_frame(number: int, time: Fraction, frame: Frame) -> ReadFrame:
+        opacity = reader.opacity(number)
+        if opacity is not None:  # editors leave the colors of erased pixels in the file
+            frame = np.where(opacity[..., None] > 0, frame, np.uint8(0))
+        return ReadFrame(frame, is_cut(number, time, frame), time, opacity)
+
     def read() -> Iterator[ReadFrame]:
         # Read separately: of a damaged video, only whole parts have an exact number of frames.
         early = reader.timed_between(start - lead, start) if lead else ()
         for number, (time, frame) in enumerate(early, start - lead):
-            yield ReadFrame(frame, is_cut(number, time, frame))
+            yield read_frame(number, time, frame)._replace(time=None)
         frames = reader.timed_between(start, stop)
         for number, (time, frame) in enumerate(frames, start):
-            yield ReadFrame(frame, is_cut(number, time, frame), time)
+            yield read_frame(number, time, frame)
 
     frames = prefetch(read() if masks is None else masks.join(read(), start - lead), 1)
     done = 0

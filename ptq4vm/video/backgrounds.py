@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from fractions import Fraction
 from itertools import count
 from pathlib import Path
@@ -28,8 +28,8 @@ COLORS = {
     "cyan": (0, 255, 255),
 }
 
-_TOLERANCE = Fraction(1, 10)
-"""Part of a frame by which a time may be early: some containers round times to milliseconds."""
+_TOLERANCE = Fraction(1, 500)
+"""Seconds by which a time may be early: some containers round times to milliseconds."""
 _SKIPPED = 48
 """Number of frames that are decoded and left out rather than sought."""
 
@@ -66,16 +66,15 @@ class Background:
             or a video. A color's name takes precedence over a file; write ``./green`` for the
             file.
         size: (H, W) of the composite; images and videos are resized to cover it and cropped.
-        rate: Images of a folder per second, usually the frame rate of the source. A video plays at
-            its own speed.
+        rate: Images of a folder per second, usually the frame rate of the source. A video or GIF
+            shows each frame for its own time.
 
     Raises:
         PTQ4VMError: It is neither a color nor readable.
     """
 
     def __init__(self, background: str | Path, size: tuple[int, int], rate: Fraction) -> None:
-        self._size = size
-        self._reader: FrameReader | None = None  # None for a still picture
+        self._loop: _Loop | None = None  # None for a still picture
         color = parse_color(background) if isinstance(background, str) else None
         if color is not None:
             self._picture = np.full((*size, 3), color, np.uint8)
@@ -89,14 +88,11 @@ class Background:
             )
         reader = open_frames(path)
         if path.is_file() and holds_image(path):
-            self._picture = cover_crop(next(iter(reader)), size)
+            self._picture = cover_crop(_over_black(next(iter(reader)), reader.opacity(0)), size)
             return
         if path.is_dir():
             reader.rate = rate
-        self._reader = reader
-        self._count = reader.count()
-        self._frames: Iterator[Frame] = iter(())
-        self._number = self._count  # of the frame in self._picture; none yet
+        self._loop = _Loop(reader, size)
 
     def at(self, time: Fraction) -> Frame:
         """Return the picture that is shown at a time in seconds, (H, W, 3) uint8 RGB.
@@ -104,25 +100,67 @@ class Background:
         Raises:
             PTQ4VMError: A frame can't be read.
         """
-        if self._reader is None:
-            return self._picture
-        number = math.floor(time * self._reader.rate + _TOLERANCE) % self._count
-        if number == self._number:
-            return self._picture
-        if not self._number < number <= self._number + _SKIPPED:
-            self._frames = self._reader.sample(number, self._count)
-            self._number = number - 1
-        for _ in range(number - self._number):
-            frame = next(self._frames, None)
-        if frame is None:
+        return self._picture if self._loop is None else self._loop.at(time)
+
+
+def _over_black(image: Frame, opacity: Frame | None) -> Frame:
+    if opacity is None:
+        return image
+    return np.asarray(cv2.multiply(image, cv2.merge([opacity] * 3), scale=1 / 255), np.uint8)
+
+
+class _Loop:
+    """Frames that play in a loop, each until the time of the next one."""
+
+    def __init__(self, reader: FrameReader, size: tuple[int, int]) -> None:
+        self._reader, self._size = reader, size
+        self._first, _ = next(reader.timed())
+        frames = reader.count()
+        self._last = max((time for time, _ in reader.timed_between(frames - 1)), default=0)
+        self._length = frames / reader.rate
+        if reader.end is not None and reader.end > self._last:
+            stored_length = reader.end - self._first
+            if abs(stored_length - self._length) > _TOLERANCE:  # else it is only rounded
+                self._length = stored_length
+        self._seek(self._first)
+
+    def at(self, time: Fraction) -> Frame:
+        """Return the picture at a time in seconds since the loop began, at the composite's size."""
+        position = self._first + (time + _TOLERANCE) % self._length
+        is_far = self._next is not None and position > self._next[0] + _SKIPPED / self._reader.rate
+        if position < self._time or is_far:
+            self._seek(position)
+        while self._next is not None and self._next[0] <= position:
+            self._advance()
+        if self._picture is None:
+            opacity = self._reader.opacity(round(self._time * self._reader.rate))
+            self._picture = cover_crop(_over_black(self._frame, opacity), self._size)
+        return self._picture
+
+    def _seek(self, position: Fraction) -> None:
+        """Go to a frame that begins at this position or earlier."""
+        number = math.floor((position - self._first) * self._reader.rate)
+        step = 1
+        while True:
+            self._frames = self._reader.timed_between(number)
+            self._next = next(self._frames, None)
+            if number == 0 or (self._next is not None and self._next[0] <= position):
+                break
+            number = max(number - step, 0)  # the frame has been shown for longer
+            step *= 4
+        self._advance()
+
+    def _advance(self) -> None:
+        if self._next is not None:
+            self._time, self._frame = self._next
+            self._picture: Frame | None = None
+            self._next = next(self._frames, None)
+        if self._next is None and self._time < self._last - 1 / self._reader.rate:
             raise SourceError(
                 f"The background {self._reader.path} has fewer frames than when it was opened. "
                 "Rerun with a file that doesn't change.",
                 self._reader.path,
             )
-        self._picture = cover_crop(frame, self._size)
-        self._number = number
-        return self._picture
 
 
 def open_background(

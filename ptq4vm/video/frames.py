@@ -1,6 +1,7 @@
 """Base classes of frame readers and writers."""
 
 import os
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -79,6 +80,10 @@ class FrameReader(ABC):
     def are_photographs(self) -> bool:
         """Return whether the frames are photographs, each of its own scene."""
         return False
+
+    def opacity(self, number: int) -> Frame | None:
+        """Return a frame's own alpha, (H, W); None if it is opaque, and for videos."""
+        return None
 
     @abstractmethod
     def __iter__(self) -> Iterator[Frame]:
@@ -161,6 +166,19 @@ class FrameWriter(ABC):
         self._part = temporary_path(self.path)
         with self._writing():
             self.path.parent.mkdir(parents=True, exist_ok=True)
+        if sys.platform == "win32" and self.path.is_file():
+            self._require_replaceable()
+
+    def _require_replaceable(self) -> None:
+        """Fail before the first frame, not after the last, if a player has the target open."""
+        try:
+            self.path.rename(self.path)
+        except OSError as error:
+            raise OutputError(
+                f"Can't replace {self.path}: {reason(error)}. Close the program that has it open, "
+                "or name another file.",
+                self.path,
+            ) from error
 
     def write(self, frame: np.ndarray[Any, Any], time: Fraction | None = None) -> None:
         """Append one frame.

@@ -1,4 +1,4 @@
-"""Headers of images, which are checked before an image is decoded."""
+"""What Pillow tells of an image: its header, checked before decoding, and its transparency."""
 
 import contextlib
 import struct
@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from PIL import Image
+from PIL import Image, ImageOps
 
 from ptq4vm.errors import SourceError
 from ptq4vm.video.frames import require_pixels
@@ -74,3 +74,15 @@ def _count_frames(image: Image.Image) -> int:
             frames += 1
     image.seek(0)
     return frames
+
+
+def read_opacity(path: Path) -> NDArray[np.uint8] | None:
+    """Return the alpha of an upright image, (H, W); None if no pixel is transparent."""
+    # By its path, Pillow would map a TIFF into memory, and mix up the sides of a turned one.
+    with contextlib.suppress(*UNREADABLE), path.open("rb") as file, open_image(file) as image:
+        if {"A", "a"} & {*image.getbands()} or "transparency" in image.info:
+            image.load()  # which turns a TIFF upright
+            upright = ImageOps.exif_transpose(image).convert("RGBA")
+            opacity = np.asarray(upright.getchannel("A"))
+            return opacity if opacity.min() < 255 else None
+    return None

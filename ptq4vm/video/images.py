@@ -27,7 +27,7 @@ from ptq4vm.video.frames import (
     FrameWriter,
     require_pixels,
 )
-from ptq4vm.video.image_headers import UNREADABLE, check_header
+from ptq4vm.video.image_headers import UNREADABLE, check_header, read_opacity
 from ptq4vm.video.image_headers import open_image as open_image
 from ptq4vm.video.packets import is_container
 from ptq4vm.video.profiles import convert_to_srgb
@@ -218,6 +218,10 @@ class ImageReader(FrameReader):
         """Return the number of images."""
         return len(self._files)
 
+    def opacity(self, number: int) -> Frame | None:
+        """Return an image's own alpha, (H, W); None if it is opaque."""
+        return read_opacity(self._files[number])
+
     def part_starts(self, length: int) -> list[int]:
         """Return the images at which parts begin, as described in the base class."""
         return [0, *range(length, len(self._files) - length + 1, length)]
@@ -255,19 +259,21 @@ class ImageReader(FrameReader):
         return 2 * sum(show_others) > len(show_others)
 
 
-def _save_png(path: Path, frame: Frame) -> None:
+def _save_image(path: Path, frame: Frame) -> None:
     if frame.ndim == 3:
         frame = frame[..., [2, 1, 0, 3][: frame.shape[2]]]
-    _, data = cv2.imencode(".png", frame)
+    is_encoded, data = cv2.imencode(path.suffix.lower(), frame)
+    if not is_encoded:
+        raise OSError(f"{path.suffix} can't hold a picture of this size")
     path.write_bytes(data.tobytes())
 
 
 class ImageWriter(FrameWriter):
-    """Writer of one .png image, 8-bit grey, RGB or RGBA; rejects a second frame."""
+    """Writer of one image, 8-bit grey, RGB or, in .png, RGBA; rejects a second frame."""
 
     def _write(self, frame: Frame, time: Fraction | None) -> None:
         self._require_first()
-        _save_png(self._part, frame)
+        _save_image(self._part, frame)
 
     def _append(self, path: Path) -> None:
         self._require_first()
@@ -351,7 +357,7 @@ class FolderWriter(FrameWriter):
             )
 
     def _write(self, frame: Frame, time: Fraction | None) -> None:
-        _save_png(self._part / self._name(), frame)
+        _save_image(self._part / self._name(), frame)
 
     def _name(self) -> str:
         """Return the name of the next frame's file."""

@@ -29,6 +29,10 @@ _MEASURED = 250
 """Number of packets by which a rate is measured."""
 _OVERLAP, _LEAP = Fraction(-1, 10), 10
 """Seconds between packets of a track, outside of which another recording begins."""
+_RESIZABLE = ("vp8", "vp9", "av1", "h264", "hevc")
+"""Codecs of video calls, whose frames become larger or smaller with the connection."""
+_PLACES = 8
+"""Number of places of a video whose sizes are compared."""
 
 
 def open_container(path: Path) -> Any:
@@ -189,6 +193,37 @@ def _demux(container: Any, *streams: Any) -> Iterator[Any]:
     # PyAV raises an IndexError at the end if a track has begun in the middle of the file.
     with contextlib.suppress(IndexError):
         yield from container.demux(*streams)
+
+
+def sample_keyframes(container: Any, stream: Any) -> Iterator[Any]:
+    """Yield some keyframes of a video that may be a broadcast or a call; others keep one size."""
+    codec = stream.codec_context.codec.canonical_name
+    if codec not in _RESIZABLE and not may_leap(container):
+        return
+    stream.codec_context.skip_frame = "NONKEY"
+    if not container.duration:  # as browsers record
+        for packet in _demux(container, stream):
+            with contextlib.suppress(av.error.FFmpegError):
+                yield from packet.decode()
+        return
+    seen = {stream.start_time}  # in a short clip, many places lead to the same keyframe
+    for place in range(1, _PLACES):
+        with contextlib.suppress(av.error.FFmpegError):
+            container.seek((container.start_time or 0) + place * container.duration // _PLACES)
+            keyframes = (packet for packet in _demux(container, stream) if packet.is_keyframe)
+            packet = next(keyframes, None)
+            if packet is not None and (packet.pts is None or packet.pts not in seen):
+                seen.add(packet.pts)
+                yield from packet.decode() or stream.decode(None)  # which may hold the frame back
+
+
+def is_transparent(stream: Any, frame: Any) -> bool:
+    """Return whether a decoded frame of a video has transparent pixels."""
+    if any(tag.lower() == "alpha_mode" for tag in stream.metadata):
+        return True  # WebM keeps alpha in a second picture, which isn't decoded
+    if not any(component.is_alpha for component in frame.format.components):
+        return False
+    return bool(frame.to_ndarray(format="rgba")[..., 3].min() < 250)  # ProRes rounds 255 down
 
 
 def find_timecode(container: Any, stream: Any) -> str | None:

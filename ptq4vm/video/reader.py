@@ -1,6 +1,5 @@
 """Video reader: the frames and times that FFmpeg decodes."""
 
-import contextlib
 import math
 from collections.abc import Iterator, Mapping
 from fractions import Fraction
@@ -21,9 +20,11 @@ from ptq4vm.video.packets import (
     find_time,
     find_timecode,
     has_steady_clock,
+    is_transparent,
     may_leap,
     open_stream,
     read_packets,
+    sample_keyframes,
 )
 from ptq4vm.video.pictures import HLG, PQ, display_matrix, fit_within, swaps_sides, to_rgb
 
@@ -35,10 +36,6 @@ _DELAY = 32
 """Number of frames within which a decoder reports a damaged one, with reordering and threads."""
 _LONGEST_LOSS = 10
 """Seconds of damage above which the time after it is taken as damaged too."""
-_RESIZABLE = ("vp8", "vp9")
-"""Codecs of video calls, whose frames become larger or smaller with the connection."""
-_PLACES = 8
-"""Number of places of a video whose sizes are compared."""
 
 
 class VideoReader(FrameReader):
@@ -79,6 +76,7 @@ class VideoReader(FrameReader):
             self.rate = find_rate(container, stream)
             self.cropping = find_cropping(container, stream)
             first = self._read_first_frame(container, stream)
+            self.transparent = is_transparent(stream, first)
             self.transfer = int(stream.codec_context.color_trc or 0)
             self.pixel_aspect = Fraction(stream.sample_aspect_ratio or 1)
             if swaps_sides(display_matrix(first)):
@@ -89,7 +87,7 @@ class VideoReader(FrameReader):
             if stream.duration:
                 duration = stream.duration * stream.time_base
             self.num_frames = round(duration * self.rate) or stream.frames or None
-            frames = chain([first], _sample_frames(container, stream))
+            frames = chain([first], sample_keyframes(container, stream))
             self.height, self.width = max(map(self._shown_size, frames), key=math.prod)
             require_pixels(path, self.width, self.height, max_pixels)
 
@@ -137,6 +135,8 @@ class VideoReader(FrameReader):
             lines.append(
                 "interlaced: deinterlaced to one frame for each pair of fields (FFmpeg's bwdif)"
             )
+        if self.transparent:
+            lines.append("its alpha channel is ignored: transparent pixels may become visible")
         if kind := {PQ: "PQ", HLG: "HLG"}.get(self.transfer):
             lines.append(f"HDR ({kind}): tone-mapped to SDR, BT.709, reference white 203 cd/m²")
         return [f"{self.path}: {line}" for line in lines]
@@ -363,24 +363,3 @@ class VideoReader(FrameReader):
             return picture
         self.scaled = True
         return fit_within(picture, (self.height, self.width))
-
-
-def _sample_frames(container: Any, stream: Any) -> Iterator[Any]:
-    """Yield some keyframes of a broadcast or a recorded call; others keep one size."""
-    is_call = stream.codec_context.name in _RESIZABLE
-    if not is_call and not may_leap(container):
-        return
-    stream.codec_context.skip_frame = "NONKEY"
-    if not container.duration:  # as browsers record
-        for packet in container.demux(stream):
-            with contextlib.suppress(av.error.FFmpegError):
-                yield from packet.decode()
-        return
-    for place in range(1, _PLACES):
-        with contextlib.suppress(av.error.FFmpegError):
-            container.seek((container.start_time or 0) + place * container.duration // _PLACES)
-            for packet in container.demux(stream):
-                frames = packet.decode()
-                if frames:
-                    yield frames[0]
-                    break

@@ -29,7 +29,8 @@ from ptq4vm.video.reader import VideoReader
 from ptq4vm.video.sound import Sound
 
 _CONTAINERS = {".mp4": "mp4", ".mkv": "matroska", ".webm": "webm", ".mov": "mov"}
-_WITH_ALPHA = (".mov", ".webm")
+_IMAGES = (".png", ".jpg", ".jpeg", ".webp", ".tif", ".tiff", ".bmp")
+_WITH_ALPHA = (".mov", ".webm", ".png")
 _AS_ENCODED = "h264_mp4toannexb,filter_units=remove_types=7-8"
 """FFmpeg's filters that make H.264 in a container what the encoder wrote.
 
@@ -86,17 +87,17 @@ def is_folder(output: str | Path) -> bool:
 def require_output(path: str | Path, alpha: bool = False) -> None:
     """Raise a PTQ4VMError if :func:`open_writer` doesn't know the format, or not with alpha."""
     suffix = Path(path).suffix.lower()
-    if is_folder(path) or suffix == ".png":
+    if is_folder(path):
         return
-    if suffix not in _CONTAINERS:
+    if suffix not in (*_CONTAINERS, *_IMAGES):
         raise OutputError(
-            f"Can't write {path}. Name a video ({', '.join(_CONTAINERS)}), a .png, or a folder "
-            "for PNGs, with a slash at its end.",
+            f"Can't write {path}. Name a video ({', '.join(_CONTAINERS)}), an image "
+            f"({', '.join(_IMAGES)}), or a folder for PNGs, with a slash at its end.",
             path,
         )
     if alpha and suffix not in _WITH_ALPHA:
         raise OutputError(
-            f"{path} can't hold alpha. Write {', '.join(_WITH_ALPHA)}, .png or a folder.", path
+            f"{path} can't hold alpha. Write {', '.join(_WITH_ALPHA)} or a folder.", path
         )
 
 
@@ -113,7 +114,7 @@ def open_writer(
     comment: str | None = None,
     recorded: str | None = None,
 ) -> FrameWriter:
-    """Open a writer by suffix: a video, a folder of PNGs (none, or a slash) or one .png image.
+    """Open a writer by suffix: a video, a folder of PNGs (none, or a slash) or one image.
 
     Args:
         path: Target; written atomically when the writer is closed. Videos are .mp4, .mkv, .webm or
@@ -134,11 +135,10 @@ def open_writer(
             can't be written.
     """
     require_output(path, alpha)
-    as_folder = is_folder(path)  # perhaps by a slash, which a Path doesn't keep
+    if is_folder(path):  # perhaps by a slash, which a Path doesn't keep
+        return FolderWriter(Path(path), size, names, first, comment)
     path = Path(path)
-    if as_folder:
-        return FolderWriter(path, size, names, first, comment)
-    if path.suffix.lower() == ".png":
+    if path.suffix.lower() in _IMAGES:
         return ImageWriter(path, size)
     return VideoWriter(
         path,

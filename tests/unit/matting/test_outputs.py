@@ -5,7 +5,7 @@ import av
 import cv2
 import numpy as np
 import pytest
-from PIL import Image
+from PIL import Image, ImageOps
 from skimage import data
 
 from ptq4vm.deploy.backends import PyTorchBackend
@@ -259,3 +259,51 @@ def test_foreground_and_alpha_in_one_video(
         alphas = [frame.to_ndarray(format="rgba")[:49, :65, 3] for frame in frames]
     expected = 255 * expected_alpha(make_frames())
     assert np.abs(np.stack(alphas) - expected).mean() < tolerance
+
+
+@pytest.mark.parametrize(("name", "mode", "orientation"), [
+    ("a.png", "RGBA", 1), ("a.png", "LA", 1), ("a.png", "P", 1), ("a.png", "RGBA", 6),
+    ("a.webp", "RGBA", 6), ("a.tif", "RGBA", 1), ("a.tif", "RGBA", 6),
+])  # fmt: skip
+def test_what_is_transparent_in_a_picture_stays_so(model, tmp_path, name, mode, orientation):
+    """The network takes all of a white picture for a person, but for its first pixel."""
+    pixels = np.full((24, 32, 4), 255, np.uint8)
+    pixels[:8, :, 3], pixels[8:12, :, 3] = 0, 200
+    exif = Image.Exif()
+    exif[0x0112] = orientation
+    picture = Image.fromarray(pixels)
+    picture.convert(mode).save(tmp_path / name, exif=exif, lossless=True, exact=True)
+    picture.info["exif"] = exif.tobytes()
+    expected = np.array(ImageOps.exif_transpose(picture))[..., 3]
+    matte_video(model, tmp_path / name, alpha=tmp_path / "alpha.png")
+    np.testing.assert_array_equal(np.array(Image.open(tmp_path / "alpha.png"))[1:], expected[1:])
+
+
+def test_each_frame_of_a_folder_keeps_its_transparency_and_hides_its_colors(model, tmp_path):
+    (tmp_path / "in").mkdir()
+    for number in range(3):
+        pixels = np.full((24, 32, 4), 255, np.uint8)
+        pixels[:, : 8 * number] = (255, 0, 0, 0)
+        Image.fromarray(pixels).save(tmp_path / "in" / f"{number:04d}.png")
+    options = {"composite": tmp_path / "over", "background": "blur", "cuts": "off"}
+    matte_video(model, tmp_path / "in", alpha=tmp_path / "alpha", **options)
+    assert (read(tmp_path / "alpha")[:, 1] == 0).sum(1).tolist() == [0, 8, 16]
+    assert np.ptp(read(tmp_path / "over"), axis=-1).max() == 0, "nothing is red"
+
+
+@pytest.mark.parametrize(("suffix", "kind", "tolerance"), [
+    (".jpg", "JPEG", 3), (".JPEG", "JPEG", 3), (".webp", "WEBP", 0), (".tif", "TIFF", 0),
+    (".bmp", "BMP", 0),
+])  # fmt: skip
+def test_a_composite_is_written_in_usual_image_formats(
+    model, make_frames, tmp_path, suffix, kind, tolerance
+):
+    source, target = tmp_path / "in.png", tmp_path / f"over{suffix}"
+    Image.fromarray(make_frames()[0] // 4 + 190).save(source)
+    matte_video(model, source, composite=tmp_path / "over.png", background="black")
+    matte_video(model, source, composite=target, background="black")
+    with Image.open(target) as written, Image.open(tmp_path / "over.png") as expected:
+        assert written.format == kind
+        assert np.abs(np.array(written, int) - np.array(expected)).mean() <= tolerance
+    with pytest.raises(PTQ4VMError, match="can't hold alpha"):
+        matte_video(model, source, cutout=target)

@@ -3,6 +3,8 @@ from itertools import islice
 
 import numpy as np
 import pytest
+from coded import encode, number_of, numbered
+from PIL import Image
 
 from ptq4vm.video import open_background, open_frames, open_writer
 from ptq4vm.video.backgrounds import Background, cover_crop, parse_color
@@ -69,3 +71,28 @@ def test_a_background_may_begin_in_the_middle(video, rate, first):
     part = open_background(video, (49, 65), Fraction(rate), first)
     expected = list(islice(whole, first, first + 9))
     np.testing.assert_array_equal(list(islice(part, 9)), expected)
+
+
+def test_a_gif_shows_each_frame_for_its_own_delay(tmp_path):
+    red, *others = (Image.new("RGB", (16, 16), color) for color in ("red", "lime", "blue"))
+    red.save(tmp_path / "a.gif", save_all=True, append_images=others, duration=[100, 500, 200])
+    frames = islice(open_background(tmp_path / "a.gif", (16, 16), Fraction(10)), 17)
+    assert "".join("rgb"[frame[0, 0].argmax()] for frame in frames) == 2 * "rgggggbb" + "r"
+
+
+def test_a_video_with_pauses_holds_its_frames_in_any_order_of_times(tmp_path):
+    starts = [40 * number + 5000 * (number >= 10) for number in range(30)]
+    path = encode(tmp_path / "a.mkv", numbered(30), "libx264", times=starts, rate=25)
+    background = Background(path, numbered(1)[0].shape[:2], Fraction(25))
+    for time in (0, 370, 3000, 5390, 5410, 6190, 4000, 50, 5700):
+        expected = np.searchsorted(starts, time, "right") - 1
+        assert number_of(background.at(Fraction(time, 1000))) == expected
+
+
+def test_transparent_parts_of_a_background_are_black(tmp_path):
+    pixels = np.full((2, 3, 4), 200, np.uint8)
+    pixels[..., 3] = (0, 51, 255)
+    Image.fromarray(pixels).save(tmp_path / "0.png")
+    for path in (tmp_path / "0.png", tmp_path):
+        picture = Background(path, (2, 3), Fraction(25)).at(Fraction(0))
+        assert picture[0, :, 0].tolist() == [0, 40, 200]

@@ -135,9 +135,12 @@ def test_a_call_whose_size_follows_the_connection_is_read_at_its_largest(tmp_pat
     np.testing.assert_array_equal(list(reader.sample(9, 18)), frames[9:18])
 
 
-@pytest.mark.parametrize("codec", ["libx264", "libx265", "mpeg2video"])
-def test_a_broadcast_whose_size_changes_is_read_at_its_largest(tmp_path, codec):
-    with av.open(str(tmp_path / "all.ts"), "w") as file:
+@pytest.mark.parametrize(("codec", "name"), [
+    ("libx264", "all.ts"), ("libx265", "all.ts"), ("mpeg2video", "all.ts"),
+    ("libx264", "call.mkv"), ("libx264", "call.mp4"), ("libx265", "call.mkv"),
+])  # fmt: skip
+def test_a_recording_whose_size_changes_is_read_at_its_largest(tmp_path, codec, name):
+    with av.open(str(tmp_path / name), "w") as file:
         stream, number = None, 0
         for height in (64, 96, 48):
             part = encode(
@@ -148,10 +151,11 @@ def test_a_broadcast_whose_size_changes_is_read_at_its_largest(tmp_path, codec):
                 for packet in source.demux(video=0):
                     if packet.size:
                         packet.pts = packet.dts = number
+                        packet.duration = 1
                         packet.time_base, packet.stream = Fraction(1, 24), stream
                         file.mux(packet)
                         number += 1
-    reader = open_frames(tmp_path / "all.ts")
+    reader = open_frames(tmp_path / name)
     assert {frame.shape for frame in reader} == {(96, 96, 3)}
     assert "96x96" in reader.notes[-1]
 
@@ -165,8 +169,17 @@ def test_interlaced_video_may_change_its_size(tmp_path):
     path = tmp_path / "both.h264"
     path.write_bytes(b"".join(part.read_bytes() for part in parts))
     frames = list(open_frames(path))
-    assert {frame.shape for frame in frames} == {(64, 96, 3)}
+    assert {frame.shape for frame in frames} == {(96, 96, 3)}
     assert len(frames) == 16
+
+
+@pytest.mark.parametrize(("name", "alpha", "is_told"), [
+    ("a.mov", 0, True), ("a.mov", 255, False), ("a.webm", 0, True),
+])  # fmt: skip
+def test_a_note_tells_that_the_transparency_of_a_video_is_ignored(tmp_path, name, alpha, is_told):
+    with open_writer(tmp_path / name, (16, 16), alpha=True) as writer:
+        writer.write(np.full((16, 16, 4), alpha, np.uint8))
+    assert ("alpha channel" in " ".join(open_frames(tmp_path / name).notes)) == is_told
 
 
 def test_sound_may_begin_in_the_middle(tmp_path):

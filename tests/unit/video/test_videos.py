@@ -1,4 +1,5 @@
 import os
+import sys
 from fractions import Fraction
 from pathlib import Path
 
@@ -255,10 +256,19 @@ def test_nothing_is_left_after_an_error_but_earlier_output(tmp_path, make_frames
     np.testing.assert_array_equal(next(iter(open_frames(tmp_path / name))), first)
 
 
-@pytest.mark.parametrize("name", ["out.avi", "out.jpg", "out.v2"])
+@pytest.mark.parametrize("name", ["out.avi", "out.gif", "out.v2"])
 def test_unknown_suffix(tmp_path, name):
     with pytest.raises(PTQ4VMError, match=r"\.mp4, \.mkv, \.webm.* slash"):
         open_writer(tmp_path / name, (49, 65))
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="other systems replace open files")
+def test_a_file_that_a_player_has_open_is_refused_before_any_frame(tmp_path, make_frames):
+    write_all(tmp_path / "out.mp4", make_frames())
+    with (tmp_path / "out.mp4").open("rb"), pytest.raises(PTQ4VMError, match="Close the program"):
+        open_writer(tmp_path / "out.mp4", (49, 65))
+    write_all(tmp_path / "out.mp4", make_frames()[:1])
+    assert open_frames(tmp_path / "out.mp4").count() == 1
 
 
 def test_a_slash_makes_a_folder_of_a_name_with_a_dot(tmp_path, make_frames):
