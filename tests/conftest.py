@@ -1,7 +1,9 @@
 """Shared fixtures, and the environment of every process that a test starts."""
 
 import os
+import shutil
 import signal
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,6 +29,15 @@ builtin.WARMUP_FRAMES = 1
 signal.signal(signal.SIGINT, signal.default_int_handler)
 if hasattr(signal, "SIGHUP"):  # not on Windows
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "posix: needs forks, signals, pipes, links or file modes")
+
+
+def pytest_runtest_setup(item):
+    if sys.platform == "win32" and item.get_closest_marker("posix"):
+        pytest.skip("needs a POSIX system")
 
 
 @pytest.hookimpl(optionalhook=True)  # pytest-xdist may be off
@@ -102,6 +113,9 @@ def cache(tmp_path_factory) -> Path:
     folder.mkdir(exist_ok=True)
     users_weights = cache_folder() / "weights"
     users_weights.mkdir(parents=True, exist_ok=True)
+    if sys.platform == "win32":  # where only administrators may make links
+        shutil.copytree(users_weights, folder / "weights", dirs_exist_ok=True)
+        return folder
     with suppress(FileExistsError):
         (folder / "weights").symlink_to(users_weights)
     return folder

@@ -18,7 +18,6 @@ from ptq4vm.files import atomic_write, owned, temporary_path, write_json
 from ptq4vm.processes import is_running, process_id, this_process
 
 ROOT = Path(__file__).parents[2]
-posix = pytest.mark.skipif(sys.platform == "win32", reason="needs forks, signals or file modes")
 
 
 def start(code, *args):
@@ -61,7 +60,7 @@ with atomic_write(Path(sys.argv[1])) as part:
 """
 
 
-@posix
+@pytest.mark.posix
 def test_a_process_runs_until_it_ends():
     assert is_running(this_process())
     process, name = start(SLEEPS)
@@ -74,14 +73,14 @@ def test_a_process_runs_until_it_ends():
     assert is_running(name) is False
 
 
-@posix
+@pytest.mark.posix
 def test_another_process_with_the_same_id_and_another_machines():
     machine, pid, start_ticks = this_process().split("-")
     assert is_running(f"{machine}-{pid}-{int(start_ticks) + 1}") is False
     assert is_running(f"{'0' * 8}-{pid}-{start_ticks}") is None
 
 
-@posix
+@pytest.mark.posix
 def test_a_killed_process_temporary_file_goes_with_the_next_start_and_a_living_ones_stays(tmp_path):
     target = tmp_path / "a.[x].json"  # contains glob characters
     living, living_file = start(WRITES, target)
@@ -125,7 +124,7 @@ def test_long_names_get_a_temporary_one(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == [target.name]
 
 
-@posix
+@pytest.mark.posix
 def test_files_have_the_mode_of_the_umask(tmp_path):
     before = os.umask(0o027)
     try:
@@ -165,7 +164,7 @@ def test_a_file_is_owned_beside_it(tmp_path):
     assert not list((tmp_path / "new").iterdir())
 
 
-@pytest.mark.parametrize("forked", [[], pytest.param(["fork"], marks=posix)])
+@pytest.mark.parametrize("forked", [[], pytest.param(["fork"], marks=pytest.mark.posix)])
 def test_a_dead_owners_place_is_taken_over(tmp_path, forked):
     """Take over the lock even if a fork of the owner, e.g. a loader worker, still runs."""
     process, child = start(OWNS, tmp_path, *forked)
@@ -221,7 +220,7 @@ def test_a_place_that_cannot_be_written(tmp_path):
         pass
 
 
-@posix
+@pytest.mark.posix
 def test_a_windows_share_says_otherwise_that_a_place_is_in_use(tmp_path, monkeypatch):
     """Imitate Linux, which answers EACCES where another process has the lock over SMB."""
     import fcntl
@@ -262,7 +261,7 @@ def test_the_cache_is_in_the_home_folder_unless_there_is_none_to_write_to(tmp_pa
     assert files.cache_folder().parent == Path(tempfile.gettempdir())
 
 
-@posix
+@pytest.mark.posix
 def test_a_forked_worker_leaves_its_parents_files(tmp_path):
     part = temporary_path(tmp_path / "a.mp4")
     part.touch()

@@ -514,6 +514,7 @@ def test_processes_that_draw_ahead_make_the_same_set(make, tmp_path, cached):
 
 
 @pytest.mark.parametrize(("megabytes", "count"), [(64, 0), (130, 1), (1000, 15), (1100, 16)])
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has loader processes")
 def test_processes_fit_into_shared_memory(megabytes, count, monkeypatch):
     """Use batches of 30 MB, as in the recipe `full`. Docker's default shared memory is 64 MB."""
     workers._warn_of_shared_memory.cache_clear()
@@ -536,6 +537,7 @@ def test_a_gpu_gets_processes_that_load_data(monkeypatch):
     assert choose_workers(None, on_gpu=True) == 2
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has loader processes")
 def test_pinned_batches_are_in_memory_twice(monkeypatch):
     monkeypatch.setattr(workers, "available_memory", lambda: 8_000)
     batch = [torch.zeros(100, dtype=torch.uint8)]

@@ -1,7 +1,6 @@
 import errno
 import mmap
 import os
-import resource
 
 import pytest
 import torch
@@ -44,6 +43,7 @@ def test_files_have_no_names_and_all_their_space(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("fallocate", [True, False])
 def test_a_limit_on_the_size_of_files_is_told(tmp_path, monkeypatch, fallocate):
+    resource = pytest.importorskip("resource")  # Windows has no such limit
     if not fallocate:
         monkeypatch.delattr(os, "posix_fallocate", raising=False)
     before = resource.getrlimit(resource.RLIMIT_FSIZE)

@@ -2,7 +2,6 @@
 
 import json
 import pickle
-import resource
 import warnings
 import zipfile
 
@@ -110,6 +109,7 @@ def test_a_refusal_is_one_sentence_and_the_remedy(tiny, tmp_path, save_it):
 
 
 def test_a_legacy_file_that_claims_more_than_it_holds(tiny, tmp_path):
+    resource = pytest.importorskip("resource")  # not on Windows
     path = tmp_path / "weights.pth"
     torch.save({"a": torch.zeros(3)}, path, _use_new_zipfile_serialization=False)
     content = path.read_bytes()

@@ -124,6 +124,7 @@ def test_layers_of_data_sets_are_no_clips(tmp_path):
     assert clips_and_rest(clip) == (["com"], "pha/")
 
 
+@pytest.mark.posix
 def test_a_link_to_a_folder_above_is_not_followed(tmp_path):
     fill(tmp_path, "a/b/1.mp4")
     (tmp_path / "a" / "again").symlink_to(tmp_path)

@@ -313,7 +313,7 @@ def test_a_video_of_an_unknown_kind_is_refused(tmp_path):
         open_frames(path)
 
 
-def test_playlists_and_pipes_are_no_videos(tmp_path, video):
+def test_playlists_are_no_videos(tmp_path, video):
     (tmp_path / "list.m3u8").write_text(
         f"#EXTM3U\n#EXT-X-TARGETDURATION:1\n#EXTINF:1,\n{video.name}\n#EXT-X-ENDLIST\n"
     )
@@ -321,6 +321,10 @@ def test_playlists_and_pipes_are_no_videos(tmp_path, video):
     for name in ("list.m3u8", "list.mkv"):
         with pytest.raises(PTQ4VMError, match=name):
             open_frames(tmp_path / name)
+
+
+@pytest.mark.posix
+def test_pipes_and_loops_of_links_are_no_videos(tmp_path):
     os.mkfifo(tmp_path / "pipe.mkv")
     with pytest.raises(PTQ4VMError, match="a pipe"):
         open_frames(tmp_path / "pipe.mkv")

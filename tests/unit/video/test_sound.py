@@ -149,5 +149,6 @@ def test_a_source_is_closed_if_its_sound_is_refused(tmp_path, monkeypatch):
     with pytest.raises(PTQ4VMError, match="may be the cause") as error:
         open_writer(tmp_path / "out.webm", (48, 64), sound=source)
     assert error.traceback  # keeps what was open
-    opened = [file.resolve() for file in Path("/proc/self/fd").iterdir()]
+    opened = [file.resolve() for file in Path("/proc/self/fd").glob("*")]  # on Linux
     assert source.resolve() not in opened
+    source.unlink()  # Windows refuses that while it is open

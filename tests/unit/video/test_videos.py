@@ -282,8 +282,8 @@ def test_no_permission(tmp_path, name):
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(OutputError, match=rf"write {name}") as caught:
         open_writer(tmp_path / "file" / name, (49, 65))
-    assert f"file/{name}" in caught.value.details
-    if os.geteuid() != 0:  # root ignores permissions
+    assert f"file{os.sep}{name}" in caught.value.details
+    if sys.platform != "win32" and os.geteuid() != 0:  # Windows and root ignore the mode
         (tmp_path / "locked").mkdir(mode=0o500)
         with pytest.raises(PTQ4VMError, match=rf"write {name}"):
             open_writer(tmp_path / "locked" / name, (49, 65))
