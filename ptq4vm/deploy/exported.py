@@ -15,7 +15,7 @@ from torch import Tensor
 from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions
-from ptq4vm.matting.description import METADATA, REMEDY
+from ptq4vm.matting.description import CHECKSUM, METADATA, REMEDY, graph_checksum
 from ptq4vm.matting.litert import LiteRTModel, is_litert
 from ptq4vm.matting.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames
@@ -29,6 +29,11 @@ def amend_description(model: onnx.ModelProto, **values: object) -> None:
     for entry in model.metadata_props:
         if entry.key == METADATA:
             entry.value = json.dumps(json.loads(entry.value) | values)
+
+
+def add_checksum(model: onnx.ModelProto) -> None:
+    """Record the checksum of a finished graph in the model's metadata, in place."""
+    model.metadata_props.add(key=CHECKSUM, value=graph_checksum(model.graph.SerializeToString()))
 
 
 def weights_may_saturate(model: onnx.ModelProto) -> bool:

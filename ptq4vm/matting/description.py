@@ -1,6 +1,7 @@
 """What the file of an exported model says of itself: inputs, outputs, sizes and arithmetic."""
 
 import math
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction
@@ -17,6 +18,8 @@ from ptq4vm.settings.frames import Bits, MaskUse
 
 METADATA = "ptq4vm"
 """Metadata key of the JSON description of an exported model."""
+CHECKSUM = "ptq4vm_checksum"
+"""Metadata key of the :func:`graph_checksum` of an ONNX file."""
 FORMAT_VERSION = 4
 """Format of models that take a mask. Others are of format 3, which earlier versions read too."""
 REMEDY = "Export it again."
@@ -114,24 +117,36 @@ def read_metadata(path: Path) -> tuple[str, int]:
     weights as long as loading them into a runtime.
 
     Raises:
-        ModelError: the file isn't an ONNX model.
+        ModelError: the file isn't an ONNX model, or is damaged.
     """
-    text, inputs = "", 0
+    metadata: dict[str, str] = {}
+    graph = None
     try:
         for number, field in _fields(memoryview(path.read_bytes())):
             if number == _GRAPH:
-                inputs = sum(inner == _INPUT for inner, _ in _fields(field))
+                graph = field
             elif number == _METADATA_ENTRY:
                 entry = {inner: bytes(value).decode() for inner, value in _fields(field)}
-                if entry.get(1) == METADATA:
-                    text = entry.get(2, "")
+                metadata[entry.get(1, "")] = entry.get(2, "")
+        if graph is None:
+            raise ValueError("it has no graph")
+        inputs = sum(number == _INPUT for number, _ in _fields(graph))
     except OSError as error:
         raise ModelError(f"Can't read {path}: {reason(error)}. Correct the path.", path) from error
     except (ValueError, IndexError) as error:
         raise ModelError(
             f"Expected an ONNX file, got {path} ({error}). Make one with `ptq4vm export`.", path
         ) from error
-    return text, inputs
+    # Damage keeps the length. A graph of another length was edited, and kept the metadata.
+    recorded = metadata.get(CHECKSUM, "")
+    if recorded.startswith(f"{len(graph)}:") and recorded != graph_checksum(graph):
+        raise ModelError(f"{path} is damaged. Copy it again, or export it again.", path)
+    return metadata.get(METADATA, ""), inputs
+
+
+def graph_checksum(graph: bytes | memoryview) -> str:
+    """Return length and CRC-32 of a serialized graph. No runtime notices damaged weights."""
+    return f"{len(graph)}:{zlib.crc32(graph):08x}"
 
 
 _GRAPH, _METADATA_ENTRY, _INPUT = 7, 14, 11

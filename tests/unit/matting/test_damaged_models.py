@@ -1,0 +1,66 @@
+"""A damaged model.onnx raises ModelError, as docs/service.md promises."""
+
+import numpy as np
+import onnx
+import pytest
+import tiny
+
+from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.exported import add_checksum
+from ptq4vm.errors import ModelError
+from ptq4vm.matting import ExportedModel, matte
+
+FRAMES = np.zeros((1, 36, 52, 3), np.uint8)
+
+
+@pytest.fixture(scope="module")
+def content(tmp_path_factory):
+    network = tiny.TinyMatting().eval().requires_grad_(False)
+    model = onnx.load(export_any_size(network, tmp_path_factory.mktemp("model") / "model.onnx"))
+    if len(model.metadata_props) == 1:
+        add_checksum(model)
+    return model.SerializeToString()
+
+
+def without_checksum(content):
+    """Return the file as earlier versions wrote it."""
+    model = onnx.load_from_string(content)
+    del model.metadata_props[1:]
+    return model.SerializeToString()
+
+
+def zero_weights(content):
+    initializers = onnx.load_from_string(content).graph.initializer
+    weights = max((tensor.raw_data for tensor in initializers), key=len)
+    return content.replace(weights, bytes(64) + weights[64:])
+
+
+DAMAGES = {
+    "empty": lambda content: b"",
+    "truncated": lambda content: content[: len(content) // 2],
+    "last byte missing": lambda content: content[:-1],
+    "garbage": lambda content: np.random.default_rng(0).bytes(len(content)),
+    "zeros": lambda content: bytes(len(content)),
+    "weights": zero_weights,
+    "operator": lambda content: without_checksum(content).replace(b"Conv", b"Cxnv"),
+    "description": lambda content: content.replace(b'"layout"', b"\0" * 8),
+    "key of the description": lambda content: content.replace(b"\x06ptq4vm", b"\x06ptq5vm"),
+}
+
+
+@pytest.mark.parametrize("runtime", [None, "openvino", "onnxruntime"])
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_a_damaged_model_is_named_without_its_folder(content, damage, runtime, tmp_path):
+    path = tmp_path / "model.onnx"
+    path.write_bytes(DAMAGES[damage](content))
+    with pytest.raises(ModelError, match=r"model\.onnx") as caught:
+        list(matte(path, FRAMES, runtime=runtime))
+    assert str(tmp_path) not in str(caught.value)
+
+
+def test_a_model_that_was_edited_with_onnx_still_runs(content, tmp_path):
+    model = onnx.load_from_string(content)
+    model.graph.name += "_edited"
+    onnx.save(model, tmp_path / "model.onnx")
+    _, alpha, _ = ExportedModel(tmp_path / "model.onnx").open((36, 52))(FRAMES[0], None)
+    assert alpha.shape == (36, 52)
