@@ -20,7 +20,7 @@ from ptq4vm import types
 from ptq4vm.deploy.any_size import choose_target, export_any_size
 from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.deploy.exported import ExportedNetwork, one_thread
-from ptq4vm.errors import ModelError
+from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
 from ptq4vm.matting.cache import cache_key, cached_path, remove_oldest_models
 from ptq4vm.matting.description import is_exported
@@ -31,8 +31,10 @@ from ptq4vm.matting.model import (
     Precision,
     Ratio,
     State,
+    float_note,
     require_ratio,
 )
+from ptq4vm.matting.runtimes import choose_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import pick_device
 from ptq4vm.settings.export import TargetName
@@ -64,7 +66,7 @@ def open_backend(
     in_pytorch = runtime == "pytorch" or precision == "float16"
     key = None
     if isinstance(model, str | Path):
-        loaded: FrameModel = load_model(model, network)
+        loaded: FrameModel = _load(model, network)
         key = cache_key(Path(model), network)
         if device is not None or in_pytorch or not is_quantized(loaded):
             loaded.to(pick_device(device))
@@ -76,6 +78,16 @@ def open_backend(
     if stays or in_pytorch or not isinstance(loaded, MattingModel):
         return PyTorchBackend(loaded, precision)
     return ExportingBackend(on_cpu(loaded), runtime, key)
+
+
+def _load(model: str | Path, network: str) -> MattingModel:
+    """Load a network; whatever is wrong with its file is a :class:`ModelError`."""
+    try:
+        return load_model(model, network)
+    except ModelError:
+        raise
+    except PTQ4VMError as error:
+        raise ModelError(str(error), model, error.details) from error
 
 
 def as_network(
@@ -117,7 +129,9 @@ class ExportingBackend:
         self._network, self._runtime = network, runtime
         self._key = key or f"{network.name}-{network_digest(network)}"
         self.mask = network.mask
-        self.why = runtime or choose_target(network)
+        self.why = runtime or choose_runtime(choose_target(network))
+        if network.qconfig is not None:
+            self.why += float_note(self.why, network.qconfig.placement)
 
     def digest(self) -> str:
         """Return an identifier of the model."""

@@ -107,7 +107,9 @@ def export(
     with atomic_write(Path(path)) as temporary:
         write = _WRITERS.get(options.graph_target, export_onnx)
         write(network, height, width, temporary, options)
-        exported = ExportedNetwork(temporary)
+        # On Arm, ExportedNetwork would choose ONNX Runtime for OpenVINO's models too.
+        runtime = "openvino" if options.graph_target == "openvino" else None
+        exported = ExportedNetwork(temporary, runtime)
         layout = exported.layout
         checked: Any = exported
         if options.stateful:

@@ -1,5 +1,6 @@
 """Cores and instructions of this machine's CPU."""
 
+import platform
 from importlib import import_module
 from pathlib import Path
 
@@ -30,11 +31,17 @@ def integer_instructions() -> str:
     return "AVX2" if "avx2" in features else ""
 
 
+def is_arm() -> bool:
+    """Return whether this is Linux on a 64-bit Arm CPU, such as a Raspberry Pi."""
+    return platform.machine() == "aarch64"
+
+
 def cpu_features() -> set[str]:
     """Return names of the CPU's features, in lower case."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-        return next((set(line.split()) for line in lines if line.startswith("flags")), set())
+        listed = (line for line in lines if line.startswith(("flags", "Features")))  # x86, Arm
+        return set(next(listed, "").partition(":")[2].split())
     except OSError:  # not on Linux, where NumPy knows some, such as groups of AVX-512
         package = "numpy._core" if int(np.__version__.split(".")[0]) > 1 else "numpy.core"
         features = import_module(f"{package}._multiarray_umath").__cpu_features__

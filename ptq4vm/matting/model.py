@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from ptq4vm.digests import content_digest
 from ptq4vm.earlier.stored import state_shapes_by_network
 from ptq4vm.errors import ModelError, PTQ4VMError
-from ptq4vm.matting.cpu import count_threads, integer_instructions
+from ptq4vm.matting.cpu import count_threads, integer_instructions, is_arm
 from ptq4vm.matting.description import (
     REMEDY,
     Description,
@@ -113,6 +113,22 @@ def require_ratio(ratio: float) -> float:
     return ratio
 
 
+def float_note(runtime: str, placement: str, exact_sums: bool = False) -> str:
+    """Return sentences to append if a runtime computes a quantized model in float; else nothing."""
+    if runtime == "openvino" and is_arm():
+        reason = "OpenVINO has no integer kernels for it on Arm"
+        remedy = "Install onnxruntime, leave out --runtime, and quantize with --target onnxruntime"
+    elif runtime == "openvino" and exact_sums:
+        reason = "OpenVINO's integer sums might overflow"
+        remedy = "Quantize with --target openvino"
+    elif runtime == "onnxruntime" and placement != "full":
+        reason = "it was quantized for another runtime"
+        remedy = "Quantize with --target onnxruntime"
+    else:
+        return ""
+    return f". This quantized model runs in float, because {reason}. {remedy}."
+
+
 class ExportedModel:
     """File of an exported model, which is opened for a frame size.
 
@@ -144,7 +160,10 @@ class ExportedModel:
     @property
     def why(self) -> str:
         """What runs the model, in one line."""
-        return f"{self.runtime}: {self.path}"
+        line = f"{self.runtime}: {self.path}"
+        if self.description["bits"] == "W32A32":
+            return line
+        return line + float_note(self.runtime, self.description["placement"], self.exact_sums)
 
     def digest(self) -> str:
         """Return what names the weights that the file was made from, else its own digest."""

@@ -21,7 +21,7 @@ from ptq4vm.digests import digest_file, short_hash
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.files import atomic_write, cache_folder
 from ptq4vm.matting.cache import remove_oldest_models
-from ptq4vm.matting.cpu import cpu_features
+from ptq4vm.matting.cpu import cpu_features, is_arm
 from ptq4vm.matting.description import REMEDY
 from ptq4vm.matting.session import Array, ModelSettings, Port, Session, require_process
 
@@ -361,8 +361,11 @@ def import_runtime(runtime: str) -> Any:
 
 
 def choose_runtime(target: str) -> str:
-    """Return the runtime for a model of an export target: its own, if that is installed."""
-    preferred = target if target in _SESSIONS else "onnxruntime"
+    """Return the runtime for a model of an export target: its own, if that is installed.
+
+    On Arm it is ONNX Runtime: OpenVINO runs quantized layers in float there, or fails on them.
+    """
+    preferred = target if target in _SESSIONS and not is_arm() else "onnxruntime"
     for runtime in (preferred, *_SESSIONS):
         if is_installed(runtime):
             return runtime

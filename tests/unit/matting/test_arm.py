@@ -1,0 +1,55 @@
+"""Choice of the runtime on Arm, and the note on quantized models that run in float."""
+
+import sys
+
+import pytest
+import tiny
+from networks import calibrated
+
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.matting import cpu, open_model
+from ptq4vm.quantizers import QConfig
+
+SIZE = (32, 48)
+
+
+def quantized(placement):
+    config = QConfig("W8A8", placement=placement, depthwise_granularity="per_tensor")
+    return calibrated(tiny.TinyMatting().eval().requires_grad_(False), config, SIZE)
+
+
+def exported(folder, placement):
+    return export_onnx(quantized(placement), *SIZE, folder / "a.onnx", ExportOptions("openvino"))
+
+
+@pytest.fixture
+def arm(monkeypatch):
+    monkeypatch.setattr(cpu.platform, "machine", lambda: "aarch64")
+
+
+def test_features_of_an_arm_cpu_are_read(monkeypatch):
+    cpuinfo = "processor\t: 0\nFeatures\t: fp asimd asimddp\nCPU part\t: 0xd0b\n"
+    monkeypatch.setattr(cpu.Path, "read_text", lambda *_, **__: cpuinfo)
+    assert cpu.cpu_features() == {"fp", "asimd", "asimddp"}
+
+
+def test_onnx_runtime_is_preferred_on_arm(arm, tmp_path):
+    path = exported(tmp_path, "full")
+    assert open_model(path).why == f"onnxruntime: {path}"
+    assert open_model(quantized("full")).why == "onnxruntime"
+
+
+def test_without_it_the_note_says_to_install_it(arm, tmp_path, monkeypatch):
+    path = exported(tmp_path, "full")
+    monkeypatch.setitem(sys.modules, "onnxruntime", None)
+    assert open_model(path).runtime == "openvino"
+    assert "runs in float" in open_model(path).why
+    assert "Install onnxruntime" in open_model(path).why
+
+
+@pytest.mark.parametrize("runtime", ["openvino", "onnxruntime"])
+@pytest.mark.parametrize("placement", ["deploy", "full"])
+def test_the_note_agrees_with_the_layers_that_the_runtime_reports(placement, runtime, tmp_path):
+    path = exported(tmp_path, placement)
+    in_float = ExportedNetwork(path, runtime).layers["int8"] == 0
+    assert ("runs in float" in open_model(path, runtime=runtime).why) == in_float
