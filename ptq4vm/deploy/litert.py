@@ -171,7 +171,7 @@ class _Translator:
         return self._write(node, node.kind.upper(), inputs, options=f"{node.kind}Options")
 
     def _with_number(self, kind: str, tensor: int, number: float, **options: Any) -> int:
-        inputs = [tensor, self.graph.constant(np.full(1, number, np.float32))]
+        inputs = [tensor, self.graph.constant(np.full((1, 1, 1, 1), number, np.float32))]
         return self.graph.operator(kind, inputs, self.graph.shape(tensor), **options)
 
     def _hard_sigmoid(self, node: Node) -> int:

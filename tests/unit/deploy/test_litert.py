@@ -192,3 +192,15 @@ def test_export_chooses_litert_by_the_suffix(tmp_path, capsys):
     assert cli.main([*command, f"--out={path}"]) == 0
     assert "30 frames in litert" in capsys.readouterr().out
     assert ExportedNetwork(path).layout.outputs == ("pha", "r1o")
+
+
+@pytest.mark.slow
+def test_torch_export_gives_a_graph_that_can_be_written_too(tmp_path, monkeypatch):
+    pytest.importorskip("onnxscript")
+    pytest.importorskip("torch", minversion="2.14")
+    monkeypatch.delattr(torch.onnx, "register_custom_op_symbolic", raising=False)
+    network = calibrated_network(scaled=True, placement="full", depthwise_granularity="per_tensor")
+    network.downsample_ratio = 0.6
+    output, expected = run_both(network, (107, 160), tmp_path / "a.tflite")
+    assert float((output.pha - expected.pha).abs().mean()) < 1e-2
+    assert is_one_partition(tmp_path / "a.tflite")
