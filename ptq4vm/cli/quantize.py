@@ -28,7 +28,7 @@ result with the float model. Run the same command to resume after an interruptio
   --data CLIPS             a video, a folder of videos or of frames, or builtin for a first try
   --recipe NAME            settings for a purpose, see below; by default {DEFAULT_RECIPE}
   --bits [W8A8]            bits of weights (W) and activations (A), 2 to 8 each
-  --target RUNTIME         runtime: openvino (default), onnxruntime, tensorrt, executorch
+  --target RUNTIME         runtime: openvino (default), onnxruntime, tensorrt, litert, executorch
   --size HxW               frame size for which speed is measured; by default 720x1280
   --output DIR             run folder; by default a new one in runs/
   --export false           only compare methods, in a table: no exported models, no speed

@@ -17,6 +17,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.settings.export import ExportOptions
+from ptq4vm.settings.targets import find_target
 
 _OPERATOR = re.compile(r"operator '?((?:aten::)?\w+)")
 
@@ -27,13 +28,15 @@ def require_expressible(
 ) -> None:
     """Export a float network to a temporary file. It takes seconds.
 
-    Built-in networks are tried only for LiteRT, which has fewer operators than ONNX.
+    Built-in networks are tried only for LiteRT, which has fewer operators than ONNX. Nothing is
+    tried for ExecuTorch, which doesn't start from ONNX.
 
     Raises:
         PTQ4VMError: the format can't express an operation, which the message names.
     """
     for_litert = options.target == "litert"
-    if not for_litert and not isinstance(network, ModuleNetwork):
+    reads_onnx = find_target(options.graph_target).reads_onnx
+    if not for_litert and not (reads_onnx and isinstance(network, ModuleNetwork)):
         return
     write = export_litert if for_litert else export_onnx
     if for_litert and network.working_multiple is not None:

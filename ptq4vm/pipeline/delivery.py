@@ -90,7 +90,7 @@ def deliver(
         files[bits] = checkpoint.with_name(MODEL_FILE)
         export_any_size(model, files[bits], target, digest_file(checkpoint), tolerance)
 
-    if for_other_programs and target is not None:
+    if target is not None and (for_other_programs or find_target(target).always_exported):
         for bits, model in {"W32A32": float_model, **quantized}.items():
             _export_for_size(model, folder / bits.lower(), target, size, tolerance, progress)
 
@@ -117,9 +117,9 @@ def _files_in_runtime(
         target: runtime that the user chose; None for the fastest.
         size: height and width of the frames for which models for other programs were written.
     """
-    if target in (None, "openvino", "onnxruntime"):
+    if target is None or target in ("openvino", "onnxruntime"):
         return files
-    if target != "executorch":
+    if find_target(target).reads_onnx:
         return []  # ptq4vm runs no models there
     name = _name_for_size(target, size)
     programs = [file.with_name(name) for file in files]

@@ -29,7 +29,7 @@ from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.quiet import quiet_lightning
 from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting.run_folder import read_run, record_end
-from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
 from ptq4vm.video import require_size
 
@@ -134,8 +134,8 @@ def quantize(
 
     run.launch()
     with run.owned(), run.progress.show(), teacher.evaluating():
-        if export and settings.target not in (None, "executorch"):  # which doesn't read ONNX
-            require_expressible(teacher)
+        if export and settings.target is not None:
+            require_expressible(teacher, ExportOptions(settings.target))
         distributed.run_on_main(claim, run.folder, described)
         distributed.run_on_main(run.begin, teacher, settings)
 

@@ -28,6 +28,8 @@ class Target:
     """Options of :class:`ExportOptions` that it doesn't have."""
     suffix: str = ".onnx"
     """Suffix of its files."""
+    always_exported: bool = False
+    """True if ``quantize`` writes its file for one frame size even if no size is given."""
 
     @property
     def name(self) -> str:
@@ -100,7 +102,9 @@ TARGETS: Mapping[str, Target] = {
         "TensorRT", ("deploy", "full"), zero_points=False, refused=REFUSED["tensorrt"]
     ),
     # XNNPACK, like ONNX Runtime, multiplies integers only between quantized tensors.
-    "litert": Target("LiteRT", ("full",), refused=REFUSED["litert"], suffix=".tflite"),
+    "litert": Target(
+        "LiteRT", ("full",), refused=REFUSED["litert"], suffix=".tflite", always_exported=True
+    ),
     "executorch": Target("ExecuTorch", ("full",), refused=REFUSED["executorch"], suffix=".pte"),
     "qonnx": Target(
         "QONNX", _ALL_PLACEMENTS, channel_grids=True, is_runtime=False, refused=REFUSED["qonnx"]

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import tiny
 import torch
+from jobs import make_data
 from networks import calibrated, calibrated_network, random_network
 from torch import nn
 from torch.nn import functional as F
@@ -17,7 +18,9 @@ from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting import open_model
+from ptq4vm.models import create_model
 from ptq4vm.models.base import Block, MattingModel
+from ptq4vm.pipeline import QuantizeSettings, quantize
 from ptq4vm.quantizers import QConfig
 
 litert = pytest.importorskip("ai_edge_litert.interpreter", reason="needs the extra litert")
@@ -204,3 +207,11 @@ def test_torch_export_gives_a_graph_that_can_be_written_too(tmp_path, monkeypatc
     output, expected = run_both(network, (107, 160), tmp_path / "a.tflite")
     assert float((output.pha - expected.pha).abs().mean()) < 1e-2
     assert is_one_partition(tmp_path / "a.tflite")
+
+
+@pytest.mark.slow
+def test_quantize_names_missing_operators_before_it_calibrates(tmp_path, cache):
+    settings, trainer = QuantizeSettings(target="litert"), {"accelerator": "cpu"}
+    with pytest.raises(PTQ4VMError, match=r"modnet .*InstanceNormalization"):
+        quantize(create_model("modnet"), make_data(cache), settings, tmp_path, trainer=trainer)
+    assert not list(tmp_path.glob("*.json"))
