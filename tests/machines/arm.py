@@ -1,0 +1,125 @@
+"""Matte on emulated Arm CPUs, and compare alpha with that of this PC. arm.sh starts it.
+
+model.onnx and a .tflite run through the launcher that pip writes, without PyTorch.
+"""
+
+# ruff: noqa: T201
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+from ptq4vm import cli, load_model
+from ptq4vm.cli.common import parse_size
+from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.backends import to_frame
+from ptq4vm.deploy.checked_export import _frames
+from ptq4vm.video import open_frames, open_writer
+
+PROJECT = Path(__file__).parents[2]
+CPUS = ["cortex-a72", "cortex-a76"]  # Raspberry Pi 4 and 5
+TOLERANCE = 1e-3
+"""Largest mean difference of alpha."""
+
+
+def run_here(*words):
+    if cli.main([str(word) for word in words]):
+        sys.exit(f"ptq4vm {words[0]} failed")
+
+
+def install(folder):
+    """Install ptq4vm without its dependencies; from a copy, since pip builds in place."""
+    source = folder / "source"
+    for name in ("ptq4vm", "lightning_configs"):
+        shutil.copytree(PROJECT / name, source / name)
+    for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(PROJECT / name, source)
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps"]
+    subprocess.run([*pip, "--target", folder / "installed", source], check=True)
+    return folder / "installed"
+
+
+def run_on_arm(root, installed, cpu, *words):
+    """Run ptq4vm in QEMU, and return what it prints."""
+    system = root / "system"
+    qemu = root / "qemu/usr/bin/qemu-aarch64"
+    python = [qemu, "-cpu", cpu, "-L", system, system / "usr/bin/python3.11"]
+    environment = os.environ | {
+        "PYTHONPATH": f"{installed}:{root / 'packages'}",
+        "PTQ4VM_CACHE": str(installed / "cache"),
+    }
+    command = [*python, installed / "bin/ptq4vm", *words]
+    process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if process.returncode:
+        sys.exit(f"ptq4vm failed on {cpu}:\n{process.stdout}{process.stderr}")
+    return process.stdout
+
+
+def read_alpha(folder):
+    return np.stack(list(open_frames(folder)))[..., 0] / 255
+
+
+def check(options, folder):
+    """Print the differences of alpha, and return whether all is well."""
+    run, size = options.run or folder / "run", parse_size(options.size)
+    if options.run is None:
+        recipe = ["--data=builtin", "--recipe=nearest", "--target=onnxruntime"]
+        briefly = ["--data.num_sequences=2", "--data.eval_clips=1", "--export=false"]
+        run_here("quantize", "rvm_mobilenetv3", *recipe, *briefly, "--output", run)
+    network = load_model(run)
+    models = {"onnxruntime": folder / "model.onnx", "litert": folder / "w8a8.tflite"}
+    if "onnxruntime" in options.runtimes:
+        export_any_size(network, models["onnxruntime"], "onnxruntime")
+    ratio = f"--downsample_ratio={options.downsample_ratio}"
+    clip = ["--clip", options.clip] if options.clip else []
+    run_here("export", run, f"--size={options.size}", ratio, *clip, "--out", models["litert"])
+    # As pictures: FFmpeg's conversion of a video to RGB differs between x86 and Arm.
+    with open_writer(folder / "frames", size) as writer:
+        for src in _frames(network, options.clip, size, options.frames):
+            writer.write(to_frame(src))
+    matte = ["matte", folder / "frames", ratio, "--cuts=off", "--threads=1"]
+    run_here(*matte, "--model", run, "--runtime=pytorch", "--alpha", folder / "pytorch")
+    in_pytorch = read_alpha(folder / "pytorch")
+    if in_pytorch.std() < 0.1:
+        sys.exit("The clip shows nobody. Choose another with --clip.")
+
+    installed, is_well = install(folder), True
+    for runtime in options.runtimes:
+        command = [*matte, "--model", models[runtime]]
+        run_here(*command, "--runtime", runtime, "--alpha", folder / runtime)
+        for cpu in options.cpus:
+            output = folder / f"{runtime}-{cpu}"
+            printed = run_on_arm(options.root, installed, cpu, *command, "--alpha", output)
+            as_integers = f"cpu, {runtime}" in printed and "runs in float" not in printed
+            to_x86 = np.abs(read_alpha(output) - read_alpha(folder / runtime)).mean()
+            to_pytorch = np.abs(read_alpha(output) - in_pytorch).mean()
+            print(f"{runtime} on {cpu}: {to_x86:.1e} from x86, {to_pytorch:.1e} from PyTorch")
+            if not as_integers:
+                print(f"Expected integer layers in {runtime}, got:\n{printed}")
+            is_well &= as_integers and max(to_x86, to_pytorch) <= TOLERANCE
+    return is_well
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("root", type=Path, help="folder with Python and packages for Arm")
+    parser.add_argument("--run", type=Path, help="run folder; by default RVM is quantized first")
+    parser.add_argument("--clip", type=Path, help="video; by default a built-in clip")
+    parser.add_argument("--size", default="144x256")
+    parser.add_argument("--downsample_ratio", default="0.5")
+    parser.add_argument("--frames", type=int, default=4)
+    parser.add_argument("--cpus", nargs="+", default=CPUS)
+    parser.add_argument("--runtimes", nargs="+", default=["onnxruntime", "litert"])
+    with TemporaryDirectory() as folder:
+        if not check(parser.parse_args(), Path(folder)):
+            sys.exit(f"The check on Arm failed. Alpha may differ by {TOLERANCE:g} at most.")
+    print("The check on Arm passed.")
+
+
+if __name__ == "__main__":
+    main()
