@@ -1,9 +1,8 @@
 from .clip import ClipResult
-from .description import OutputNames
 from .frames import matte
 from .jobs import MatteSettings, matte_clips, matte_video, name_outputs
 from .live import Screen, matte_live
-from .model import Backend, ExportedModel, MatteFunction, Ratio, auto_downsample_ratio
+from .model import Backend, ExportedModel, MatteFunction, OutputNames, Ratio, auto_downsample_ratio
 from .opening import Precision, RuntimeName, open_model
 from .outputs import MatteOutputs
 from .runner import MatteReport
