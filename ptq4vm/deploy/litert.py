@@ -287,7 +287,7 @@ class _Translator:
             size = [int((sides[axis] + pads[axis]) * ratios[axis]) for axis in (0, 1)]
             x = self._add_zeros(x, 0, 0, *pads)
         inputs = [x, self.graph.integers(size)]
-        options = {"options": "ResizeBilinearOptions", "halfPixelCenters": True}
+        options: dict[str, Any] = {"options": "ResizeBilinearOptions", "halfPixelCenters": True}
         x = self.graph.operator("RESIZE_BILINEAR", inputs, [1, *size, shape[3]], **options)
         return self._crop(x, [0] * 4, shape)
 
