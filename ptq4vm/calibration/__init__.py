@@ -4,6 +4,6 @@
 :mod:`ptq4vm.phases`.
 """
 
-from ptq4vm.calibration.teacher import make_teacher, teacher_key
+from ptq4vm.graph.teacher import make_teacher, teacher_key
 
 __all__ = ["make_teacher", "teacher_key"]

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 from typing_extensions import TypedDict
 
-from ptq4vm.calibration.teacher import teacher_key
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import Progress
@@ -27,6 +26,7 @@ from ptq4vm.graph import (
     run_blocks,
     trace,
 )
+from ptq4vm.graph.teacher import teacher_key
 from ptq4vm.graph.trace import example_frame
 from ptq4vm.metrics import dtssd, mad
 from ptq4vm.models.base import MattingModel

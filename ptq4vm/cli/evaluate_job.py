@@ -18,6 +18,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model, network_facts
+from ptq4vm.graph.float_model import find_weights
 from ptq4vm.matting import Backend, open_model
 from ptq4vm.metrics import choose_protocol
 from ptq4vm.models import float_network, weights_checksum
@@ -157,10 +158,14 @@ def _float_network(network: FrameModel, config: Namespace) -> MattingModel | Non
         return None
     model = Path(config.model)
     runs = [folder for folder in (model, *model.parents[:2]) if (folder / SETTINGS).is_file()]
+    recorded = getattr(network, "float_model", None)
     try:
-        weights = config.weights or (read_run_settings(runs[0])["weights"] if runs else "official")
-        if weights is None:
-            raise PTQ4VMError("its run was given one in memory. Name a file with --weights.")
+        weights = config.weights
+        if weights is None and runs and not (recorded and recorded.get("weights")):
+            weights = read_run_settings(runs[0])["weights"]
+            if weights is None and recorded is None:
+                raise PTQ4VMError("its run was given one in memory. Name a file with --weights.")
+        weights = find_weights(network.name, recorded, weights)
         reference = float_network(network.name, weights, network.downsample_ratio)
     except PTQ4VMError as error:
         console.print(f"not compared with the float network: {error}", style="yellow")

@@ -102,7 +102,7 @@ def run_web(
     out: Path,
     size: str = "360x640",
     downsample_ratio: float = 0.5,
-    weights: str = "official",
+    weights: str | None = None,
     clip: Path | None = None,
     tolerance: float = 5e-4,
 ) -> None:
@@ -115,7 +115,8 @@ def run_web(
         out: folder of the page
         size: height x width of frames of 16:9; frames of other shapes have as many pixels
         downsample_ratio: fraction of the frame size at which the body of the model works, in (0, 1]
-        weights: weights of the float model: official, or a file
+        weights: weights of the float model: official, or a file; by default those that the model
+            was made from
         clip: video or folder of images for the check; a built-in clip by default
         tolerance: largest mean difference of alpha between PyTorch and ONNX Runtime
     """
@@ -123,10 +124,12 @@ def run_web(
 
     from ptq4vm.deploy import choose_downsample_ratio, write_web_page
     from ptq4vm.graph import find_checkpoint, load_quantized, network_facts
+    from ptq4vm.graph.float_model import find_weights
     from ptq4vm.models import create_model
     from ptq4vm.models.download import are_official
 
     quantized, _ = load_quantized(find_checkpoint(model))
+    weights = find_weights(quantized.name, quantized.float_model, weights)
     bits = network_facts(quantized, *frame).bits
     networks = {bits: quantized, "float": create_model(quantized.name, weights=weights)}
     for network in networks.values():

@@ -17,7 +17,7 @@ def run_adapt(
     *,
     output: Path | None = None,
     steps: int = 90,
-    weights: str = "official",
+    weights: str | None = None,
     accelerator: str = "auto",
 ) -> None:
     """Fine-tune a quantized model on the clip you want to matte, without labels.
@@ -30,7 +30,8 @@ def run_adapt(
         clip: a video file or a folder of frames
         output: run folder; by default a new one, runs/adapt
         steps: optimization steps, rounded up to whole passes over the sequences
-        weights: weights of the float model, official or a file
+        weights: weights of the float model, official or a file; by default those that the model
+            was made from
         accelerator: Lightning's accelerator, e.g. cpu or gpu
     """
     from ptq4vm.cli.devices import print_device, trainer_device

@@ -3,14 +3,15 @@
 _LIGHTNING = """\
 usage: ptq4vm {command} --config FILE [--SETTING VALUE ...]
 
-Run {task} with PyTorch Lightning. Start from a configuration in
-lightning_configs/fit/:
+Run {task} with PyTorch Lightning. Shipped configurations work in any folder:
+fit/biq.yaml, then fit/gac.yaml; the baselines fit/rtn.yaml, adaround, brecq and qdrop.
 
-  ptq4vm {command} --config lightning_configs/fit/qdrop.yaml --data.root CLIPS --data.source Auto
+  ptq4vm {command} --config fit/biq.yaml --data.source Auto --data.root CLIPS
 
   --config FILE            settings in YAML; may be repeated, later files take precedence
+  --recipe NAME            recipe of quantize that gives the model its defaults; auto: by its bits
   --model CLASS            BlockReconstructionModule (BIQ) or GACModule
-  --model.SETTING VALUE    a setting of the model, such as --model.drop_prob 0.5
+  --model.SETTING VALUE    a setting of the model, such as --model.qconfig.bits W4A4
   --data.SETTING VALUE     a setting of the clips, such as --data.num_sequences 16
   --trainer.SETTING VALUE  a setting of Lightning's Trainer, such as --trainer.devices 2
   --seed_everything N      random seed; --data.seed N is a separate one for the clips

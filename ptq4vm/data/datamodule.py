@@ -17,6 +17,7 @@ from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.drawing import draw_from_all
 from ptq4vm.data.files import require_matches
+from ptq4vm.data.hyperparameters import open_sources, plain_arguments
 from ptq4vm.data.inputs import Builtin, SourceSettings, list_sources
 from ptq4vm.data.shared_results import SharedResults
 from ptq4vm.data.sources import DataSettings, Progress, check_numbers
@@ -25,6 +26,9 @@ from ptq4vm.data.videos import Videos
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
+from ptq4vm.flow import create_flow
+from ptq4vm.graph.teacher import make_teacher
+from ptq4vm.models import float_network
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 
 
@@ -109,13 +113,14 @@ class VideoMattingDataModule(pl.LightningDataModule):
         num_workers: int | None = None,
         cache_dir: Path | None = None,
     ) -> None:
-        check_numbers(locals())
+        arguments = dict(locals())
+        check_numbers(arguments)
         super().__init__()
         cache = Path(cache_dir).expanduser() if cache_dir else cache_folder()
         patterns = [str(name) for name in held_out or ()]  # in YAML, a name may be a number
         settings = DataSettings(
             root=Path(root or "."),
-            sources=list_sources(source),
+            sources=list_sources(open_sources(source)),
             held_out=patterns,
             labels=labels,
             evaluation=evaluation,
@@ -133,6 +138,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             num_workers=num_workers,
             cache_dir=cache,
         )
+        self.save_hyperparameters(plain_arguments(arguments, settings))
         self._given = settings
         self._made = SharedResults(settings)
         self.batch_size = batch_size
@@ -169,6 +175,11 @@ class VideoMattingDataModule(pl.LightningDataModule):
         view.batch_size = batch_size
         view.steps_per_epoch = steps_per_epoch
         view.trainer = None
+        batches = {"batch_size": batch_size, "steps_per_epoch": steps_per_epoch}
+        for name, value in vars(self).items():  # the copy must not share its hyperparameters
+            if value is self.hparams:
+                setattr(view, name, copy.copy(value))
+        view.save_hyperparameters({**self.hparams, **batches})
         return view
 
     def settings(self) -> dict[str, Any]:
@@ -324,8 +335,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
         In a fit of a module that keeps the sequences, batches are their indices, (B,). With several
         processes, ``batch_size`` is per rank; all ranks yield the same number of batches, of their
-        own shares.
+        own shares. If no phase has attached its teacher, that is the official RVM.
         """
+        if self._made.calibration_set is None:
+            self.attach(make_teacher(float_network("rvm_mobilenetv3")), create_flow("dis"))
         trainer = self.trainer if self.trainer is not None and self.trainer.training else None
         module = None if trainer is None else trainer.lightning_module
         epoch, batches = getattr(module, "reached", (0, 0))

@@ -107,6 +107,7 @@ class ExportedNetwork:
         require_own(description["arguments"], self.path)
         self.runtime = self.model.runtime
         self.name = description["network"]
+        self.float_model = description.get("float_model")
         self.size = description["size"]
         self.state_scale = description.get("state_scale")
         self.layout = description["layout"]

@@ -27,6 +27,7 @@ from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write
 from ptq4vm.graph import fold_batch_norm_, network_facts, quantized_layers, require_calibrated
+from ptq4vm.graph.float_model import without_path
 from ptq4vm.matting.description import FORMAT_VERSION, METADATA, Layout, state_names
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.rvm_layers import ConvGRU
@@ -202,6 +203,7 @@ def describe(
         | {
             "format_version": FORMAT_VERSION - 1 if network.mask is None else FORMAT_VERSION,
             "network": network.name,
+            "float_model": without_path(network.float_model),
             "downsample_ratio": network.downsample_ratio,
             "arguments": dict(network.arguments),
             "target": options.graph_target,

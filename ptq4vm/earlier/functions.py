@@ -159,3 +159,8 @@ def require_settings(command: str, words: Iterable[str]) -> None:
     if command == "sensitivity" and (not settings or settings[0].startswith("--")):
         settings.insert(0, "MODEL")
     todays("cli.early_check").check_options(todays(f"cli.{command}").make_options(), settings)
+
+
+def find_checkpoint(trainer: Any, stage: str, name: str | None) -> Any:
+    """Write ptq4vm.pipeline.fit_folder.find_resumed(trainer.default_root_dir, name)."""
+    return todays("pipeline.fit_folder").find_resumed(trainer.default_root_dir, name)

@@ -15,7 +15,7 @@ _CAME_FROM = {
     "earlier.functions": (
         "export export.onnx former_names graph.equalize inference inference.runner "
         "mixed_precision cli.common:add_size_option cli.quantize_job:run=run_quantize_job "
-        "cli.setting_names:list_settings,require_settings "
+        "cli.fit:find_checkpoint cli.setting_names:list_settings,require_settings "
         "data.builtin:cut_out_portrait data.files:files_fingerprint data.storage:is_whole "
         "earlier.stored:numbered "
         "graph:float_twin_ graph.convert:float_twin_ models.module_network:as_traced "
@@ -40,6 +40,7 @@ _CAME_FROM = {
         "calibration.sensitivity:list_layers=quantizable_layers"
     ),
     "cli.export": "cli.benchmark cli.web cli.weights",
+    "cli.fit_summary": "cli.fit:saved_checkpoints",
     "cli.runs": "cli.adapt",
     "data.builtin": "data.builtin:spread_colours=spread_colors",
     "data.calibration": (
@@ -94,6 +95,7 @@ _CAME_FROM = {
     "graph.blocks": "graph.capture graph.partition",
     "graph.checkpoint": "graph.tensor_checks",
     "graph.convert": "graph.fold_bn",
+    "graph.teacher": "calibration.teacher",
     "matting.cpu": "deploy.kernels deploy.runtimes",
     "matting.description": (
         "deploy.description deploy.exported:read_description inference.runtimes"
@@ -125,7 +127,9 @@ _CAME_FROM = {
     "phases.optimizers": "calibration.block_steps calibration.optimizers",
     "phases.reconstruction": "calibration.block_steps calibration.reconstruction",
     "phases.scoring": "phases.base:FloatMattes,MattingModule",
+    "phases.starts": "phases.gac:find_start",
     "pipeline": "pipeline:Row=Method pipeline.rows:Row=Method",
+    "pipeline.fit_folder": "cli.fit:version_folder=claim_folder,newest_checkpoint=find_resumed",
     "pipeline.run": "pipeline.folder:ClaimedFolder=Run",
     "processes": "programs ownership:is_running,process_id,this_process",
     "quantizers": (

@@ -19,6 +19,7 @@ from ptq4vm.earlier.stored import complete_tensors, upgrade, without_wrappers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, parse_json, validate
 from ptq4vm.graph.convert import quantize_network, quantized_layers
+from ptq4vm.graph.float_model import FLOAT_MODEL
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import FixedRounding, QConfig, QuantSpec
@@ -74,6 +75,7 @@ def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any
         "arguments": {**network.arguments, "downsample_ratio": network.downsample_ratio},
         "qconfig": qconfig.to_dict(),
         "layers": {name: layer_bits(layer) for name, layer in layers.items()},
+        FLOAT_MODEL: network.float_model,  # optional: readers of format 2 ignore it
     }
 
 
@@ -214,6 +216,7 @@ def quantize_described(
         ignored = (*fast_qconfig.ignored_modules, *sorted(float_layers))
         fast_qconfig = dataclasses.replace(fast_qconfig, ignored_modules=ignored)
         network = quantize_network(plain, fast_qconfig, outputs)
+    network.float_model = header.get(FLOAT_MODEL)
     return network, qconfig
 
 

@@ -129,11 +129,16 @@ def load_fit(path: Path) -> MattingModel | None:
     for layer in layers.values():
         layer.fix_()
         layer.absorb_affine_()
-        # From the codes, as a quantized checkpoint is loaded: γ has left rounding errors.
+    snap_weights_(network)
+    return network.eval().requires_grad_(False)
+
+
+def snap_weights_(network: MattingModel) -> None:
+    """Compute fixed weights from their codes, as loading does: γ has left rounding errors."""
+    for layer in quantized_layers(network).values():
         quantizer = layer.weight_quantizer
         codes = quantizer.codes(layer.weight)
         layer.weight.data = (codes - quantizer.zero_point) * quantizer.scale
-    return network.eval().requires_grad_(False)
 
 
 def _find_rounding(choice: Any, path: Path) -> OwnRounding | None:

@@ -103,6 +103,8 @@ class MattingModel(nn.Module, ABC):
     """Plain-JSON arguments of :func:`create_model`, besides the name, that rebuild this network."""
     state_bound: float | None = None
     """Upper bound of the absolute values of all recurrent states; None if unknown."""
+    float_model: dict[str, Any] | None = None
+    """Of a quantized network: where the float weights are that it came from, and their checksum."""
     qconfig: Any = None
     """Configuration of the conversion, a :class:`ptq4vm.QConfig`; None for a float network."""
     facts: NetworkFacts | None = None

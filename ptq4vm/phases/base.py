@@ -1,7 +1,6 @@
 """Base module of the learning phases: float teacher, calibration data, resume contract."""
 
 import copy
-import json
 import os
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -12,6 +11,7 @@ from typing import Any
 import lightning.pytorch as L
 import torch
 from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.trainer.states import TrainerFn
 
 from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher, teacher_key
@@ -20,11 +20,14 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, fold_batch_norm_, require_calibrated, save_quantized
+from ptq4vm.graph.loading import snap_weights_
 from ptq4vm.metrics import Scoring, matting_metrics
 from ptq4vm.models import fetch_weights
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.checkpoints import CONTRACT, FORMAT_VERSION, reached, require_contract
+from ptq4vm.phases.contract import plain, trainer_contract
 from ptq4vm.phases.scoring import MattingModule
+from ptq4vm.phases.stops import LastValidation, RefuseUnfinished
 from ptq4vm.phases.trainer_checks import check_trainer, is_trial, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
@@ -32,15 +35,6 @@ from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
-
-
-class _LastValidation(L.Callback):
-    """Validation after the last epoch, whatever ``check_val_every_n_epoch`` is."""
-
-    def on_train_batch_start(self, trainer: L.Trainer, *_: Any) -> None:
-        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        if is_last_epoch and trainer.check_val_every_n_epoch is not None:
-            trainer.check_val_every_n_epoch = 1
 
 
 class PTQPhase(MattingModule):
@@ -68,6 +62,7 @@ class PTQPhase(MattingModule):
         scoring: Scoring = "float",
     ) -> None:
         super().__init__(network, scoring)
+        self.scoring = scoring
         # In a list, to hide the teacher from Lightning's checkpoints and optimizers.
         self._teacher = [fold_batch_norm_(copy.deepcopy(teacher))]
         self.qconfig = qconfig
@@ -86,11 +81,18 @@ class PTQPhase(MattingModule):
         """Epoch, and number of its finished batches, from which the fit resumes."""
         self._draws_by_data = False
         """True if an earlier version began the fit: all its draws depend on the data's seed."""
+        self._is_finished = False
 
     network: MattingModel
     settings: FlowSettings
     arguments: Mapping[str, Any] = {}
     """Arguments by name, of a phase that was made from a configuration."""
+    optimizer_settings: Mapping[str, Any] = {}
+    """``optimizer`` and ``lr_scheduler`` of a configuration, which replace the phase's own."""
+    averaging: L.Callback | None = None
+    """The phase's own callback that averages its steps, if it has one."""
+    takes_loader = False
+    """True if a plain DataLoader of clips can replace the datamodule."""
     epoch_is = "epoch"
     """Name of the unit learned in an epoch, for messages."""
     log_prefix = ""
@@ -112,7 +114,7 @@ class PTQPhase(MattingModule):
         It is the seed of ``lightning.seed_everything``, or of the datamodule if there is none. The
         datamodule's own seed decides which clips are drawn.
         """
-        data_seed = self.calibration.seed
+        data_seed = 0 if self.data is None else self.data.seed
         return data_seed if self._draws_by_data else _global_seed(data_seed)
 
     @property
@@ -124,18 +126,38 @@ class PTQPhase(MattingModule):
         return teacher
 
     @property
-    def calibration(self) -> VideoMattingDataModule:
-        """Datamodule of the running trainer."""
+    def data(self) -> VideoMattingDataModule | None:
+        """Datamodule of the running trainer; None if it has a DataLoader or another datamodule."""
         datamodule = self.trainer.datamodule  # type: ignore[attr-defined]
-        if not isinstance(datamodule, VideoMattingDataModule):
+        return datamodule if isinstance(datamodule, VideoMattingDataModule) else None
+
+    @property
+    def calibration(self) -> VideoMattingDataModule:
+        """Datamodule of the running trainer, where a DataLoader won't do."""
+        if self.data is None:
             raise PTQ4VMError(
-                f"The datamodule is a {type(datamodule).__name__}. Pass a VideoMattingDataModule."
+                f"{type(self).__name__} reads all clips before its first step, which a DataLoader "
+                "doesn't allow. Pass a VideoMattingDataModule; its source can be a class of yours."
             )
-        return datamodule
+        return self.data
+
+    @property
+    def is_fitting(self) -> bool:
+        """Whether a trainer runs a fit of this module."""
+        try:
+            return self.trainer.state.fn == TrainerFn.FITTING
+        except RuntimeError:  # there is no trainer, as in load_from_checkpoint
+            return False
+
+    def save_settings(self, **arguments: Any) -> None:
+        """Save these arguments and the settings as hyperparameters, in plain values."""
+        settings = {**arguments, "scoring": self.scoring, **asdict(self.settings)}
+        self.save_hyperparameters(plain(settings))
 
     def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callback that lets a fit end with scores too."""
-        return [*super().configure_callbacks(), _LastValidation()]
+        """Return the callbacks that let a fit end with scores, and only when its work is done."""
+        unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
+        return [*super().configure_callbacks(), LastValidation(), unfinished]
 
     def check(
         self,
@@ -185,11 +207,17 @@ class PTQPhase(MattingModule):
 
     def setup(self, stage: str) -> None:
         """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
+        if stage == "fit" and self._is_finished:
+            raise PTQ4VMError(
+                f"This {type(self).__name__} is fitted already. Create a new one to fit again."
+            )
         check_trainer(self, self.trainer, stage)
         distributed.introduce(jointly=stage != "predict")  # where each ends with its own clips
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
         self.reached = (0, 0)
         self._draws_by_data = False
+        if self.data is None and (self.takes_loader or stage != "fit"):
+            return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
         self.calibration.attach(
             make_teacher(teacher, self._teacher_key), self.flow if stage == "fit" else None
@@ -232,11 +260,13 @@ class PTQPhase(MattingModule):
 
     def _save(self, origin: dict[str, Any]) -> None:
         """Write the quantized checkpoint from rank 0; the others wait."""
+        self._is_finished = True
         if self.writes(self.trainer):
             distributed.run_on_main(save_quantized, self.network, self.qconfig, self.output, origin)
+        snap_weights_(self.network)  # the network in memory then equals the file
 
     def contract(
-        self, trainer: L.Trainer, data: VideoMattingDataModule, stage: str
+        self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
         """Return the contract of a fit: everything that affects its result, as plain values.
 
@@ -254,35 +284,28 @@ class PTQPhase(MattingModule):
         }
         if own_settings := self._own_settings():
             contract["own_settings"] = own_settings
-        if stage == "fit":
-            shaping = (
-                "max_steps",
-                "limit_train_batches",
-                "overfit_batches",
-                "accumulate_grad_batches",
-                "gradient_clip_val",
-                "gradient_clip_algorithm",
-            )
-            contract |= {name: getattr(trainer, name) for name in shaping}
-            contract |= {"max_epochs": max_epochs(trainer), "processes": trainer.world_size}
-            contract |= {"flow_method": self.flow.key, "data": data.contract()}
+        if stage == "fit" and trainer is not None:
+            contract |= trainer_contract(trainer, self.averaging) | dict(self.optimizer_settings)
+            contract["flow_method"] = self.flow.key
+            contract["data"] = {} if data is None else data.contract()
             if not self._draws_by_data:
-                contract["seed"] = _global_seed(data.seed)
-        return json.loads(json.dumps(contract))
+                contract["seed"] = _global_seed(0 if data is None else data.seed)
+        return plain(contract)  # type: ignore[no-any-return]
 
     def _own_settings(self) -> dict[str, Any]:
-        """Return the arguments that subclasses outside of ptq4vm have added, as plain values."""
-        values = {}
-        for name in sorted(own_parameters(type(self))):
-            value = self.arguments.get(name, getattr(self, name, None))
-            values[name] = json.loads(json.dumps(value, default=_describe))
-        return values
+        """Return the arguments that subclasses outside of ptq4vm have added."""
+        names = sorted(own_parameters(type(self)))
+        return {name: self.arguments.get(name, getattr(self, name, None)) for name in names}
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add the contract to a checkpoint, and what `ptq4vm.load_model` needs to open it."""
-        contract = self.contract(self.trainer, self.calibration, "fit")
+        contract = self.contract(self.trainer, self.data, "fit")
         checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
         add_description(checkpoint, self.network, self.qconfig)
+        arguments = plain({**self.hparams, **self._own_settings()})
+        if arguments.get("weights") is None:  # given in memory; loading checks the default ones
+            arguments.pop("weights", None)
+        checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = arguments
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Check the contract and the tensor shapes of a checkpoint before Lightning loads it.
@@ -290,18 +313,18 @@ class PTQPhase(MattingModule):
         Raises:
             PTQ4VMError: the checkpoint is of another module, network or fit, or has no contract.
         """
-        stage = str(self.trainer.state.fn.value)  # type: ignore[union-attr]
-        path = self.trainer.ckpt_path
-        self._require_same(checkpoint, path, self.trainer, self.calibration, stage)
-        if stage == "fit":
+        if self.is_fitting:
+            self._require_same(checkpoint, self.trainer.ckpt_path, self.trainer, self.data, "fit")
             self.reached = reached(checkpoint)
+        else:
+            self._require_same(checkpoint, "The checkpoint", None, None, "test")
 
     def _require_same(
         self,
         checkpoint: Mapping[str, Any],
         path: str | Path | None,
-        trainer: L.Trainer,
-        data: VideoMattingDataModule,
+        trainer: L.Trainer | None,
+        data: VideoMattingDataModule | None,
         stage: str,
     ) -> None:
         self._draws_by_data = "seed" not in (checkpoint.get(CONTRACT) or {})
@@ -360,11 +383,6 @@ class PTQPhase(MattingModule):
         """Log the scores of both networks."""
         super().on_test_epoch_end()
         self._log_metrics(self.test_baseline)
-
-
-def _describe(value: object) -> str:
-    """Return a text that is the same for an equal object in another process."""
-    return str(value) if isinstance(value, Path) else type(value).__qualname__
 
 
 def _global_seed(default: int) -> int:

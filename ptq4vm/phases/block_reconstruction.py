@@ -4,17 +4,19 @@
 order in which Lightning calls them.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 
 from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data.sources import derive_seed
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
+from ptq4vm.graph.float_model import describe_float_model
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network
 from ptq4vm.models.base import Block, MattingModel
@@ -29,7 +31,9 @@ from ptq4vm.phases.reconstruction import (
     prepare_layers,
 )
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
+from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import BlockReconstructionSettings
+from ptq4vm.settings.targets import find_target
 from ptq4vm.types import MattingClip, MattingOutput
 
 _SCORED_SEQUENCES = 2
@@ -39,7 +43,7 @@ _SCORED_SEQUENCES = 2
 class BlockReconstructionModule(PTQPhase):
     """Quantizes a network block by block against the float network's own blocks.
 
-    Each epoch is one block, so a trainer needs ``max_epochs=phase.epochs``. What happens to a block
+    Each epoch is one block, so the phase sets the trainer's epochs. What happens to a block
     is in :class:`~ptq4vm.phases.reconstruction.BlockReconstruction`, called by the hooks.
     Each step takes ``batch_size`` sequences of the datamodule; the steps of a block are the
     datamodule's ``steps_per_epoch``.
@@ -53,6 +57,8 @@ class BlockReconstructionModule(PTQPhase):
         qconfig: bits, grids and placement of the quantizers.
         output: path of the quantized checkpoint.
         scoring: ``float`` or ``png8`` metrics.
+        target: runtime that is to run the result as integers, as in ``quantize``: it sets the
+            options of ``qconfig`` that it needs. By default ``qconfig`` is unchanged.
         settings: fields of :class:`BlockReconstructionSettings`.
 
     Raises:
@@ -82,14 +88,28 @@ class BlockReconstructionModule(PTQPhase):
         qconfig: QConfig = QConfig(),  # noqa: B008  (frozen)
         output: Path | None = None,
         scoring: Scoring = "float",
+        target: TargetName | None = None,
         **settings: Any,
     ) -> None:
         options = BlockReconstructionSettings(**settings)
+        if isinstance(qconfig, Mapping):  # from the hyperparameters of a checkpoint
+            qconfig = QConfig(**qconfig)
+        if target is not None:
+            qconfig = find_target(target).fit(qconfig).used()
         options.require_placement(qconfig)
         find_rounding(options.rounding)  # a mistake in the user's file is told before any work
         teacher = float_network(network, weights, downsample_ratio)
         quantized = quantize_network(teacher, qconfig)
+        origin = describe_float_model(teacher, weights if isinstance(network, str) else None)
+        quantized.float_model = origin
         super().__init__(quantized, qconfig, teacher, options, output, scoring)
+        self.save_settings(
+            network=teacher.name,
+            weights=origin["weights"],
+            downsample_ratio=teacher.downsample_ratio,
+            qconfig=qconfig.to_dict(),
+            target=target,
+        )
         self.blocks = partition(self.network)
         layers = quantized_layers(self.network)
         self.layers: dict[str, dict[str, QuantizedLayer]] = {}
@@ -151,6 +171,12 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_fit_start(self) -> None:
         """Open the store of activations, and read the calibration sequences into it."""
+        quantizers = range_quantizers(quantized_layers(self.network).values())
+        if self.trainer.ckpt_path is None and any(quantizer.ready for quantizer in quantizers):
+            raise PTQ4VMError(
+                f"This {type(self).__name__} has learned some blocks already. Create a new one, "
+                "and pass ckpt_path to resume."
+            )
         super().on_fit_start()
         clips = self.calibration.calibration_set
         share = distributed.share(range(len(clips)))
@@ -231,13 +257,13 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_validation_start(self) -> None:
         """Check that the network is calibrated, unless a fit is still at it."""
-        if not self._fits:
+        if not self.is_fitting:
             super().on_validation_start()
 
     def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
         """Score the network, with blocks in float whose turn has not come."""
         float_layers: list[QuantizedLayer] = []
-        if self._fits:
+        if self.is_fitting:
             begun = 0 if self.trainer.sanity_checking else self.current_epoch + 1
             for block in self.learned_blocks[begun:]:
                 float_layers += self._layers(block)
@@ -250,7 +276,7 @@ class BlockReconstructionModule(PTQPhase):
         """Make the roundings of learned blocks hard; without a fit, those of all blocks."""
         super().on_load_checkpoint(checkpoint)
         blocks = self.learned_blocks
-        if self._fits:
+        if self.is_fitting:
             epoch, _ = reached(checkpoint)
             blocks = blocks[:epoch]
         for block in blocks:
@@ -278,10 +304,6 @@ class BlockReconstructionModule(PTQPhase):
         if self._walk is None:
             raise RuntimeError("activations are kept only during a fit")
         return self._walk
-
-    @property
-    def _fits(self) -> bool:
-        return self.trainer.state.fn == TrainerFn.FITTING
 
     def _layers(self, block: Block) -> list[QuantizedLayer]:
         return list(self.layers[block.name].values())

@@ -1,5 +1,6 @@
 """Lightning callbacks: mattes, progress, logging and interruption."""
 
+import os
 import signal
 import threading
 from collections import defaultdict
@@ -293,6 +294,26 @@ def _log_model(loggers: Sequence[Logger], path: Path, bits: str) -> None:
             logger.experiment.log_artifact(artifact)
 
 
+def wandb_run_id(loggers: Sequence[Logger]) -> str | None:
+    """Return the ID of the run that W&B's logger writes; None without such a logger."""
+    for logger in loggers:
+        if isinstance(logger, WandbLogger):
+            return str(logger.experiment.id)
+    return None
+
+
+def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
+    """Let W&B's logger continue the run of an interrupted job, unless the user has named a run."""
+    if run_id is None or "WANDB_RUN_ID" in os.environ:
+        return
+    # The logger has no other way to take an ID after its creation.
+    os.environ["WANDB_RUN_ID"] = run_id
+    try:
+        wandb_run_id(loggers)  # starts the run
+    finally:
+        del os.environ["WANDB_RUN_ID"]
+
+
 class LoggedConfig(SaveConfigCallback):
     """Configuration of a run: saved as config.yaml, and logged as hyperparameters.
 
@@ -310,6 +331,7 @@ class LoggedConfig(SaveConfigCallback):
     def save_config(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
         """Save and log the configuration; Lightning calls this once, in the first process."""
         config = self.config.clone()
+        config.pop("recipe", None)  # whose values are among the others
         if stage == "fit":
             config.pop("ckpt_path", None)
             if config.data.seed == config.seed_everything:

@@ -90,6 +90,11 @@ def require_contract(
     Raises:
         PTQ4VMError: the contract differs or is missing, or a fit limited by max_steps would resume.
     """
+    if fitting and "optimizer_states" not in checkpoint:
+        raise PTQ4VMError(
+            f"{path} can't be resumed: it was saved with save_weights_only, and lacks the state of "
+            "the optimizer. Resume from another checkpoint, or start again without one."
+        )
     contract = checkpoint.get(CONTRACT)
     if contract is None and initial is not None:
         contract = former_contract(checkpoint, now, initial, learned, path if fitting else None)
@@ -100,8 +105,10 @@ def require_contract(
         )
     # max_epochs may differ: a finished fit can be trained longer.
     ignored = {NUMBER, "max_epochs"}
-    if "own_settings" not in contract:  # of an earlier version
-        now = {name: value for name, value in now.items() if name != "own_settings"}
+    unknown = {"own_settings"}  # to the earlier version that wrote the checkpoint
+    if "hyper_parameters" not in checkpoint:
+        unknown |= {"callbacks", "optimizer", "lr_scheduler"}
+    now = {name: value for name, value in now.items() if name in contract or name not in unknown}
     before = {}
     for name, value in upgrade("fit", contract, str(path)).items():
         if name not in ignored and (fitting or name in now):

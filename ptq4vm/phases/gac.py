@@ -1,6 +1,7 @@
 """GAC and OFA as a Lightning fit; ``global_calibration.py`` has the method."""
 
 from collections.abc import Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -11,15 +12,16 @@ from torch import Tensor
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from ptq4vm import distributed
+from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, quantized_layers, run_blocks
+from ptq4vm.graph import load_quantized, quantized_layers, run_blocks
+from ptq4vm.graph.float_model import describe_float_model, find_weights
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.checkpoints import CONTRACT
 from ptq4vm.phases.global_calibration import (
     TERMS,
     begin_global_calibration,
@@ -34,54 +36,11 @@ from ptq4vm.phases.optimizers import (
     range_quantizers,
     scale_groups,
 )
+from ptq4vm.phases.plain_clips import with_targets
+from ptq4vm.phases.starts import latest_checkpoint
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth
-from ptq4vm.types import CalibrationClip, RecurrentState
-
-
-def latest_checkpoint(path: Path) -> Path:
-    """Return the newest quantized checkpoint in a folder of fits; the path of a file unchanged.
-
-    ``runs/qdrop/quantized.safetensors``, where fits of earlier versions wrote, stands for its
-    folder if there is no such file.
-
-    Raises:
-        PTQ4VMError: there is none.
-    """
-    is_former_place = path.name == FINAL_CHECKPOINT and path.parent.is_dir()
-    if path.is_file() or (path.suffix and not is_former_place):
-        return path
-    folder = path.parent if is_former_place else path
-    checkpoints = _checkpoints_in(folder)
-    if not checkpoints:
-        raise PTQ4VMError(
-            f"No quantized checkpoint in {folder}. Run block reconstruction first, or name another "
-            "file or folder with --model.checkpoint."
-        )
-    return checkpoints[0]
-
-
-def _checkpoints_in(folder: Path) -> list[Path]:
-    """Return the quantized checkpoints below a folder, the newest first."""
-    paths = folder.rglob(FINAL_CHECKPOINT)
-    return sorted(paths, key=lambda file: file.stat().st_mtime, reverse=True)
-
-
-def find_start(folder: Path, resumed: Mapping[str, Any]) -> Path | None:
-    """Return the checkpoint in a folder of fits from which an interrupted fit started.
-
-    It isn't the newest one if block reconstruction has run again since.
-
-    Args:
-        folder: ``checkpoint`` of the fit.
-        resumed: content of the Lightning checkpoint from which the fit is resumed.
-    """
-    start = (resumed.get(CONTRACT) or {}).get("start")
-    for path in _checkpoints_in(folder) if start is not None else ():
-        if start == weights_checksum(load_quantized(path)[0]):
-            return path
-    return None
-
+from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 
 _BYTES_PER_PIXEL = 4000
 """Memory of a step by the pixels of its frames, rounded up; measured with RVM MobileNetV3."""
@@ -103,10 +62,14 @@ class GACModule(PTQPhase):
     true one, the float network's, or both. With ``flow_weight`` above 0, the alpha of the previous
     frame, warped along the optical flow, is a temporal prior. γ and β are folded away at the end.
 
+    The clips come from a :class:`~ptq4vm.data.VideoMattingDataModule`, or from a DataLoader of
+    tensors (B, T, 3, H, W) in [0, 1]. The teacher and the flow then run in every step.
+
     Args:
-        checkpoint: the quantized checkpoint to start from, as block reconstruction writes it; of a
-            folder, the newest in it.
-        weights: the teacher: ``official``, a file of float weights, or the float network itself.
+        checkpoint: the quantized checkpoint to start from, as block reconstruction writes it; of
+            one or several folders, the newest in them.
+        weights: the teacher: ``official``, a file of float weights, or the float network itself. By
+            default the weights that the checkpoint was made from.
         output: path of the quantized checkpoint.
         scoring: ``float`` or ``png8`` metrics.
         settings: fields of :class:`GACSettings`.
@@ -136,31 +99,35 @@ class GACModule(PTQPhase):
     """
 
     settings: GACSettings
+    takes_loader = True
 
     def __init__(
         self,
-        checkpoint: Path,
-        weights: str | MattingModel = "official",
+        checkpoint: Path | list[Path],
+        weights: str | MattingModel | None = None,
         output: Path | None = None,
         scoring: Scoring = "float",
         **settings: Any,
     ) -> None:
         options = GACSettings(**settings)
-        checkpoint = latest_checkpoint(Path(checkpoint))
+        checkpoint = latest_checkpoint(checkpoint)
         network, qconfig = load_quantized(checkpoint)
         self._start = weights_checksum(network)
-        teacher = (
-            float_network(network.name, weights, network.downsample_ratio)
-            if isinstance(weights, str)
-            else float_network(weights)
-        )
+        if isinstance(weights, MattingModel):
+            teacher, source = float_network(weights), None
+        else:
+            source = find_weights(network.name, network.float_model, weights)
+            teacher = float_network(network.name, source, network.downsample_ratio)
         if (teacher.name, teacher.downsample_ratio) != (network.name, network.downsample_ratio):
             raise PTQ4VMError(
                 f"{checkpoint} was made from {network.name} at ratio {network.downsample_ratio:g}, "
                 f"but the float network is {teacher.name} at {teacher.downsample_ratio:g}. Pass "
                 "the same float network."
             )
+        origin = describe_float_model(teacher, source)
+        network.float_model = network.float_model or origin
         super().__init__(network, qconfig, teacher, options, output, scoring)
+        self.save_settings(checkpoint=checkpoint.resolve(), weights=origin["weights"])
         self.checkpoint = checkpoint
         """The file that the fit starts from."""
         terms = [name for name in TERMS if getattr(options, f"{name}_weight") > 0]
@@ -202,7 +169,8 @@ class GACModule(PTQPhase):
             return callbacks
         # Lightning's EMAWeightAveraging averages one parameter at a time: three times as slow.
         average = get_ema_multi_avg_fn(self.settings.average)
-        return [*callbacks, WeightAveraging(use_buffers=False, multi_avg_fn=average)]
+        self.averaging = WeightAveraging(use_buffers=False, multi_avg_fn=average)
+        return [*callbacks, self.averaging]
 
     def configure_gradient_clipping(
         self,
@@ -218,8 +186,14 @@ class GACModule(PTQPhase):
             gradient_clip_val, gradient_clip_algorithm = self.settings.max_grad_norm, "norm"
         self.clip_gradients(optimizer, gradient_clip_val, gradient_clip_algorithm)
 
+    @cached_property
+    def _targets(self) -> Teacher:
+        return make_teacher(self.teacher)
+
     def training_step(self, batch: CalibrationClip, batch_idx: int) -> Tensor:
         """Return the loss of a window of the clips, (B, T, ...)."""
+        if not isinstance(batch, CalibrationClip):  # from a DataLoader of the user's
+            batch = with_targets(batch, self._targets, self.flow)
         # By seed, process and step: a resumed fit draws the same frames.
         process_seed = derive_seed(self.seed, distributed.rank())
         step_seed = derive_seed(process_seed, self.global_step)

@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 import lightning.pytorch as L
 from lightning.fabric.plugins import TorchCheckpointIO
-from lightning.pytorch.callbacks import EarlyStopping, Timer
+from lightning.pytorch.callbacks import (
+    BaseFinetuning,
+    BatchSizeFinder,
+    EarlyStopping,
+    LearningRateFinder,
+    ModelCheckpoint,
+    ModelPruning,
+    StochasticWeightAveraging,
+    Timer,
+    WeightAveraging,
+)
 from lightning.pytorch.strategies import DDPStrategy
 
 from ptq4vm.errors import PTQ4VMError
@@ -19,6 +29,14 @@ if TYPE_CHECKING:
 
 _NOT_GIVEN = 1000
 """Epochs of a Trainer that was given neither their number nor another limit."""
+_REFUSED = {
+    BaseFinetuning: "the phase decides which parameters learn",
+    BatchSizeFinder: "its trial steps would change the model",
+    LearningRateFinder: "its trial steps would change the model",
+    ModelPruning: "weights on a grid can't be masked afterwards",
+    StochasticWeightAveraging: "it replaces the learning rates; GAC has --model.average",
+}
+"""Lightning's callbacks that no phase can run, with the reasons."""
 
 
 def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
@@ -42,12 +60,18 @@ def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
         _require_end(trainer)
     else:
         _set_epochs(trainer, phase.epochs, phase.epoch_is)
+    _check_callbacks(phase, trainer)
+    _check_early_stopping(phase, trainer)
+    require_new_output(phase, trainer)
+
+
+def require_new_output(phase: "PTQPhase", trainer: L.Trainer) -> None:
+    """Raise a PTQ4VMError if a fit would overwrite a model."""
     if phase.writes(trainer) and Path(phase.output).exists():  # type: ignore[arg-type]
         raise PTQ4VMError(
             f"{phase.output} exists already. Choose another --model.output, or leave it out: each "
             "`fit` then writes into a new folder."
         )
-    _check_early_stopping(phase, trainer)
 
 
 def usable_options(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -148,6 +172,23 @@ def _set_epochs(trainer: L.Trainer, epochs: int, epoch_is: str) -> None:
             "Leave it out; in Python, pass phase.epochs. To train longer, raise steps_per_epoch of "
             "the data."
         )
+
+
+def _check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
+    """Refuse callbacks that can't work with a phase."""
+    for callback in trainer.callbacks:  # type: ignore[attr-defined]
+        reasons = [reason for kind, reason in _REFUSED.items() if isinstance(callback, kind)]
+        if phase.epochs is not None:
+            is_monitor = isinstance(callback, EarlyStopping | ModelCheckpoint) and callback.monitor
+            if is_monitor:
+                reasons.append(f"there is no model to monitor before the last {phase.epoch_is}")
+            if isinstance(callback, WeightAveraging):
+                reasons.append(f"each {phase.epoch_is} is final when the next one begins")
+        if reasons:
+            raise PTQ4VMError(
+                f"{type(phase).__name__} can't run with this {type(callback).__name__}: "
+                f"{reasons[0]}. Leave it out."
+            )
 
 
 def _check_early_stopping(phase: "PTQPhase", trainer: L.Trainer) -> None:

@@ -11,6 +11,7 @@ A job works in one run folder:
 
 from ptq4vm.pipeline.adapt import adapt
 from ptq4vm.pipeline.evaluation import evaluate
+from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.pipeline.quantize import quantize
 from ptq4vm.pipeline.report import report_run
 from ptq4vm.pipeline.result import QuantizeResult
@@ -18,6 +19,7 @@ from ptq4vm.settings.quantize import DEFAULT_ROWS, Method, QuantizeSettings
 
 __all__ = [
     "DEFAULT_ROWS",
+    "FitRecord",
     "Method",
     "QuantizeResult",
     "QuantizeSettings",

@@ -11,6 +11,7 @@ from ptq4vm.data.drawing import ClipsTooShort
 from ptq4vm.data.evaluation import working_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import find_checkpoint, load_quantized
+from ptq4vm.graph.float_model import find_weights
 from ptq4vm.phases import GACSettings
 from ptq4vm.pipeline.quantize import quantize
 from ptq4vm.pipeline.result import QuantizeResult
@@ -37,7 +38,7 @@ def adapt(
     clip: Path,
     output: Path | None = None,
     steps: int = DEFAULT_STEPS,
-    weights: str = "official",
+    weights: str | None = None,
     trainer: dict[str, Any] | None = None,
 ) -> QuantizeResult:
     """Fine-tune a quantized network on the clip that it will matte, without labels.
@@ -51,7 +52,8 @@ def adapt(
         clip: video file or folder of frames.
         output: run folder; by default a new one, ``runs/adapt``.
         steps: optimization steps, rounded up to whole passes over the sequences.
-        weights: the float network: ``official``, or a file of its weights.
+        weights: the float network: ``official``, or a file of its weights. By default those that
+            the model was made from.
         trainer: options of Lightning's Trainer.
 
     Returns:
@@ -76,7 +78,7 @@ def adapt(
             _data(Path(clip)),
             settings,
             output=Path("runs/adapt") if output is None else Path(output),
-            weights=weights,
+            weights=find_weights(network.name, network.float_model, weights),
             downsample_ratio=network.downsample_ratio,
             trainer=trainer,
             numbered=output is None,

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 import lightning.pytorch as L
 
 from ptq4vm.calibration import teacher_key
-from ptq4vm.calibration.teacher import device_folder
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.digests import short_hash
+from ptq4vm.graph.teacher import device_folder
 from ptq4vm.metrics import Protocol, Scoring, choose_protocol
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel

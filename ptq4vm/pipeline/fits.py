@@ -1,4 +1,4 @@
-"""Records of Lightning fits, which `ptq4vm runs` and `compare` read like runs of `quantize`."""
+"""The record of a fit, which `ptq4vm runs` and `compare` read like a run of `quantize`."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -6,37 +6,113 @@ from typing import Any
 
 import lightning.pytorch as L
 
+from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.graph import bits_label, network_cost, read_header
+from ptq4vm.graph import FINAL_CHECKPOINT, bits_label, network_cost, read_header
+from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
+from ptq4vm.phases.callbacks import wandb_run_id
+from ptq4vm.phases.trainer_checks import is_trial
+from ptq4vm.pipeline.fit_folder import claim_folder
+from ptq4vm.pipeline.fit_scores import FitScores, score_fit
 from ptq4vm.pipeline.folder import FORMAT_VERSION, as_json
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
-from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics
-from ptq4vm.reporting.run_folder import METRICS, record_finish, record_start
+from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics, write_scores
+from ptq4vm.reporting.run_folder import METRICS, NOISE, now, record_finish, record_start
 
 _ROW = "fit"
 """Method of the row of a fit."""
+_OWN_CLIPS = {"root": "", "size": (0, 0), "evaluation": None, "eval_clips": 0, "eval_frames": 0}
+"""Settings of the data for a user's DataLoader, of which nothing is known."""
+
+
+class FitRecord(L.Callback):
+    """Record of a fit, as ``ptq4vm fit`` writes it, for a Trainer of your own.
+
+    ``run.json`` has versions, code and every setting that affects the model or its score. Its
+    ``finished`` is set when the fit has run to its end. ``metrics.json`` then has the scores of the
+    model that was written, which loggers get as ``result/...``. A phase without an ``output``
+    writes its model to the same folder.
+
+    Args:
+        folder: folder of these files; by default the logger's, such as
+            ``lightning_logs/version_0``.
+
+    Attributes:
+        scores: scores of the finished fit; None without validation clips.
+
+    Example:
+        >>> import lightning.pytorch as L
+        >>> from ptq4vm.pipeline import FitRecord
+        >>> trainer = L.Trainer(callbacks=[FitRecord()], accelerator="cpu")
+    """
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self.folder = folder
+        self.scores: FitScores | None = None
+        self._began = now()
+
+    def setup(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
+        """Choose the folder."""
+        if stage != "fit" or is_trial(trainer):
+            return
+        self.folder = distributed.ask_main(lambda: self.folder or claim_folder(trainer))
+        if pl_module.output is None:
+            pl_module.output = Path(self.folder, FINAL_CHECKPOINT)
+
+    def on_fit_start(self, trainer: L.Trainer, pl_module: Any) -> None:
+        """Write the settings."""
+        if self.folder is not None and trainer.is_global_zero and not is_trial(trainer):
+            begin_fit_record(Path(self.folder), pl_module, pl_module.data, trainer, self._began)
+
+    def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
+        """Score the model that was written, and mark the fit as finished."""
+        if stage != "fit" or self.folder is None or is_trial(trainer):
+            return
+        folder = Path(self.folder)
+        if trainer.limit_val_batches and pl_module.data is not None:
+            self.scores = score_fit(trainer, pl_module)
+        if not trainer.is_global_zero:
+            return
+        if self.scores is None:
+            _record_model(folder, pl_module, trainer)
+            return
+        for logger in trainer.loggers:
+            logger.log_metrics(self.scores.logged(), step=trainer.global_step)
+        write_scores(folder / NOISE, self.scores.noise, weights_checksum(pl_module.teacher))
+        values = {f"val/{name}": value for name, value in self.scores.result.logged()}
+        values |= {f"val/float/{name}": x for name, x in self.scores.float_model.metrics.items()}
+        end_fit_record(folder, pl_module, pl_module.data, trainer, values)
 
 
 def begin_fit_record(
-    folder: Path, phase: PTQPhase, data: VideoMattingDataModule, trainer: L.Trainer, began: str
+    folder: Path,
+    phase: PTQPhase,
+    data: VideoMattingDataModule | None,
+    trainer: L.Trainer,
+    began: str,
 ) -> None:
-    """Write ``run.json`` next to a fit's config.yaml: commit, versions, seed, data and settings.
-
-    Call it in the first process, after :meth:`~ptq4vm.phases.PTQPhase.check`.
+    """Write ``run.json``: commit, versions, and the phase's contract with the settings of scoring.
 
     Args:
         folder: folder of the fit.
         phase: what is fitted.
-        data: its data.
+        data: its data; None for a DataLoader of the user's.
         trainer: its trainer.
         began: when the command began, from :func:`ptq4vm.reporting.run_folder.now`.
     """
     contract = phase.contract(trainer, data, "fit")
     qconfig = contract.pop("qconfig")
-    seed = contract.pop("seed", data.seed)
     calibration = contract.pop("data")
-    batches = {name: calibration[name] for name in ("batch_size", "steps_per_epoch")}
+    seed = contract.pop("seed", calibration.get("seed"))
+    for name in ("batch_size", "steps_per_epoch"):
+        contract[name] = calibration.get(name)
+    # Only where they aren't the defaults, so that fits of version 0.1 count as the same experiment.
+    if phase.scoring != "float":
+        contract["scoring"] = phase.scoring
+    if not isinstance(trainer.limit_val_batches, float) or trainer.limit_val_batches != 1:
+        contract["limit_val_batches"] = trainer.limit_val_batches
+    clips = _OWN_CLIPS if data is None else data.settings()
     settings = {
         "format_version": FORMAT_VERSION,
         "network": phase.network.name,
@@ -45,15 +121,17 @@ def begin_fit_record(
         "bits": [phase.qconfig.bits],
         "qconfig": qconfig,
         "rows": {_ROW: {"title": _title(phase, trainer)}},
-        "data": {**data.settings(), "seed": seed},
-        "content": {"calibration": calibration["content"]},
-        _ROW: {**contract, **batches},
+        "data": {**clips, "seed": seed},
+        "content": {"calibration": calibration.get("content")},
+        _ROW: contract,
     }
     facts = {
         "seed": seed,
         "weights_checksum": contract["float_network"],
         "qconfig": qconfig,
         "settings": settings,
+        "wandb_run": wandb_run_id(trainer.loggers),
+        "finished": None,
     }
     record_start(folder, as_json(facts), began)
 
@@ -103,7 +181,12 @@ def end_fit_record(
         method=_ROW,
         plan=phase.qconfig.bits,
     )
-    write_metrics(folder / METRICS, [float_row, row], {"scoring": "float"})
+    write_metrics(folder / METRICS, [float_row, row], {"scoring": phase.scoring})
+    _record_model(folder, phase, trainer)
+
+
+def _record_model(folder: Path, phase: PTQPhase, trainer: L.Trainer) -> None:
+    """Mark the fit as finished, with the provenance of its model."""
     made = read_header(phase.output)["made"] if phase.writes(trainer) and phase.output else None
     record_finish(folder, {"made": made})
 

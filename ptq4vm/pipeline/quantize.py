@@ -115,7 +115,7 @@ def quantize(
 
     # Load the float model. On the CPU, where Lightning moves it after scoring.
     teacher = on_cpu(float_network(network, weights, downsample_ratio))
-    origin = weights if isinstance(network, str) else None
+    origin = str(weights) if isinstance(network, str) else None
     described = describe_run(teacher.name, origin, teacher.downsample_ratio, settings, data)
     plans = settings.run_plans()
     run = Run(output, data, trainer, settings.scoring)
@@ -157,9 +157,9 @@ def quantize(
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
                 elif start is None:
-                    _reconstruct_blocks(run, teacher, settings, method, qconfig, path)
+                    _reconstruct_blocks(run, teacher, origin, settings, method, qconfig, path)
                 else:
-                    _calibrate_globally(run, teacher, settings, method, start, path)
+                    _calibrate_globally(run, origin or teacher, settings, method, start, path)
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
             distributed.run_on_main(copy_whole, path, folder / FINAL_CHECKPOINT)
@@ -234,6 +234,7 @@ def _choose_bits(run: Run, teacher: MattingModel, plan: QConfig, budget: float) 
 def _reconstruct_blocks(
     run: Run,
     teacher: MattingModel,
+    weights: str | None,
     settings: QuantizeSettings,
     method: Method,
     qconfig: QConfig,
@@ -241,8 +242,12 @@ def _reconstruct_blocks(
 ) -> None:
     """BIQ: quantize the float model block by block, and write the checkpoint."""
     options = cast(BlockReconstructionSettings, settings.options(method))
+    # By name where there is one, so that checkpoint and configuration name the float weights.
+    network: Any = (teacher,)
+    if weights is not None:
+        network = (teacher.name, weights, teacher.downsample_ratio)
     biq = partial(
-        BlockReconstructionModule, teacher, qconfig=qconfig, output=output, **vars(options)
+        BlockReconstructionModule, *network, qconfig=qconfig, output=output, **vars(options)
     )
     batch_size = settings.scaled(settings.block_batch_size)
     steps = settings.scaled(settings.block_steps) if options.learns else 1
@@ -251,7 +256,7 @@ def _reconstruct_blocks(
 
 def _calibrate_globally(
     run: Run,
-    teacher: MattingModel,
+    teacher: MattingModel | str,
     settings: QuantizeSettings,
     method: Method,
     start: Path,

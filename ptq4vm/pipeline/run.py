@@ -24,9 +24,11 @@ from ptq4vm.metrics import Scoring, choose_protocol
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule, PTQPhase
-from ptq4vm.phases.callbacks import PromptStop, WorkProgress
+from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run, wandb_run_id
 from ptq4vm.phases.scoring import FloatMattes, NoisyFrames
 from ptq4vm.phases.seeds import seeded_inside
+from ptq4vm.pipeline.fit_config import write_fit_config
+from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.pipeline.folder import as_json, read_facts, require_row
 from ptq4vm.pipeline.progress import (
     EXPORT_IN_FRAMES,
@@ -42,7 +44,7 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, truth_metrics, write_scores
 from ptq4vm.reporting.row_files import read_usage, write_sorted_json
-from ptq4vm.reporting.run_folder import FRAMES, NOISE, USAGE, now, record_start
+from ptq4vm.reporting.run_folder import FRAMES, NOISE, USAGE, now, read_record, record_start
 from ptq4vm.settings.quantize import QuantizeSettings
 
 
@@ -110,6 +112,8 @@ class Run:
             "trainer": options,
             "qconfig": qconfig,
         }
+        continue_wandb_run(self.tracking.loggers, read_record(self.folder).get("wandb_run"))
+        facts["wandb_run"] = wandb_run_id(self.tracking.loggers)
         record_start(self.folder, as_json(facts), self._began)
         self.tracking.log_settings(read_facts(self.folder))
 
@@ -240,14 +244,17 @@ class Run:
             phase.log_prefix = prefix
             trainer = self._make_trainer(
                 folder,
-                callbacks=[keep],
+                callbacks=[keep, FitRecord(folder)],
                 max_epochs=phase.epochs or epochs,
-                limit_val_batches=0,
+                limit_val_batches=0,  # the run scores its rows
+                enable_autolog_hparams=False,  # and logs its own settings
                 num_sanity_val_steps=0,
             )
             resumed_from = phase.check(trainer, data, "fit", resume)
             if resumed_from is not None:
                 self.progress.say(f"{title} {resumed_from}")
+            options = self._trainers.options
+            distributed.run_on_main(write_fit_config, folder, phase, data, options, epochs)
             with self.tracking.name_curves(prefix):
                 trainer.fit(phase, datamodule=data, ckpt_path=resume, weights_only=True)
         if distributed.rank() > 0:

@@ -8,6 +8,7 @@
 * ``noise.json``: scores of the float network on frames with camera noise
 * ``BITS/ROW.frames.json``: its MAD and dtSSD by frame, ``{clip: {metric: [...]}}``
 * ``BITS/ROW.usage.json``: minutes and memory of its fit
+* ``BITS/ROW/config.yaml``, ``BITS/ROW/run.json``: configuration and record of its fit
 * ``BITS/ROW/version_N/metrics.csv``: Lightning's log of the N-th start of its fit
 * ``sensitivity.json``, ``auto/sensitivity.json``: errors of layers quantized alone
 * any other ``.json`` with timings by ``ptq4vm benchmark --json``
@@ -106,6 +107,8 @@ class Record(TypedDict, total=False):
     settings: dict[str, Any]
     """Settings of a Lightning fit."""
     seed: int
+    wandb_run: str | None
+    """ID of the run in Weights & Biases, which a resumed job continues."""
     weights_checksum: str
     trainer: dict[str, Any]
 
@@ -207,10 +210,12 @@ def is_run(folder: Path) -> bool:
 
 def find_runs(folder: Path) -> list[Path]:
     """Return the folders of all runs and fits below a folder."""
-    folders = {path.parent for path in Path(folder).rglob(SETTINGS)}
+    runs = {path.parent for path in Path(folder).rglob(SETTINGS)}
+    folders = set(runs)
     for path in Path(folder).rglob(RECORD):
         with suppress(PTQ4VMError):  # a damaged record of a run is told when the run is read
-            if "settings" in read_record(path.parent):
+            is_row = not runs.isdisjoint(path.parents[2:3])  # RUN/BITS/ROW
+            if "settings" in read_record(path.parent) and not is_row:
                 folders.add(path.parent)
     return sorted(folders)
 

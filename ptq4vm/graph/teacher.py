@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import get_worker_info
 
-from ptq4vm.graph import fold_batch_norm_
+from ptq4vm.graph.convert import fold_batch_norm_
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32

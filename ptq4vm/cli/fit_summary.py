@@ -1,0 +1,55 @@
+"""What `ptq4vm fit` prints at its end."""
+
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as L
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+from ptq4vm.cli.common import console
+from ptq4vm.graph import FINAL_CHECKPOINT
+from ptq4vm.phases.callbacks import LoggedConfig
+from ptq4vm.phases.trainer_checks import is_trial
+from ptq4vm.pipeline.fits import FitRecord
+from ptq4vm.terminal import format_command
+
+
+class FitSummary(L.Callback):
+    """Scores and files of a finished fit; the checkpoint to resume from, if it isn't finished."""
+
+    def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
+        """Print the scores of the :class:`FitRecord` before this callback, and the files."""
+        if stage != "fit" or not trainer.is_global_zero:
+            return
+        if is_trial(trainer):
+            console.print("fast_dev_run finished, nothing was written")
+            return
+        scores, files = [], [f"quantized model  {pl_module.output}"]
+        files += [f"checkpoint       {path}" for path in saved_checkpoints(trainer)]
+        for callback in trainer.callbacks:  # type: ignore[attr-defined]
+            if isinstance(callback, FitRecord) and callback.scores is not None:
+                scores = callback.scores.lines()
+            if isinstance(callback, LoggedConfig):
+                files.append(f"configuration    {callback.path}")
+        former = Path(trainer.default_root_dir, FINAL_CHECKPOINT)  # its place in ptq4vm 0.1
+        if former.is_file() and former.resolve() != Path(pl_module.output).resolve():
+            files.append(f"{former} is the model of an earlier fit")
+        matte = ("ptq4vm", "matte", "VIDEO", "--model", pl_module.output, "--alpha", "alpha.mp4")
+        for line in (*scores, *files, f"To use the model: {format_command(*matte)}"):
+            console.print(line, soft_wrap=True)
+
+    def on_exception(self, trainer: L.Trainer, *_: Any) -> None:
+        """Print the option that resumes the fit."""
+        paths = saved_checkpoints(trainer)
+        if paths and trainer.is_global_zero:
+            latest = max(paths, key=lambda path: path.stat().st_mtime)
+            console.print(f"To resume, add {format_command('--ckpt_path', latest)}", soft_wrap=True)
+
+
+def saved_checkpoints(trainer: L.Trainer) -> list[Path]:
+    """Return the best and the last checkpoint that a fit has written."""
+    paths: list[str] = []
+    for callback in trainer.checkpoint_callbacks:  # type: ignore[attr-defined]
+        if isinstance(callback, ModelCheckpoint):
+            paths += [callback.best_model_path, callback.last_model_path]
+    return [Path(path) for path in dict.fromkeys(paths) if Path(path).is_file()]

@@ -1,0 +1,81 @@
+"""The float model that a quantized one was made from."""
+
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models import float_network, weights_checksum
+from ptq4vm.models.base import MattingModel
+from ptq4vm.models.download import are_official
+
+FLOAT_MODEL = "float_model"
+"""Key of the float model's description in the header of a checkpoint or an exported model."""
+
+
+def describe_float_model(network: MattingModel, weights: str | Path | None) -> dict[str, Any]:
+    """Return where the weights of a float model are, and their checksum.
+
+    Args:
+        network: the float model, before BatchNorm is folded.
+        weights: ``official``, a file, or None for a model that was given in memory.
+    """
+    if weights is not None and weights != "official":
+        weights = str(Path(weights).resolve())
+    return {"weights": weights, "checksum": weights_checksum(network)}
+
+
+def without_path(recorded: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+    """Return the description for an exported model, which is passed on to other people."""
+    if recorded is None or recorded.get("weights") == "official":
+        return recorded
+    return {**recorded, "weights": None}
+
+
+def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | None = None) -> str:
+    """Return the float weights of a quantized model: ``official``, or a file.
+
+    Args:
+        name: registry name of the network.
+        recorded: ``float_model`` of the quantized model. Files of version 0.1 have none, and are
+            taken to come from the official weights.
+        weights: the user's choice, which takes precedence. A warning says if it isn't the recorded
+            one.
+
+    Raises:
+        PTQ4VMError: The recorded weights are unknown, missing or changed, and none are given.
+    """
+    if not isinstance(recorded, Mapping):
+        return weights or "official"
+    stored = recorded.get("weights")
+    if weights is not None:
+        if not _are_recorded(name, weights, recorded):
+            warnings.warn(
+                f"This model was quantized from {stored or 'other weights'}, not from {weights}.",
+                stacklevel=2,
+            )
+        return weights
+    candidate = str(stored or "official")
+    try:
+        if _are_recorded(name, candidate, recorded):
+            return candidate
+        problem = "which have changed since"
+    except PTQ4VMError:
+        problem = "which can't be read here"
+    origin = (
+        "other weights than the official ones"
+        if stored is None
+        else f"the weights {stored}, {problem}"
+    )
+    raise PTQ4VMError(
+        f"This model was quantized from {origin}. Name their file with --weights, or with "
+        "--model.weights in a fit."
+    )
+
+
+def _are_recorded(name: str, weights: str, recorded: Mapping[str, Any]) -> bool:
+    # The official weights are published in several files, with and without folded BatchNorm.
+    if recorded.get("weights") == "official" and are_official(weights):
+        return True
+    return weights_checksum(float_network(name, weights)) == recorded.get("checksum")

@@ -1,0 +1,63 @@
+"""Settings of a fit as plain values, which checkpoints and records can store."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as L
+from lightning.pytorch.callbacks import (
+    EarlyStopping,
+    GradientAccumulationScheduler,
+    WeightAveraging,
+)
+
+from ptq4vm.phases.trainer_checks import max_epochs
+
+TRAINER_OPTIONS = (
+    "max_steps",
+    "limit_train_batches",
+    "overfit_batches",
+    "accumulate_grad_batches",
+    "gradient_clip_val",
+    "gradient_clip_algorithm",
+)
+"""Options of a Trainer that change what a fit learns, besides its epochs and processes."""
+_CALLBACKS: dict[type, tuple[str, ...]] = {
+    EarlyStopping: ("monitor", "min_delta", "patience", "mode", "stopping_threshold"),
+    GradientAccumulationScheduler: ("scheduling",),
+    WeightAveraging: (),
+}
+"""Lightning's callbacks that change what a fit learns, with their settings."""
+
+
+def trainer_contract(trainer: L.Trainer, own_callback: L.Callback | None) -> dict[str, Any]:
+    """Return the settings of a trainer that affect the model.
+
+    Args:
+        trainer: the trainer.
+        own_callback: a callback that follows from the phase's settings, and is left out.
+    """
+    contract = {name: getattr(trainer, name) for name in TRAINER_OPTIONS}
+    contract |= {"max_epochs": max_epochs(trainer), "processes": trainer.world_size}
+    callbacks = {}
+    for callback in trainer.callbacks:  # type: ignore[attr-defined]
+        for kind, names in _CALLBACKS.items():
+            if isinstance(callback, kind) and callback is not own_callback:
+                settings = {name: getattr(callback, name) for name in names}
+                callbacks[type(callback).__name__] = settings
+    if callbacks:
+        contract["callbacks"] = callbacks
+    if "EarlyStopping" in callbacks:  # these decide when it may stop
+        names = ("min_epochs", "min_steps", "check_val_every_n_epoch", "val_check_interval")
+        callbacks["EarlyStopping"] |= {name: getattr(trainer, name) for name in names}
+    return contract
+
+
+def plain(value: Any) -> Any:
+    """Return a value as JSON has it; paths become texts, and other objects their class names."""
+    return json.loads(json.dumps(value, default=_describe))
+
+
+def _describe(value: object) -> str:
+    """Return a text that is the same for an equal object in another process."""
+    return str(value) if isinstance(value, Path) else type(value).__qualname__

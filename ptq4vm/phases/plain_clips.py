@@ -1,0 +1,52 @@
+"""Batches of a user's own DataLoader as calibration clips."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.types import CalibrationClip, FlowEstimator, Teacher
+
+
+def with_targets(batch: Any, teacher: Teacher, flow: FlowEstimator) -> CalibrationClip:
+    """Return frames together with the float network's mattes and the optical flow.
+
+    Args:
+        batch: clips, (B, T, 3, H, W) in [0, 1]; or a list of this one tensor, as a
+            ``TensorDataset`` gives.
+        teacher: the float network, which begins each clip with an empty state.
+        flow: flow estimator.
+
+    Raises:
+        PTQ4VMError: The batch is something else.
+    """
+    src = batch[0] if isinstance(batch, list | tuple) and len(batch) == 1 else batch
+    if not isinstance(src, Tensor):
+        raise PTQ4VMError(f"Expected batches of one tensor of clips, got a {type(src).__name__}.")
+    channels = 3 if teacher.mask is None else 4
+    if src.dim() != 5 or src.shape[2] != channels or src.dtype != torch.float32:
+        raise PTQ4VMError(
+            f"Expected clips of shape (B, T, {channels}, H, W) in float32, got {tuple(src.shape)} "
+            f"in {src.dtype}."
+        )
+    if src.min() < 0 or src.max() > 1:
+        raise PTQ4VMError(f"Expected frames in [0, 1], got {src.min():g} to {src.max():g}.")
+    output = teacher.forward(src, None)
+    count, time, _, height, width = src.shape
+    flows = src.new_zeros(count, time - 1, 2, height, width)
+    visible = src.new_zeros(count, time - 1, 1, height, width)
+    if time > 1:
+        for number, clip in enumerate(src):
+            flows[number], visible[number] = flow.forward(clip[:, :3])
+    return CalibrationClip(
+        index=torch.arange(count),
+        src=src,
+        pha=output.pha,
+        fgr=None,
+        teacher_pha=output.pha,
+        teacher_state=output.state,
+        flow=flows,
+        visible=visible,
+        first_state=tuple(torch.zeros_like(states[:, 0]) for states in output.state),
+    )

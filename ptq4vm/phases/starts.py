@@ -1,0 +1,64 @@
+"""The quantized checkpoint from which global calibration starts, in folders of fits."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized
+from ptq4vm.models import weights_checksum
+from ptq4vm.phases.checkpoints import CONTRACT
+
+Places = str | Path | Sequence[str | Path]
+"""A quantized checkpoint or a folder of fits, or several of them."""
+
+
+def latest_checkpoint(path: Places) -> Path:
+    """Return the newest quantized checkpoint in folders of fits; the path of a file unchanged.
+
+    Raises:
+        PTQ4VMError: there is none.
+    """
+    checkpoints = _list_checkpoints(path)
+    if checkpoints:
+        return checkpoints[0]
+    first, *others = places = _as_paths(path)
+    if first.suffix and not others:
+        return first  # whoever reads it says that it is missing
+    raise PTQ4VMError(
+        f"No quantized checkpoint in {' or '.join(map(str, places))}. Run block reconstruction "
+        "first, or name another file or folder with --model.checkpoint."
+    )
+
+
+def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
+    """Return the checkpoint in folders of fits from which an interrupted fit started.
+
+    It isn't the newest one if block reconstruction has run again since.
+
+    Args:
+        folder: ``checkpoint`` of the fit.
+        resumed: content of the Lightning checkpoint from which the fit is resumed.
+    """
+    start = (resumed.get(CONTRACT) or {}).get("start")
+    for path in _list_checkpoints(folder) if start is not None else ():
+        if start == weights_checksum(load_quantized(path)[0]):
+            return path
+    return None
+
+
+def _list_checkpoints(places: Places) -> list[Path]:
+    """Return the quantized checkpoints in these places, the newest first."""
+    checkpoints = []
+    for place in _as_paths(places):
+        if place.is_file():
+            checkpoints.append(place)
+        else:
+            # Fits of version 0.1 wrote runs/qdrop/quantized.safetensors: it stands for its folder.
+            folder = place.parent if place.name == FINAL_CHECKPOINT else place
+            checkpoints += folder.rglob(FINAL_CHECKPOINT)
+    return sorted(checkpoints, key=lambda file: file.stat().st_mtime, reverse=True)
+
+
+def _as_paths(places: Places) -> list[Path]:
+    return [Path(places)] if isinstance(places, str | Path) else [Path(place) for place in places]

@@ -1,0 +1,56 @@
+"""How a fit ends: with a validation, and with an error if work is left."""
+
+from typing import Any
+
+import lightning.pytorch as L
+from lightning.pytorch.callbacks import Timer
+
+from ptq4vm.errors import PTQ4VMError
+
+
+class RefuseUnfinished(L.Callback):
+    """Error instead of a model, if a fit is stopped with work left.
+
+    Lightning ends a stopped fit like a finished one, and its checkpoint would count the epoch as
+    done. Early stopping is a proper end, unless the phase needs all of its epochs.
+
+    Args:
+        needs_all_epochs: True if a model exists only after the last epoch.
+    """
+
+    def __init__(self, needs_all_epochs: bool) -> None:
+        self.needs_all_epochs = needs_all_epochs
+
+    def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:
+        """Raise within an epoch, before a checkpoint is written."""
+        if trainer.should_stop and not trainer.is_last_batch:
+            self._refuse(trainer)
+
+    def on_train_end(self, trainer: L.Trainer, *_: Any) -> None:
+        """Raise after a whole epoch, whose checkpoint is written."""
+        has_all_epochs = trainer.current_epoch == trainer.max_epochs
+        has_all_steps = trainer.global_step == trainer.max_steps
+        if trainer.should_stop and not (has_all_epochs or has_all_steps):
+            self._refuse(trainer)
+
+    def _refuse(self, trainer: L.Trainer) -> None:
+        callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
+        timers = [callback for callback in callbacks if isinstance(callback, Timer)]
+        seconds_left = [timer.time_remaining() for timer in timers]
+        is_late = any(seconds is not None and seconds <= 0 for seconds in seconds_left)
+        place = f"at step {trainer.global_step}, so no model was written"
+        if trainer.strategy.broadcast(is_late):  # the clocks of the processes differ
+            raise PTQ4VMError(
+                f"max_time stopped the fit {place}. Resume it with a longer max_time, or with none."
+            )
+        if self.needs_all_epochs:
+            raise PTQ4VMError(f"A callback stopped the fit {place}. Resume it without stopping.")
+
+
+class LastValidation(L.Callback):
+    """Validation after the last epoch, whatever ``check_val_every_n_epoch`` is."""
+
+    def on_train_batch_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
+        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        if is_last_epoch and trainer.check_val_every_n_epoch is not None:
+            trainer.check_val_every_n_epoch = 1

@@ -1,0 +1,50 @@
+"""The configuration with which `lightning fit` repeats a fit of `quantize`."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from ptq4vm import distributed
+from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.files import atomic_write
+from ptq4vm.phases import PTQPhase
+from ptq4vm.phases.contract import TRAINER_OPTIONS, plain
+
+CONFIG = "config.yaml"
+_KEPT = ("accelerator", "devices", "num_nodes", "deterministic", *TRAINER_OPTIONS)
+"""Options of the run's trainer that the configuration has. Loggers and callbacks are objects."""
+
+
+def write_fit_config(
+    folder: Path,
+    phase: PTQPhase,
+    data: VideoMattingDataModule,
+    options: Mapping[str, Any],
+    epochs: int | None,
+) -> None:
+    """Write ``config.yaml`` into the folder of a row.
+
+    Args:
+        folder: folder of the row's fit, ``RUN/BITS/ROW``.
+        phase: what is fitted.
+        data: its data.
+        options: options of the run's trainer.
+        epochs: number of epochs; None if the phase decides it.
+    """
+    trainer = {name: options[name] for name in _KEPT if options.get(name) is not None}
+    trainer.setdefault("devices", distributed.count())
+    # Not inside the run, whose folder would then have several models.
+    trainer["default_root_dir"] = f"runs/{folder.parent.name}_{folder.name}"
+    trainer |= {"max_epochs": epochs, "check_val_every_n_epoch": 1000}
+    resumable = {"filename": "last", "enable_version_counter": False}
+    resumable["save_on_train_epoch_end"] = True
+    trainer["callbacks"] = [
+        {"class_path": "lightning.pytorch.callbacks.ModelCheckpoint", "init_args": resumable}
+    ]
+    model = {"class_path": f"ptq4vm.phases.{type(phase).__name__}", "init_args": phase.hparams}
+    clips = {name: value for name, value in data.hparams.items() if name != "seed"}
+    config = {"seed_everything": data.seed, "model": model, "data": clips, "trainer": trainer}
+    with atomic_write(folder / CONFIG) as part:
+        part.write_text(yaml.safe_dump(plain(config), sort_keys=False), encoding="utf-8")
