@@ -17,7 +17,7 @@ def test_the_text_names_the_file_and_not_its_folder(kind):
     error = kind(f"{path} was cut off. Upload it again.", path)
     assert isinstance(error, PTQ4VMError)
     assert str(error) == "clip.mp4 was cut off. Upload it again."
-    assert error.details == "/srv/jobs/7/clip.mp4 was cut off. Upload it again."
+    assert error.details == f"{path} was cut off. Upload it again."
     assert error.path == path
 
 

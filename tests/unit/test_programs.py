@@ -3,6 +3,7 @@ nothing to their makers.
 """
 
 import os
+import shutil
 import subprocess
 import sys
 
@@ -56,6 +57,7 @@ def test_pip_is_the_one_that_is_installed(trapped, tmp_path):
 
 
 @pytest.mark.usefixtures("trapped")
+@pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 def test_a_program_is_not_taken_from_the_current_directory(tmp_path):
     assert run_program(["git", "--version"], tmp_path).stdout.startswith("git version")
 

@@ -1,6 +1,7 @@
 """Tests of settings as people write them."""
 
 import locale
+from pathlib import Path
 
 import pytest
 import yaml
@@ -29,7 +30,8 @@ def test_settings_are_read_in_their_encoding(tmp_path, monkeypatch, encoding):
     assert read_yaml(path) == {"output": "runs/büro"}
 
 
-def test_an_unknown_encoding_is_named(tmp_path):
+def test_an_unknown_encoding_is_named(tmp_path, monkeypatch):
+    monkeypatch.setattr("locale.getencoding", lambda: "UTF-8")
     (tmp_path / "a.yaml").write_bytes("output: büro".encode("cp1252"))
     with pytest.raises(PTQ4VMError, match=r"a\.yaml .*UTF-8"):
         read_yaml(tmp_path / "a.yaml")
@@ -51,8 +53,8 @@ def test_commands_read_settings_as_they_are_meant(tmp_path, monkeypatch, capsys)
     with pytest.raises(SystemExit):
         cli.main(["quantize", *words, "--print_config"])
     settings = yaml.safe_load(capsys.readouterr().out)
-    assert settings["output"] == "/scratch/me/büro"
-    assert settings["data"]["root"] == "/scratch/me/clips"
+    assert Path(settings["output"]) == Path("/scratch/me/büro")
+    assert Path(settings["data"]["root"]) == Path("/scratch/me/clips")
     assert settings["data"]["held_out"] == ["0012", 13, "20250101_120000"]
 
 

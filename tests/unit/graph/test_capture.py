@@ -22,6 +22,7 @@ def test_reads_what_was_written_and_gives_the_space_back(tmp_path):
     store.close()
 
 
+@pytest.mark.posix
 def test_files_have_no_names_and_all_their_space(tmp_path, monkeypatch):
     """Check that files are unlinked (a kill leaves nothing) and preallocated (no SIGBUS later)."""
     spare_bytes = []
@@ -59,6 +60,7 @@ def test_a_limit_on_the_size_of_files_is_told(tmp_path, monkeypatch, fallocate):
 @pytest.mark.parametrize(
     ("number", "remedy"), [(errno.ENOSPC, "larger disk"), (errno.EDQUOT, "quota")]
 )
+@pytest.mark.posix
 def test_a_disk_too_small_is_told_before_it_is_full(tmp_path, monkeypatch, number, remedy):
     def full(*_):
         raise OSError(number, os.strerror(number))

@@ -1,6 +1,7 @@
 """Tests of many clips at a time, and of long videos in parts that are kept and joined."""
 
 import struct
+from pathlib import Path
 
 import cv2
 import numpy as np
@@ -161,7 +162,9 @@ def test_outputs_of_several_clips_have_their_names(film, tmp_path):
         (clips / name).touch()
     film.rename(clips / "shot.v1")
     outputs = MatteOutputs(alpha="out/", cutout="cut")
-    named = {clip.name: [*files.paths.values()] for clip, files in name_outputs([clips], outputs)}
+    named = {}
+    for source, files in name_outputs([clips], outputs):
+        named[source.name] = [path.replace("\\", "/") for path in files.paths.values()]
     assert named == {
         "b.webm": ["out/b.mp4", "cut/b.mov"],
         "shot.v1": ["out/shot.v1/", "cut/shot.v1/"],
@@ -175,7 +178,7 @@ def test_outputs_of_several_clips_have_their_names(film, tmp_path):
     with pytest.raises(PTQ4VMError, match=r"holds the clips.* for alpha"):
         name_outputs([clips], MatteOutputs(alpha=f"{clips}/"))
     both = name_outputs([video, tmp_path / "b.webm"], outputs)
-    assert [files.alpha for _, files in both] == ["out/clips-b.mp4", "out/b.mp4"]
+    assert [Path(files.alpha).as_posix() for _, files in both] == ["out/clips-b.mp4", "out/b.mp4"]
     with pytest.raises(PTQ4VMError, match="named b"):
         name_outputs([video, video], outputs)
 
