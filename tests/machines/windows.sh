@@ -31,7 +31,8 @@ windows() {
 # Run a line in cmd, in the activated environment. A variable keeps its quotes and its letters.
 cmd() {
   echo "> $1"
-  printf '%s\r\n' '@echo off' 'call C:\ptq4vm\.venv\Scripts\activate.bat' '%LINE%' >"$drive/line.bat"
+  printf '%s\r\n' '@echo off' 'call C:\ptq4vm\.venv\Scripts\activate.bat' '%LINE%' \
+    >"$drive/line.bat"
   LINE=$1 windows cmd /c 'C:\line.bat'
 }
 
@@ -131,7 +132,8 @@ cmd 'ptq4vm matte "my clips\*.mp4" --model "runs\one process" --alpha windows\'
 import numpy as np
 from ptq4vm.video import open_frames
 for name in ("a.mp4", "视频.mp4"):
-    linux, windows = (np.array(list(open_frames(f"{at}/{name}")), int) for at in ("linux", "windows"))
+    linux = np.array(list(open_frames(f"linux/{name}")), int)
+    windows = np.array(list(open_frames(f"windows/{name}")), int)
     difference = np.abs(linux - windows).mean()
     print(f"{name}: alpha differs from Linux's by {difference:.3f} of 255")
     assert linux.shape == windows.shape == (12, 128, 192, 3)
