@@ -1,4 +1,5 @@
-# `make demo` runs the main job on built-in data; `make test` runs the tests. Both make .venv first.
+# `make demo` runs the main job on built-in data; `make test` runs the fast tests. Both make .venv first.
+# `make test-all` runs those, and then the slow ones.
 # `make stress` runs the random and exhaustive tests, before a release.
 # `make test-windows` and `make test-arm` run a short check under Wine and QEMU, before a release.
 # `make results` measures the tables of docs/results.md on public data that it fetches, or on a folder of yours, with
@@ -9,18 +10,23 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+PYTEST := $(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal
 
-.PHONY: demo test stress test-windows test-arm lint docs results bench gpu paper clean
+.PHONY: demo test test-all stress test-windows test-arm lint docs results bench gpu paper clean
 
 demo: $(VENV)/installed
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
 	$(BIN)/ptq4vm quantize --config lightning_configs/quantize/demo.yaml
+	$(BIN)/ptq4vm quantize --config lightning_configs/compare/demo.yaml
 
 test: $(VENV)/installed-test
-	$(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal
+	$(PYTEST) -m "not slow and not stress" tests/unit tests/smoke
+
+test-all: test
+	$(PYTEST) -m "slow and not stress"
 
 stress: $(VENV)/installed-test
-	$(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal -m stress
+	$(PYTEST) -m stress
 
 test-windows: $(VENV)/installed
 	tests/machines/windows.sh $(BIN)

@@ -63,11 +63,7 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
         problem = "which have changed since"
     except PTQ4VMError:
         problem = "which can't be read here"
-    origin = (
-        "other weights than the official ones"
-        if stored is None
-        else f"the weights {stored}, {problem}"
-    )
+    origin = "weights of its own" if stored is None else f"the weights {stored}, {problem}"
     raise PTQ4VMError(
         f"This model was quantized from {origin}. Name their file with --weights, or with "
         "--model.weights in a fit."

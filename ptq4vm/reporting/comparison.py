@@ -75,7 +75,7 @@ def _list_run(run: RunFolder, name: str) -> list[list[str]]:
                 bits,
                 *no_numbers,
                 run.when,
-                "no scores" if run.is_fit else "unfinished",
+                "no scores" if run.is_fit and run.record.get("finished") else "unfinished",
             ]
         ]
     cells = []

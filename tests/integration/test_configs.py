@@ -195,6 +195,7 @@ def test_paper_configurations_have_the_published_setting(options_of, tmp_path):
 def test_fit_configurations_name_what_exists():
     parser = LightningArgumentParser()
     parser.add_argument("--config", action="config")
+    parser.add_argument("--recipe")
     parser.add_lightning_class_args(PTQPhase, "model", subclass_mode=True)
     parser.add_lightning_class_args(VideoMattingDataModule, "data")
     parser.add_lightning_class_args(L.Trainer, "trainer")

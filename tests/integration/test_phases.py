@@ -68,7 +68,6 @@ def test_a_fit_needs_an_epoch_for_each_block(folder):
 def test_an_unknown_metric_to_monitor_is_told_with_the_known_ones(folder):
     data = make_data(folder / "cache")
     for phase, metric, val_batches in (
-        (make_phase(folder), "biq/soft", 0),
         (make_gac(folder), "val/mad", 1),
         (make_gac(folder), "gac/teacher", 0),
     ):

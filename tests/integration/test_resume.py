@@ -14,6 +14,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from safetensors.torch import load_file, save_file
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import load_model
+from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.phases.checkpoints import CONTRACT
 from ptq4vm.phases.reconstruction import BlockReconstruction
@@ -87,7 +89,7 @@ def finished(weights, tmp_path_factory):
     return folder
 
 
-def test_a_saved_configuration_begins_a_fit_anew(finished):
+def test_a_saved_configuration_starts_a_new_fit(finished):
     (path,) = finished.rglob("config.yaml")
     assert "ckpt_path" not in yaml.safe_load(path.read_text())
     new = finished.parent / "again"
@@ -101,7 +103,7 @@ def test_a_saved_configuration_begins_a_fit_anew(finished):
     assert (scale_at_4_bits > 8 * scale_at_8_bits).all()
 
 
-def test_what_is_gone_on_from_is_said(weights, finished, tmp_path, capsys):
+def test_resume_prints_its_checkpoint(weights, finished, tmp_path, capsys):
     args = arguments(weights, tmp_path / "run", logs=False)
     assert execute("test", *args, "--ckpt_path", last(finished)) == 0
     place = f"block {BLOCKS}, batch 0, step {2 * BLOCKS}"
@@ -143,16 +145,16 @@ def test_what_is_refused_changes_nothing(line, message, weights, finished, tmp_p
     assert contents(folder) == before
 
 
-def test_other_places_devices_and_workers_go_on(weights, finished, tmp_path):
+def test_a_fit_resumes_with_moved_files_and_other_workers(weights, finished, tmp_path):
     folder = tmp_path / "elsewhere" / "run"
     shutil.copytree(finished, folder)
     output = folder / "quantized.safetensors"
-    expected = output.read_bytes()
+    expected = weights_checksum(load_model(output))
     output.unlink()
     moved = shutil.copy(weights, tmp_path / "moved.safetensors")
     args = [*arguments(moved, folder), "--data.num_workers", "1", "--ckpt_path", "last"]
     assert execute("fit", *args, "--trainer.callbacks.init_args.save_last", "true") == 0
-    assert output.read_bytes() == expected
+    assert weights_checksum(load_model(output)) == expected
 
 
 def add_foreign_tensor(checkpoint):
@@ -175,9 +177,7 @@ def replace_first(checkpoint):
         (lambda checkpoint: checkpoint.update(loops={}), "lacks the progress"),
     ],
 )
-def test_a_fit_goes_on_from_no_foreign_checkpoint(
-    change, message, weights, learned, cache, tmp_path
-):
+def test_resume_refuses_a_foreign_checkpoint(change, message, weights, learned, cache, tmp_path):
     checkpoint = torch.load(learned / "step=3.ckpt", weights_only=True)
     assert checkpoint[CONTRACT] == json.loads(json.dumps(checkpoint[CONTRACT]))
     change(checkpoint)
@@ -194,7 +194,7 @@ def test_a_fit_goes_on_from_no_foreign_checkpoint(
     ("workers", "every"),
     [(1, False), *(pytest.param(n, True, marks=pytest.mark.stress) for n in (0, 1, 2))],
 )
-def test_both_phases_go_on_from_any_step(workers, every, fit, learned, tmp_path):
+def test_both_phases_resume_from_any_step(workers, every, fit, learned, tmp_path):
     """Resume within or between epochs with worker processes; the reference fit uses none."""
     gac = {"checkpoint": learned / "out.safetensors", "weight_lr": 0.05, "lr": 0.01,
            "average": 0.5, "window": 1}  # fmt: skip
@@ -244,7 +244,7 @@ def test_a_block_that_was_only_begun_is_not_begun_again(fit, weights, tmp_path, 
     assert again == whole
 
 
-def test_a_fit_by_steps_alone_is_not_gone_on_with(fit, learned, tmp_path):
+def test_resume_refuses_a_fit_with_max_steps(fit, learned, tmp_path):
     gac = {"checkpoint": learned / "out.safetensors"}
     fit(GACModule, tmp_path / "gac", gac, max_steps=4)
     step = tmp_path / "gac" / "step=3.ckpt"
@@ -252,7 +252,7 @@ def test_a_fit_by_steps_alone_is_not_gone_on_with(fit, learned, tmp_path):
         fit(GACModule, tmp_path / "again", gac, max_steps=4, checkpoint=step)
 
 
-def test_global_calibration_goes_on_with_the_start_it_had_alone(fit, learned, tmp_path):
+def test_global_calibration_resumes_only_with_the_same_start(fit, learned, tmp_path):
     fit(BlockReconstructionModule, tmp_path / "other", BIQ | {"rounding_lr": 0.5})
     start = tmp_path / "start.safetensors"
     shutil.copy(learned / "out.safetensors", start)

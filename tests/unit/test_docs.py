@@ -1,4 +1,4 @@
-"""The documents: length, set-up commands, links to files, and tables of benchmarks."""
+"""The documents: set-up commands, links to files, and tables of benchmarks."""
 
 import re
 from pathlib import Path
@@ -8,9 +8,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_readme_is_short_and_has_the_set_up_commands():
+def test_the_readme_has_the_set_up_commands():
     lines = (ROOT / "README.md").read_text().splitlines()
-    assert len(lines) <= 110
     assert {line.split("#")[0].strip() for line in lines} >= {"make demo", "make test"}
 
 

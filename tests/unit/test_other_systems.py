@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import onnxruntime  # noqa: F401  (libraries ask for the system when they are imported)
 import openvino  # noqa: F401
+import pytest
 from forked import Forked
 from jobs import SMALL, flags, write_clips
 
@@ -65,6 +66,7 @@ def quantize_and_matte(folder):
     return 0
 
 
+@pytest.mark.slow
 def test_a_network_is_quantized_and_mattes_without_what_linux_has(tmp_path):
     write_clips(tmp_path)
     process = Forked(quantize_and_matte, tmp_path)

@@ -92,6 +92,7 @@ def test_what_cannot_be_chosen_is_an_error():
         choose_bits(sensitivity, candidates=["W6A6"], budget=0.5)
 
 
+@pytest.mark.slow
 def test_a_mixed_network_says_so():
     torch.manual_seed(0)
     network = create_model("rvm_mobilenetv3")

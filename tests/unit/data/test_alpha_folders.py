@@ -68,6 +68,7 @@ def prepared(root, cache):
 
 
 @pytest.mark.parametrize("name", PORTRAITS)
+@pytest.mark.slow
 def test_portraits_are_calibrated_on_and_scored_with_their_alpha(tmp_path, name):
     write_portraits(tmp_path / "set", PORTRAITS[name])
     data = prepared(tmp_path / "set", tmp_path / "cache")

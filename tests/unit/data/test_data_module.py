@@ -80,6 +80,7 @@ def files(tmp_path, pattern="cache/calibration/*/**/*.safetensors"):
     "source", [Builtin(), COMPOSITES, EvaluationTree("ev"), VIDEOS, CUT_OUTS], ids=repr
 )
 @pytest.mark.parametrize("augment", [True, False])
+@pytest.mark.slow
 def test_calibration_sequences_of_every_source(make, source, augment):
     module = make(source=source, augment=augment)
     state = torch.random.get_rng_state()
@@ -254,6 +255,7 @@ def test_a_damaged_file_is_remade_with_a_warning(make, tmp_path, damage):
     {"seed": 1}, {"seq_length": 2}, {"num_sequences": 5}, {"augment": False}, {"labels": False},
     {"height": 40}, {"enlarge": 2}, {"source": Composites("fg", "bg", photographs=True)},
 ])  # fmt: skip
+@pytest.mark.slow
 def test_every_setting_makes_another_set(make, tmp_path, change):
     attach(make())
     attach(make(**change))
@@ -299,6 +301,7 @@ def test_photographs_are_backgrounds_too(make):
 
 
 @pytest.mark.parametrize("source", [Builtin(), COMPOSITES, EvaluationTree("ev"), PLAIN], ids=repr)
+@pytest.mark.slow
 def test_label_free_calibration_knows_and_needs_no_labels(make, tmp_path, source):
     write_evaluation(tmp_path / "plain", parts=("com",))
     module = make(source=source, labels=False, augment=False)
@@ -502,6 +505,7 @@ def test_builtin_evaluation_needs_the_portrait_cut_out_and_no_flow(make, tmp_pat
 
 
 @pytest.mark.parametrize("cached", [0, 2])
+@pytest.mark.slow
 def test_processes_that_draw_ahead_make_the_same_set(make, tmp_path, cached):
     settings = {"source": [COMPOSITES, CUT_OUTS, VIDEOS], "num_sequences": 5}
     alone = attached(make, **settings)
@@ -544,6 +548,7 @@ def test_pinned_batches_are_in_memory_twice(monkeypatch):
     assert worker_options(99, lambda: batch, is_pinned=True)["num_workers"] == (40 - 2) // 2
 
 
+@pytest.mark.slow
 def test_loader_processes(make):
     limits = {"num_workers": 1, "eval_clips": 1, "eval_frames": 2}
     module = attached(make, source=Builtin(), evaluation=None, **limits)

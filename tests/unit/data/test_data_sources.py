@@ -275,6 +275,7 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("source", "changes", "message"), MISTAKES)
+@pytest.mark.slow
 def test_mistakes_are_explained(trees, tmp_path, source, changes, message):
     write_evaluation(tmp_path / "ev")
     write_evaluation(tmp_path / "ev2")

@@ -64,6 +64,7 @@ def test_sequences_longer_than_every_shot_are_refused(tmp_path):
         draw_sequences(Videos(tmp_path).open(), 4, 13, seed=0)
 
 
+@pytest.mark.slow
 def test_cuts_in_folders_of_images_are_looked_for_where_sequences_lie(tmp_path):
     for colors, mattes in (("fg/train/fgr/a", "fg/train/pha/a"), ("ev/s/a/com", "ev/s/a/pha")):
         write_shots(tmp_path / colors, 9, 9)

@@ -46,6 +46,7 @@ def white_frame(height, width):
 
 
 @pytest.mark.parametrize("precision", ["float16", "float32"])
+@pytest.mark.slow
 def test_a_gpu_mattes_white_frames_of_ordinary_size(rvm, precision):
     frame = white_frame(192, 320)  # whose sum is above 65,504, the end of float16
     expected, expected_alpha, _ = PyTorchBackend(rvm).open((192, 320), 0.5)(frame, None)
@@ -58,6 +59,7 @@ def test_a_gpu_mattes_white_frames_of_ordinary_size(rvm, precision):
         assert np.abs(result.astype(int) - reference).mean() < 0.5
 
 
+@pytest.mark.slow
 def test_a_gpu_takes_float16_by_itself(rvm):
     with pretend_gpus():
         assert PyTorchBackend(rvm.to("cuda")).why == "PyTorch in float16"
@@ -75,6 +77,7 @@ def quantized(tmp_path, monkeypatch):
     return tmp_path / "quantized.safetensors"
 
 
+@pytest.mark.slow
 def test_a_gpu_simulates_only_the_quantized_models_that_are_asked_for_there(quantized, monkeypatch):
     monkeypatch.setattr(opening, "may_have_gpu", lambda: True)
     with pretend_gpus():

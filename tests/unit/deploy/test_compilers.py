@@ -101,6 +101,7 @@ def test_aimet_applies_the_encodings(tmp_path, weight, activation):
     ("qonnx", {"placement": "paper"}),
     ("aimet", {"placement": "full"}),
 ])  # fmt: skip
+@pytest.mark.slow
 def test_frames_of_four_bits_equal_pytorch(tmp_path, target, settings):
     network = calibrated_network("W4A4", {"downsample_ratio": 0.5}, **settings)
     exported = graph_of(network, tmp_path, target=target)

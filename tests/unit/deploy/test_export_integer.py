@@ -134,6 +134,7 @@ def test_sums_and_bias_are_those_of_integer_kernels(bits):
     ("W8A8", {}), ("W4A8", {"pack": True}), ("W4A4", {"simulate": True}),
     ("W8A8", {"dynamic_size": True}),
 ])  # fmt: skip
+@pytest.mark.slow
 def test_frames_equal_pytorch(tmp_path, bits, options):
     half = {"downsample_ratio": 0.5}
     network = calibrated_network(bits, half, depthwise_granularity="per_channel")
@@ -148,6 +149,7 @@ def test_frames_equal_pytorch(tmp_path, bits, options):
 
 
 @pytest.mark.parametrize("dynamic_size", [False, True])
+@pytest.mark.slow
 def test_states_of_8_bits(tmp_path, dynamic_size):
     network = calibrated_network()
     path = graph_of(network, tmp_path, state_bits=8, dynamic_size=dynamic_size).path
@@ -170,6 +172,7 @@ def test_states_without_a_bound_stay_float(tmp_path, monkeypatch):
         export_onnx(calibrated_network(), *SIZE, tmp_path / "q.onnx", ExportOptions(state_bits=8))
 
 
+@pytest.mark.slow
 def test_only_integers_and_their_scales_are_left(tmp_path):
     network = calibrated_network()
     model = onnx.load(export_onnx(network, *SIZE, tmp_path / "q.onnx"))
@@ -189,6 +192,7 @@ def test_only_integers_and_their_scales_are_left(tmp_path):
 
 
 @pytest.mark.parametrize("weight_grid", ["symmetric", "affine"])
+@pytest.mark.slow
 def test_packed_weights_are_the_same_in_half_the_room(tmp_path, weight_grid, monkeypatch):
     monkeypatch.setattr("ptq4vm.deploy.onnx.pack_in_bytes", lambda model: None)
     network = calibrated_network("W4A8", weight_grid=weight_grid)
@@ -242,6 +246,7 @@ weights () => (float[2, 2] y) <float[2] scale = {1, 1}, int8[2] zero = {0, 0}>
     ("tensorrt", {}, "an affine grid.*--target tensorrt"),
     ("openvino", {"placement": "paper"}, "placement is paper.*--target openvino"),
 ])  # fmt: skip
+@pytest.mark.slow
 def test_what_a_target_does_not_execute_is_refused(tmp_path, target, settings, message):
     network = calibrated_network(**settings)
     with pytest.raises(PTQ4VMError, match=message):
@@ -277,6 +282,7 @@ def test_a_network_that_still_learns_is_refused_with_the_remedy(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_with_outputs_quantized_onnx_runtime_executes_integers(tmp_path):
     network = calibrated_network(placement="full")
     exported = graph_of(network, tmp_path, target="onnxruntime")
@@ -319,6 +325,7 @@ def test_openvino_reads_layers_without_bias_at_any_size(tmp_path):
 
 
 @pytest.mark.parametrize("scaled", [False, True])
+@pytest.mark.slow
 def test_simplification_changes_nothing(tmp_path, monkeypatch, scaled):
     network = calibrated_network(placement="full", scaled=scaled)
     options = ExportOptions("onnxruntime")
@@ -345,6 +352,7 @@ def test_simplification_changes_nothing(tmp_path, monkeypatch, scaled):
         np.testing.assert_array_equal(output, expected)
 
 
+@pytest.mark.slow
 def test_integer_convolutions_read_concatenated_integers_of_aligned_channels(tmp_path):
     network = calibrated_network(placement="full", scaled=True)
     path = export_onnx(network, *SIZE, tmp_path / "q.onnx", ExportOptions(target="onnxruntime"))

@@ -25,6 +25,7 @@ def assert_parity(network, path, height, width, frames=5):
     {"downsample_ratio": 0.5, "refiner": "fast_guided_filter"},
 ])  # fmt: skip
 @pytest.mark.parametrize("size", [(64, 96), (77, 101)])
+@pytest.mark.slow
 def test_five_frames_equal_pytorch(tmp_path, settings, size):
     network = random_network(**settings)
     path = export_onnx(network, *size, tmp_path / "new" / "float.onnx")
@@ -45,6 +46,7 @@ def test_five_frames_equal_pytorch(tmp_path, settings, size):
 
 
 @pytest.mark.parametrize("ratio", [1.0, 0.5])
+@pytest.mark.slow
 def test_open_size_takes_other_frames(tmp_path, ratio):
     network = random_network(downsample_ratio=ratio)
     path = export_onnx(network, 64, 96, tmp_path / "float.onnx", ExportOptions(dynamic_size=True))
@@ -93,6 +95,7 @@ def test_options_that_exclude_each_other_are_refused(options, message):
         ExportOptions(**options)
 
 
+@pytest.mark.slow
 def test_refusals_leave_nothing(tmp_path):
     valid = random_network()
     uncalibrated = quantize_network(valid, QConfig())

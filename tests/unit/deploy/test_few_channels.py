@@ -45,6 +45,7 @@ def test_shrunk_and_averaged_values_are_those_of_torch(ratio):
 
 @pytest.mark.parametrize("runtime", ["openvino", "onnxruntime"])
 @pytest.mark.parametrize("options", [{}, {"dynamic_size": True}, {"batch": 2}])
+@pytest.mark.slow
 def test_graphs_for_openvino_enlarge_few_channels_by_products(tmp_path, runtime, options):
     network = Enlarged().eval().requires_grad_(False)
     exported = graph_of(network, tmp_path, runtime, (36, 52), target="openvino", **options)
@@ -72,6 +73,7 @@ class Plain(nn.Module):
         return F.interpolate(alpha, src.shape[2:], mode="bilinear", align_corners=False)
 
 
+@pytest.mark.slow
 def test_networks_of_from_module_are_exported_alike(tmp_path):
     network = from_module(Plain(), (32, 48), name="enlarged_plain")
     exported = graph_of(network, tmp_path, size=(32, 48))

@@ -49,6 +49,7 @@ def test_obs_background_removal_reads_a_graph_by_position(tmp_path, quantized):
 @pytest.mark.parametrize(("ratio", "options"), [
     (1.0, {}), (0.5, {"dynamic_size": True}), (0.5, {"batch": 2}),
 ])  # fmt: skip
+@pytest.mark.slow
 def test_programs_for_the_official_file_take_ours(tmp_path, official_weights, ratio, options):
     network = create_model("rvm_mobilenetv3", weights="official")
     network.downsample_ratio = ratio
@@ -77,6 +78,7 @@ def test_programs_for_the_official_file_take_ours(tmp_path, official_weights, ra
     # The learned refiner reads the residual too, to refine alpha.
     (random_network, {"downsample_ratio": 0.5}, 4),
 ])  # fmt: skip
+@pytest.mark.slow
 def test_alpha_is_the_same_without_the_foreground(tmp_path, make, settings, rows):
     network = make(**settings)
     with_fgr = graph_of(network, tmp_path, "onnxruntime", outputs="both")
@@ -98,6 +100,7 @@ def test_alpha_is_the_same_without_the_foreground(tmp_path, make, settings, rows
     ("openvino", {}), ("onnxruntime", {"outputs": "alpha"}),
     ("openvino", {"dynamic_size": True, "batch": 2, "state_bits": 8}),
 ])  # fmt: skip
+@pytest.mark.slow
 def test_frames_and_mattes_of_8_bits_stay_8_bits(tmp_path, runtime, options):
     byte_graph = graph_of(random_network(), tmp_path, runtime, frame_bits=8, **options)
     float_graph = graph_of(random_network(), tmp_path, runtime, frame_bits=32, **options)

@@ -36,6 +36,7 @@ def opset(path):
 
 @pytest.mark.parametrize("target", ["openvino", "onnxruntime"])
 @torch.no_grad()
+@pytest.mark.slow
 def test_one_file_for_all_frame_sizes(network, target, tmp_path):
     options = ExportOptions(target=target, dynamic_size=True)
     exported = ExportedNetwork(export_onnx(network, 64, 64, tmp_path / "float.onnx", options))
@@ -68,6 +69,7 @@ class Written(torch.nn.Module):
 
 
 @torch.no_grad()
+@pytest.mark.slow
 def test_writes_to_parts_of_a_map(tmp_path):
     network = from_module(Written().eval(), SIZE, name="written")
     options = ExportOptions(target="onnxruntime", dynamic_size=True)
@@ -85,6 +87,7 @@ def test_weights_of_a_layer_that_is_called_twice_are_stored_once(network, tmp_pa
 
 
 @pytest.mark.parametrize(("bits", "pack"), [("W8A8", False), ("W4A8", True)])
+@pytest.mark.slow
 def test_what_stays_in_float_is_named(network, bits, pack, tmp_path):
     quantized_network = quantized(network, "openvino", bits)
     shares = float_multiplications(quantized_network, 64, 64)

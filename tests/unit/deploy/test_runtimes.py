@@ -39,6 +39,7 @@ def graph(random_rvm, tmp_path_factory):
 
 
 @pytest.mark.parametrize("runtime", ["onnxruntime", "openvino"])
+@pytest.mark.slow
 def test_a_sequence_equals_pytorch(random_rvm, graph, runtime):
     exported = ExportedNetwork(graph, runtime, threads=1)
     src = torch.rand(1, 3, 3, *SIZE)
@@ -49,6 +50,7 @@ def test_a_sequence_equals_pytorch(random_rvm, graph, runtime):
 
 
 @pytest.mark.parametrize("runtime", ["onnxruntime", "openvino"])
+@pytest.mark.slow
 def test_threads_that_run_a_graph_at_a_time_get_the_mattes_of_one(tmp_path, runtime):
     network = calibrated_network(placement="paper")
     path = export_onnx(network, *SIZE, tmp_path / "net.onnx", ExportOptions(simulate=True))
@@ -60,6 +62,7 @@ def test_threads_that_run_a_graph_at_a_time_get_the_mattes_of_one(tmp_path, runt
             torch.testing.assert_close(output, alone, rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_signals_are_handled_after_openvino_graphs_were_closed(graph):
     """Close the older of two graphs first, then end a child process, as data loaders do."""
     code = """

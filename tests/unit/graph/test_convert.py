@@ -367,6 +367,7 @@ def scales_of(layer):
 
 @pytest.mark.usefixtures("_coarse_ranges")
 @pytest.mark.parametrize("qconfig", recipe_qconfigs())
+@pytest.mark.slow
 def test_weights_of_both_formats_give_the_same_quantized_network(networks, qconfig):
     src = torch.rand(1, 2, 3, 32, 48, generator=torch.Generator().manual_seed(0))
     layers = []

@@ -47,6 +47,7 @@ def alphas(backend, size, ratio=1.0, count=3):
 
 
 @pytest.mark.parametrize("runtime", ["openvino", "onnxruntime"])
+@pytest.mark.slow
 def test_one_file_serves_every_size_and_ratio(random_rvm, tmp_path, runtime):
     model = ExportedModel(any_size.export_any_size(random_rvm, tmp_path / "model.onnx"), runtime)
     in_pytorch = backends.PyTorchBackend(random_rvm)
@@ -67,6 +68,7 @@ def test_a_network_is_exported_once(network, cache, monkeypatch):
         alphas(open_model(network), SIZE)
 
 
+@pytest.mark.slow
 def test_a_weights_file_is_exported_once(random_rvm, cache, tmp_path, monkeypatch):
     save_file(random_rvm.state_dict(), tmp_path / "rvm.safetensors")
     first = open_model(tmp_path / "rvm.safetensors", device="cpu")

@@ -160,6 +160,7 @@ os._exit(0)
     ("openvino", 1, "matted\nTrue\n"), ("openvino", 2, "True\nTrue\n"),
     ("onnxruntime", 1, "matted\nmatted\n"), ("onnxruntime", 2, "True\nmatted\n"),
 ])  # fmt: skip
+@pytest.mark.slow
 def test_a_forked_worker_mattes_or_says_what_to_change(path, runtime, threads, output):
     assert run(FORK, path, runtime, threads) == output
 

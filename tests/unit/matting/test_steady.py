@@ -84,6 +84,7 @@ def exported(random_rvm, tmp_path):
     return ExportedModel(export_any_size(random_rvm, tmp_path / "model.onnx"))
 
 
+@pytest.mark.slow
 def test_no_frame_waits_for_a_size(exported, monkeypatch):
     wishes = iter([320, 256])
     monkeypatch.setattr(SideChooser, "add", lambda self, _: setattr(self, "side", next(wishes)))
@@ -122,6 +123,7 @@ def test_alpha_fades_between_sizes_that_disagree(monkeypatch):
 
 
 @pytest.mark.parametrize("is_exported", [True, False])
+@pytest.mark.slow
 def test_the_status_has_rate_delay_and_working_size(
     exported, random_rvm, video, monkeypatch, is_exported
 ):

@@ -63,6 +63,7 @@ def pha_of(network, frame):
 
 @pytest.mark.parametrize("max_layers", [1, 2, 5, 99])
 @torch.no_grad()
+@pytest.mark.slow
 def test_blocks_reproduce_the_network(net, max_layers):
     before = copy.deepcopy(net.state_dict())
     network = from_module(net.train(), SIZE, STATES, name="video", max_layers=max_layers)
@@ -121,6 +122,7 @@ def test_a_size_that_the_trace_does_not_cover_is_refused():
         network.unroll(torch.rand(1, 1, 3, 64, 48))
 
 
+@pytest.mark.slow
 def test_networks_that_are_registered(net):
     network = from_module(net, SIZE, STATES, name="video")
     created = create_model("video")

@@ -182,6 +182,7 @@ TENSORS = {
 
 
 @pytest.mark.parametrize(("tensor", "message"), TENSORS.values(), ids=TENSORS)
+@pytest.mark.slow
 def test_tensors_that_are_no_plain_floats(network, blank, tmp_path, tensor, message):
     before = weights_checksum(blank)
     path = save(network.state_dict() | {BIAS: tensor}, tmp_path / "weights.pth")

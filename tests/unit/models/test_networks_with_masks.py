@@ -24,6 +24,7 @@ class Refiner(nn.Module):
 
 
 @torch.no_grad()
+@pytest.mark.slow
 def test_a_mask_of_the_first_frame():
     net = Follower().eval()
     network = from_module(net, SIZE, [torch.zeros(1, STATES, 16, 24)], mask="first")

@@ -48,6 +48,7 @@ def windows():
 
 @pytest.mark.parametrize("size", [SIZE, (80, 64), (24, 30)])
 @torch.no_grad()
+@pytest.mark.slow
 def test_frames_of_any_size(windows, size):
     net, network = windows
     src = torch.rand(2, 3, *size)
@@ -64,6 +65,7 @@ def test_all_layers_are_quantized(windows):
     assert list(layers) == [f"net.{name}" for name in names]
 
 
+@pytest.mark.slow
 def test_an_encoder_that_runs_twice_is_divided():
     network = from_module(WindowMatting(), SIZE, name="twice", own_size=True, max_layers=2)
     layers = [block.modules for block in network.blocks() if block.modules]
@@ -90,6 +92,7 @@ def test_states_keep_their_size():
 
 
 @torch.no_grad()
+@pytest.mark.slow
 def test_a_checkpoint_of_a_small_trace_loads_into_a_larger_one(tmp_path):
     torch.manual_seed(0)
     net = WindowMatting().eval()
@@ -118,6 +121,7 @@ class Loop(nn.Module):
 
 
 @pytest.mark.parametrize("own_size", [False, True])
+@pytest.mark.slow
 def test_a_loop_over_the_batch_is_traced_for_one_frame(own_size):
     """As in BEN2."""
     net = Loop()

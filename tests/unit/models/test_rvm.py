@@ -36,6 +36,7 @@ def network(request):
 
 @pytest.mark.parametrize("size", [(64, 96), (45, 71), (33, 50), (17, 17)])
 @pytest.mark.parametrize("ratio", [1.0, 0.5, 0.37])
+@pytest.mark.slow
 def test_shapes_at_any_size(network, size, ratio):
     network.downsample_ratio = ratio
     src = torch.rand(2, 3, *size)
@@ -102,6 +103,7 @@ def test_fast_refiner_reproduces_a_matte_that_is_linear_in_the_image():
 
 
 @pytest.mark.parametrize("ratio", [1.0, 0.5])
+@pytest.mark.slow
 def test_blocks(network, ratio):
     network = copy.deepcopy(network)
     network.downsample_ratio = ratio

@@ -242,6 +242,7 @@ NETWORKS = {
 
 
 @pytest.mark.parametrize(("make", "layers", "options"), NETWORKS.values(), ids=NETWORKS)
+@pytest.mark.slow
 def test_layers_are_found_and_load_the_weights_of_the_network(make, layers, options, tmp_path):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch's own, of the older kinds
@@ -308,6 +309,7 @@ NORMED = {  # with the number of BatchNorms that can't be folded
 
 
 @pytest.mark.parametrize(("net", "unfolded"), NORMED.values(), ids=NORMED)
+@pytest.mark.slow
 def test_batch_norm_is_folded_where_that_changes_nothing(net, unfolded, tmp_path):
     frames = torch.rand(3, 1, 3, *SIZE)
     with torch.no_grad():

@@ -85,6 +85,7 @@ def quantized(network):
 
 @pytest.mark.parametrize("kind", OPERATIONS)
 @torch.no_grad()
+@pytest.mark.slow
 def test_usual_operations_are_quantized_and_exported(tmp_path, kind):
     torch.manual_seed(0)
     network = from_module(Operations(*OPERATIONS[kind]).eval(), SIZE, name=kind)

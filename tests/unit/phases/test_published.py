@@ -9,6 +9,7 @@ import yaml
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.quantizers import QConfig
 from ptq4vm.recipes import read_recipe
+from ptq4vm.settings.fit_recipe import phase_defaults
 from ptq4vm.settings.published import METHODS, published_qconfig
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
@@ -16,9 +17,12 @@ CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 
 def settings_of_fit(name, published):
     """Return the phase's settings and quantizers of a fit with the published settings added."""
-    options = {}
-    for path in (CONFIGS / "fit" / f"{name}.yaml", CONFIGS / "published" / f"{published}.yaml"):
-        model = yaml.safe_load(path.read_text())["model"]["init_args"]
+    paths = (CONFIGS / "fit" / f"{name}.yaml", CONFIGS / "published" / f"{published}.yaml")
+    files = [yaml.safe_load(path.read_text()) for path in paths]
+    group = "block_reconstruction" if published == "biq" else "gac"
+    options = phase_defaults(files[-1]["recipe"], group, "W4A8")
+    for file in files:
+        model = file.get("model", {}).get("init_args", {})
         model["qconfig"] = {**options.get("qconfig", {}), **model.get("qconfig", {})}
         options.update(model)
     kind = BlockReconstructionSettings if published == "biq" else GACSettings
@@ -52,3 +56,9 @@ def test_rows_of_the_papers_comparison():
             assert {key: settings[key] for key in settings.keys() - flow} == {
                 key: expected[key] for key in expected.keys() - flow
             }, path.name
+
+
+def test_the_values_are_those_of_the_paper():
+    qdrop, gac = METHODS["qdrop"], METHODS["gac_ofa"]
+    assert (qdrop.drop_prob, qdrop.scale_lr, qdrop.rounding_lr) == (0.5, 4e-5, 1e-3)
+    assert (gac.affine, gac.lr, gac.flow_weight, gac.l1_weight) == ("per_layer", 1e-4, 0.05, 0)

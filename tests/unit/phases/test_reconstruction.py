@@ -47,6 +47,7 @@ def quantized_block(name):
 
 
 @pytest.mark.parametrize(("name", "batch_size"), [("encoder", None), ("recurrent", 2), ("head", 2)])
+@pytest.mark.slow
 def test_learning_lowers_the_loss_of_a_block_below_that_of_nearest_rounding(name, batch_size):
     layer, (block, network, inputs, targets) = quantized_block(name)
     steps_done = []

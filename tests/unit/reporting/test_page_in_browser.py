@@ -67,6 +67,7 @@ def find(page, selector):
     return page.find_elements("css selector", selector)
 
 
+@pytest.mark.slow
 def test_it_opens_without_complaint_and_fits(page):
     assert page.get_log("browser") == []
     inner, whole = page.execute_script(
@@ -85,6 +86,7 @@ def test_it_opens_without_complaint_and_fits(page):
         assert text.endswith(", frame 2")
 
 
+@pytest.mark.slow
 def test_the_slider_moves_the_picture_by_keyboard_and_by_pointer(page):
     stage, slider = find(page, ".stage")[0], find(page, "input[type=range]")[0]
     page.execute_script("arguments[0].scrollIntoView({block: 'center'})", stage)
@@ -105,6 +107,7 @@ def test_the_slider_moves_the_picture_by_keyboard_and_by_pointer(page):
     assert pixels(stage)[-10, stage.size["width"] // 2] == pytest.approx(255, abs=3)
 
 
+@pytest.mark.slow
 def test_choices_change_what_is_seen(page):
     card = find(page, "[data-clip]")[1]
     for choice in card.find_elements("css selector", "input[type=radio]"):

@@ -75,6 +75,7 @@ def bars(count, mad=1.0):
     return [LayerBar(f"{components[i % 2]}.layer{i}", errors, errors) for i in range(count)]
 
 
+@pytest.mark.slow
 def test_the_picture_grows_with_the_layers(tmp_path):
     widths = []
     for count in (1, 50):

@@ -140,6 +140,7 @@ def test_names_are_shown_as_they_are(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("command", "status"), [("runs .", 0), ("compare a b", 0), ("report c", 2)]
 )
+@pytest.mark.slow
 def test_run_folders_are_read_and_refused_without_pytorch(tmp_path, command, status):
     for name in ("a", "b", "c"):
         write_run(tmp_path / name, finished=name != "c")

@@ -183,6 +183,7 @@ def path(request, tmp_path_factory):
     return path
 
 
+@pytest.mark.slow
 def test_frames_and_times_are_those_of_ffmpeg(path):
     has_command = shutil.which("ffmpeg") is not None
     expected = decode_by_command(path) if has_command else decode_plainly(str(path))
@@ -202,6 +203,7 @@ def test_frames_and_times_are_those_of_ffmpeg(path):
             assert abs(float(time) - shift - expected_time) < 0.002
 
 
+@pytest.mark.slow
 def test_parts_are_the_whole(path):
     """Read them in reverse order, each by a reader of its own."""
     reader, whole = VideoReader(path), VideoReader(path)

@@ -66,6 +66,7 @@ def test_folder_plays_at_the_rate_of_the_source(tmp_path, make_frames):
 
 @pytest.mark.parametrize("rate", [12, 30, 50])
 @pytest.mark.parametrize("first", [1, 2, 3, 8, 1000])
+@pytest.mark.slow
 def test_a_background_may_begin_in_the_middle(video, rate, first):
     whole = open_background(video, (49, 65), Fraction(rate))
     part = open_background(video, (49, 65), Fraction(rate), first)

@@ -88,6 +88,7 @@ NO_CUTS = {
 
 @pytest.mark.parametrize("seed", [0, 20, 40])
 @pytest.mark.parametrize("kind", NO_CUTS)
+@pytest.mark.slow
 def test_what_changes_within_a_shot_is_no_cut(kind, seed):
     assert find_cuts(NO_CUTS[kind](seed)) == []
 

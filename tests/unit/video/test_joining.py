@@ -65,6 +65,7 @@ def packets_of(path):
 @pytest.mark.parametrize(("name", "channels"), [
     (".mp4", 3), (".mkv", 3), (".mov", 3), (".webm", 3), (".mov", 4), (".webm", 4), ("no264.mp4", 3)
 ])  # fmt: skip
+@pytest.mark.slow
 def test_a_joined_video_is_that_of_one_go(
     tmp_path, make_frames, monkeypatch, name, channels, uneven
 ):

@@ -79,6 +79,7 @@ def assert_samples_are_frames(path, count=COUNT):
 
 # In .mpg, small frames have no times, and FFmpeg guesses others after seeking.
 @pytest.mark.parametrize("name", [name for name in VARIANTS if name != "mpeg2.mpg"])
+@pytest.mark.slow
 def test_samples_at_a_constant_rate_are_the_frames(write, tmp_path, name):
     assert_samples_are_frames(write(tmp_path, name))
 
@@ -141,6 +142,7 @@ def test_only_frames_near_the_sample_are_decoded(write, tmp_path, name):
 
 @pytest.mark.parametrize("name", ["vp9.webm", "mjpeg.mkv", "prores.mov"])
 @pytest.mark.parametrize("place", [1, 12, 20, COUNT - 1])
+@pytest.mark.slow
 def test_damaged_frames_are_repetitions_in_samples_too(write, tmp_path, name, place):
     path = write(tmp_path, name)
     damage(path, place, 0)

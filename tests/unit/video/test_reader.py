@@ -30,6 +30,7 @@ def test_the_package_is_imported_quickly():
 )
 @pytest.mark.parametrize("place", [0, 20, COUNT - 1])
 @pytest.mark.parametrize("keep", [0, 12])
+@pytest.mark.slow
 def test_a_damaged_packet_costs_no_other_frame_its_place(tmp_path, name, place, keep):
     path = encode(tmp_path / name, numbered(), *CODECS[name], options={"bf": "0"})
     times = [time for time, _ in VideoReader(path).timed()]

@@ -54,6 +54,7 @@ def times_of(path):
 @pytest.mark.parametrize("source", ["mp4", "mkv", "ts"])
 @pytest.mark.parametrize("target", ["mp4", "mov", "mkv", "webm"])
 @pytest.mark.filterwarnings("ignore:.* opus for .webm")
+@pytest.mark.slow
 def test_picture_and_sound_stay_in_sync(tmp_path, source, target):
     recording = write_recording(tmp_path / f"in.{source}")
     reader = open_frames(recording)

@@ -1,0 +1,79 @@
+"""Each shipped fit and the main commands, once, with the tiny network and outside a checkout."""
+
+import json
+from pathlib import Path
+
+import av
+import pytest
+import tiny
+import yaml
+from jobs import SMALL, execute, flags, write_clips
+
+from ptq4vm.graph import load_model, read_header
+from ptq4vm.matting import ExportedModel
+from ptq4vm.recipes import recipes_folder
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.usefixtures("_coarse_ranges"),
+]
+BASELINES = ("rtn", "adaround", "brecq", "qdrop")
+VERSION = "lightning_logs/version_0"
+
+
+@pytest.fixture
+def data(tmp_path, monkeypatch, cache):
+    """Return options for the smallest clips; the working directory has the tiny weights."""
+    monkeypatch.chdir(tmp_path)
+    tiny.save_weights(tmp_path / "tiny.pth")
+    return [*flags("data.", **SMALL, cache_dir=cache, settle=1), "--trainer.accelerator=cpu"]
+
+
+def fit(name, data, *more):
+    line = f"fit --config fit/{name}.yaml --data.steps_per_epoch 2"
+    network = [] if name == "gac" else ["--model.network=tiny", "--model.weights=tiny.pth"]
+    assert execute(line, *network, *data, *more) == 0
+    return Path("runs", name, VERSION)
+
+
+@pytest.mark.parametrize("name", ["biq", *BASELINES])
+def test_block_reconstruction_has_the_quantizers_of_the_recipe(name, data, capsys):
+    folder = fit(name, data)
+    qconfig = load_model(folder).qconfig
+    recipe = yaml.safe_load((recipes_folder() / "w4a8.yaml").read_text())["qconfig"]
+    assert {key: getattr(qconfig, key) for key in recipe} == recipe
+    assert (qconfig.depthwise_granularity, qconfig.weight_range) == ("per_channel", "safe")
+    assert "times camera noise" in capsys.readouterr().out
+    assert json.loads((folder / "run.json").read_text())["finished"]
+
+
+@pytest.mark.parametrize(("start", "bits"), [("biq", "W8A8"), ("qdrop", "W4A4")])
+def test_global_calibration_continues_with_the_same_float_model(start, bits, data, capsys):
+    first = fit(start, data, f"--model.qconfig.bits={bits}")
+    score = capsys.readouterr().out.partition("MAD to float")[2].splitlines()[0].strip()
+    second = fit("gac", data, "--trainer.max_epochs=1")
+    assert f"before this fit  {score}" in capsys.readouterr().out
+    origins = [read_header(folder / "quantized.safetensors") for folder in (first, second)]
+    assert origins[0]["float_model"] == origins[1]["float_model"]
+    assert origins[1]["float_model"]["weights"] == str(Path("tiny.pth").resolve())
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_the_configuration_of_each_row_gives_the_same_model(data):
+    line = "quantize tiny --weights tiny.pth --recipe w4a4 --data builtin --output run"
+    assert execute(line, "--block_steps=3", "--gac_epochs=2", "--data.seed=3", *data) == 0
+    for row in ("biq", "ofa"):
+        assert execute(f"fit --config run/w4a4/{row}/config.yaml") == 0
+        again = Path(f"runs/w4a4_{row}", VERSION, "quantized.safetensors")
+        assert again.read_bytes() == Path(f"run/w4a4/{row}.safetensors").read_bytes()
+
+
+def test_a_fit_is_exported_and_mattes_a_clip(data, tmp_path):
+    folder = fit("biq", data)
+    assert execute(f"export {folder} --size 32x48 --out model.onnx") == 0
+    assert ExportedModel(Path("model.onnx")).description["bits"].startswith("W")
+    assert str(tmp_path).encode() not in Path("model.onnx").read_bytes()
+    write_clips(tmp_path)
+    assert execute("matte clips/set/one/com --model model.onnx --alpha alpha.mp4") == 0
+    with av.open("alpha.mp4") as video:
+        assert len(list(video.decode(video=0))) == 3
