@@ -215,7 +215,10 @@ def _storage(exported: ExportedNetwork) -> str:
     if not target.reads_onnx:
         widths = [8 if counts["int8"] else 32]
     else:
-        stored = {tensor.data_type for tensor in onnx.load(exported.path).graph.initializer}
+        tensors = onnx.load(exported.path).graph.initializer
+        stored = {tensor.data_type for tensor in tensors}
+        if any(tensor.name.endswith("_packed") for tensor in tensors):
+            stored.add(TensorProto.UINT4)
         bits = {TensorProto.INT4: 4, TensorProto.UINT4: 4, TensorProto.INT8: 8}
         widths = sorted({bits[data_type] for data_type in stored & bits.keys()}) or [32]
     return (

@@ -28,7 +28,7 @@ from ptq4vm.phases.checkpoints import CONTRACT, FORMAT_VERSION, reached, require
 from ptq4vm.phases.contract import plain, trainer_contract
 from ptq4vm.phases.scoring import MattingModule
 from ptq4vm.phases.stops import LastValidation, RefuseUnfinished
-from ptq4vm.phases.trainer_checks import check_trainer, is_trial, max_epochs
+from ptq4vm.phases.trainer_checks import check_callbacks, check_trainer, is_trial, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
 from ptq4vm.settings.phases import FlowSettings
@@ -156,6 +156,8 @@ class PTQPhase(MattingModule):
 
     def configure_callbacks(self) -> list[L.Callback]:
         """Return the callbacks that let a fit end with scores, and only when its work is done."""
+        if self.is_fitting:
+            check_callbacks(self, self.trainer)  # before their own setup
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
         return [*super().configure_callbacks(), LastValidation(), unfinished]
 

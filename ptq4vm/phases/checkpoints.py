@@ -107,7 +107,7 @@ def require_contract(
     ignored = {NUMBER, "max_epochs"}
     unknown = {"own_settings"}  # to the earlier version that wrote the checkpoint
     if "hyper_parameters" not in checkpoint:
-        unknown |= {"callbacks", "optimizer", "lr_scheduler"}
+        unknown |= {"callbacks", "one_batch", "optimizer", "lr_scheduler"}
     now = {name: value for name, value in now.items() if name in contract or name not in unknown}
     before = {}
     for name, value in upgrade("fit", contract, str(path)).items():

@@ -39,6 +39,9 @@ def trainer_contract(trainer: L.Trainer, own_callback: L.Callback | None) -> dic
     """
     contract = {name: getattr(trainer, name) for name in TRAINER_OPTIONS}
     contract |= {"max_epochs": max_epochs(trainer), "processes": trainer.world_size}
+    limit = trainer.limit_train_batches
+    if isinstance(limit, int) and limit == 1:  # which compares equal to 1.0, all batches
+        contract["one_batch"] = True
     callbacks = {}
     for callback in trainer.callbacks:  # type: ignore[attr-defined]
         for kind, names in _CALLBACKS.items():

@@ -180,10 +180,10 @@ class GACModule(PTQPhase):
     ) -> None:
         """Scale the gradients down to ``max_grad_norm``, so no single clip moves scales far.
 
-        The trainer's ``gradient_clip_val`` takes precedence.
+        The trainer's ``gradient_clip_val`` and ``gradient_clip_algorithm`` take precedence.
         """
         if gradient_clip_val is None:
-            gradient_clip_val, gradient_clip_algorithm = self.settings.max_grad_norm, "norm"
+            gradient_clip_val = self.settings.max_grad_norm
         self.clip_gradients(optimizer, gradient_clip_val, gradient_clip_algorithm)
 
     @cached_property

@@ -14,6 +14,7 @@ from lightning.pytorch.callbacks import (
     LearningRateFinder,
     ModelCheckpoint,
     ModelPruning,
+    SpikeDetection,
     StochasticWeightAveraging,
     Timer,
     WeightAveraging,
@@ -60,7 +61,7 @@ def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
         _require_end(trainer)
     else:
         _set_epochs(trainer, phase.epochs, phase.epoch_is)
-    _check_callbacks(phase, trainer)
+    check_callbacks(phase, trainer)
     _check_early_stopping(phase, trainer)
     require_new_output(phase, trainer)
 
@@ -174,11 +175,15 @@ def _set_epochs(trainer: L.Trainer, epochs: int, epoch_is: str) -> None:
         )
 
 
-def _check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
+def check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
     """Refuse callbacks that can't work with a phase."""
     for callback in trainer.callbacks:  # type: ignore[attr-defined]
         reasons = [reason for kind, reason in _REFUSED.items() if isinstance(callback, kind)]
+        if type(callback) is WeightAveraging and callback is not phase.averaging:
+            reasons.append("it can't average the quantizers' flags; GAC has --model.average")
         if phase.epochs is not None:
+            if isinstance(callback, SpikeDetection):
+                reasons.append(f"each {phase.epoch_is} has a loss of another size")
             is_monitor = isinstance(callback, EarlyStopping | ModelCheckpoint) and callback.monitor
             if is_monitor:
                 reasons.append(f"there is no model to monitor before the last {phase.epoch_is}")

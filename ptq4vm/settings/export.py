@@ -66,7 +66,7 @@ class ExportOptions:
         dynamic_size: export with dynamic height and width; the model is then traced with the given
             ones.
         pack: store weights of up to 4 bits as INT4 or UINT4, two per byte, which requires opset 21;
-            otherwise one per byte.
+            otherwise in bytes that the runtime unpacks.
         simulate: also export layers that the target doesn't execute as integers; their result is
             the same, in wider arithmetic.
         frame_bits: 32 for float frames and mattes, (B, C, H, W) in [0, 1]; or 8 for uint8 ones,

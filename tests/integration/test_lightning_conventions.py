@@ -101,7 +101,7 @@ def test_global_calibration_learns_from_a_plain_loader(data):
     def error(path):
         return (load_model(path).unroll(clips).pha - teacher.unroll(clips).pha).abs().mean()
 
-    gac = GACModule(biq.output, lr=0.003)
+    gac = GACModule(biq.output, lr=3e-4, flow_weight=0.0, fgr_weight=0.0, state_weight=0.0)
     _, record = fit(gac, DataLoader(TensorDataset(clips), batch_size=2), "gac", max_epochs=10)
     assert error(gac.output) < error(biq.output)
     assert read_run(record.folder).record["finished"]

@@ -56,7 +56,7 @@ TRAINER = {
     "enable_model_summary": (True, SAME, SAME),
     "accumulate_grad_batches": (2, OTHER, OTHER),
     "gradient_clip_val": (1e-9, OTHER, OTHER),
-    "gradient_clip_algorithm": ("value", SAME, SAME),  # without a value, as in Lightning
+    "gradient_clip_algorithm": ("value", SAME, RUNS),
     "deterministic": (True, SAME, SAME),
     "benchmark": (False, SAME, SAME),
     "inference_mode": (False, SAME, SAME),
@@ -88,12 +88,12 @@ CALLBACKS = {
     "OnExceptionCheckpoint": (("saved",), SAME, SAME),
     "RichModelSummary": ((), SAME, SAME),
     "RichProgressBar": ((), SAME, SAME),
-    "SpikeDetection": ((), SAME, SAME),
+    "SpikeDetection": ((), "another size", SAME),
     "StochasticWeightAveraging": ((0.1,), "learning rates", "learning rates"),
     "ThroughputMonitor": ((lambda _: 1,), SAME, SAME),
     "Timer": ((), SAME, SAME),
     "TQDMProgressBar": ((), SAME, SAME),
-    "WeightAveraging": ((), "is final", OTHER),
+    "WeightAveraging": ((), "flags", "flags"),
 }
 BASE_CLASSES = {"BaseFinetuning", "BasePredictionWriter", "Callback", "Checkpoint", "ProgressBar"}
 CLI = {
