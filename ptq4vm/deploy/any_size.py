@@ -12,7 +12,7 @@ from torch.nn.functional import interpolate
 
 from ptq4vm.data.builtin import PORTRAITS, read_bundled
 from ptq4vm.data.masks import with_any_mask
-from ptq4vm.deploy.exported import ExportedNetwork, weights_may_saturate
+from ptq4vm.deploy.exported import ExportedNetwork, add_checksum, weights_may_saturate
 from ptq4vm.deploy.exporters import trace_to
 from ptq4vm.deploy.few_channels import resize
 from ptq4vm.deploy.integer import IntegerLayer
@@ -102,6 +102,7 @@ def export_any_size(
             description["state_sizes"] = state_sizes
         pack_in_bytes(model)
         onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
+        add_checksum(model)
         onnx.save(model, temporary)
         _compare(network, ExportedNetwork(temporary), tolerance)
     return Path(path)

@@ -6,7 +6,6 @@ import pytest
 import tiny
 
 from ptq4vm.deploy.any_size import export_any_size
-from ptq4vm.deploy.exported import add_checksum
 from ptq4vm.errors import ModelError
 from ptq4vm.matting import ExportedModel, matte
 
@@ -16,10 +15,7 @@ FRAMES = np.zeros((1, 36, 52, 3), np.uint8)
 @pytest.fixture(scope="module")
 def content(tmp_path_factory):
     network = tiny.TinyMatting().eval().requires_grad_(False)
-    model = onnx.load(export_any_size(network, tmp_path_factory.mktemp("model") / "model.onnx"))
-    if len(model.metadata_props) == 1:
-        add_checksum(model)
-    return model.SerializeToString()
+    return export_any_size(network, tmp_path_factory.mktemp("model") / "model.onnx").read_bytes()
 
 
 def without_checksum(content):
