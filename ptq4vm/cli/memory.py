@@ -15,7 +15,7 @@ _LOWER = {
     "export": "Choose a smaller --size.",
 }
 """Advice by command. A smaller batch helps most, and changes the result least."""
-_SIGNS = ("out of memory", "can't allocate memory", "ALLOC_FAILED")
+_SIGNS = ("out of memory", "can't allocate memory", "not enough memory", "ALLOC_FAILED")
 """Parts of messages of plain RuntimeErrors: of CUDA, of PyTorch on a CPU, of cuDNN and cuBLAS."""
 
 

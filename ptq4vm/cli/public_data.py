@@ -1,9 +1,10 @@
 """``ptq4vm data``: public clips to calibrate on and to score."""
 
-import shlex
+from pathlib import Path
 
 from ptq4vm.cli.common import command, console
 from ptq4vm.data import fetch_public_data
+from ptq4vm.terminal import format_command
 
 
 @command
@@ -18,10 +19,10 @@ def run_data(folder: str) -> None:
         folder: new folder to write; data that it has already is left as it is
     """
     fetch_public_data(folder, report=console.print)
-    place = shlex.quote(folder)
+    place = Path(folder)
     for line in (
-        f"calibrate   ptq4vm quantize rvm_mobilenetv3 --data {place}",
-        f"score       ptq4vm evaluate MODEL --data {place}/evaluation",
-        f"licences    {place}/CREDITS.md",
+        f"calibrate   ptq4vm quantize rvm_mobilenetv3 --data {format_command(place)}",
+        f"score       ptq4vm evaluate MODEL --data {format_command(place / 'evaluation')}",
+        f"licences    {place / 'CREDITS.md'}",
     ):
         console.print(line, soft_wrap=True)

@@ -17,7 +17,6 @@
 from __future__ import annotations
 
 import platform
-import shlex
 import sys
 import sysconfig
 from collections.abc import Mapping
@@ -37,6 +36,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import read_json, validate, write_json
 from ptq4vm.processes import run_program
 from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
+from ptq4vm.terminal import format_command
 
 SETTINGS = "settings.json"
 RECORD = "run.json"
@@ -284,7 +284,7 @@ def describe_start(time: str) -> dict[str, Any]:
     start = {"time": time, "git": _git(), "machine": platform.platform(), "versions": _versions()}
     start["own_modules"] = _own_modules()
     if Path(sys.argv[0]).stem in ("ptq4vm", "__main__"):  # and not a script, or a notebook
-        start["command"] = shlex.join(["ptq4vm", *sys.argv[1:]])
+        start["command"] = format_command("ptq4vm", *sys.argv[1:])
     return start
 
 

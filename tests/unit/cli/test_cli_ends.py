@@ -36,6 +36,9 @@ REMEDIES = {
 
 @pytest.mark.parametrize("name", REMEDIES)
 def test_the_remedy_is_the_errors_own(name, monkeypatch, capsys):
+    if sys.platform == "win32" and name in ("EDQUOT", "ESTALE"):
+        pytest.skip("Windows has this number only for sockets")
+
     def refused(args):
         number = getattr(errno, name)
         raise OSError(number, os.strerror(number), "/some/[b]place")
@@ -76,6 +79,7 @@ WRITES = """
     ("number", "status", "how"),
     [("SIGINT", 130, "interrupted"), ("SIGTERM", 143, "terminated"), ("SIGHUP", 129, "")],
 )
+@pytest.mark.posix
 def test_a_signal_leaves_nothing_behind(tmp_path, number, status, how):
     process = command(WRITES, "matte", tmp_path / "out")
     process.stdout.readline()
@@ -129,6 +133,7 @@ def test_lightnings_own_end_of_an_interrupted_fit(monkeypatch):
     "written",
     ["print('x' * 200000)", "from rich import print as p; p('x ' * 200000)", "print('x')"],
 )
+@pytest.mark.posix
 def test_it_ends_silently_where_nobody_reads(written):
     process = command(f"    sys.stdin.readline(); {written}", "runs")
     process.stdout.close()
@@ -160,6 +165,7 @@ def ended():
 GLOO = "[../gloo/transport/tcp/pair.cc:545] Read error [127.0.0.1]:46797: Connection reset by peer."
 
 
+@pytest.mark.posix
 def test_a_lost_rank_is_named(monkeypatch, capsys, ended):
     def loses(args):
         raise RuntimeError(GLOO)
@@ -226,6 +232,7 @@ def test_an_error_of_another_kind_keeps_its_traceback(monkeypatch, ended):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.posix
 def test_a_stop_within_a_finalizer_comes_once_more(number):
     body = f"""
     import os, time
@@ -243,6 +250,7 @@ def test_a_stop_within_a_finalizer_comes_once_more(number):
     assert len(errors.splitlines()) == 1
 
 
+@pytest.mark.posix
 def test_a_stop_after_the_command_ends_the_program_without_a_traceback():
     code = (
         "import sys, time, ptq4vm.cli as cli\n"

@@ -47,6 +47,7 @@ def test_every_command_takes_dashes(capsys, tmp_path):
     assert (settings["data"]["num_sequences"], settings["block_steps"]) == (5, 7)
 
 
+@pytest.mark.posix
 def test_a_tilde_is_the_home_folder(capsys, monkeypatch, tmp_path):
     """Also where no shell replaces it, lest a folder named ~ be made, and removed by `rm -r ~`."""
     monkeypatch.setenv("HOME", "/home/me")
@@ -114,6 +115,7 @@ def test_a_copied_space_beside_an_option_is_named(word, capsys):
     with_plain_dashes(["Screenshot 9.41.00\u202fAM.png"])  # as macOS names them
 
 
+@pytest.mark.posix
 def test_a_file_name_in_another_encoding_reaches_the_command(monkeypatch):
     name = os.fsdecode("M\u00fcller.mp4".encode("latin-1"))
     seen = []

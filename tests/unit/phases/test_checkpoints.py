@@ -1,5 +1,4 @@
 import pickle
-import resource
 from pathlib import Path
 
 import pytest
@@ -36,6 +35,7 @@ def test_what_was_written_is_read(saved):
 
 
 def test_a_full_disk_leaves_the_checkpoint_before(saved):
+    resource = pytest.importorskip("resource")  # Windows has no such limit
     before = saved.read_bytes()
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
