@@ -42,7 +42,7 @@ def open_sources(source: Any) -> Any:
         return [open_sources(entry) for entry in source]
     if not isinstance(source, Mapping) or "class_path" not in source:
         return source
-    found = find_imported(source, SourceSettings)
+    found = find_imported(dict(source), SourceSettings)
     if found is None:
         raise PTQ4VMError(f"The source {source['class_path']} is unknown. Import its class first.")
     kind, arguments = found

@@ -36,7 +36,7 @@ class FitScores(NamedTuple):
 
     def logged(self) -> dict[str, float]:
         """Return the scores of the result and of the start, as loggers get them."""
-        values = {}
+        values: dict[str, float] = {}
         for group, scores in (("start", self.start), ("result", self.result)):
             if scores is None:
                 continue

@@ -81,7 +81,7 @@ class FitRecord(L.Callback):
             logger.log_metrics(self.scores.logged(), step=trainer.global_step)
         write_scores(folder / NOISE, self.scores.noise, weights_checksum(pl_module.teacher))
         values = {f"val/{name}": value for name, value in self.scores.result.logged()}
-        values |= {f"val/float/{name}": x for name, x in self.scores.float_model.metrics.items()}
+        values |= {f"val/float/{name}": x for name, x in self.scores.float_model.logged()}
         end_fit_record(folder, pl_module, pl_module.data, trainer, values)
 
 
@@ -165,7 +165,7 @@ def end_fit_record(
         name=FLOAT,
         bits="W32A32",
         placement="",
-        metrics=float_values,
+        metrics=truth_metrics(float_values),
         cost=Cost.of(network_cost(phase.teacher, height, width)),
         fidelity=Fidelity(0.0, 0.0),
         method=FLOAT,

@@ -243,11 +243,12 @@ def _reconstruct_blocks(
     """BIQ: quantize the float model block by block, and write the checkpoint."""
     options = cast(BlockReconstructionSettings, settings.options(method))
     # By name where there is one, so that checkpoint and configuration name the float weights.
-    network: Any = (teacher,)
+    network: dict[str, Any] = {"network": teacher}
     if weights is not None:
-        network = (teacher.name, weights, teacher.downsample_ratio)
+        ratio = teacher.downsample_ratio
+        network = {"network": teacher.name, "weights": weights, "downsample_ratio": ratio}
     biq = partial(
-        BlockReconstructionModule, *network, qconfig=qconfig, output=output, **vars(options)
+        BlockReconstructionModule, **network, qconfig=qconfig, output=output, **vars(options)
     )
     batch_size = settings.scaled(settings.block_batch_size)
     steps = settings.scaled(settings.block_steps) if options.learns else 1
