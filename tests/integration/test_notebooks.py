@@ -1,4 +1,4 @@
-"""Tests that every notebook runs and is stored without outputs."""
+"""Tests that every notebook runs and is stored with small, clean outputs."""
 
 import re
 from pathlib import Path
@@ -14,6 +14,7 @@ from ptq4vm.pipeline import DEFAULT_ROWS
 from ptq4vm.quantizers import observers
 
 NOTEBOOKS = sorted((Path(__file__).parents[2] / "notebooks").glob("*.ipynb"))
+MACHINE_PATH = re.compile(r"(?<![\w.])/(home|Users|root|tmp|var|usr|opt)/|\b[A-Z]:\\|site-packages")
 
 
 def cells_of(path):
@@ -22,8 +23,29 @@ def cells_of(path):
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_outputs_are_stripped(path):
-    assert not any(cell.outputs for cell in cells_of(path))
+def test_notebook_is_small_and_has_the_outputs_of_one_whole_run(path):
+    cells = cells_of(path)
+    assert [cell.execution_count for cell in cells] == list(range(1, len(cells) + 1))
+    assert cells[-1].outputs
+    assert path.stat().st_size < 300_000
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_outputs_have_no_errors_warnings_progress_bars_or_paths(path):
+    for cell in cells_of(path):
+        for output in cell.outputs:
+            assert output.output_type != "error", output.evalue
+            assert output.get("name") != "stderr", output.text
+            texts = [text for kind, text in output.get("data", {}).items() if "text/" in kind]
+            for text in (output.get("text", ""), *texts):
+                assert "\r" not in text
+                assert not MACHINE_PATH.search(text)
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_docs_link_to_notebook(path):
+    index = path.parents[1] / "docs" / "index.md"
+    assert f"(../notebooks/{path.name})" in index.read_text()
 
 
 def execute(path, weights):
@@ -36,7 +58,8 @@ def execute(path, weights):
         del DEFAULT_ROWS[name]
     changes = {
         r"\b(96|160)\b": lambda size: str(int(size[0]) // 2),
-        r"(block_steps|gac_epochs|eval_clips)=\d+": r"\1=1",
+        r"(block_steps|gac_epochs|eval_clips|steps_per_epoch|max_epochs)=\d+": r"\1=1",
+        "num_sequences=16": "num_sequences=2",
         r"(steps, .*) = \d+": r"\1 = 20",
     }
     if path.stem > "03":
