@@ -21,6 +21,7 @@ from ptq4vm.reporting.averages import (
     write_csv,
     write_latex,
 )
+from ptq4vm.reporting.paired import paired_cells
 from ptq4vm.reporting.results import ResultRow, row_values
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, find_runs, read_run, require_finished
 from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, render_cells, table_cells
@@ -119,6 +120,9 @@ def compare_runs(
         title = f"Mean ± standard deviation over {' or '.join(map(str, seeds))} seeds"
         cells = average_cells(averages, MAIN_COLUMNS)
         render_cells(cells, console, title, names=cells[0].index("bits") + 1)
+        for paired in filter(None, map(paired_cells, groups)):
+            title = "Change in %, paired by seed, with its 95 % confidence interval"
+            render_cells(paired, console, title, names=3)
         names = [average.runs for average in averages]
         first_runs = [group[0] for group in groups]
         differing = _print_differing(list(dict.fromkeys(names)), first_runs, console)

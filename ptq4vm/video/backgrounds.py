@@ -122,6 +122,7 @@ class _Loop:
             stored_length = reader.end - self._first
             if abs(stored_length - self._length) > _TOLERANCE:  # else it is only rounded
                 self._length = stored_length
+        self._picture: Frame | None = None
         self._seek(self._first)
 
     def at(self, time: Fraction) -> Frame:
@@ -153,7 +154,7 @@ class _Loop:
     def _advance(self) -> None:
         if self._next is not None:
             self._time, self._frame = self._next
-            self._picture: Frame | None = None
+            self._picture = None
             self._next = next(self._frames, None)
         if self._next is None and self._time < self._last - 1 / self._reader.rate:
             raise SourceError(

@@ -1,0 +1,78 @@
+"""Differences between two methods of the same runs, paired by seed, with confidence intervals."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from statistics import mean, stdev
+from typing import Any, NamedTuple
+
+from ptq4vm.reporting.results import ResultRow, scores_of
+from ptq4vm.reporting.run_folder import RunFolder
+from ptq4vm.reporting.tables import NOTHING, Cells
+
+_COLUMNS = {
+    "mad": "MAD",
+    "dtssd": "dtSSD",
+    "mad_to_float": "MAD to float",
+    "dtssd_to_float": "dtSSD to float",
+}
+
+
+class Change(NamedTuple):
+    """Relative change of a score, -0.2 for a fifth less, with its 95 % confidence interval."""
+
+    mean: float
+    low: float
+    high: float
+
+
+def paired_change(scores: Sequence[float], baselines: Sequence[float]) -> Change:
+    """Return the change from baselines to scores, which are positive and paired by seed.
+
+    It is Student's interval of the logarithms of their ratios. What both have in common, such as
+    easy calibration clips, cancels out. It needs two seeds or more.
+    """
+    from scipy.stats import t  # takes half a second
+
+    logs = [math.log(score / baseline) for score, baseline in zip(scores, baselines, strict=True)]
+    margin = t.ppf(0.975, len(logs) - 1) * stdev(logs) / math.sqrt(len(logs))
+    center = mean(logs)
+    return Change(math.expm1(center), math.expm1(center - margin), math.expm1(center + margin))
+
+
+def paired_cells(group: Sequence[RunFolder]) -> Cells | None:
+    """Return a table of each method against its baselines; None if there is nothing to pair.
+
+    Args:
+        group: runs that differ only in their seed.
+    """
+    rows = group[0].rows
+    body = []
+    for index, row in enumerate(rows if len(group) > 1 else ()):
+        for other in _baselines(rows, index, group[0].settings["rows"]):
+            changes = [_format(group, index, other, key) for key in _COLUMNS]
+            body.append([row.name, rows[other].name, row.plan, *changes])
+    return (["method", "against", "bits", *_COLUMNS.values()], body) if body else None
+
+
+def _baselines(
+    rows: Sequence[ResultRow], index: int, methods: Mapping[str, Mapping[str, Any]]
+) -> list[int]:
+    """Return the places of the row that a row starts from, and of the last with the same start."""
+    row = rows[index]
+    if not row.plan:  # the float model
+        return []
+    start = methods[row.method].get("start")
+    earlier = {other.method: n for n, other in enumerate(rows[:index]) if other.plan == row.plan}
+    siblings = [n for name, n in earlier.items() if methods[name].get("start") == start]
+    return ([earlier[start]] if start in earlier else []) + siblings[-1:]
+
+
+def _format(group: Sequence[RunFolder], index: int, other: int, key: str) -> str:
+    scores = [dict(scores_of(run.rows[index]).logged()).get(key, 0.0) for run in group]
+    baselines = [dict(scores_of(run.rows[other]).logged()).get(key, 0.0) for run in group]
+    if min(*scores, *baselines) <= 0:  # not measured
+        return NOTHING
+    change = paired_change(scores, baselines)
+    return f"{100 * change.mean:+.0f} ({100 * change.low:+.0f} to {100 * change.high:+.0f})"
