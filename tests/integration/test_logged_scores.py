@@ -61,7 +61,7 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     scalars = events.Tags()["scalars"]
     assert set(scalars) >= SCORES
     assert len(events.Tags()["images"]) == 2
-    terms = ("truth", "teacher", "fgr", "state", "flow")
+    terms = ("teacher", "fgr", "state", "feature", "flow")
     values = [events.Scalars(f"gac/{name}") for name in ("loss", *terms)]
     for loss, *parts in zip(*values, strict=True):
         assert loss.value == pytest.approx(sum(part.value for part in parts), rel=1e-5)
