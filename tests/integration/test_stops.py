@@ -125,11 +125,11 @@ FORKED = partial(ranks, 2, program)
 
 def until_learning(folder, process):
     """Wait until block reconstruction is running."""
-    log = folder / "log.txt"
-    while not (log.is_file() and ": BIQ" in log.read_text()):
+    # Once the record is written, git has ended, and the ranks are the only processes.
+    while not (folder / "w4a8/biq/run.json").is_file():
         assert process.poll() is None, process.read()
         time.sleep(0.05)
-    time.sleep(0.5)
+    time.sleep(0.1)
 
 
 def other_rank(process):
