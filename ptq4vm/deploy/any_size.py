@@ -12,6 +12,7 @@ from torch.nn.functional import interpolate
 
 from ptq4vm.data.builtin import PORTRAITS, read_bundled
 from ptq4vm.data.masks import with_any_mask
+from ptq4vm.deploy.byte_packing import pack_in_bytes
 from ptq4vm.deploy.exported import ExportedNetwork, add_checksum, weights_may_saturate
 from ptq4vm.deploy.exporters import trace_to
 from ptq4vm.deploy.few_channels import resize
@@ -27,7 +28,6 @@ from ptq4vm.deploy.onnx import (
     state_strides,
 )
 from ptq4vm.deploy.operators import fit_options
-from ptq4vm.deploy.packing import pack_in_bytes
 from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, ParityError, measure_parity
 from ptq4vm.deploy.simplify import drop_unread, share_weights
 from ptq4vm.deploy.targets import misfits

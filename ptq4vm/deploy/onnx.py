@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.deploy import simplify
+from ptq4vm.deploy.byte_packing import pack_in_bytes
 from ptq4vm.deploy.compilers import QuantNodeLayer, define_quant
 from ptq4vm.deploy.exporters import has_torchscript_exporter, trace_to
 from ptq4vm.deploy.integer import IntegerLayer
@@ -22,7 +23,6 @@ from ptq4vm.deploy.layout import (
     store_pixels_as_bytes,
 )
 from ptq4vm.deploy.operators import fit_options
-from ptq4vm.deploy.packing import pack_in_bytes
 from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -52,7 +53,7 @@ def test_other_processes_follow_the_first(tmp_path, monkeypatch):
 
 
 def test_one_process_runs_on_other_systems(monkeypatch):
-    monkeypatch.setattr(sys, "platform", "win32")
+    monkeypatch.setattr("ptq4vm.pipeline.trainers.sys", SimpleNamespace(platform="win32"))
     assert _cpu_processes(None, 16) == 1
 
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.deploy.any_size import export_any_size
-from ptq4vm.deploy.packing import pack_in_bytes
+from ptq4vm.deploy.byte_packing import pack_in_bytes
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.targets import find_target
 
