@@ -31,7 +31,7 @@ def pack_in_bytes(model: onnx.ModelProto) -> None:
         channel_axis = get_node_attr_value(node, "axis")
         other_axes = tuple(axis for axis in range(codes.ndim) if axis != channel_axis)
         lowest = codes.min(other_axes, keepdims=True)
-        if (codes - lowest).max() < 16:
+        if np.max(codes - lowest) < 16:
             unpacking += _store_packed(model, tensor.name, codes, lowest)
             model.graph.initializer.remove(tensor)
     if unpacking:

@@ -226,7 +226,7 @@ class _Translator:
         if not pads.any():
             return tensor
         inputs, shape = [tensor, self.graph.integers(pads)], self.graph.shape(tensor) + pads.sum(1)
-        return self.graph.operator("PAD", inputs, shape, self.graph.grids[tensor])
+        return self.graph.operator("PAD", inputs, shape.tolist(), self.graph.grids[tensor])
 
     def _pad(self, node: Node) -> int:
         before, after = np.reshape(self._argument(node, 1), (2, -1)).tolist()
