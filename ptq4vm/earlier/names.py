@@ -15,7 +15,8 @@ _CAME_FROM = {
     "earlier.functions": (
         "export export.onnx former_names graph.equalize inference inference.runner "
         "mixed_precision cli.common:add_size_option cli.quantize_job:run=run_quantize_job "
-        "cli.fit:find_checkpoint cli.setting_names:list_settings,require_settings "
+        "cli.fit:find_checkpoint,newest_checkpoint "
+        "cli.setting_names:list_settings,require_settings "
         "data.builtin:cut_out_portrait data.files:files_fingerprint data.storage:is_whole "
         "earlier.stored:numbered "
         "graph:float_twin_ graph.convert:float_twin_ models.module_network:as_traced "
@@ -129,7 +130,7 @@ _CAME_FROM = {
     "phases.scoring": "phases.base:FloatMattes,MattingModule",
     "phases.starts": "phases.gac:find_start",
     "pipeline": "pipeline:Row=Method pipeline.rows:Row=Method",
-    "pipeline.fit_folder": "cli.fit:version_folder=claim_folder,newest_checkpoint=find_resumed",
+    "pipeline.fit_folder": "cli.fit:version_folder=claim_folder",
     "pipeline.run": "pipeline.folder:ClaimedFolder=Run",
     "processes": "programs ownership:is_running,process_id,this_process",
     "quantizers": (
