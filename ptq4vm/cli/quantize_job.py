@@ -20,7 +20,7 @@ from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
-from ptq4vm.pipeline.folder import describe_run, find_same_run
+from ptq4vm.pipeline.folder import describe_run, describe_trainer, find_same_run
 from ptq4vm.pipeline.recipe import add_data_settings, add_trainer_settings
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
@@ -76,6 +76,7 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     interrupted = None
     if (output / SETTINGS).is_file():
         described = describe_run(config.network, **origin, settings=settings, data=config.data)
+        described |= describe_trainer(vars(config.trainer))
         interrupted = find_same_run(output, numbered, described)
 
     trainer = usable_options(vars(config.trainer))  # before forking

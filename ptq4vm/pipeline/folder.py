@@ -33,6 +33,20 @@ _KINDS = {
 """Descriptions of the parts of ``content`` in a run folder's settings."""
 _CHOSEN = ("sources", "held_out", "score_held_out", "eval_clips", "eval_frames")
 """Settings of the data that `Auto` chooses for the clips that it finds."""
+_TRAINER_DEFAULTS = {
+    "accumulate_grad_batches": 1,
+    "gradient_clip_val": None,
+    "gradient_clip_algorithm": None,
+    "overfit_batches": 0,
+}
+"""Options of a run's trainer that change its models, with Lightning's defaults."""
+
+
+def describe_trainer(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the group ``trainer`` of a run's settings; nothing if it has only defaults."""
+    given = {name: options[name] for name in _TRAINER_DEFAULTS if options.get(name) is not None}
+    changed = {name: value for name, value in given.items() if value != _TRAINER_DEFAULTS[name]}
+    return {"trainer": changed} if changed else {}
 
 
 def describe_run(
@@ -100,7 +114,7 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
         stored = _read_settings(folder)
         if not stored:
             return None
-        if {name: stored.get(name) for name in settings} == settings:
+        if all(stored.get(name) == settings.get(name) for name in (*settings, "trainer")):
             return folder
     return None
 
@@ -158,7 +172,11 @@ def claim(folder: Path, settings: Mapping[str, Any]) -> None:
 def _read_settings(folder: Path) -> dict[str, Any]:
     """Read the settings of a run, with their current names; empty if there are none."""
     path = folder / SETTINGS
-    return upgrade("run", read_json(path), path) if path.is_file() else {}
+    if not path.is_file():
+        return {}
+    # Runs of version 0.1 have their trainer's options in the record alone.
+    trainer = describe_trainer(read_record(folder).get("trainer", {}))
+    return {**trainer, **upgrade("run", read_json(path), path)}
 
 
 def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:

@@ -20,7 +20,7 @@ from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.phases import BlockReconstructionModule, BlockReconstructionSettings, GACModule
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
-from ptq4vm.pipeline.folder import choose_folder, claim, describe_run
+from ptq4vm.pipeline.folder import choose_folder, claim, describe_run, describe_trainer
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
@@ -117,6 +117,7 @@ def quantize(
     teacher = on_cpu(float_network(network, weights, downsample_ratio))
     origin = str(weights) if isinstance(network, str) else None
     described = describe_run(teacher.name, origin, teacher.downsample_ratio, settings, data)
+    described |= describe_trainer(trainer)
     plans = settings.run_plans()
     run = Run(output, data, trainer, settings.scoring)
     threads = torch.get_num_threads()

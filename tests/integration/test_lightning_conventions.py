@@ -241,3 +241,13 @@ def test_fits_in_one_slurm_job_have_their_own_folders(cache, monkeypatch):
 def test_settings_without_effect_are_refused_before_any_work(options, message, cache, capsys):
     assert message in refused(capsys, f"{command('biq', cache)} {options}")
     assert not Path("runs").exists()
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_a_run_with_other_trainer_options_is_not_done_before(cache, capsys):
+    line = "quantize tiny --weights tiny.pth --recipe quick --data builtin --block_steps 2"
+    line += f" --output run --trainer.accelerator cpu {' '.join(flags('data.', **SMALL))}"
+    line += f" --data.cache_dir {cache}"
+    for _ in range(2):
+        assert execute(line, "--trainer.accumulate_grad_batches=2") == 0
+    assert "accumulate_grad_batches: 2 there" in refused(capsys, line)
