@@ -256,7 +256,8 @@ def test_the_cache_is_in_the_home_folder_unless_there_is_none_to_write_to(tmp_pa
     assert files.cache_folder() == tmp_path / ".cache" / "ptq4vm"
 
     monkeypatch.undo()
-    monkeypatch.delenv("PTQ4VM_CACHE", raising=False)
+    for name in ("PTQ4VM_CACHE", "XDG_CACHE_HOME"):
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(os.path, "expanduser", lambda path: path)  # as for an unknown user
     assert files.cache_folder().parent == Path(tempfile.gettempdir())
 
