@@ -11,6 +11,8 @@ from ptq4vm.graph import fold_batch_norm_, partition, quantize_network, quantize
 from ptq4vm.models import MODNet, create_model
 from ptq4vm.quantizers import QConfig
 
+pytestmark = pytest.mark.slow
+
 
 class Reference:
     """Functional MODNet that creates its state dict at random during the forward pass."""

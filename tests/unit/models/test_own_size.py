@@ -16,6 +16,8 @@ from ptq4vm.graph import (
 from ptq4vm.models import from_module
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 
+pytestmark = pytest.mark.slow
+
 SIZE = (40, 56)
 
 
