@@ -7,11 +7,11 @@ structure that `ptq4vm quantize --target` and `ptq4vm export` produce. NNCF requ
 `peers`, ExecuTorch the extra `executorch`. The machine should be quiet.
 
 `ptq4vm matte` is measured as a whole, on a folder of clips, next to a minimal script, with a video
-as live camera and at several working sizes; `ptq4vm quantize` on long videos and many clips.
+as live camera; `ptq4vm quantize` on long videos and many clips.
 
     python benchmarks/speed.py --peers minmax nncf
     python benchmarks/speed.py --tables matting folder footage
-    python benchmarks/speed.py --tables live working_size --model runs/quick
+    python benchmarks/speed.py --tables live --model runs/quick
 """
 
 from argparse import Namespace
@@ -59,7 +59,7 @@ WAYS: dict[OutputNames, str] = {"both": "", "alpha": ", alpha alone"}
 def main() -> None:
     """Measure, and write the tables to docs/results.md."""
     parser = make_parser(__doc__)
-    tables = ["networks", "folder", "matting", "footage", "live", "working_size"]
+    tables = ["networks", "folder", "matting", "footage", "live"]
     parser.add_argument("--tables", nargs="+", default=tables, choices=tables, help="default: all")
     parser.add_argument(
         "--sizes",
@@ -87,7 +87,6 @@ def main() -> None:
     parser.add_argument("--frames", type=int, default=105, help="frames of each clip")
     parser.add_argument("--model", default="rvm_mobilenetv3", help="network that mattes the clips")
     parser.add_argument("--seconds", type=float, default=60, help="length of each live run")
-    parser.add_argument("--truth", type=Path, help="clips with true alpha, as folders com and pha")
     args = parser.parse_args()
     if "networks" in args.tables:
         time_networks(args)
@@ -99,8 +98,6 @@ def main() -> None:
         publish("results.md", {"footage": clips.time_calibration(args)})
     if "live" in args.tables:
         publish("results.md", {"live": real_time.time_live(args)})
-    if "working_size" in args.tables:
-        publish("results.md", {"working_size": real_time.time_working_sizes(args)})
 
 
 def time_networks(args: Namespace) -> None:

@@ -8,6 +8,8 @@ FINAL_CHECKPOINT = "quantized.safetensors"
 """Name of the finished quantized checkpoint in a run folder."""
 MODEL_FILE = "model.onnx"
 """Name of the exported model next to it."""
+SLIM_CHECKPOINT = "slim.safetensors"
+"""Name of the float model with a slim decoder."""
 
 
 def find_checkpoint(path: Path) -> Path:

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from ptq4vm.graph import SequenceStore, run_block
+from ptq4vm.graph.blocks import restart_state
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QuantizedLayer, cached_weights
 from ptq4vm.types import CalibrationClip
@@ -86,18 +87,23 @@ class BlockWalk:
 
     def read_clips(self, clips: Iterable[CalibrationClip]) -> None:
         """Store the frames of the clips, and the recurrent states before them."""
+        teacher = self.networks["float"]
         for number, clip in enumerate(clips):
             sequence = slice(number, number + 1)
             for side in self.networks:
                 self.store.write(f"{side}/src", sequence, clip.src[None])
-            for state_number, state in enumerate(clip.first_state):
-                self.store.write(f"first/state{state_number}", sequence, state[None])
+            states = tuple(state[None] for state in clip.first_state)
+            states = restart_state(teacher, teacher.relearned, states, clip.src[None])
+            for state_number, state in enumerate(states):
+                self.store.write(f"first/state{state_number}", sequence, state)
 
     def reach(self, block: Block) -> None:
-        """Run the networks up to a block, and the teacher over it too.
+        """Run the networks up to a block, and the teacher over it too."""
+        self.run_up_to(block)
+        self._run_over_all(block.name, "float")
 
-        Activations that no later block reads are dropped.
-        """
+    def run_up_to(self, block: Block) -> None:
+        """Run the networks up to a block; drop activations that no later block reads."""
         names = list(self.blocks["float"])
         end = names.index(block.name)
         for position in range(self._position, end):
@@ -105,7 +111,6 @@ class BlockWalk:
                 self._run_over_all(names[position], side)
             self._drop_after(position)
         self._position = end
-        self._run_over_all(block.name, "float")
 
     def inputs(self, block: Block, side: Side, index: Tensor | slice) -> list[Tensor]:
         """Return the block's inputs for the sequences of this index, (B, T, C, h, w) each."""

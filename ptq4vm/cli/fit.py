@@ -21,8 +21,7 @@ from ptq4vm.cli.mistakes import ShortErrors
 from ptq4vm.cli.own_files import configurations_in, find_classes_beside
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.files import owned
-from ptq4vm.graph import FINAL_CHECKPOINT
-from ptq4vm.phases import GACModule, PTQPhase
+from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
     AlphaStrips,
     CalibrationHistograms,
@@ -98,6 +97,8 @@ class _CLI(LightningCLI):
         if isinstance(self.model, GACModule):
             # The newest one in a folder will be another one tomorrow.
             settings.model.init_args.checkpoint = self.model.checkpoint
+        if isinstance(self.model, BlockReconstructionModule) and self.model.slim is not None:
+            settings.model.init_args.slim = self.model.slim
         if self.trainer.is_global_zero:
             self.datamodule.progress = self.bar
 
@@ -132,7 +133,7 @@ class _CLI(LightningCLI):
     def _use_folder(self, folder: Path) -> None:
         """Let configuration, record, checkpoints and quantized model be written to one folder."""
         if self.command == "fit" and self.model.output is None:
-            self.model.output = folder / FINAL_CHECKPOINT
+            self.model.output = folder / self.model.output_name
             require_new_output(self.model, self.trainer)
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LoggedConfig | FitRecord) and callback.folder is None:

@@ -9,7 +9,7 @@ from jsonargparse import Namespace
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import read_header
-from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.phases.checkpoints import WholeCheckpoints
 from ptq4vm.phases.starts import find_start, latest_checkpoint
 from ptq4vm.quantizers import QConfig
@@ -35,6 +35,8 @@ def recipe_words(given: Namespace) -> list[str]:
     elif issubclass(kind, BlockReconstructionModule):
         bits = given.get("model.init_args.qconfig.bits", QConfig().bits)
         arguments = phase_defaults(given.recipe, "block_reconstruction", bits)
+    elif issubclass(kind, SlimModule):
+        arguments = phase_defaults(given.recipe, "slim", "W8A8")
     else:
         return []
     model = {"class_path": given.model.class_path, "init_args": arguments}

@@ -24,7 +24,8 @@ class FitSummary(L.Callback):
         if is_trial(trainer):
             console.print("fast_dev_run finished, nothing was written")
             return
-        scores, files = [], [f"quantized model  {pl_module.output}"]
+        kind = "slim" if pl_module.qconfig is None else "quantized"
+        scores, files = [], [f"{kind + ' model':17}{pl_module.output}"]
         files += [f"checkpoint       {path}" for path in saved_checkpoints(trainer)]
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, FitRecord) and callback.scores is not None:

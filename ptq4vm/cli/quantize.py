@@ -13,7 +13,7 @@ from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes, read_settings, with_bases
 from ptq4vm.settings.resolve import add_job_settings, resolve
 
-GROUPS = ("data", "qconfig", "block_reconstruction", "gac", "trainer")
+GROUPS = ("data", "qconfig", "slim", "block_reconstruction", "gac", "trainer")
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--SETTING VALUE ...]"
 _HELP = f"""\
 usage: {_USAGE}

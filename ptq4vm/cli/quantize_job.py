@@ -17,10 +17,10 @@ from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
 from ptq4vm.data import Builtin
 from ptq4vm.earlier.command_line import help_on_earlier
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings
+from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
-from ptq4vm.pipeline.folder import describe_run, describe_trainer, find_same_run
+from ptq4vm.pipeline.folder import describe_run, find_same_run
 from ptq4vm.pipeline.recipe import add_data_settings, add_trainer_settings
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
@@ -75,8 +75,8 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     origin = {name: config[name] for name in ("weights", "downsample_ratio")}
     interrupted = None
     if (output / SETTINGS).is_file():
-        described = describe_run(config.network, **origin, settings=settings, data=config.data)
-        described |= describe_trainer(vars(config.trainer))
+        job = {"settings": settings, "data": config.data, "trainer": vars(config.trainer)}
+        described = describe_run(config.network, **origin, **job)
         interrupted = find_same_run(output, numbered, described)
 
     trainer = usable_options(vars(config.trainer))  # before forking
@@ -189,6 +189,7 @@ def _add_group(parser: ArgumentParser, group: str) -> None:
     else:
         kinds = {
             "qconfig": QConfig,
+            "slim": SlimSettings,
             "block_reconstruction": BlockReconstructionSettings,
             "gac": GACSettings,
         }

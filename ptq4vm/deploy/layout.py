@@ -39,6 +39,11 @@ def make_layout(
         raise PTQ4VMError(
             f"Layout {name} is only for Robust Video Matting, not {network.name}. Leave it out."
         )
+    if name == "obs" and network.relearned:
+        raise PTQ4VMError(
+            "OBS background removal allocates RVM's recurrent states itself, and a slim model has "
+            "smaller ones. Export a model of recipe w8a8_onnxruntime."
+        )
     if name == "obs" and [tuple(tensor.shape) for tensor in example] != _OBS_SHAPES:
         raise PTQ4VMError(
             f"OBS background removal takes only rvm_mobilenetv3 at {OBS_SIZE} and downsample ratio "

@@ -4,7 +4,7 @@ import mmap
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -85,6 +85,36 @@ def owns(block: Block, layer: str) -> bool:
 def block_layers(network: MattingModel, block: Block) -> list[str]:
     """Return the names of the quantized layers of one block."""
     return [name for name in quantized_layers(network) if owns(block, name)]
+
+
+def slim_layers(network: MattingModel, float_model: MattingModel) -> set[str]:
+    """Return the quantized layers of a slim network whose weights aren't the float model's."""
+    blocks = [block for block in network.blocks() if block.name in network.relearned]
+    names = {name for block in blocks for name in block_layers(network, block)}
+    for name, layer in quantized_layers(network).items():
+        if layer.weight.shape != float_model.get_parameter(f"{name}.weight").shape:
+            names.add(name)
+    return names
+
+
+def restart_state(
+    network: MattingModel, blocks: Collection[str], state: RecurrentState, src: Tensor
+) -> RecurrentState:
+    """Return a recurrent state in which these blocks of the network begin a clip.
+
+    A slim network can take the float model's state only in the blocks that it shares with it.
+
+    Args:
+        network: The network that gets the state.
+        blocks: Names of the blocks whose state is emptied.
+        state: State of the float model.
+        src: Frames of the clips, (B, T, 3, H, W).
+    """
+    emptied = {block.state for block in network.blocks() if block.name in blocks}
+    if not emptied:
+        return state
+    empty = network.initial_state(src[:, 0])
+    return tuple(empty[index] if index in emptied else old for index, old in enumerate(state))
 
 
 def run_block(

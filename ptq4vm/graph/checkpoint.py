@@ -108,13 +108,18 @@ def is_quantized_checkpoint(path: Path) -> bool:
 
     Float weights have no such header.
     """
+    return has_header(path, _HEADER)
+
+
+def has_header(path: Path, key: str) -> bool:
+    """Return whether the file is a safetensors file with this key in its metadata."""
     if path.suffix.lower() != ".safetensors" or not path.is_file():
         return False
     with path.open("rb") as file:
         # safetensors: the header's length in 8 bytes, little endian, then the header as JSON. In
         # another file the length may be anything, hence the bound.
         size = int.from_bytes(file.read(8), "little")
-        return f'"{_HEADER}"'.encode() in file.read(min(size, 64 * 2**20))
+        return f'"{key}"'.encode() in file.read(min(size, 64 * 2**20))
 
 
 def read_header(path: Path) -> dict[str, Any]:

@@ -16,6 +16,13 @@ from ptq4vm.graph.checkpoint import (
     require_calibrated,
 )
 from ptq4vm.graph.convert import quantized_layers
+from ptq4vm.graph.slim_checkpoint import (
+    SLIM_HEADER,
+    build_slim,
+    describe_slim,
+    is_slim_checkpoint,
+    load_slim,
+)
 from ptq4vm.model_files import FINAL_CHECKPOINT, find_checkpoint
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.base import MattingModel
@@ -38,7 +45,8 @@ def load_model(model: str | Path, network: str = "rvm_mobilenetv3") -> MattingMo
 
     Args:
         model: Registered name (with official weights), float weights file, quantized checkpoint,
-            Lightning checkpoint of a fit, or run folder with exactly one finished checkpoint.
+            slim model, Lightning checkpoint of a fit, or run folder with exactly one finished
+            checkpoint.
         network: Registry name of the network if ``model`` is a float weights file.
 
     Raises:
@@ -64,6 +72,8 @@ def load_model(model: str | Path, network: str = "rvm_mobilenetv3") -> MattingMo
         )
     if is_quantized_checkpoint(path):
         return load_quantized(path)[0]
+    if is_slim_checkpoint(path):
+        return load_slim(path)
     if path.suffix == ".ckpt" and (quantized := load_fit(path)) is not None:
         return quantized
     return create_model(network, weights=path)
@@ -72,8 +82,16 @@ def load_model(model: str | Path, network: str = "rvm_mobilenetv3") -> MattingMo
 # ---- Lightning checkpoints -----------------------------------------------------------------------
 
 
-def add_description(checkpoint: dict[str, Any], network: MattingModel, qconfig: QConfig) -> None:
-    """Add the network's description to a Lightning checkpoint, for :func:`load_fit`."""
+def add_description(
+    checkpoint: dict[str, Any], network: MattingModel, qconfig: QConfig | None
+) -> None:
+    """Add the network's description to a Lightning checkpoint, for :func:`load_fit`.
+
+    A network without ``qconfig`` is a slim one.
+    """
+    if qconfig is None:
+        checkpoint[SLIM_HEADER] = describe_slim(network)
+        return
     affines = [layer.affine for layer in quantized_layers(network).values()]
     scales_bias = any(affine is not None and affine.scale_bias for affine in affines)
     checkpoint[_KEY] = {**describe_quantized(network, qconfig), "scale_bias": scales_bias}
@@ -102,17 +120,19 @@ def load_fit(path: Path) -> MattingModel | None:
     """
     remedy = "Use another checkpoint, or run the fit again."
     checkpoint = load_plain(path, "a checkpoint", remedy)
-    if not isinstance(checkpoint, dict) or _KEY not in checkpoint:
+    if not isinstance(checkpoint, dict) or not checkpoint.keys() & {_KEY, SLIM_HEADER}:
         return None
-    description = dict(checkpoint[_KEY])
-    own_rounding = _find_rounding(description.pop(_ROUNDING, None), path)
-    scale_bias = bool(description.pop("scale_bias", False))
-    header = checked_header(description, path)
     tensors = {
         name.removeprefix(_PREFIX): value
         for name, value in checkpoint["state_dict"].items()
         if name.startswith(_PREFIX)
     }
+    if SLIM_HEADER in checkpoint:
+        return build_slim(checkpoint[SLIM_HEADER], tensors, path)
+    description = dict(checkpoint[_KEY])
+    own_rounding = _find_rounding(description.pop(_ROUNDING, None), path)
+    scale_bias = bool(description.pop("scale_bias", False))
+    header = checked_header(description, path)
     plain = create_described(header["network"], header["arguments"], path)
     network, qconfig = quantize_described(plain, header, tensors)
     network.qconfig = qconfig

@@ -13,6 +13,7 @@ from torch.nn import functional as F
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import Block, MattingModel
+from ptq4vm.models.idle_channels import expanding_blocks, keep_channels_
 from ptq4vm.models.registry import register_model
 from ptq4vm.models.rvm_layers import (
     LRASPP,
@@ -25,13 +26,14 @@ from ptq4vm.models.rvm_layers import (
     resnet_blocks,
     resnet_features,
 )
+from ptq4vm.settings.slim import Widths
 from ptq4vm.types import RecurrentState
 
 Variant = Literal["mobilenetv3", "resnet50"]
 RefinerName = Literal["deep_guided_filter", "fast_guided_filter"]
 
 
-_WIDTHS = {
+_WIDTHS: dict[str, tuple[Widths, int, Widths]] = {
     "mobilenetv3": ((16, 24, 40, 960), 128, (80, 40, 32, 16)),
     "resnet50": ((64, 256, 512, 2048), 256, (128, 64, 32, 16)),
 }
@@ -40,6 +42,7 @@ _WIDTHS = {
 In this order: encoder features at strides 2, 4, 8 and 16; bottleneck; decoder steps decode3 to
 decode0.
 """
+_STEPS = ("decode3", "decode2", "decode1", "decode0")
 _IMAGENET_MEAN, _IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
@@ -53,9 +56,12 @@ class RobustVideoMatting(MattingModel):
         refiner: Guided filter that upsamples the matte to the frame size; used only if
             ``downsample_ratio`` is below 1.
         downsample_ratio: Scale of the network's body relative to the frame size, in (0, 1].
+        widths: Channels of the decoder's four upsampling steps, the coarsest first; by default
+            those of the published weights.
+        expansions: Channels inside each of the 14 expanding blocks of MobileNetV3; by default all.
 
     Raises:
-        PTQ4VMError: The variant or refiner is unknown, or the ratio is outside (0, 1].
+        PTQ4VMError: The variant or refiner is unknown, or the ratio or a width is out of range.
     """
 
     state_bound = 1.0  # each state is a convex combination of tanh outputs
@@ -67,6 +73,8 @@ class RobustVideoMatting(MattingModel):
         variant: Variant = "mobilenetv3",
         refiner: RefinerName = "deep_guided_filter",
         downsample_ratio: float = 1.0,
+        widths: Sequence[int] | None = None,
+        expansions: Sequence[int] | None = None,
     ) -> None:
         super().__init__()
         _require_choice("variant", variant, get_args(Variant))
@@ -75,13 +83,18 @@ class RobustVideoMatting(MattingModel):
         self.variant = variant
         self.arguments = {"refiner": refiner}
         self.downsample_ratio = downsample_ratio
-        features, bottleneck, widths = _WIDTHS[variant]
-        width3, width2, width1, width0 = widths
+        features, bottleneck, published = _WIDTHS[variant]
+        self.widths = published if widths is None else checked_widths(widths, published)
+        if self.widths != published:
+            self.arguments = {"refiner": refiner, "widths": list(self.widths)}
+            first = min(step for step in range(4) if self.widths[step] != published[step])
+            self.relearned = (*_STEPS[first:], "project_mat")
+        width3, width2, width1, width0 = self.widths
         # Half of a step's channels are recurrent; decode0 has no state.
         self._recurrent = (width1 // 2, width2 // 2, width3 // 2, bottleneck // 2)
         self.backbone = MobileNetFeatures() if variant == "mobilenetv3" else resnet_features()
         self.aspp = LRASPP(features[3], bottleneck)
-        self.decoder = Decoder(features[:3], bottleneck, widths)
+        self.decoder = Decoder(features[:3], bottleneck, self.widths)
         self.project_mat = Projection(width0, 4)
         # Used in training on segmentation data only; kept so that the authors' checkpoints load
         # strictly.
@@ -93,6 +106,15 @@ class RobustVideoMatting(MattingModel):
         self.register_buffer("_mean", mean, persistent=False)
         std = torch.tensor(_IMAGENET_STD).view(1, 3, 1, 1)
         self.register_buffer("_std", std, persistent=False)
+        if expansions is not None:
+            self.keep_encoder_channels([range(count) for count in expansions])
+
+    def keep_encoder_channels(self, channels: Sequence[Sequence[int]]) -> None:
+        """Remove all but these channels from each expanding block of MobileNetV3."""
+        blocks = expanding_blocks(self.backbone)
+        for block, kept in zip(blocks, channels, strict=True):
+            keep_channels_(block, kept)
+        self.arguments = {**self.arguments, "expansions": [len(kept) for kept in channels]}
 
     def blocks(self) -> tuple[Block, ...]:
         """Return the network's blocks in order.
@@ -195,6 +217,19 @@ def _require_choice(option: str, value: str, choices: Sequence[str]) -> None:
         )
 
 
+def checked_widths(widths: Sequence[int], published: Widths) -> Widths:
+    """Return the widths of a decoder; raise a PTQ4VMError if it can't have them."""
+    # The upper limit keeps a damaged file from asking for all memory.
+    allowed = [range(2, width + 1, 2) for width in published]
+    is_four = isinstance(widths, Sequence) and len(widths) == len(allowed)
+    if not is_four or any(width not in allowed[step] for step, width in enumerate(widths)):
+        raise PTQ4VMError(
+            f"Expected four even widths from 2 up to {list(published)}, got {widths}. Correct them."
+        )
+    width3, width2, width1, width0 = map(int, widths)
+    return width3, width2, width1, width0
+
+
 def _compose(src: Tensor, residual: Tensor, pha: Tensor) -> tuple[Tensor, Tensor]:
     # The network predicts the foreground less the frame, as in arXiv 2012.07810: 0 where they
     # agree.
@@ -203,21 +238,26 @@ def _compose(src: Tensor, residual: Tensor, pha: Tensor) -> tuple[Tensor, Tensor
 
 @register_model("rvm_mobilenetv3")
 def rvm_mobilenetv3(
-    refiner: RefinerName = "deep_guided_filter", downsample_ratio: float = 1.0
+    refiner: RefinerName = "deep_guided_filter",
+    downsample_ratio: float = 1.0,
+    widths: Sequence[int] | None = None,
+    expansions: Sequence[int] | None = None,
 ) -> RobustVideoMatting:
     """Return the network with a MobileNetV3-Large encoder.
 
     See :class:`RobustVideoMatting` for the arguments.
     """
-    return RobustVideoMatting("mobilenetv3", refiner, downsample_ratio)
+    return RobustVideoMatting("mobilenetv3", refiner, downsample_ratio, widths, expansions)
 
 
 @register_model("rvm_resnet50")
 def rvm_resnet50(
-    refiner: RefinerName = "deep_guided_filter", downsample_ratio: float = 1.0
+    refiner: RefinerName = "deep_guided_filter",
+    downsample_ratio: float = 1.0,
+    widths: Sequence[int] | None = None,
 ) -> RobustVideoMatting:
     """Return the network with a ResNet-50 encoder.
 
     See :class:`RobustVideoMatting` for the arguments.
     """
-    return RobustVideoMatting("resnet50", refiner, downsample_ratio)
+    return RobustVideoMatting("resnet50", refiner, downsample_ratio, widths)

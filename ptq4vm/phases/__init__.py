@@ -2,6 +2,7 @@
 
 * BIQ: ``reconstruction.py`` has the equation and the loss, ``block_reconstruction.py`` the fit.
 * GAC and OFA: ``global_calibration.py`` has the equation and the loss, ``gac.py`` the fit.
+* The slim decoder, before both: ``slimming.py`` has the method, ``slim.py`` the fit.
 
 What is learned is in ``layers.py`` and ``weights.py`` of :mod:`ptq4vm.quantizers`. What holds for
 all phases:
@@ -21,6 +22,8 @@ from ptq4vm.phases.block_reconstruction import (
 )
 from ptq4vm.phases.gac import GACModule, GACSettings
 from ptq4vm.phases.scoring import MattingModule
+from ptq4vm.phases.slim import SlimModule
+from ptq4vm.settings.slim import SlimSettings
 
 __all__ = [
     "BlockReconstructionModule",
@@ -29,4 +32,6 @@ __all__ = [
     "GACSettings",
     "MattingModule",
     "PTQPhase",
+    "SlimModule",
+    "SlimSettings",
 ]

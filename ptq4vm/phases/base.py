@@ -22,9 +22,17 @@ from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, fold_batch_norm_, require_calibrated, save_quantized
 from ptq4vm.graph.loading import snap_weights_
 from ptq4vm.metrics import Scoring, matting_metrics
+from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.checkpoints import CONTRACT, FORMAT_VERSION, reached, require_contract
+from ptq4vm.phases.checkpoints import (
+    CONTRACT,
+    FORMAT_VERSION,
+    describe_resumption,
+    reached,
+    require_contract,
+    require_shapes,
+)
 from ptq4vm.phases.contract import plain, trainer_contract
 from ptq4vm.phases.scoring import MattingModule
 from ptq4vm.phases.stops import LastValidation, RefuseUnfinished
@@ -45,7 +53,7 @@ class PTQPhase(MattingModule):
 
     Args:
         network: quantizable network to learn.
-        qconfig: quantization configuration.
+        qconfig: quantization configuration; None if the network stays float.
         teacher: float network.
         settings: settings of the phase, a dataclass; part of the resume contract.
         output: quantized checkpoint to write; None for Lightning's own checkpoints only.
@@ -55,7 +63,7 @@ class PTQPhase(MattingModule):
     def __init__(
         self,
         network: MattingModel,
-        qconfig: QConfig,
+        qconfig: QConfig | None,
         teacher: MattingModel,
         settings: FlowSettings,
         output: Path | None,
@@ -101,6 +109,13 @@ class PTQPhase(MattingModule):
     """Names of the metrics that a fit logs, besides those of validation."""
     keeps_sequences = False
     """True if training batches consist only of indices of calibration sequences."""
+    output_name = FINAL_CHECKPOINT
+    """Name of the model that a fit writes, if it is given no ``output``."""
+
+    @property
+    def bits(self) -> str:
+        """Bits of the network, such as ``W8A8``."""
+        return "W32A32" if self.qconfig is None else self.qconfig.bits
 
     @property
     def epochs(self) -> int | None:
@@ -188,24 +203,8 @@ class PTQPhase(MattingModule):
             return None
         content = trainer.strategy.load_checkpoint(checkpoint, weights_only=True)
         self._require_same(content, checkpoint, trainer, data, stage)
-        epoch, batch = reached(content)
-        place = f"{self.epoch_is} {epoch}, batch {batch}, step {content.get('global_step')}"
-        if stage != "fit":
-            return f"weights of {checkpoint} ({place})"
-        epochs = max_epochs(trainer)
-        planned = content.get(CONTRACT, {}).get("max_epochs", epochs)  # early releases have none
-        if 0 <= epochs < epoch:
-            raise PTQ4VMError(
-                f"{checkpoint} already has {epoch} epochs, max_epochs is {epochs}. "
-                "Set --trainer.max_epochs higher to train longer."
-            )
-        line = f"fit goes on from {checkpoint}: {place}"
-        if epochs != planned:
-            line += (
-                f". max_epochs is {epochs} instead of {planned}, and the learning rate decays over "
-                "the new number from here on."
-            )
-        return line
+        epochs = max_epochs(trainer) if stage == "fit" else None
+        return describe_resumption(content, checkpoint, self.epoch_is, epochs)
 
     def setup(self, stage: str) -> None:
         """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
@@ -250,6 +249,20 @@ class PTQPhase(MattingModule):
         for grad, part in zip(gradients, parts, strict=True):
             grad.copy_(part.view_as(grad))
 
+    def configure_gradient_clipping(
+        self,
+        optimizer: Any,
+        gradient_clip_val: float | None = None,
+        gradient_clip_algorithm: str | None = None,
+    ) -> None:
+        """Scale the gradients down to the setting ``max_grad_norm``, if the phase has one.
+
+        The trainer's ``gradient_clip_val`` and ``gradient_clip_algorithm`` take precedence.
+        """
+        if gradient_clip_val is None:
+            gradient_clip_val = getattr(self.settings, "max_grad_norm", None)
+        self.clip_gradients(optimizer, gradient_clip_val, gradient_clip_algorithm)
+
     def teardown(self, stage: str) -> None:
         """Restore gradient synchronization."""
         self._fit.close()
@@ -281,7 +294,7 @@ class PTQPhase(MattingModule):
         contract = {
             "phase": type(self).__name__,
             "float_network": self._teacher_key,
-            "qconfig": self.qconfig.to_dict(),
+            "qconfig": {} if self.qconfig is None else self.qconfig.to_dict(),
             **settings,
         }
         if own_settings := self._own_settings():
@@ -339,13 +352,7 @@ class PTQPhase(MattingModule):
             initial=initial,
             learned=[name for name, value in self.named_parameters() if value.requires_grad],
         )
-        differing = _shapes(checkpoint["state_dict"]) ^ _shapes(initial)
-        wrong = sorted(name for name, _ in differing)
-        if wrong:
-            raise PTQ4VMError(
-                f"{path} doesn't fit this {type(self).__name__}: tensors are missing, left over or "
-                f"of another shape ({', '.join(wrong[:5])}). Use the configuration of its fit."
-            )
+        require_shapes(checkpoint, initial, path, type(self).__name__)
 
     # ---- scores, next to the float network's -----------------------------------------------------
 
@@ -390,7 +397,3 @@ class PTQPhase(MattingModule):
 def _global_seed(default: int) -> int:
     """Return the seed that ``lightning.seed_everything`` has set."""
     return int(os.environ.get("PL_GLOBAL_SEED", default))
-
-
-def _shapes(state: Mapping[str, Any]) -> set[tuple[str, Any]]:
-    return {(str(name), getattr(value, "shape", None)) for name, value in state.items()}

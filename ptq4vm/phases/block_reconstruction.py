@@ -18,7 +18,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
 from ptq4vm.graph.float_model import describe_float_model
 from ptq4vm.metrics import Scoring
-from ptq4vm.models import float_network
+from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.checkpoints import reached
@@ -30,6 +30,7 @@ from ptq4vm.phases.reconstruction import (
     harden,
     prepare_layers,
 )
+from ptq4vm.phases.starts import latest_slim, load_slim_of
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import BlockReconstructionSettings
@@ -59,6 +60,9 @@ class BlockReconstructionModule(PTQPhase):
         scoring: ``float`` or ``png8`` metrics.
         target: runtime that is to run the result as integers, as in ``quantize``: it sets the
             options of ``qconfig`` that it needs. By default ``qconfig`` is unchanged.
+        slim: model of a :class:`SlimModule`, which is quantized instead of the float network; of a
+            folder, the newest in it. Its blocks are the targets, since the float network's have
+            other channels. Scores are against the float network.
         settings: fields of :class:`BlockReconstructionSettings`.
 
     Raises:
@@ -89,6 +93,7 @@ class BlockReconstructionModule(PTQPhase):
         output: Path | None = None,
         scoring: Scoring = "float",
         target: TargetName | None = None,
+        slim: Path | None = None,
         **settings: Any,
     ) -> None:
         options = BlockReconstructionSettings(**settings)
@@ -99,7 +104,9 @@ class BlockReconstructionModule(PTQPhase):
         options.require_placement(qconfig)
         find_rounding(options.rounding)  # a mistake in the user's file is told before any work
         teacher = float_network(network, weights, downsample_ratio)
-        quantized = quantize_network(teacher, qconfig)
+        slim = None if slim is None else latest_slim(slim)
+        start = teacher if slim is None else load_slim_of(teacher, slim)
+        quantized = quantize_network(start, qconfig)
         origin = describe_float_model(teacher, weights if isinstance(network, str) else None)
         quantized.float_model = origin
         super().__init__(quantized, qconfig, teacher, options, output, scoring)
@@ -109,7 +116,11 @@ class BlockReconstructionModule(PTQPhase):
             downsample_ratio=teacher.downsample_ratio,
             qconfig=qconfig.to_dict(),
             target=target,
+            slim=slim,
         )
+        self.slim = slim
+        """The file of the slim model, if one is quantized."""
+        self._slim_model = [] if slim is None else [start]  # in a list, as the teacher
         self.blocks = partition(self.network)
         layers = quantized_layers(self.network)
         self.layers: dict[str, dict[str, QuantizedLayer]] = {}
@@ -151,6 +162,12 @@ class BlockReconstructionModule(PTQPhase):
             compare=self.losses,
         )
 
+    def contract(self, *args: Any) -> dict[str, Any]:  # noqa: D102
+        contract = super().contract(*args)
+        if self._slim_model:
+            contract["slim"] = weights_checksum(self._slim_model[0])
+        return contract
+
     def losses(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> dict[str, Tensor]:
         """Return the terms of a block's reconstruction loss by name, (); a subclass can add some.
 
@@ -182,10 +199,11 @@ class BlockReconstructionModule(PTQPhase):
         share = distributed.share(range(len(clips)))
         store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
         layers = {block.name: self._layers(block) for block in self.blocks}
+        float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
         self._walk = BlockWalk(
             store,
             self.network,
-            self.teacher,
+            float_twin,
             layers,
             batch_size=self.calibration.batch_size,
             float_sequences=None if self.learns else _SCORED_SEQUENCES,

@@ -1,5 +1,6 @@
 """Lightning callbacks: mattes, progress, logging and interruption."""
 
+import math
 import os
 import signal
 import threading
@@ -19,7 +20,7 @@ from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger, Wand
 
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
-from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.video import open_writer
@@ -82,6 +83,11 @@ BLOCKWISE_WORK = 3.0
 """Time of a frame in block reconstruction, relative to global calibration; measured on a CPU."""
 
 
+def crop_work(crop: int, size: tuple[int, int]) -> float:
+    """Return the time of a crop of the slim decoder, relative to a frame of global calibration."""
+    return min(1.0, crop**2 / math.prod(size)) / 2
+
+
 class WorkProgress(L.Callback):
     """Progress in frames of global calibration, a unit that adds up over phases.
 
@@ -110,7 +116,10 @@ class WorkProgress(L.Callback):
         batch: Any,
         batch_idx: int,
     ) -> None:
-        if not isinstance(pl_module, BlockReconstructionModule):
+        if isinstance(pl_module, SlimModule):
+            frames = len(batch) * pl_module.calibration.seq_length
+            self.advance(frames * crop_work(pl_module.settings.crop, pl_module.calibration.size))
+        elif not isinstance(pl_module, BlockReconstructionModule):
             self.advance(batch.src.shape[0] * batch.src.shape[1])
         elif pl_module.learns:
             frames = len(batch) * pl_module.calibration.seq_length
@@ -249,7 +258,7 @@ class ResultLog(L.Callback):
         if stage != "fit" or not isinstance(pl_module, PTQPhase) or not trainer.is_global_zero:
             return
         if pl_module.output is not None and Path(pl_module.output).is_file():
-            _log_model(trainer.loggers, Path(pl_module.output), pl_module.qconfig.bits)
+            _log_model(trainer.loggers, Path(pl_module.output), pl_module.bits)
 
     def on_run_end(
         self,

@@ -126,6 +126,56 @@ def require_contract(
         )
 
 
+def require_shapes(
+    checkpoint: Mapping[str, Any], initial: Mapping[str, Any], path: str | Path | None, phase: str
+) -> None:
+    """Raise a PTQ4VMError unless a checkpoint has the tensors of a phase's initial state."""
+    differing = _shapes(checkpoint["state_dict"]) ^ _shapes(initial)
+    wrong = sorted(name for name, _ in differing)
+    if wrong:
+        raise PTQ4VMError(
+            f"{path} doesn't fit this {phase}: tensors are missing, left over or of another shape "
+            f"({', '.join(wrong[:5])}). Use the configuration of its fit."
+        )
+
+
+def _shapes(state: Mapping[str, Any]) -> set[tuple[str, Any]]:
+    return {(str(name), getattr(value, "shape", None)) for name, value in state.items()}
+
+
+def describe_resumption(
+    checkpoint: Mapping[str, Any], path: str | Path, epoch_is: str, epochs: int | None
+) -> str:
+    """Return a log line on the point from which a checkpoint is resumed.
+
+    Args:
+        checkpoint: content of the checkpoint.
+        path: its path.
+        epoch_is: name of the unit learned in an epoch.
+        epochs: epochs of the resumed fit; None if the checkpoint is only evaluated.
+
+    Raises:
+        PTQ4VMError: the checkpoint has more epochs.
+    """
+    epoch, batch = reached(checkpoint)
+    place = f"{epoch_is} {epoch}, batch {batch}, step {checkpoint.get('global_step')}"
+    if epochs is None:
+        return f"weights of {path} ({place})"
+    planned = checkpoint.get(CONTRACT, {}).get("max_epochs", epochs)  # early releases have none
+    if 0 <= epochs < epoch:
+        raise PTQ4VMError(
+            f"{path} already has {epoch} epochs, max_epochs is {epochs}. "
+            "Set --trainer.max_epochs higher to train longer."
+        )
+    line = f"fit goes on from {path}: {place}"
+    if epochs != planned:
+        line += (
+            f". max_epochs is {epochs} instead of {planned}, and the learning rate decays over "
+            "the new number from here on."
+        )
+    return line
+
+
 def reached(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
     """Return the epoch at which a fit resumes, and the number of its finished batches.
 

@@ -17,6 +17,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_quantized, quantized_layers, run_blocks
+from ptq4vm.graph.blocks import restart_state
 from ptq4vm.graph.float_model import describe_float_model, find_weights
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
@@ -172,20 +173,6 @@ class GACModule(PTQPhase):
         self.averaging = WeightAveraging(use_buffers=False, multi_avg_fn=average)
         return [*callbacks, self.averaging]
 
-    def configure_gradient_clipping(
-        self,
-        optimizer: Any,
-        gradient_clip_val: float | None = None,
-        gradient_clip_algorithm: str | None = None,
-    ) -> None:
-        """Scale the gradients down to ``max_grad_norm``, so no single clip moves scales far.
-
-        The trainer's ``gradient_clip_val`` and ``gradient_clip_algorithm`` take precedence.
-        """
-        if gradient_clip_val is None:
-            gradient_clip_val = self.settings.max_grad_norm
-        self.clip_gradients(optimizer, gradient_clip_val, gradient_clip_algorithm)
-
     @cached_property
     def _targets(self) -> Teacher:
         return make_teacher(self.teacher)
@@ -198,6 +185,10 @@ class GACModule(PTQPhase):
         process_seed = derive_seed(self.seed, distributed.rank())
         step_seed = derive_seed(process_seed, self.global_step)
         window = draw_window(batch, self.settings.window, step_seed)
+        relearned = self.network.relearned
+        first_state = restart_state(self.network, relearned, window.first_state, window.src)
+        float_state = restart_state(self.teacher, relearned, window.first_state, window.src)
+        window = window._replace(first_state=float_state)
         # Fixed weights need no quantization, and so no cache.
         learning = quantized_layers(self.network).values() if self.settings.weight_lr > 0 else ()
         with cached_weights(learning):
@@ -205,7 +196,7 @@ class GACModule(PTQPhase):
             values, states = run_blocks(
                 self.network.blocks(),
                 frames,
-                window.first_state,
+                first_state,
                 recompute=not learning and needs_much_memory(window.src),
             )
             terms = self.losses(values, states, window)

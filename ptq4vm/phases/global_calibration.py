@@ -15,6 +15,7 @@ import torch
 from torch import Generator, Tensor
 
 from ptq4vm.graph import quantized_layers, run_blocks
+from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
 from ptq4vm.quantizers import clamp_ste
@@ -42,6 +43,7 @@ def begin_global_calibration(
         learn_codes: learn the weights' codes too.
         scale_bias: γ scales the bias too.
     """
+    slim = slim_layers(network, teacher)
     for name, layer in quantized_layers(network).items():
         layer.start_affine(per_channel=per_channel, scale_bias=scale_bias)
         # A loaded checkpoint is frozen throughout.
@@ -49,8 +51,9 @@ def begin_global_calibration(
             quantizer.log_scale.requires_grad_(True)
             quantizer.offset.requires_grad_(quantizer.spec.grid == "affine")
         if learn_codes:
-            floats = teacher.get_submodule(name).weight
-            layer.weight_quantizer.start_latent(layer.weight, layer.scaled_like(floats))  # type: ignore[arg-type]
+            floats = teacher.get_parameter(f"{name}.weight")
+            scaled = None if name in slim else layer.scaled_like(floats)
+            layer.weight_quantizer.start_latent(layer.weight, scaled)
 
 
 def end_global_calibration(network: MattingModel) -> None:
@@ -179,7 +182,8 @@ def loss_terms(
     if settings.state_weight > 0 and states:
         errors = []
         for state, target_state in zip(states, target_states, strict=True):
-            errors.append((state - target_state).abs().mean())
+            if state.shape == target_state.shape:  # a slim decoder has other channels
+                errors.append((state - target_state).abs().mean())
         terms["state"] = settings.state_weight * torch.stack(errors).sum()
     if settings.feature_weight > 0:
         terms["feature"] = settings.feature_weight * feature_loss(values, targets)

@@ -85,11 +85,12 @@ def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) ->
     """Compute the squared error of feature maps relative to each frame's variance, averaged.
 
     Feature maps are the block outputs (B, T, C, h, w) with more than 4 channels; pictures and
-    mattes are left out. Without feature maps, as in a network of one block, the loss is 0.
+    mattes are left out, and the narrower maps of a slim decoder. Without feature maps, as in a
+    network of one block, the loss is 0.
     """
     errors = []
     for name, target in targets.items():
-        if target.shape[2] > _MATTE_CHANNELS:
+        if target.shape[2] > _MATTE_CHANNELS and values[name].shape == target.shape:
             # E[x²] - E[x]², of all channels of a frame together. Flat maps would divide by 0.
             variance = _energy(target) - target.mean((2, 3, 4)).square()
             error = _energy(values[name] - target)

@@ -1,4 +1,4 @@
-"""The quantized checkpoint from which global calibration starts, in folders of fits."""
+"""The model from which a phase starts, in folders of fits."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -6,7 +6,10 @@ from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized
+from ptq4vm.graph.slim_checkpoint import load_slim
+from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models import weights_checksum
+from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.checkpoints import CONTRACT
 
 Places = str | Path | Sequence[str | Path]
@@ -45,6 +48,38 @@ def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
         if start == weights_checksum(load_quantized(path)[0]):
             return path
     return None
+
+
+def latest_slim(path: str | Path) -> Path:
+    """Return the full path of a slim model; of a folder of fits, the newest in it.
+
+    Raises:
+        PTQ4VMError: there is none.
+    """
+    path = Path(path).resolve()
+    files = [path] if path.is_file() else list(path.rglob(SLIM_CHECKPOINT))
+    if not files:
+        raise PTQ4VMError(
+            f"No slim model in {path}. Run fit/slim.yaml first, or correct --model.slim."
+        )
+    return max(files, key=lambda file: file.stat().st_mtime)
+
+
+def load_slim_of(teacher: MattingModel, path: Path) -> MattingModel:
+    """Load a slim model, at the downsample ratio of its float network.
+
+    Raises:
+        PTQ4VMError: it can't be read, or has learned from another network.
+    """
+    slim = load_slim(path)
+    origin = slim.float_model or {}
+    if origin.get("checksum") != weights_checksum(teacher):
+        raise PTQ4VMError(
+            f"{path} has learned from {slim.name} with the weights {origin.get('weights')}, not "
+            "from this float network. Set --model.network and --model.weights to those."
+        )
+    slim.downsample_ratio = teacher.downsample_ratio
+    return slim
 
 
 def _list_checkpoints(places: Places) -> list[Path]:

@@ -8,7 +8,7 @@ import lightning.pytorch as L
 
 from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.graph import FINAL_CHECKPOINT, bits_label, network_cost, read_header
+from ptq4vm.graph import bits_label, network_cost, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
@@ -58,7 +58,7 @@ class FitRecord(L.Callback):
             return
         self.folder = distributed.ask_main(lambda: self.folder or claim_folder(trainer))
         if pl_module.output is None:
-            pl_module.output = Path(self.folder, FINAL_CHECKPOINT)
+            pl_module.output = Path(self.folder, pl_module.output_name)
 
     def on_fit_start(self, trainer: L.Trainer, pl_module: Any) -> None:
         """Write the settings."""
@@ -118,7 +118,7 @@ def begin_fit_record(
         "network": phase.network.name,
         "weights": None,
         "downsample_ratio": phase.network.downsample_ratio,
-        "bits": [phase.qconfig.bits],
+        "bits": [phase.bits],
         "qconfig": qconfig,
         "rows": {_ROW: {"title": _title(phase, trainer)}},
         "data": {**clips, "seed": seed},
@@ -171,15 +171,16 @@ def end_fit_record(
         method=FLOAT,
     )
     cost = network_cost(phase.network, height, width)
+    qconfig = phase.qconfig
     row = ResultRow(
         name=_title(phase, trainer),
-        bits=bits_label(phase.qconfig, cost),
-        placement=phase.qconfig.placement,
+        bits=phase.bits if qconfig is None else bits_label(qconfig, cost),
+        placement="" if qconfig is None else qconfig.placement,
         metrics=truth_metrics(own_values),
         cost=Cost.of(cost),
         fidelity=fidelity_of(own_values),
         method=_ROW,
-        plan=phase.qconfig.bits,
+        plan=phase.bits,
     )
     write_metrics(folder / METRICS, [float_row, row], {"scoring": phase.scoring})
     _record_model(folder, phase, trainer)
@@ -187,7 +188,9 @@ def end_fit_record(
 
 def _record_model(folder: Path, phase: PTQPhase, trainer: L.Trainer) -> None:
     """Mark the fit as finished, with the provenance of its model."""
-    made = read_header(phase.output)["made"] if phase.writes(trainer) and phase.output else None
+    made = None
+    if phase.writes(trainer) and phase.output and phase.qconfig is not None:
+        made = read_header(phase.output)["made"]
     record_finish(folder, {"made": made})
 
 

@@ -42,7 +42,7 @@ _TRAINER_DEFAULTS = {
 """Options of a run's trainer that change its models, with Lightning's defaults."""
 
 
-def describe_trainer(options: Mapping[str, Any]) -> dict[str, Any]:
+def _describe_trainer(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the group ``trainer`` of a run's settings; nothing if it has only defaults."""
     given = {name: options[name] for name in _TRAINER_DEFAULTS if options.get(name) is not None}
     changed = {name: value for name, value in given.items() if value != _TRAINER_DEFAULTS[name]}
@@ -55,6 +55,7 @@ def describe_run(
     downsample_ratio: float,
     settings: QuantizeSettings,
     data: VideoMattingDataModule,
+    trainer: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Return all settings that decide a run's result, as ``settings.json`` has them.
 
@@ -64,9 +65,11 @@ def describe_run(
         downsample_ratio: fraction of the frame's size at which the network's body works.
         settings: settings of the run.
         data: calibration and evaluation clips.
+        trainer: options of Lightning's Trainer.
     """
     origin = {"network": name, "weights": weights, "downsample_ratio": downsample_ratio}
     described = {**origin, **settings.plain(), "data": data.settings()}
+    described |= _describe_trainer(trainer or {})
     return {"format_version": FORMAT_VERSION, **as_json(described)}
 
 
@@ -114,7 +117,8 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
         stored = _read_settings(folder)
         if not stored:
             return None
-        if all(stored.get(name) == settings.get(name) for name in (*settings, "trainer")):
+        names = (*settings, "trainer", "slim_steps")  # the last two are left out if unused
+        if all(stored.get(name) == settings.get(name) for name in names):
             return folder
     return None
 
@@ -175,7 +179,7 @@ def _read_settings(folder: Path) -> dict[str, Any]:
     if not path.is_file():
         return {}
     # Runs of version 0.1 have their trainer's options in the record alone.
-    trainer = describe_trainer(read_record(folder).get("trainer", {}))
+    trainer = _describe_trainer(read_record(folder).get("trainer", {}))
     return {**trainer, **upgrade("run", read_json(path), path)}
 
 

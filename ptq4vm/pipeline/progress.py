@@ -7,9 +7,10 @@ from pathlib import Path
 from rich.progress import BarColumn, Progress, SpinnerColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from ptq4vm import distributed
+from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.graph import TracedLayer
 from ptq4vm.phases import GACSettings
-from ptq4vm.phases.callbacks import BLOCKWISE_WORK
+from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work
 from ptq4vm.progress import SteadyProgress
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings
@@ -48,6 +49,14 @@ def work_of_methods(settings: QuantizeSettings, sequences: int) -> dict[str, flo
             work = BLOCKWISE_WORK
         work_by_method[name] = work
     return work_by_method
+
+
+def slim_work(settings: QuantizeSettings, data: VideoMattingDataModule) -> float:
+    """Return the work of learning the slim decoder; 0 without one."""
+    if settings.slim_steps == 0:
+        return 0.0
+    crops = settings.scaled(settings.slim_steps) * settings.slim_batch_size
+    return crops * data.seq_length * crop_work(settings.slim.crop, data.size)
 
 
 class RunProgress:

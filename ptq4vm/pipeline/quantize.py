@@ -1,5 +1,6 @@
 """Quantization job: calibration set, BIQ, GAC, scores, export and report, in a run folder."""
 
+import math
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,12 +16,19 @@ from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
+from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, on_cpu
-from ptq4vm.phases import BlockReconstructionModule, BlockReconstructionSettings, GACModule
+from ptq4vm.phases import (
+    BlockReconstructionModule,
+    BlockReconstructionSettings,
+    GACModule,
+    SlimModule,
+)
+from ptq4vm.phases.slimming import require_slimmable
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
-from ptq4vm.pipeline.folder import choose_folder, claim, describe_run, describe_trainer
+from ptq4vm.pipeline.folder import choose_folder, claim, describe_run
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
@@ -32,6 +40,9 @@ from ptq4vm.reporting.run_folder import read_run, record_end
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
 from ptq4vm.video import require_size
+
+_SLIM_EPOCH = 100
+"""Steps of the slim decoder after which its fit can be resumed."""
 
 
 @quiet_lightning()
@@ -116,8 +127,10 @@ def quantize(
     # Load the float model. On the CPU, where Lightning moves it after scoring.
     teacher = on_cpu(float_network(network, weights, downsample_ratio))
     origin = str(weights) if isinstance(network, str) else None
-    described = describe_run(teacher.name, origin, teacher.downsample_ratio, settings, data)
-    described |= describe_trainer(trainer)
+    if settings.slim_steps:
+        require_slimmable(teacher, settings.slim)
+    ratio = teacher.downsample_ratio
+    described = describe_run(teacher.name, origin, ratio, settings, data, trainer)
     plans = settings.run_plans()
     run = Run(output, data, trainer, settings.scoring)
     threads = torch.get_num_threads()
@@ -150,6 +163,9 @@ def quantize(
         # Quantize by BIQ, then GAC, and score each model.
         rows = [run.score(run.folder / "float.json", "float", teacher)]
         noise = run.score_noise(teacher)
+        start_model = _float_arguments(teacher, origin)
+        if settings.slim_steps:
+            start_model["slim"] = _learn_slim_decoder(run, start_model, settings)
         for bits, plan in plans.items():
             folder = run.folder / bits.lower()
             for key, method in settings.methods.items():
@@ -158,7 +174,7 @@ def quantize(
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
                 elif start is None:
-                    _reconstruct_blocks(run, teacher, origin, settings, method, qconfig, path)
+                    _reconstruct_blocks(run, start_model, settings, method, qconfig, path)
                 else:
                     _calibrate_globally(run, origin or teacher, settings, method, start, path)
                 quantized = run.load(path, start, qconfig)
@@ -232,10 +248,28 @@ def _choose_bits(run: Run, teacher: MattingModel, plan: QConfig, budget: float) 
     return replace(plan, layer_bits={**choose_bits(sensitivity, budget=budget), **plan.layer_bits})
 
 
+def _float_arguments(teacher: MattingModel, weights: str | None) -> dict[str, Any]:
+    """Return the arguments that give a phase the float model."""
+    # By name where there is one, so that checkpoint and configuration name the float weights.
+    if weights is None:
+        return {"network": teacher}
+    ratio = teacher.downsample_ratio
+    return {"network": teacher.name, "weights": weights, "downsample_ratio": ratio}
+
+
+def _learn_slim_decoder(run: Run, network: dict[str, Any], settings: QuantizeSettings) -> Path:
+    """Learn a slim decoder for the float model; return the file of the slim model."""
+    output = run.folder / "w32a32" / SLIM_CHECKPOINT
+    slim = partial(SlimModule, **network, output=output, **vars(settings.slim))
+    steps = settings.scaled(settings.slim_steps)
+    epochs = math.ceil(steps / _SLIM_EPOCH)
+    run.fit(output, "slim decoder", slim, settings.slim_batch_size, steps // epochs, epochs)
+    return output
+
+
 def _reconstruct_blocks(
     run: Run,
-    teacher: MattingModel,
-    weights: str | None,
+    network: dict[str, Any],
     settings: QuantizeSettings,
     method: Method,
     qconfig: QConfig,
@@ -243,11 +277,6 @@ def _reconstruct_blocks(
 ) -> None:
     """BIQ: quantize the float model block by block, and write the checkpoint."""
     options = cast(BlockReconstructionSettings, settings.options(method))
-    # By name where there is one, so that checkpoint and configuration name the float weights.
-    network: dict[str, Any] = {"network": teacher}
-    if weights is not None:
-        ratio = teacher.downsample_ratio
-        network = {"network": teacher.name, "weights": weights, "downsample_ratio": ratio}
     biq = partial(
         BlockReconstructionModule, **network, qconfig=qconfig, output=output, **vars(options)
     )

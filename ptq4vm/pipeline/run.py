@@ -34,6 +34,7 @@ from ptq4vm.pipeline.progress import (
     EXPORT_IN_FRAMES,
     WORK_IN_FRAMES,
     RunProgress,
+    slim_work,
     time_shares,
     work_of_methods,
 )
@@ -70,7 +71,7 @@ class Run:
         self._shares: dict[str, float] = {}
         self._size = (0, 0)
         self._fit_work: dict[str, float] = {}
-        self._scoring_work = 0.0
+        self._slim_work = self._scoring_work = 0.0
         self._scored_frame = 1.0
 
     def use(self, folder: Path) -> None:
@@ -154,8 +155,9 @@ class Run:
         frames = self.data.num_sequences * self.data.seq_length
         work_per_frame = work_of_methods(settings, self.data.num_sequences)
         self._fit_work = {method: frames * work for method, work in work_per_frame.items()}
+        self._slim_work = slim_work(settings, self.data)
         num_bits = len(settings.bits)
-        fits = num_bits * sum(self._fit_work.values())
+        fits = self._slim_work + num_bits * sum(self._fit_work.values())
         # The float model is scored twice, on frames with and without camera noise.
         scorings = (num_bits * len(self._fit_work) + 2) * self._scoring_work
         self.progress.restart(fits + scorings)
@@ -227,7 +229,7 @@ class Run:
         title = f"{output.parent.name.upper()}: {title}"
         if distributed.ask_main(output.is_file):
             self.progress.say(f"{title} (done before)")
-            self.progress.advance(self._fit_work[output.stem])
+            self.progress.advance(self._fit_work.get(output.stem, self._slim_work))
             return
         self.progress.say(title)
         L.seed_everything(self.data.seed, verbose=False)

@@ -269,21 +269,21 @@ class WeightQuantizer(nn.Module):
             fresh_rounding = self.rounding.from_float(weight, self.grid, **arguments)
             self.rounding.load_state_dict(fresh_rounding.state_dict())
 
-    def start_latent(self, weight: Tensor, floats: Tensor) -> None:
+    def start_latent(self, weight: Tensor, floats: Tensor | None) -> None:
         """Learn the codes of a fixed weight.
 
         Args:
             weight: on its grid.
             floats: the float network's weight, same shape: decides how near to its neighbours each
-                latent begins. Where the γ that the scale has absorbed are not known, as in some
-                checkpoints of earlier versions, each begins at its code.
+                latent begins. Each begins at its code if this is None, or if the γ that the scale
+                has absorbed are not known, as in some checkpoints of earlier versions.
 
         Raises:
             RuntimeError: the weight is not fixed.
         """
         if not self.fixed:
             raise RuntimeError("fix_ must come before start_latent")
-        reference = self.reference(floats)
+        reference = None if floats is None else self.reference(floats)
         reference = weight if reference is None else reference
         self.rounding = LearnedCodes(weight, reference, self.grid)
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.graph import block_layers, fold_batch_norm_, partition, quantized_layers, trace
+from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.graph.trace import example_frame
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedLayer
@@ -103,10 +104,12 @@ def measure_signal(teacher: MattingModel, network: MattingModel, src: Tensor) ->
 
     Returns:
         Signal-to-quantization-noise ratios by layer name; None for layers whose scale is not known,
-        as in some checkpoints of earlier versions.
+        as in some checkpoints of earlier versions, and for the narrower ones of a slim model.
     """
     twin = fold_batch_norm_(copy.deepcopy(teacher))
+    slim = slim_layers(network, teacher)
     layers = quantized_layers(network)
+    layers = {name: layer for name, layer in layers.items() if name not in slim}
     twin_state = twin.initial_state(src[:1])
     state = network.initial_state(src[:1])
     signal_power = dict.fromkeys(layers, 0.0)
@@ -123,7 +126,7 @@ def measure_signal(teacher: MattingModel, network: MattingModel, src: Tensor) ->
                 signal_power[name] += float(signal.double().square().sum())
                 noise_power[name] += float((output - signal).double().square().sum())
 
-    ratios = {}
+    ratios = dict.fromkeys(slim, Signal(None, None))
     for name, layer in layers.items():
         weight: Tensor = twin.get_submodule(name).weight  # type: ignore[assignment]
         # Scales of the input and by γ are in the weight on purpose: they are no noise.

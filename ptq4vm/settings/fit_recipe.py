@@ -5,7 +5,7 @@ from typing import Any, Literal
 from ptq4vm.recipes import find_configuration, read_recipe
 from ptq4vm.settings.qconfig import parse_bits
 
-Phase = Literal["block_reconstruction", "gac"]
+Phase = Literal["slim", "block_reconstruction", "gac"]
 
 
 def phase_defaults(recipe: str, phase: Phase, bits: str) -> dict[str, Any]:
@@ -29,6 +29,8 @@ def phase_defaults(recipe: str, phase: Phase, bits: str) -> dict[str, Any]:
 
 def choose_recipe(phase: Phase, bits: str) -> str:
     """Return the recipe whose settings suit a phase at these bits."""
+    if phase == "slim":
+        return "fast"
     weight_bits, activation_bits = parse_bits(bits)
     if activation_bits < 6:
         return "w4a4"

@@ -13,6 +13,7 @@ from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings, req
 from ptq4vm.settings.published import METHODS
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
 from ptq4vm.settings.scoring import Scoring
+from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.settings.targets import find_target
 
 Settings = TypeVar("Settings")
@@ -119,6 +120,14 @@ def check_rows(rows: Mapping[str, Method]) -> dict[str, Method]:
 
 
 _NO_CHANGES = Method("")
+_LEAST = {
+    "block_steps": 1,
+    "block_batch_size": 1,
+    "gac_epochs": 1,
+    "gac_batch_size": 1,
+    "slim_steps": 0,
+    "slim_batch_size": 1,
+}
 
 
 @dataclass(frozen=True)
@@ -145,9 +154,13 @@ class QuantizeSettings:
         block_batch_size: sequences per step of block reconstruction.
         gac_epochs: passes over the calibration set in global calibration.
         gac_batch_size: sequences per step of global calibration.
-        scale: share of the last four counts that is run, each at least 1, such as ``1/100``, to try
-            the published lengths where they take too long.
+        scale: share of these steps, batch sizes and epochs that is run, each at least 1, such as
+            ``1/100``, to try the published lengths where they take too long.
         scoring: ``float``, or ``png8`` to truncate mattes to 8 bits.
+        slim: settings of :class:`SlimModule`.
+        slim_steps: steps in which RVM learns a slim decoder before it is quantized; 0 keeps its
+            decoder. ``scale`` applies.
+        slim_batch_size: crops per step of the slim decoder.
 
     Raises:
         PTQ4VMError: a setting is out of range, or contradicts another.
@@ -172,17 +185,22 @@ class QuantizeSettings:
     gac_batch_size: int = 1
     scale: float | str = 1.0
     scoring: Scoring = "float"
+    slim: SlimSettings = SlimSettings()  # noqa: RUF009
+    slim_steps: int = 0
+    slim_batch_size: int = 4
 
     def __post_init__(self) -> None:
-        for name in ("qconfig", "block_reconstruction", "gac"):
+        for name in ("qconfig", "block_reconstruction", "gac", "slim"):
             value, kind = getattr(self, name), type(getattr(QuantizeSettings, name))
             if not isinstance(value, kind):
                 raise PTQ4VMError(f"Expected {name} to be {kind.__name__}, got {value!r}.")
         object.__setattr__(self, "bits", _canonical(self.bits))
         check_fields(self)
-        for name in ("block_steps", "block_batch_size", "gac_epochs", "gac_batch_size"):
-            if (count := getattr(self, name)) < 1:
-                raise PTQ4VMError(f"Expected {name} of at least 1, got {count}. Raise it.")
+        for name, least in _LEAST.items():
+            if (count := getattr(self, name)) < least:
+                raise PTQ4VMError(f"Expected {name} of at least {least}, got {count}. Raise it.")
+        if self.slim_steps == 0 and self.slim != SlimSettings():
+            raise PTQ4VMError("Settings in slim have no effect without slim_steps. Try 2000.")
         self.scaled(1)
         require_budget(self.auto_budget)
         self._check_bits()
@@ -258,7 +276,10 @@ class QuantizeSettings:
         """Return all settings as dictionaries and plain values, with the methods."""
         budget = self.auto_budget if AUTO in self.bits else None
         rows = {key: self._plain_method(method) for key, method in self.methods.items()}
-        return {**asdict(self), "budget": budget, "rows": rows}
+        plain = {**asdict(self), "budget": budget, "rows": rows}
+        if self.slim_steps == 0:  # so that runs without these settings count as the same
+            del plain["slim"], plain["slim_steps"], plain["slim_batch_size"]
+        return plain
 
     def _plain_method(self, method: Method) -> dict[str, Any]:
         """Return a method as a dictionary, with the settings of a published one as options."""

@@ -21,7 +21,9 @@ REPEATED = {
 }  # fmt: skip
 """Recipes whose phases others have too: with other bits or lengths, or among more rows."""
 
-FITS = sorted(path.stem for path in (CONFIGS / "fit").glob("*.yaml") if path.stem != "gac")
+OTHERS = ("base", "fast", "slim")
+"""Files that the tiny network can't run: the base of others, and those in test_slim.py."""
+FITS = sorted({path.stem for path in (CONFIGS / "fit").glob("*.yaml")} - {"gac", *OTHERS})
 
 
 class _Done(Exception):
@@ -61,7 +63,7 @@ def data(folder, **more):
         pytest.param(path, marks=pytest.mark.stress if path.stem in REPEATED else ())
         for room in ("quantize", "paper")
         for path in sorted((CONFIGS / room).glob("*.yaml"))
-        if path.stem != "base"
+        if path.stem not in OTHERS
     ],
     ids=lambda path: f"{path.parent.stem}-{path.stem}",
 )

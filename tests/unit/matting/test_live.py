@@ -14,6 +14,7 @@ from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting import live, matte_live
 from ptq4vm.matting.outputs import blurred_background
+from ptq4vm.models import create_model
 from ptq4vm.video.camera import Camera
 
 
@@ -57,6 +58,16 @@ def test_a_fixed_working_size(model, video, shown):
     matte_live(model, str(video), background="blur", working_size=26)
     assert len(shown) == 7
     assert {*model.network.ratios} == {26 / 65}
+
+
+@pytest.mark.slow
+def test_a_model_that_is_exported_on_first_use_adapts_its_size(video, shown, monkeypatch, tmp_path):
+    monkeypatch.setenv("PTQ4VM_CACHE", str(tmp_path))
+    steady = MagicMock(wraps=live.SteadyModel)
+    monkeypatch.setattr(live, "SteadyModel", steady)
+    matte_live(create_model("rvm_mobilenetv3"), str(video))
+    steady.assert_called_once()
+    assert len(shown) == 7
 
 
 def test_what_runs_is_reported(model, video, shown):

@@ -1,0 +1,191 @@
+"""The slim decoder as a Lightning fit; ``slimming.py`` has the method."""
+
+import copy
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Generator, Tensor
+
+from ptq4vm import distributed
+from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.data.sources import derive_seed
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import SequenceStore, fold_batch_norm_
+from ptq4vm.graph.float_model import describe_float_model
+from ptq4vm.graph.slim_checkpoint import save_slim
+from ptq4vm.metrics import Scoring
+from ptq4vm.model_files import SLIM_CHECKPOINT
+from ptq4vm.models import float_network
+from ptq4vm.models.base import MattingModel
+from ptq4vm.models.rvm import RobustVideoMatting
+from ptq4vm.phases import slimming
+from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.losses import cosine, sum_terms
+from ptq4vm.phases.slim_channels import choose_channels, input_moments
+from ptq4vm.settings.slim import SlimSettings
+
+_MEASURED_CROPS = 96
+"""Crops on which each process measures the channels, before some are chosen."""
+_WARM_UP = 15
+"""Steps in which the learning rate rises."""
+
+
+class SlimModule(PTQPhase):
+    """Gives RVM a decoder with fewer channels, which learns the float model's mattes.
+
+    The result is a float model. Pass it to :class:`BlockReconstructionModule` as ``slim``. Each
+    step takes a crop from each of ``batch_size`` sequences of the datamodule.
+
+    Args:
+        network: registry name of an RVM, or the float network itself.
+        weights: ``official``, or a file with the float network's weights.
+        downsample_ratio: the network's body works at this fraction of the frame's size.
+        output: path of the slim model.
+        scoring: ``float`` or ``png8`` metrics.
+        settings: fields of :class:`SlimSettings`.
+
+    Raises:
+        PTQ4VMError: The network isn't RVM, or the widths don't make it slimmer.
+
+    Example:
+        >>> from ptq4vm.phases import SlimModule
+        >>> SlimModule("rvm_mobilenetv3").network.widths
+        (80, 40, 16, 8)
+    """
+
+    network: RobustVideoMatting
+    teacher: RobustVideoMatting
+    settings: SlimSettings
+    logged = ("slim/loss", "slim/teacher", "slim/margin", "slim/fgr", "slim/coherence")
+    keeps_sequences = True
+    output_name = SLIM_CHECKPOINT
+
+    def __init__(
+        self,
+        network: str | MattingModel = "rvm_mobilenetv3",
+        weights: str = "official",
+        downsample_ratio: float = 1.0,
+        output: Path | None = None,
+        scoring: Scoring = "float",
+        **settings: Any,
+    ) -> None:
+        options = SlimSettings(**settings)
+        teacher = float_network(network, weights, downsample_ratio)
+        original = slimming.require_slimmable(copy.deepcopy(teacher), options)
+        fold_batch_norm_(original)
+        slim = slimming.make_slim(original, options)
+        origin = describe_float_model(teacher, weights if isinstance(network, str) else None)
+        slim.float_model = origin
+        super().__init__(slim, None, teacher, options, output, scoring)
+        self.save_settings(
+            network=teacher.name,
+            weights=origin["weights"],
+            downsample_ratio=teacher.downsample_ratio,
+        )
+        self._learned = slim.relearned
+        for convolution in slimming.learned_convolutions(slim, self._learned).values():
+            convolution.requires_grad_(True)
+        self._has_channels = False
+        self._alphas: list[Tensor] = []
+
+    def configure_optimizers(self) -> Any:
+        """Return Adam, with a learning rate for each tensor: their sizes differ a hundredfold."""
+        groups = []
+        for name, parameter in self.network.named_parameters():
+            if parameter.requires_grad:
+                size = float(self.teacher.get_parameter(name).square().mean().sqrt())
+                groups.append({"params": [parameter], "lr": self.settings.lr * size})
+        optimizer = torch.optim.Adam(groups, betas=(0.9, 0.99), fused=True)
+        total = max(1, int(self.trainer.estimated_stepping_batches))
+        schedule = torch.optim.lr_scheduler.LambdaLR(
+            optimizer, lambda step: min(1, (step + 1) / _WARM_UP) * cosine(step / total)
+        )
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:  # noqa: D102
+        super().on_load_checkpoint(checkpoint)
+        self._has_channels = True
+
+    def on_fit_start(self) -> None:
+        """Store the features that the decoder reads, and choose the channels."""
+        super().on_fit_start()
+        clips = self.calibration.calibration_set
+        share = distributed.share(range(len(clips)))
+        self._store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
+        self._fit.callback(self._store.close)
+        walk = BlockWalk(self._store, None, self.teacher, {}, batch_size=1)
+        walk.read_clips(clips[index] for index in share)
+        walk.run_up_to(slimming.named_blocks(self.teacher, self._learned)[0])
+        self._alphas = [clips[index].teacher_pha[-1].half() for index in share]
+        if not self._has_channels:
+            self._choose_channels()
+
+    @torch.no_grad()
+    def _choose_channels(self) -> None:
+        generator = Generator().manual_seed(derive_seed(self.seed, distributed.rank()))
+        with input_moments(slimming.learned_convolutions(self.teacher, self._learned)) as moments:
+            for number in range(_MEASURED_CROPS):
+                features = self._draw_crops([number % len(self._alphas)], generator)
+                slimming.decode(self.teacher, self._learned, features)
+        parts = distributed.gather(moments)
+        totals = {name: torch.stack([part[name] for part in parts]).sum(0) for name in moments}
+        choose_channels(self.network, self.teacher, totals)
+        self._has_channels = True
+
+    def _draw_crops(self, places: list[int], generator: Generator) -> dict[str, Tensor]:
+        """Return a crop of the features of each of these sequences, (B, T, C, h, w)."""
+        blocks = slimming.named_blocks(self.teacher, self._learned)
+        names = {name for block in blocks for name in block.inputs}
+        names -= {name for block in blocks for name in block.outputs}
+        crops = []
+        for place in places:
+            sequence = slice(place, place + 1)
+            features = {name: self._store.read(f"float/{name}", sequence) for name in names}
+            pha = self._alphas[place]
+            crops.append(slimming.draw_crop(features, pha, self.settings.crop, generator))
+        return {name: torch.cat([crop[name] for crop in crops]) for name in names}
+
+    def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:
+        """Return the loss on a crop of each of the sequences with these numbers."""
+        # By seed, process and step: a resumed fit draws the same crops.
+        process_seed = derive_seed(self.seed, distributed.rank())
+        epoch_seed = derive_seed(process_seed, self.current_epoch)
+        generator = Generator().manual_seed(derive_seed(epoch_seed, batch_idx))
+        places = (batch // distributed.count()).tolist()  # in this process's share
+        features = self._draw_crops(places, generator)
+        with torch.no_grad():
+            targets = slimming.decode(self.teacher, self._learned, features)
+        terms = self.losses(slimming.decode(self.network, self._learned, features), targets)
+        loss = sum_terms(terms)
+        self.log("slim/loss", loss, prog_bar=True)
+        self.log_dict({f"slim/{name}": term for name, term in terms.items()})
+        return loss
+
+    def losses(
+        self, mattes: Mapping[str, Tensor], targets: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        """Return the terms of a step's loss by name, (); a subclass can add and replace some.
+
+        Their sum is learned. Each is logged as ``slim/NAME``, with its weight.
+
+        Args:
+            mattes: alpha ``pha`` and foreground ``fgr`` of the slim network before they are
+                clamped, (2 B, T, C, h, w): without the refiner, then with it.
+            targets: the same of the float network.
+        """
+        return slimming.loss_terms(mattes, targets, self.settings)
+
+    def on_validation_start(self) -> None:
+        """Check that the network has a decoder."""
+        if not self._has_channels:
+            raise PTQ4VMError("The slim decoder isn't learned yet. Pass --ckpt_path of a fit.")
+
+    on_test_start = on_predict_start = on_validation_start
+
+    def on_fit_end(self) -> None:
+        """Write the slim model."""
+        self._is_finished = True
+        if self.writes(self.trainer):
+            distributed.run_on_main(save_slim, self.network, self.output)

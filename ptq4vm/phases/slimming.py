@@ -1,0 +1,159 @@
+"""A slim decoder for RVM: fewer channels where the maps are large, learned from the float model.
+
+The last steps of RVM's decoder work on the largest maps, and take half of a frame's time. The slim
+model has the original's encoder, so its features are computed once. Both decoders then run on small
+crops of them, mostly around the edges of people, and the slim one learns the original's matte.
+
+:class:`~ptq4vm.phases.SlimModule` runs the method as a Lightning fit.
+"""
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+from torch import Generator, Tensor, nn
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import fold_batch_norm_, run_blocks
+from ptq4vm.graph.blocks import owns
+from ptq4vm.models import create_model
+from ptq4vm.models.base import Block, MattingModel
+from ptq4vm.models.idle_channels import active_channels, expanding_blocks
+from ptq4vm.models.rvm import RobustVideoMatting, checked_widths
+from ptq4vm.phases.losses import alpha_loss
+from ptq4vm.quantizers import clamp_ste
+from ptq4vm.settings.slim import SlimSettings
+
+_STRIDE = 16
+"""Pixels of the frame for each pixel of the coarsest features; crops are aligned to them."""
+_EDGE_SHARE = 0.85
+"""Share of the crops that are centered on an edge. The others keep the background clean."""
+
+
+def require_slimmable(network: MattingModel, settings: SlimSettings) -> RobustVideoMatting:
+    """Return the network as RVM.
+
+    Raises:
+        PTQ4VMError: It is another network, or the widths don't make it slimmer.
+    """
+    if not isinstance(network, RobustVideoMatting):
+        raise PTQ4VMError(f"Only RVM has a slim decoder, not {network.name}. Use recipe w8a8.")
+    if checked_widths(settings.widths_for(network.widths), network.widths) == network.widths:
+        raise PTQ4VMError(f"The widths {list(network.widths)} are the original's. Lower one.")
+    return network
+
+
+def make_slim(original: RobustVideoMatting, settings: SlimSettings) -> RobustVideoMatting:
+    """Return a frozen copy of a folded RVM with fewer channels.
+
+    The encoder loses only channels without effect. The narrower layers of the decoder are zero.
+    """
+    arguments = {**original.arguments, "widths": settings.widths_for(original.widths)}
+    slim: Any = create_model(original.name, downsample_ratio=original.downsample_ratio, **arguments)
+    weights = original.state_dict()
+    for name, tensor in fold_batch_norm_(slim).state_dict().items():
+        if tensor.shape == weights[name].shape:
+            tensor.copy_(weights[name])
+        else:
+            tensor.zero_()
+    if slim.variant == "mobilenetv3":
+        blocks = expanding_blocks(slim.backbone)
+        slim.keep_encoder_channels([active_channels(block) for block in blocks])
+    return slim  # type: ignore[no-any-return]
+
+
+def named_blocks(network: MattingModel, names: Collection[str]) -> list[Block]:
+    """Return the network's blocks of these names, in its order."""
+    return [block for block in network.blocks() if block.name in names]
+
+
+def learned_convolutions(network: MattingModel, names: Collection[str]) -> dict[str, nn.Conv2d]:
+    """Return the convolutions of the blocks of these names, and the refiner's, by name."""
+    blocks = named_blocks(network, names)
+    convolutions = {}
+    for name, module in network.named_modules():
+        learns = name.startswith("refiner.conv.") or any(owns(block, name) for block in blocks)
+        if learns and isinstance(module, nn.Conv2d):
+            convolutions[name] = module
+    return convolutions
+
+
+def draw_crop(
+    features: Mapping[str, Tensor], pha: Tensor, size: int, generator: Generator
+) -> dict[str, Tensor]:
+    """Cut the same square out of all features of a sequence.
+
+    Args:
+        features: maps of any stride, (T, C, h, w) each; the frames are among them.
+        pha: the float network's alpha of one of the frames, (1, H, W) on the CPU.
+        size: side of the square in pixels of the frames, unless they are smaller.
+        generator: source of the random draws.
+    """
+    height, width = max(feature.shape[-2:] for feature in features.values())
+    is_edge = (pha[0] > 0.03) & (pha[0] < 0.97)
+    if not is_edge.any() or torch.rand((), generator=generator) > _EDGE_SHARE:
+        is_edge = torch.ones_like(is_edge)
+    places = is_edge.nonzero()
+    place = places[torch.randint(len(places), (), generator=generator)]
+    y, x = (place * width // pha.shape[-1]).tolist()  # the body may work at a smaller size
+
+    def span(center: int, length: int, stride: int) -> slice:
+        side = min(size, length // _STRIDE * _STRIDE)
+        start = min(max(0, center - (side - _STRIDE) // 2), length - side) // _STRIDE * _STRIDE
+        return slice(start // stride, (start + side) // stride)
+
+    crops = {}
+    for name, feature in features.items():
+        stride = 2 ** round(math.log2(width / feature.shape[-1]))
+        crops[name] = feature[..., span(y, height, stride), span(x, width, stride)]
+    return crops
+
+
+def decode(
+    network: RobustVideoMatting, names: Collection[str], features: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
+    """Run the last steps of the decoder from an empty state, and the refiner.
+
+    The refiner enlarges to the size that the frames have already. Its layers work at that size for
+    frames of any size, so that they learn what they need.
+
+    Args:
+        network: slim or original network.
+        names: names of the blocks to run.
+        features: inputs of these blocks, (B, T, C, h, w) each.
+
+    Returns:
+        ``pha`` and ``fgr`` before they are clamped, (2 B, T, C, h, w): without the refiner, then
+        with it.
+    """
+    blocks = named_blocks(network, names)
+    src = features[blocks[0].inputs[-1]]
+    values, _ = run_blocks(blocks, features, network.initial_state(src[:, 0]))
+    residual, pha = (values[name] for name in blocks[-1].outputs)
+    frames = [value.flatten(0, 1) for value in (src, src, residual, pha, values["hidden0"])]
+    fine_residual, fine_pha = network.refiner(*frames)
+    return {
+        "pha": torch.cat([pha, fine_pha.view_as(pha)]),
+        "fgr": torch.cat([src + residual, src + fine_residual.view_as(residual)]),
+    }
+
+
+def loss_terms(
+    mattes: Mapping[str, Tensor], targets: Mapping[str, Tensor], settings: SlimSettings
+) -> dict[str, Tensor]:
+    """Return the weighted terms of the loss by name, (), for two results of :func:`decode`."""
+    pha = clamp_ste(mattes["pha"], 0.0, 1.0)
+    target = targets["pha"].clamp(0, 1)
+    terms = {"teacher": alpha_loss(pha, target, l1_weight=1.0, mse_weight=settings.mse_weight)}
+    # The original's margin beyond the clamp keeps the noise of quantization out of alpha.
+    beyond = mattes["pha"].clamp(-1, 2) - targets["pha"].clamp(-1, 2)
+    terms["margin"] = settings.margin_weight * beyond.abs().mean()
+    # The foreground is arbitrary where alpha is 0.
+    color = (mattes["fgr"] - targets["fgr"]).abs() * (target > 0)
+    terms["fgr"] = settings.fgr_weight * color.mean()
+    if pha.shape[1] > 1:
+        changes = pha.diff(dim=1), target.diff(dim=1)
+        flicker = alpha_loss(*changes, l1_weight=1.0, mse_weight=settings.mse_weight)
+        terms["coherence"] = settings.coherence_weight * flicker
+    return terms

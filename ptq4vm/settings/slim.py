@@ -1,0 +1,49 @@
+"""Settings of the slim decoder."""
+
+from dataclasses import dataclass
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.phases import FlowSettings
+
+Widths = tuple[int, int, int, int]
+
+
+@dataclass(frozen=True)
+class SlimSettings(FlowSettings):
+    """Settings of :class:`SlimModule`.
+
+    Args:
+        widths: channels of the decoder's steps, from the coarsest to the finest. RVM MobileNetV3
+            has 80, 40, 32 and 16. By default the last two are halved. Multiples of 8 suit the
+            kernels of CPUs.
+        crop: side of the squares that a step learns from, in pixels; a multiple of 16.
+        lr: Adam's learning rate, relative to the root mean square of each tensor of weights; cosine
+            decay over the fit.
+        max_grad_norm: gradients are scaled down to this norm; 0 leaves them as they are.
+        mse_weight: weight of the mean squared error of alpha; its mean absolute error has 1.
+        coherence_weight: weight of the same errors of alpha's change between frames.
+        fgr_weight: weight of the mean absolute error of the foreground.
+        margin_weight: weight of the mean absolute error of alpha before it is clamped.
+
+    Raises:
+        PTQ4VMError: a setting is out of range.
+    """
+
+    widths: Widths | None = None
+    crop: int = 96
+    lr: float = 6e-3
+    max_grad_norm: float = 0.2
+    mse_weight: float = 5.0
+    coherence_weight: float = 1.0
+    fgr_weight: float = 0.1
+    margin_weight: float = 0.02
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.crop < 16 or self.crop % 16:
+            raise PTQ4VMError(f"Expected crop to be a multiple of 16, got {self.crop}. Try 96.")
+
+    def widths_for(self, original: Widths) -> Widths:
+        """Return the slim widths for a decoder with these widths."""
+        width3, width2, width1, width0 = original
+        return self.widths or (width3, width2, width1 // 2, width0 // 2)

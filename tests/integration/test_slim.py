@@ -1,0 +1,152 @@
+"""Tests of the slim decoder as a fit, and of all that follows it, with RVM on small frames."""
+
+import json
+import re
+from pathlib import Path
+
+import lightning.pytorch as L
+import pytest
+import torch
+from forked import Forked, ranks
+from jobs import QUIET, SMALL, execute, flags, make_data, refused, write_clips
+from lightning.pytorch.callbacks import ModelCheckpoint
+from pretend_device import pretend_gpus
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import load_model, read_header
+from ptq4vm.models import create_model, weights_checksum
+from ptq4vm.phases import BlockReconstructionModule, SlimModule
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.usefixtures("_coarse_ranges"),
+]
+
+
+def fit(folder, cache, epochs=2, resume=None, **options):
+    phase = SlimModule(output=folder / "slim.safetensors", crop=32)
+    trainer = L.Trainer(**{**QUIET, "max_epochs": epochs, "default_root_dir": folder, **options})
+    trainer.fit(phase, make_data(cache, steps_per_epoch=3, settle=1), ckpt_path=resume)
+    return phase
+
+
+@pytest.fixture(scope="module")
+def fitted(tmp_path_factory, cache):
+    folder = tmp_path_factory.mktemp("slim")
+    every_step = ModelCheckpoint(folder, "{step}", save_top_k=-1, every_n_train_steps=2)
+    fit(folder, cache, callbacks=[every_step], enable_checkpointing=True)
+    return folder
+
+
+def test_the_decoder_learns_the_float_matte(fitted, cache, tmp_path):
+    def difference(network):
+        clip = longer.calibration.calibration_set[0].src[None]
+        return (network.unroll(clip).pha - longer.teacher.unroll(clip).pha).abs().mean()
+
+    longer = fit(tmp_path, cache, epochs=30)
+    assert difference(longer.network) < 0.5 * difference(load_model(fitted / "slim.safetensors"))
+
+
+def test_a_resumed_fit_gives_the_same_model(fitted, cache, tmp_path):
+    fit(tmp_path, cache, resume=fitted / "step=4.ckpt")
+    resumed, whole = (folder / "slim.safetensors" for folder in (tmp_path, fitted))
+    assert resumed.read_bytes() == whole.read_bytes()
+
+
+def test_a_checkpoint_of_the_fit_opens_as_module_and_as_model(fitted):
+    expected = weights_checksum(load_model(fitted / "slim.safetensors"))
+    assert weights_checksum(load_model(fitted / "step=6.ckpt")) == expected
+    phase = SlimModule.load_from_checkpoint(fitted / "step=6.ckpt")
+    assert (weights_checksum(phase.network), phase.hparams.crop) == (expected, 32)
+
+
+def test_a_decoder_that_is_not_learned_is_not_scored(cache):
+    with pytest.raises(PTQ4VMError, match="ckpt_path"):
+        L.Trainer(**QUIET).test(SlimModule(), make_data(cache))
+
+
+def test_another_float_model_is_refused(fitted):
+    with pytest.raises(PTQ4VMError, match="weights official, not"):
+        BlockReconstructionModule(create_model("rvm_mobilenetv3"), slim=fitted)
+
+
+def fit_in_two_processes(folder, cache):
+    phase = fit(folder, cache, devices=2, strategy="ddp")
+    (folder / f"{phase.global_rank}.txt").write_text(weights_checksum(phase.network))
+
+
+def test_two_processes_end_with_the_same_model(fitted, cache, tmp_path):
+    both = Forked(ranks, 2, fit_in_two_processes, tmp_path, cache, folder=tmp_path)
+    _, errors = both.communicate()
+    assert both.returncode == 0, errors
+    written = weights_checksum(load_model(tmp_path / "slim.safetensors"))
+    assert (tmp_path / "0.txt").read_text() == (tmp_path / "1.txt").read_text() == written
+
+
+def test_the_three_shipped_fits_follow_each_other_on_a_gpu(cache, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    data = flags("data.", **SMALL, cache_dir=cache, settle=1, steps_per_epoch=1, num_workers=0)
+    options = [*data, "--trainer.accelerator=gpu", "--trainer.limit_val_batches=0"]
+    with pretend_gpus():
+        assert execute("fit --config fit/slim.yaml --trainer.max_epochs 1", *options) == 0
+        line = "fit --config fit/biq.yaml --model.slim runs/slim --model.qconfig.bits W8A8"
+        assert execute(line, *options) == 0
+        assert execute("fit --config fit/gac.yaml --trainer.max_epochs 1", *options) == 0
+    header = read_header(next(Path("runs/gac").rglob("quantized.safetensors")))
+    assert header["arguments"]["widths"] == [80, 40, 16, 8]
+    original = create_model("rvm_mobilenetv3", "official")
+    assert header["float_model"]["checksum"] == weights_checksum(original)
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory, cache):
+    folder = tmp_path_factory.mktemp("fast") / "run"
+    line = "quantize --recipe fast --data builtin --slim_steps 4 --block_steps 1"
+    options = [*flags("data.", **SMALL, cache_dir=cache, settle=1), "--trainer.devices=1"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
+        patch.setattr("ptq4vm.pipeline.delivery.measure_speed", lambda *_, **__: [])
+        assert execute(line, *options, f"--output={folder}") == 0
+    return folder
+
+
+def test_the_recipe_exports_a_slim_model_and_scores_it_against_the_original(run, tmp_path):
+    assert load_model(run).widths == (80, 40, 16, 8)
+    assert "slim decoder" in (run / "report.html").read_text()
+    original = weights_checksum(create_model("rvm_mobilenetv3", "official"))
+    assert json.loads((run / "run.json").read_text())["weights_checksum"] == original
+    write_clips(tmp_path)
+    clip = tmp_path / "clips/set/one/com"
+    assert execute(f"matte {clip} --model {run} --alpha {tmp_path}/alpha.mp4") == 0
+
+
+def test_the_configuration_of_the_recipes_fit_gives_the_same_model(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert execute(f"fit --config {run}/w32a32/slim/config.yaml") == 0
+    (again,) = Path("runs").rglob("slim.safetensors")
+    assert again.read_bytes() == (run / "w32a32" / "slim.safetensors").read_bytes()
+
+
+@pytest.mark.usefixtures("_tiny_for_rvm")
+def test_the_recipe_refuses_other_networks_before_any_work(capsys, tmp_path):
+    line = f"quantize --recipe fast --data builtin --output {tmp_path}/run --trainer.devices 1"
+    assert "Only RVM" in refused(capsys, line)
+    assert not (tmp_path / "run").exists()
+
+
+def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, monkeypatch):
+    write_clips(tmp_path)
+    page = document("results.md", "speed_and_error")
+    clips = tmp_path / "clips"
+    options = f"--calibration {clips}/set/one --videos {clips}/set/one --truth {clips} --frames 2"
+    benchmark = script("speed_and_error", f"--w8a8 {run} --fast {run} {run} {options}")
+    monkeypatch.setattr(benchmark, "SIZE", (64, 96))
+    monkeypatch.setattr(benchmark, "SIDES", (64, 48))
+    monkeypatch.setattr(benchmark, "PEERS", {"minmax": "ONNX Runtime"})
+    benchmark.main()
+    table = page.read_text()
+    assert "| float | 64 | 1.00 | 0.00 | 0.00 | 1.00 |" in table
+    assert re.search(r"\| fast \| 64 \| [\d.]+ \([\d.]+–[\d.]+\) \|", table)
+    assert (tmp_path / "images" / "speed_and_error.png").is_file()
+    ramp = torch.arange(3).view(3, 1, 1).expand(3, 2, 2).numpy()
+    assert benchmark.errors(3 * ramp, ramp) == (2, 2)
