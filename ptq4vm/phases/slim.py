@@ -23,6 +23,7 @@ from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.phases import slimming
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.losses import cosine, sum_terms
+from ptq4vm.phases.muon import Muon
 from ptq4vm.phases.slim_channels import choose_channels, input_moments
 from ptq4vm.settings.slim import SlimSettings
 
@@ -91,13 +92,13 @@ class SlimModule(PTQPhase):
         self._alphas: list[Tensor] = []
 
     def configure_optimizers(self) -> Any:
-        """Return Adam, with a learning rate for each tensor: their sizes differ a hundredfold."""
+        """Return Muon, with a learning rate for each tensor: their sizes differ a hundredfold."""
         groups = []
         for name, parameter in self.network.named_parameters():
             if parameter.requires_grad:
                 size = float(self.teacher.get_parameter(name).square().mean().sqrt())
                 groups.append({"params": [parameter], "lr": self.settings.lr * size})
-        optimizer = torch.optim.Adam(groups, betas=(0.9, 0.99), fused=True)
+        optimizer = Muon(groups)
         total = max(1, int(self.trainer.estimated_stepping_batches))
         schedule = torch.optim.lr_scheduler.LambdaLR(
             optimizer, lambda step: min(1, (step + 1) / _WARM_UP) * cosine(step / total)

@@ -17,8 +17,8 @@ class SlimSettings(FlowSettings):
             has 80, 40, 32 and 16. By default the last two are halved. Multiples of 8 suit the
             kernels of CPUs.
         crop: side of the squares that a step learns from, in pixels; a multiple of 16.
-        lr: Adam's learning rate, relative to the root mean square of each tensor of weights; cosine
-            decay over the fit.
+        lr: size of a step, relative to the root mean square of each tensor of weights; cosine decay
+            over the fit. Above 0.005, learning becomes unstable.
         max_grad_norm: gradients are scaled down to this norm; 0 leaves them as they are.
         mse_weight: weight of the mean squared error of alpha; its mean absolute error has 1.
         coherence_weight: weight of the same errors of alpha's change between frames.
@@ -31,7 +31,7 @@ class SlimSettings(FlowSettings):
 
     widths: Widths | None = None
     crop: int = 96
-    lr: float = 6e-3
+    lr: float = 2.5e-3
     max_grad_norm: float = 0.2
     mse_weight: float = 5.0
     coherence_weight: float = 1.0

@@ -15,6 +15,7 @@ from ptq4vm.graph import fold_batch_norm_, load_model
 from ptq4vm.graph.slim_checkpoint import SLIM_HEADER, describe_slim, save_slim
 from ptq4vm.models import create_model
 from ptq4vm.phases import SlimModule, SlimSettings, slimming
+from ptq4vm.phases.muon import Muon
 from ptq4vm.phases.slim_channels import choose_channels, input_moments
 from ptq4vm.pipeline import QuantizeSettings
 
@@ -117,3 +118,14 @@ def test_settings_that_make_nothing_slimmer_are_refused(original, tmp_path):
             slimming.require_slimmable(original, SlimSettings(widths=widths))
     with pytest.raises(PTQ4VMError, match="slim_steps"):
         QuantizeSettings(slim=SlimSettings(crop=64))
+
+
+def test_a_step_of_muon_follows_the_singular_vectors_of_the_gradient():
+    gradient = torch.randn(8, 4, 3, 3, generator=Generator().manual_seed(0))
+    gradient *= torch.logspace(0, 1, 8).view(8, 1, 1, 1)
+    weight = torch.nn.Parameter(torch.zeros_like(gradient))
+    weight.grad = gradient
+    Muon([{"params": [weight], "lr": 0.1}]).step()
+    left, _, right = torch.linalg.svd(gradient.flatten(1), full_matrices=False)
+    expected = -0.1 * 6 * left @ right  # 6² values in a row
+    assert (weight.flatten(1) - expected).norm() < 0.3 * expected.norm()
