@@ -179,6 +179,7 @@ def settings_of_run(
     qconfig = {name: value for name, value in stored["qconfig"].items() if name != "bits"}
     settings = {**stored, "qconfig": qconfig, "data": data, "output": str(path.parent)}
     del settings["content"], settings["format_version"]
+    settings.pop("callbacks", None)  # only described; the run's folder says if they are missing
     return settings
 
 

@@ -1,6 +1,7 @@
 """Settings of a fit as plain values, which checkpoints and records can store."""
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -42,18 +43,25 @@ def trainer_contract(trainer: L.Trainer, own_callback: L.Callback | None) -> dic
     limit = trainer.limit_train_batches
     if isinstance(limit, int) and limit == 1:  # which compares equal to 1.0, all batches
         contract["one_batch"] = True
-    callbacks = {}
-    for callback in trainer.callbacks:  # type: ignore[attr-defined]
-        for kind, names in _CALLBACKS.items():
-            if isinstance(callback, kind) and callback is not own_callback:
-                settings = {name: getattr(callback, name) for name in names}
-                callbacks[type(callback).__name__] = settings
+    others = [each for each in trainer.callbacks if each is not own_callback]  # type: ignore[attr-defined]
+    callbacks = describe_callbacks(others)
     if callbacks:
         contract["callbacks"] = callbacks
     if "EarlyStopping" in callbacks:  # these decide when it may stop
         names = ("min_epochs", "min_steps", "check_val_every_n_epoch", "val_check_interval")
         callbacks["EarlyStopping"] |= {name: getattr(trainer, name) for name in names}
     return contract
+
+
+def describe_callbacks(callbacks: Iterable[object]) -> dict[str, dict[str, Any]]:
+    """Return the settings of the callbacks that affect the model, by the names of their classes."""
+    described = {}
+    for callback in callbacks:
+        for kind, names in _CALLBACKS.items():
+            if isinstance(callback, kind):
+                settings = {name: getattr(callback, name) for name in names}
+                described[type(callback).__name__] = settings
+    return described
 
 
 def plain(value: Any) -> Any:

@@ -16,7 +16,9 @@ from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.models import weights_checksum
+from ptq4vm.phases.contract import describe_callbacks
 from ptq4vm.pipeline.progress import RunProgress
+from ptq4vm.pipeline.trainers import list_callbacks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings
@@ -70,6 +72,8 @@ def describe_run(
     origin = {"network": name, "weights": weights, "downsample_ratio": downsample_ratio}
     described = {**origin, **settings.plain(), "data": data.settings()}
     described |= _describe_trainer(trainer or {})
+    if callbacks := describe_callbacks(list_callbacks(trainer or {})):
+        described["callbacks"] = callbacks
     return {"format_version": FORMAT_VERSION, **as_json(described)}
 
 
@@ -117,7 +121,7 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
         stored = _read_settings(folder)
         if not stored:
             return None
-        names = (*settings, "trainer", "slim_steps")  # the last two are left out if unused
+        names = (*settings, "trainer", "callbacks", "slim_steps")  # these are left out if unused
         if all(stored.get(name) == settings.get(name) for name in names):
             return folder
     return None
@@ -188,6 +192,10 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
     before = _read_settings(folder)
     if not before:
         return ""
+    # Version 0.1 has only the names of callbacks, in the record.
+    recorded = str(read_record(folder).get("trainer", {}).get("callbacks"))
+    if "callbacks" in now and all(name in recorded for name in now["callbacks"]):
+        before.setdefault("callbacks", now["callbacks"])
     content = before.get("content")  # None in a run of the first release
     root_before, root_now = before["data"].get("root"), now["data"].get("root")
     has_moved = root_before != root_now

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -59,8 +59,7 @@ class Trainers:
 
     def callbacks(self) -> list[Any]:
         """Return the user's callbacks."""
-        callbacks = self.options.get("callbacks") or []
-        return [callbacks] if isinstance(callbacks, L.Callback) else [*callbacks]
+        return list_callbacks(self.options)
 
     def make(self, folder: Path, callbacks: Iterable[L.Callback], **options: Any) -> L.Trainer:
         """Return a trainer.
@@ -88,6 +87,12 @@ class Trainers:
         }
         with trainer_settings():
             return L.Trainer(**settings)
+
+
+def list_callbacks(options: Mapping[str, Any]) -> list[Any]:
+    """Return the callbacks among a Trainer's options."""
+    callbacks = options.get("callbacks") or []
+    return [callbacks] if isinstance(callbacks, L.Callback) else [*callbacks]
 
 
 def can_fork() -> bool:

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 import tiny
-from jobs import SMALL, execute, flags, write_clips
+from jobs import SMALL, execute, flags, refused, write_clips
 
 from ptq4vm.pipeline import quantize
 from ptq4vm.pipeline.run import Run
@@ -59,6 +59,17 @@ def test_a_finished_run_answers_at_once_and_another_gets_its_own_folder(
     assert (folder / "runs" / "quantize_2" / "report.html").is_file()
     assert execute("quantize", *arguments(seed=1), "--output", "runs/quantize") == 2
     assert "data.seed: 0 there, 1 now" in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_a_callback_that_changes_the_model_makes_another_run(folder, capsys):
+    callback = "--trainer.callbacks+=lightning.pytorch.callbacks.GradientAccumulationScheduler"
+    twice = [callback, "--trainer.callbacks.scheduling={0: 2}"]
+    assert execute("quantize", *arguments(), *twice, "--output=run") == 0
+    assert execute("quantize", *arguments(), *twice, "--output=run") == 0
+    for other in ([], [callback, "--trainer.callbacks.scheduling={0: 3}"]):
+        message = refused(capsys, "quantize --output=run", *arguments(), *other)
+        assert "GradientAccumulationScheduler" in message
 
 
 def test_changed_clips_are_noticed(folder, capsys):
