@@ -85,7 +85,7 @@ def draw_crop(
     """Cut the same square out of all features of a sequence.
 
     Args:
-        features: maps of any stride, (T, C, h, w) each; the frames are among them.
+        features: maps of any stride, (1, T, C, h, w) each; the frames are among them.
         pha: the float network's alpha of one of the frames, (1, H, W) on the CPU.
         size: side of the square in pixels of the frames, unless they are smaller.
         generator: source of the random draws.
@@ -99,9 +99,9 @@ def draw_crop(
     y, x = (place * width // pha.shape[-1]).tolist()  # the body may work at a smaller size
 
     def span(center: int, length: int, stride: int) -> slice:
-        side = min(size, length // _STRIDE * _STRIDE)
+        side = min(size, length // _STRIDE * _STRIDE or length)
         start = min(max(0, center - (side - _STRIDE) // 2), length - side) // _STRIDE * _STRIDE
-        return slice(start // stride, (start + side) // stride)
+        return slice(start // stride, math.ceil((start + side) / stride))
 
     crops = {}
     for name, feature in features.items():

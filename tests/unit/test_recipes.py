@@ -19,7 +19,7 @@ def test_recipes_are_the_shipped_files_and_have_a_line_of_help():
 
 
 def test_an_unknown_recipe_is_refused_with_the_names_there_are():
-    with pytest.raises(PTQ4VMError, match=r"demo, full, .*'w3a3'"):
+    with pytest.raises(PTQ4VMError, match=r"demo, fast, full, .*'w3a3'"):
         find_recipe("w3a3")
 
 

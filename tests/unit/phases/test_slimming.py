@@ -79,6 +79,12 @@ def test_crops_of_all_strides_show_the_same_place(size):
     assert sum(has_edge) >= 15  # by chance, about one
 
 
+def test_a_frame_below_the_smallest_crop_is_taken_whole():
+    features = {"src": torch.rand(1, 3, 9, 13), "f1": torch.rand(1, 16, 5, 7)}
+    crop = slimming.draw_crop(features, torch.zeros(1, 9, 13), 32, Generator())
+    torch.testing.assert_close(crop, features)
+
+
 def test_a_slim_model_is_read_as_it_was_written(slim, tmp_path):
     path = tmp_path / "slim.safetensors"
     save_slim(slim, path)
