@@ -63,7 +63,7 @@ class PTQPhase(MattingModule):
     def __init__(
         self,
         network: MattingModel,
-        qconfig: QConfig | None,
+        qconfig: QConfig,  # with "| None", jsonargparse makes None the default of subclasses
         teacher: MattingModel,
         settings: FlowSettings,
         output: Path | None,
@@ -73,7 +73,7 @@ class PTQPhase(MattingModule):
         self.scoring = scoring
         # In a list, to hide the teacher from Lightning's checkpoints and optimizers.
         self._teacher = [fold_batch_norm_(copy.deepcopy(teacher))]
-        self.qconfig = qconfig
+        self.qconfig: QConfig | None = qconfig
         self._teacher_key = teacher_key(teacher)
         self.output = output
         weights = settings.flow_weights

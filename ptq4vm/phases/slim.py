@@ -79,7 +79,7 @@ class SlimModule(PTQPhase):
         slim = slimming.make_slim(original, options)
         origin = describe_float_model(teacher, weights if isinstance(network, str) else None)
         slim.float_model = origin
-        super().__init__(slim, None, teacher, options, output, scoring)
+        super().__init__(slim, None, teacher, options, output, scoring)  # type: ignore[arg-type]
         self.save_settings(
             network=teacher.name,
             weights=origin["weights"],
