@@ -41,9 +41,10 @@ def pytest_runtest_setup(item):
 
 
 @pytest.hookimpl(optionalhook=True)  # pytest-xdist may be off
-def pytest_xdist_auto_num_workers() -> int:
-    """Return one worker more than cores: a quarter of the time, tests wait for other processes."""
-    return (os.cpu_count() or 1) + 1
+def pytest_xdist_auto_num_workers(config) -> int:
+    """Return a worker for each core, and one more for slow tests: these often wait."""
+    cores = os.cpu_count() or 1
+    return cores if "not slow" in config.option.markexpr else cores + 1
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests

@@ -11,6 +11,7 @@ from ptq4vm.models import from_module
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 from ptq4vm.settings.targets import find_target
 
+pytestmark = pytest.mark.slow
 SIZE = (40, 56)
 
 

@@ -11,6 +11,7 @@ from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx, m
 from ptq4vm.deploy.stateful import StatefulModel
 from ptq4vm.errors import PTQ4VMError
 
+pytestmark = pytest.mark.slow
 SIZE = (48, 64)
 ALPHA = ExportOptions(outputs="alpha")
 

@@ -38,7 +38,12 @@ def randomized(name=NAME, **arguments):
 
 
 @pytest.mark.parametrize(
-    ("name", "ratio"), [("rvm_mobilenetv3", 1.0), ("rvm_mobilenetv3", 0.5), ("rvm_resnet50", 1.0)]
+    ("name", "ratio"),
+    [
+        ("rvm_mobilenetv3", 1.0),
+        ("rvm_mobilenetv3", 0.5),
+        pytest.param("rvm_resnet50", 1.0, marks=pytest.mark.slow),
+    ],
 )
 def test_folding_batch_norm_changes_nothing(name, ratio):
     # In float64, rounding errors are negligible.

@@ -19,6 +19,7 @@ from ptq4vm.matting import (
 )
 from ptq4vm.models import from_module, registry
 
+pytestmark = pytest.mark.slow
 FRAMES = 30
 SIZE = (64, 96)
 

@@ -97,6 +97,7 @@ def test_a_damaged_file_of_the_cache_is_made_again(network, cache):
     np.testing.assert_array_equal(alphas(open_model(network), SIZE), first)
 
 
+@pytest.mark.slow
 def test_the_cache_keeps_what_was_used_last(network, cache, monkeypatch):
     compiled = cache.parent / "compiled"
     monkeypatch.setattr("ptq4vm.matting.runtimes.cache_folder", lambda: compiled)

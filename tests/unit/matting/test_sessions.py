@@ -87,6 +87,7 @@ def open_sizes_at_a_time(path, count):
     return [worker.communicate(timeout=300)[0].strip() for worker in workers]
 
 
+@pytest.mark.slow
 def test_two_processes_open_new_sizes_at_the_same_time(path, compiled):
     assert open_sizes_at_a_time(path, 5) == ["all opened"] * 2
     assert len(list(compiled.iterdir())) == 5

@@ -86,6 +86,7 @@ def test_blocks_reproduce_the_network(net, max_layers):
     assert {"pha_unclamped", "fgr"} <= values.keys()
 
 
+@pytest.mark.slow
 def test_units_stay_whole(net):
     network = from_module(net, SIZE, STATES, name="video", max_layers=3)
     blocks = network.blocks()
@@ -98,6 +99,7 @@ def test_units_stay_whole(net):
     assert max(len(block.modules) for block in blocks) <= 3
 
 
+@pytest.mark.slow
 def test_other_sizes_of_frame(net):
     network = from_module(net, SIZE, STATES, name="video")
     frame = torch.rand(1, 3, 30, 50).contiguous(memory_format=torch.channels_last)
