@@ -37,8 +37,7 @@ result with the float model. Run the same command to resume after an interruptio
   --data.num_sequences N   calibration sequences: more take longer
   --data.height N          their height in pixels; --data.width N is their width
   --data.seed N            random seed, by default 0
-  --block_steps N          BIQ: optimization steps per block
-  --gac_epochs N           GAC: passes over the calibration sequences, if the recipe has GAC
+  --block_steps N          BIQ: steps per block; the other phases have --gac_epochs, --slim_steps
   --trainer.accelerator X  cpu, gpu or auto (default)
   --trainer.devices N      number of GPUs, by default one
   --trainer.logger CLASS   also log to WandbLogger, TensorBoardLogger, ...
