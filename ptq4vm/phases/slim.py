@@ -156,9 +156,11 @@ class SlimModule(PTQPhase):
         generator = Generator().manual_seed(derive_seed(epoch_seed, batch_idx))
         places = (batch // distributed.count()).tolist()  # in this process's share
         features = self._draw_crops(places, generator)
+        most = self.settings.settle  # a third of the steps begin with an empty state
+        settle = max(0, int(torch.randint(-most // 2, most + 1, (), generator=generator)))
         with torch.no_grad():
-            targets = slimming.decode(self.teacher, self._learned, features)
-        terms = self.losses(slimming.decode(self.network, self._learned, features), targets)
+            targets = slimming.decode(self.teacher, self._learned, features, settle)
+        terms = self.losses(slimming.decode(self.network, self._learned, features, settle), targets)
         loss = sum_terms(terms)
         self.log("slim/loss", loss, prog_bar=True)
         self.log_dict({f"slim/{name}": term for name, term in terms.items()})

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Generator, Tensor, nn
 
+from ptq4vm.data.files import ping_pong
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, run_blocks
 from ptq4vm.graph.blocks import owns
@@ -111,9 +112,12 @@ def draw_crop(
 
 
 def decode(
-    network: RobustVideoMatting, names: Collection[str], features: Mapping[str, Tensor]
+    network: RobustVideoMatting,
+    names: Collection[str],
+    features: Mapping[str, Tensor],
+    settle: int = 0,
 ) -> dict[str, Tensor]:
-    """Run the last steps of the decoder from an empty state, and the refiner.
+    """Run the last steps of the decoder, and the refiner.
 
     The refiner enlarges to the size that the frames have already. Its layers work at that size for
     frames of any size, so that they learn what they need.
@@ -122,6 +126,8 @@ def decode(
         network: slim or original network.
         names: names of the blocks to run.
         features: inputs of these blocks, (B, T, C, h, w) each.
+        settle: frames that the recurrent steps see first, from an empty state: the same frames,
+            to and fro. A decoder that only learns the first frames of clips drifts in later ones.
 
     Returns:
         ``pha`` and ``fgr`` before they are clamped, (2 B, T, C, h, w): without the refiner, then
@@ -129,7 +135,16 @@ def decode(
     """
     blocks = named_blocks(network, names)
     src = features[blocks[0].inputs[-1]]
-    values, _ = run_blocks(blocks, features, network.initial_state(src[:, 0]))
+    state = network.initial_state(src[:, 0])
+    recurrent = [block for block in blocks if block.state is not None]
+    if settle > 0 and recurrent:
+        earlier = [ping_pong(step, src.shape[1]) for step in range(settle, 0, -1)]
+        before = {name: feature[:, earlier] for name, feature in features.items()}
+        with torch.no_grad():
+            _, states = run_blocks(recurrent, before, state)
+        # These blocks return their state after each frame, the others keep theirs.
+        state = tuple(each[:, -1] if each.dim() == 5 else each for each in states)
+    values, _ = run_blocks(blocks, features, state)
     residual, pha = (values[name] for name in blocks[-1].outputs)
     frames = [value.flatten(0, 1) for value in (src, src, residual, pha, values["hidden0"])]
     fine_residual, fine_pha = network.refiner(*frames)

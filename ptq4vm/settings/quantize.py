@@ -200,7 +200,7 @@ class QuantizeSettings:
             if (count := getattr(self, name)) < least:
                 raise PTQ4VMError(f"Expected {name} of at least {least}, got {count}. Raise it.")
         if self.slim_steps == 0 and self.slim != SlimSettings():
-            raise PTQ4VMError("Settings in slim have no effect without slim_steps. Try 2000.")
+            raise PTQ4VMError("Settings in slim have no effect without slim_steps. Try 1500.")
         self.scaled(1)
         require_budget(self.auto_budget)
         self._check_bits()

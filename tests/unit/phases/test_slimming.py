@@ -62,6 +62,16 @@ def test_channels_that_repeat_others_are_dropped_without_loss(original):
     assert (actual - expected)[unrefined].abs().mean() < 0.01 * expected.abs().mean()
 
 
+def test_a_settled_decoder_continues_a_longer_clip(original):
+    values = values_of(original, torch.rand(3, 3, 32, 32, generator=Generator().manual_seed(0)))
+    features = {name: values[name][None] for name in ("src", "f1", "hidden2")}
+    longer = {name: feature[:, [1, 2, 1, 0, 1, 2]] for name, feature in features.items()}
+    names = ("decode1", "decode0", "project_mat")
+    settled = slimming.decode(original, names, features, settle=3)["pha"]
+    expected = slimming.decode(original, names, longer)["pha"][:, 3:]
+    torch.testing.assert_close(settled, expected, atol=1e-4, rtol=1e-4)
+
+
 @pytest.mark.parametrize("size", [(96, 160), (75, 131), (20, 200)])
 def test_crops_of_all_strides_show_the_same_place(size):
     rows, columns = torch.meshgrid(*map(torch.arange, size), indexing="ij")
