@@ -156,7 +156,7 @@ class SlimModule(PTQPhase):
         generator = Generator().manual_seed(derive_seed(epoch_seed, batch_idx))
         places = (batch // distributed.count()).tolist()  # in this process's share
         features = self._draw_crops(places, generator)
-        most = self.settings.settle  # a third of the steps begin with an empty state
+        most = self.settings.lead_in  # a third of the steps begin with an empty state
         settle = max(0, int(torch.randint(-most // 2, most + 1, (), generator=generator)))
         with torch.no_grad():
             targets = slimming.decode(self.teacher, self._learned, features, settle)

@@ -17,7 +17,7 @@ class SlimSettings(FlowSettings):
             has 80, 40, 32 and 16. By default the last two are halved. Multiples of 8 suit the
             kernels of CPUs.
         crop: side of the squares that a step learns from, in pixels; a multiple of 16.
-        settle: most frames that both decoders see before those of a step, to settle their states.
+        lead_in: most frames that both decoders see before those of a step, to settle their states.
         lr: size of a step, relative to the root mean square of each tensor of weights; cosine decay
             over the fit. Above 0.005, learning becomes unstable.
         max_grad_norm: gradients are scaled down to this norm; 0 leaves them as they are.
@@ -32,7 +32,7 @@ class SlimSettings(FlowSettings):
 
     widths: Widths | None = None
     crop: int = 96
-    settle: int = 16
+    lead_in: int = 16
     lr: float = 2.5e-3
     max_grad_norm: float = 0.2
     mse_weight: float = 5.0
@@ -44,8 +44,8 @@ class SlimSettings(FlowSettings):
         super().__post_init__()
         if self.crop < 16 or self.crop % 16:
             raise PTQ4VMError(f"Expected crop to be a multiple of 16, got {self.crop}. Try 96.")
-        if self.settle < 0:
-            raise PTQ4VMError(f"Expected settle of at least 0, got {self.settle}. Raise it.")
+        if self.lead_in < 0:
+            raise PTQ4VMError(f"Expected lead_in of at least 0, got {self.lead_in}. Raise it.")
 
     def widths_for(self, original: Widths) -> Widths:
         """Return the slim widths for a decoder with these widths."""
