@@ -110,9 +110,9 @@ def restart_state(
         state: State of the float model.
         src: Frames of the clips, (B, T, 3, H, W).
     """
-    emptied = {block.state for block in network.blocks() if block.name in blocks}
-    if not emptied:
+    if not blocks:
         return state
+    emptied = {block.state for block in network.blocks() if block.name in blocks}
     empty = network.initial_state(src[:, 0])
     return tuple(empty[index] if index in emptied else old for index, old in enumerate(state))
 

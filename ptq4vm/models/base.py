@@ -126,7 +126,7 @@ class MattingModel(nn.Module, ABC):
     refines: bool = False
     """Whether it refines the body's matte at downsample ratios below 1: :meth:`compose_small`."""
     relearned: tuple[str, ...] = ()
-    """Of a slim network: the blocks whose weights and states aren't those of its float model."""
+    """Blocks of a slim network whose weights and states differ from the float model's."""
     frame_bits: int = 32
     """Frames are floats."""
     example_size: tuple[int, int] = (64, 64)

@@ -57,7 +57,7 @@ class RobustVideoMatting(MattingModel):
             ``downsample_ratio`` is below 1.
         downsample_ratio: Scale of the network's body relative to the frame size, in (0, 1].
         widths: Channels of the decoder's four upsampling steps, the coarsest first; by default
-            those of the published weights.
+            the published widths.
         expansions: Channels inside each of the 14 expanding blocks of MobileNetV3; by default all.
 
     Raises:

@@ -17,7 +17,7 @@ class SlimSettings(FlowSettings):
             has 80, 40, 32 and 16. By default the last two are halved. Multiples of 8 suit the
             kernels of CPUs.
         crop: side of the squares that a step learns from, in pixels; a multiple of 16.
-        lead_in: most frames that both decoders see before those of a step, to settle their states.
+        lead_in: maximum number of frames that settle both decoders' states before each step.
         lr: size of a step, relative to the root mean square of each tensor of weights; cosine decay
             over the fit. Above 0.005, learning becomes unstable.
         max_grad_norm: gradients are scaled down to this norm; 0 leaves them as they are.
