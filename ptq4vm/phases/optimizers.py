@@ -76,8 +76,12 @@ def scale_groups(
 
 
 def _steepness(log_scale: Tensor) -> float:
-    """Return the change of a scale's logarithm by that of the scale, the mean over channels."""
-    return float(log_scale.detach().neg().exp().mean())
+    """Return the change of a scale's logarithm by that of the scale.
+
+    With a scale for each channel, the largest counts: it is the scale of the single grid that
+    published rates are meant for. That of an almost silent channel would make all others jump.
+    """
+    return float(log_scale.detach().max().neg().exp())
 
 
 def set_learning_rates(

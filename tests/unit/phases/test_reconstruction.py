@@ -6,7 +6,7 @@ from small_network import make_batch, make_network
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import block_layers, quantize_network, run_block, run_blocks
 from ptq4vm.phases.losses import layerwise_loss
-from ptq4vm.phases.optimizers import make_optimizer, set_learning_rates
+from ptq4vm.phases.optimizers import make_optimizer, scale_groups, set_learning_rates
 from ptq4vm.phases.reconstruction import (
     ReconstructionSettings,
     block_step,
@@ -17,8 +17,10 @@ from ptq4vm.phases.reconstruction import (
 from ptq4vm.quantizers import (
     ROUNDINGS,
     AdaRound,
+    LearnedScaleFakeQuantize,
     NearestRounding,
     QConfig,
+    QuantSpec,
     Rounding,
     fake_quantize,
     rectified_sigmoid,
@@ -159,6 +161,15 @@ def test_the_rate_of_a_scale_moves_it_by_as_much_whatever_its_size():
         layer.input_quantizer.scale.sum().backward()
         optimizer.step()  # Adam's first step is the learning rate
         assert layer.input_quantizer.scale.item() == pytest.approx(size - lr, abs=0.01 * lr)
+
+
+def test_a_silent_channel_does_not_raise_the_rate_of_the_other_scales():
+    quantizer = LearnedScaleFakeQuantize(QuantSpec(8, granularity="per_channel"), channels=2)
+    quantizer.set_qparams(torch.tensor([0.05, 1e-4]), torch.zeros(2))
+    optimizer = torch.optim.Adam(scale_groups([quantizer], lr=1e-4, absolute=True))
+    quantizer.scale.sum().backward()
+    optimizer.step()
+    assert quantizer.scale[0].item() == pytest.approx(0.05 - 1e-4, abs=1e-6)
 
 
 def test_a_block_is_reconstructed_by_one_process_alone(monkeypatch):
