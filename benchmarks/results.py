@@ -57,14 +57,6 @@ QDROP: dict[str, Any] = {
 
 Learning rates are for some fifty steps a block; the published ones are for 20,000.
 """
-PUBLISHED_GAC: dict[str, Any] = {
-    "affine": "per_layer", "scale_bias": False, "lr": 1e-4, "absolute_scales": True,
-    "weight_lr": 0.0, "max_grad_norm": 0.0, "window": None, "average": 0.0, "truth_weight": 1.0,
-    "teacher_weight": 0.0, "l1_weight": 0.0, "mse_weight": 1.0, "fgr_weight": 0.0,
-    "state_weight": 0.0, "feature_weight": 0.0, "coherence_weight": 0.0, "flow_weight": 0.05,
-    "flow": "dis", "flow_weights": None,
-}  # fmt: skip
-"""All options of global calibration, as published."""
 METHODS: dict[str, dict[str, Any]] = {
     "rtn": {
         "title": "round to nearest",
@@ -76,11 +68,6 @@ METHODS: dict[str, dict[str, Any]] = {
     },
     "brecq": {"title": "BRECQ", "options": {**QDROP, "drop_prob": 0.0}},
     "qdrop": {"title": "QDrop", "options": QDROP},
-    "ptq4vm": {
-        "title": "QDrop + GAC + OFA, as published",
-        "start": "qdrop",
-        "options": PUBLISHED_GAC,
-    },
 }
 """Rows of the known methods."""
 TOOLS = {"minmax": "ONNX Runtime, min-max", "nncf": "NNCF"}
@@ -177,7 +164,8 @@ def compare_recipes(args: Namespace) -> str:
         for recipe in dict.fromkeys([*RECIPES, *args.recipes])
         for path in sorted(args.output.glob(f"{recipe}-*/metrics.json"))
     }
-    others = score_others(rows, args) if args.others else None
+    models = {run.name: row for run, row in rows.items()}
+    others = score_others(models, args.others, args.output) if args.others else None
     values_by_recipe: dict[str, list[list[float]]] = {}
     for run, row in rows.items():
         values = distances(row, run)
@@ -197,17 +185,17 @@ def compare_recipes(args: Namespace) -> str:
     return markdown(headings, body)
 
 
-def score_others(rows: Mapping[Path, Path], args: Namespace) -> Path:
-    """Score rows on the videos of other people, once; return the folder of the distances."""
-    folder = args.output / "others" / short_hash({"videos": str(args.others.resolve())})
-    data, network = open_clips(args.others, {"eval_frames": SCORED}), load_model("rvm_mobilenetv3")
+def score_others(
+    rows: Mapping[str, Path], videos: Path, output: Path, frames: int = SCORED
+) -> Path:
+    """Score rows on the videos of other people, once; return the folder of distances by name."""
+    folder = output / "others" / short_hash({"videos": str(videos.resolve()), "frames": frames})
+    data, network = open_clips(videos, {"eval_frames": frames}), load_model("rvm_mobilenetv3")
     teacher = make_teacher(network)
     data.attach(teacher)
     data.add_references(teacher, create_flow("dis"))
     trainer = L.Trainer(devices=1, logger=False)
-    rows_by_name: dict[str, Path | None] = {"noise": None}
-    rows_by_name |= {run.name: row for run, row in rows.items()}
-    for name, row in rows_by_name.items():
+    for name, row in {"noise": None, **rows}.items():
         path = folder / f"{name}{FRAMES}"
         if path.is_file():
             continue

@@ -1,21 +1,27 @@
 # The paper's ablation at W4A4: three block reconstructions, each alone, with GAC, and with GAC and OFA.
 # ptq4vm quantize --config compare/ablation.yaml --data CLIPS --data.seed 0 --output runs/ablation_0
 # Repeat it with other seeds. Then `ptq4vm compare runs/ablation_*` gives the differences with confidence intervals.
-base: ../quantize/w4a4.yaml
+base: ../base.yaml
+bits: [W4A4]
 output: runs/ablation
 export: false
+qconfig:
+  weight_grid: affine
+# The published methods learn at higher rates, since the published ones suit 20,000 steps and 55 epochs.
 rows:
-  brecq: {title: BRECQ, method: brecq, options: {rounding_lr: 0.01}}  # the published rate suits 20,000 steps
-  brecq_gac: {title: BRECQ + GAC, start: brecq, method: gac}
-  brecq_ofa: {title: BRECQ + GAC + OFA, start: brecq, method: gac_ofa}
-  qdrop: {title: QDrop, method: qdrop, options: {rounding_lr: 0.01}}
-  qdrop_gac: {title: QDrop + GAC, start: qdrop, method: gac}
-  qdrop_ofa: {title: QDrop + GAC + OFA, start: qdrop, method: gac_ofa}
+  brecq: {title: BRECQ, method: brecq, options: {rounding_lr: 0.05}}
+  brecq_gac: {title: BRECQ + GAC, start: brecq, method: gac, options: {lr: 1.0e-3}}
+  brecq_ofa: {title: BRECQ + GAC + OFA, start: brecq, method: gac_ofa, options: {lr: 1.0e-3}}
+  qdrop: {title: QDrop, method: qdrop, options: {rounding_lr: 0.05}}
+  qdrop_gac: {title: QDrop + GAC, start: qdrop, method: gac, options: {lr: 1.0e-3}}
+  qdrop_ofa: {title: QDrop + GAC + OFA, start: qdrop, method: gac_ofa, options: {lr: 1.0e-3}}
   biq: {title: BIQ}
-  biq_gac: {title: BIQ + GAC, start: biq, options: {flow_weight: 0.0}}
-  biq_ofa: {title: BIQ + GAC + OFA, start: biq}
-block_steps: 30
-gac_epochs: 4
+  biq_gac: {title: BIQ + GAC, start: biq}
+  biq_ofa: {title: BIQ + GAC + OFA, start: biq, options: {flow_weight: 0.05}}
+block_steps: 20
+gac_epochs: 3
+gac:
+  flow_weight: 0.0
 data:
-  num_sequences: 48
-  eval_frames: 12
+  num_sequences: 32
+  eval_frames: 6

@@ -26,6 +26,9 @@ class Change(NamedTuple):
     low: float
     high: float
 
+    def __str__(self) -> str:
+        return f"{100 * self.mean:+.0f} ({100 * self.low:+.0f} to {100 * self.high:+.0f})"
+
 
 def paired_change(scores: Sequence[float], baselines: Sequence[float]) -> Change:
     """Return the change from baselines to scores, which are positive and paired by seed.
@@ -74,5 +77,4 @@ def _format(group: Sequence[RunFolder], index: int, other: int, key: str) -> str
     baselines = [dict(scores_of(run.rows[other]).logged()).get(key, 0.0) for run in group]
     if min(*scores, *baselines) <= 0:  # not measured
         return NOTHING
-    change = paired_change(scores, baselines)
-    return f"{100 * change.mean:+.0f} ({100 * change.low:+.0f} to {100 * change.high:+.0f})"
+    return str(paired_change(scores, baselines))

@@ -37,9 +37,9 @@ def results(script):
 
 
 def test_known_methods_inherit_no_option_of_a_recipe(results):
+    names = {option.name for option in fields(BlockReconstructionSettings)}
     for row in results.METHODS.values():
-        kind = GACSettings if "start" in row else BlockReconstructionSettings
-        assert set(row["options"]) == {option.name for option in fields(kind)}, row["title"]
+        assert set(row["options"]) == names, row["title"]
 
 
 def test_known_methods_are_what_their_papers_describe(results):
@@ -48,7 +48,6 @@ def test_known_methods_are_what_their_papers_describe(results):
     learned = {
         name: (method.granularity, method.learn_rounding, method.learn_scales, method.drop_prob)
         for name, method in options.items()
-        if isinstance(method, BlockReconstructionSettings)
     }
     assert learned["rtn"][1:3] == (False, False)
     assert learned["adaround"] == ("layer", True, False, 0.0)
@@ -57,9 +56,6 @@ def test_known_methods_are_what_their_papers_describe(results):
     for name in learned:
         method = options[name]
         assert (method.rounding, method.scale_inputs, method.affine_lr) == ("adaround", False, 0)
-    published = read_recipe(recipes_folder().parent / "paper" / "base.yaml")["gac"]
-    expected = {**vars(GACSettings(**published)), "flow_weight": 0.05}
-    assert vars(options["ptq4vm"]) == expected
 
 
 @pytest.fixture
@@ -128,7 +124,7 @@ def test_methods_are_compared_on_equal_terms(script, document, tmp_path, runs):
     assert all(config["data"] in method_data for config in tools)
     table = text.read_text()
     assert "| method | first frame | settled frames | flicker |\n" in table
-    for title in ("round to nearest", "QDrop + GAC + OFA, as published", "NNCF"):
+    for title in ("round to nearest", "QDrop", "NNCF"):
         assert f"| {title} | 2.00 | 2.00 | 1.00 |" in table
     assert "| ours | 1.57 (1.41–1.73) | 1.57 (1.41–1.73) | 1.00 |" in table
 

@@ -163,10 +163,9 @@ def test_rows_are_scored_on_other_people_once(script, tmp_path, monkeypatch):
         return network
 
     monkeypatch.setattr(results, "load_model", load_model)
-    args = Namespace(others=clip.parent, output=tmp_path / "runs")
     row = tmp_path / "w8a8-0" / "w8a8" / "biq"
     for _ in range(2):
-        folder = results.score_others({tmp_path / "w8a8-0": row}, args)
+        folder = results.score_others({"w8a8-0": row}, clip.parent, tmp_path / "runs")
     assert opened == ["rvm_mobilenetv3", row.with_suffix(".safetensors"), "rvm_mobilenetv3"]
     distances = {}
     for name in ("noise", "w8a8-0"):

@@ -1,0 +1,152 @@
+"""The claims of arXiv 2506.10840, measured: the first tables of docs/results.md.
+
+Three studies run for each seed: lightning_configs/compare/ablation.yaml with one more weight of
+OFA; OFA on longer windows of faster videos, from the same BIQ; and compare/eight_bits.yaml. Rows
+are scored against the true alpha of the root's evaluation clips, and against the float network on
+other people. Rows that are compared share their start, clips and seed.
+
+A killed benchmark continues with the same command. Each run's log is beside its folder.
+
+    python benchmarks/claims.py --root ROOT --videos CLIPS --others OTHER_PEOPLE
+"""
+
+from argparse import Namespace
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+from pathlib import Path
+from statistics import fmean, geometric_mean
+from typing import Any
+
+import cv2
+from common import CORES, make_parser, markdown, publish, quantize
+from results import score_others
+
+from ptq4vm.recipes import read_recipe, recipes_folder
+from ptq4vm.reporting.paired import paired_change
+from ptq4vm.reporting.row_files import values_by_frame
+from ptq4vm.video import open_frames
+from ptq4vm.video.folders import find_clips
+
+COMPARE = recipes_folder().parent / "compare"
+STRONG = {"start": "biq", "options": {"flow_weight": 0.5}}
+"""A row with ten times the published weight of OFA."""
+WINDOW, HASTE, HASTY_FRAMES = 4, 3, 12
+"""Of the study of motion: frames of a step, speed of the videos, and frames kept of each."""
+AGAINST = {
+    "ablation": {
+        "brecq_gac": "brecq", "brecq_ofa": "brecq_gac",
+        "qdrop_gac": "qdrop", "qdrop_ofa": "qdrop_gac",
+        "biq_gac": "biq", "biq_ofa": "biq_gac", "biq_strong": "biq_gac",
+    },
+    "motion": {"gac": "biq", "strong": "gac"},
+    "eight_bits": {"published": "qdrop", "no_ofa": "qdrop", "no_truth": "qdrop"},
+}  # fmt: skip
+"""By study: for each row, the row that it is compared with."""
+HEADINGS = ("MAD", "dtSSD", "others: difference", "others: flicker")
+
+Scores = Sequence[float]
+"""Of one model, as in ``HEADINGS``."""
+
+
+def main() -> None:
+    """Run the studies, one seed on each core, and write their tables."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--root", type=Path, required=True, help="data, with true alpha to score")
+    parser.add_argument("--videos", required=True, help="folder of the videos below the root")
+    parser.add_argument("--others", type=Path, required=True, help="videos of other people")
+    parser.add_argument("--seeds", type=int, nargs="+", default=range(5), help="seeds to run")
+    parser.add_argument("--studies", nargs="+", choices=AGAINST, default=AGAINST, help="to run")
+    parser.add_argument("--output", type=Path, default=Path("runs/claims"), help="folder of runs")
+    args = parser.parse_args()
+    speed_up(args.root / args.videos, args.output / "hasty")
+    for study in args.studies:
+        configs = {
+            args.output / f"{study}-{seed}": configuration(study, seed, args) for seed in args.seeds
+        }
+        with ThreadPoolExecutor(CORES) as pool:
+            runs = [pool.submit(quantize, config, run, CORES) for run, config in configs.items()]
+        seeds = [score(run.result(), configs[run.result()], args) for run in runs]
+        if len(seeds) > 1:  # an interval needs two
+            rows = next(iter(configs.values()))["rows"]
+            publish("results.md", {study: table(seeds, rows, AGAINST[study])})
+
+
+def speed_up(videos: Path, folder: Path) -> None:
+    """Write every third frame of each video's beginning: the same people, with more motion."""
+    if folder.is_dir():
+        return
+    part = folder.with_suffix(".part")
+    for number, path in enumerate(find_clips(videos)[0]):
+        clip = part / f"{number:04}"
+        clip.mkdir(parents=True, exist_ok=True)
+        frames = islice(open_frames(path), 0, HASTE * HASTY_FRAMES, HASTE)
+        for time, frame in enumerate(frames):
+            cv2.imwrite(str(clip / f"{time:02}.png"), cv2.cvtColor(frame, cv2.COLOR_RGB2BGR))
+    part.rename(folder)
+
+
+def configuration(study: str, seed: int, args: Namespace) -> dict[str, Any]:
+    """Return the configuration of a study's run."""
+    config = read_recipe(COMPARE / ("ablation.yaml" if study == "motion" else f"{study}.yaml"))
+    data = config["data"]
+    data |= {"root": str(args.root), "seed": seed}
+    data["source"]["init_args"]["videos"] = args.videos
+    if study == "ablation":
+        config["rows"]["biq_strong"] = {"title": "BIQ + GAC + OFA × 10", **STRONG}
+    if study == "motion":
+        start = args.output / f"ablation-{seed}" / "w4a4" / "biq.safetensors"
+        config["rows"] = {
+            "biq": {"title": "BIQ", "checkpoint": str(start)},
+            "gac": {"title": "BIQ + GAC", "start": "biq"},
+            "strong": {"title": "BIQ + GAC + OFA × 10", **STRONG},
+        }
+        config["gac"]["window"] = data["seq_length"] = WINDOW
+        data["source"]["init_args"] = {"videos": str((args.output / "hasty").resolve())}
+    return config
+
+
+def score(run: Path, config: Mapping[str, Any], args: Namespace) -> dict[str, Scores]:
+    """Return the scores of a run's rows: relative to the float network, and to camera noise."""
+    rows = {name: run / config["bits"][0].lower() / name for name in config["rows"]}
+    models = {f"{run.name}-{name}": row for name, row in rows.items()}
+    others = score_others(models, args.others, args.output, config["data"]["eval_frames"])
+    scores = {}
+    for name, row in rows.items():
+        on_others = others / f"{run.name}-{name}"
+        scores[name] = [
+            mean_of(row, "mad") / mean_of(run / "float", "mad"),
+            mean_of(row, "dtssd") / mean_of(run / "float", "dtssd"),
+            mean_of(on_others, "mad_to_float") / mean_of(others / "noise", "mad_to_float"),
+            mean_of(on_others, "dtssd_to_float") / mean_of(others / "noise", "dtssd_to_float"),
+        ]
+    return scores
+
+
+def mean_of(row: Path, metric: str) -> float:
+    """Return the geometric mean of a metric over the clips, so that no hard clip decides it."""
+    return geometric_mean(fmean(clip[metric]) for clip in values_by_frame(row).values())
+
+
+def table(
+    seeds: Sequence[Mapping[str, Scores]],
+    rows: Mapping[str, Mapping[str, Any]],
+    against: Mapping[str, str],
+) -> str:
+    """Return each row's scores, with their change in percent and its confidence interval."""
+    body = []
+    for name, row in rows.items():
+        cells = [row["title"]]
+        for column in range(len(HEADINGS)):
+            scores = [seed[name][column] for seed in seeds]
+            cell = f"{geometric_mean(scores):.2f}"
+            if name in against:
+                change = paired_change(scores, [seed[against[name]][column] for seed in seeds])
+                cell += f": {change}"
+            cells.append(cell)
+        body.append(cells)
+    return markdown(["method", *HEADINGS], body)
+
+
+if __name__ == "__main__":
+    main()
