@@ -101,6 +101,7 @@ def configuration(study: str, seed: int, args: Namespace) -> dict[str, Any]:
             "gac": {"title": "BIQ + GAC", "start": "biq"},
             "strong": {"title": "BIQ + GAC + OFA × 10", **STRONG},
         }
+        config["gac_epochs"] = 2  # of twice as many frames
         config["gac"]["window"] = data["seq_length"] = WINDOW
         data["source"]["init_args"] = {"videos": str((args.output / "hasty").resolve())}
     return config

@@ -7,14 +7,13 @@ output: runs/ablation
 export: false
 qconfig:
   weight_grid: affine
-# The published methods learn at higher rates, since the published ones suit 20,000 steps and 55 epochs.
 rows:
-  brecq: {title: BRECQ, method: brecq, options: {rounding_lr: 0.05}}
-  brecq_gac: {title: BRECQ + GAC, start: brecq, method: gac, options: {lr: 1.0e-3}}
-  brecq_ofa: {title: BRECQ + GAC + OFA, start: brecq, method: gac_ofa, options: {lr: 1.0e-3}}
+  brecq: {title: BRECQ, method: brecq, options: {rounding_lr: 0.05}}  # the published rate suits 20,000 steps
+  brecq_gac: {title: BRECQ + GAC, start: brecq, method: gac}
+  brecq_ofa: {title: BRECQ + GAC + OFA, start: brecq, method: gac_ofa}
   qdrop: {title: QDrop, method: qdrop, options: {rounding_lr: 0.05}}
-  qdrop_gac: {title: QDrop + GAC, start: qdrop, method: gac, options: {lr: 1.0e-3}}
-  qdrop_ofa: {title: QDrop + GAC + OFA, start: qdrop, method: gac_ofa, options: {lr: 1.0e-3}}
+  qdrop_gac: {title: QDrop + GAC, start: qdrop, method: gac}
+  qdrop_ofa: {title: QDrop + GAC + OFA, start: qdrop, method: gac_ofa}
   biq: {title: BIQ}
   biq_gac: {title: BIQ + GAC, start: biq}
   biq_ofa: {title: BIQ + GAC + OFA, start: biq, options: {flow_weight: 0.05}}

@@ -11,7 +11,7 @@ import yaml
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.pipeline import Method, QuantizeSettings
 from ptq4vm.quantizers import QConfig
-from ptq4vm.recipes import find_recipe, read_recipe, recipes_folder
+from ptq4vm.recipes import find_recipe, read_recipe
 from ptq4vm.reporting.results import Cost, Fidelity, ResultRow, write_metrics
 
 METRICS = {"mad": 1.0, "mse": 2.0, "grad": 3.0, "conn": 4.0, "dtssd": 5.0}
