@@ -11,6 +11,7 @@ from typing import Any
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
+from ptq4vm.earlier.recipe_values import earlier_values, with_value
 from ptq4vm.earlier.stored import upgrade
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import read_json, write_json
@@ -75,6 +76,35 @@ def describe_run(
     if callbacks := describe_callbacks(list_callbacks(trainer or {})):
         described["callbacks"] = callbacks
     return {"format_version": FORMAT_VERSION, **as_json(described)}
+
+
+def as_begun(
+    folder: Path, numbered: bool, settings: QuantizeSettings, data: VideoMattingDataModule
+) -> tuple[QuantizeSettings, VideoMattingDataModule]:
+    """Return settings and data of the folder's run, if only an earlier recipe sets it apart.
+
+    Otherwise they are returned as they are. Arguments are those of :func:`choose_folder`.
+    """
+    stored = _read_settings(folder)
+    values = earlier_values(read_record(folder), stored, {**settings.plain(), "data": data.hparams})
+    if not values:
+        return settings, data
+    earlier_settings, earlier_data = settings, data
+    for path, value in values.items():
+        if path.startswith("data."):
+            earlier_data = type(data)(**{**data.hparams, path.removeprefix("data."): value})
+        else:
+            earlier_settings = with_value(earlier_settings, path, value)
+    now = stored | as_json({**earlier_settings.plain(), "data": earlier_data.settings()})
+    changed = differences(_without_places(stored, _CHOSEN), _without_places(now, _CHOSEN))
+    if changed or (numbered and stored["data"].get("root") != now["data"].get("root")):
+        return settings, data
+    warnings.warn(
+        f"{folder} keeps the earlier recipe that it was started with. For the present one, choose "
+        "another --output",
+        stacklevel=2,
+    )
+    return earlier_settings, earlier_data
 
 
 def choose_folder(

@@ -28,7 +28,7 @@ from ptq4vm.phases import (
 from ptq4vm.phases.slimming import require_slimmable
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
-from ptq4vm.pipeline.folder import choose_folder, claim, describe_run
+from ptq4vm.pipeline.folder import as_begun, choose_folder, claim, describe_run
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
@@ -117,6 +117,7 @@ def quantize(
     if output is None:
         output, numbered = given.output, True
     output = Path(output)
+    settings, data = as_begun(output, numbered, settings, data)
     if size is not None:
         require_size(*size)
     if export:

@@ -1,0 +1,52 @@
+"""Tests of runs that version 0.1 began with the recipes it had."""
+
+import json
+
+import pytest
+
+from ptq4vm.pipeline.folder import as_begun, describe_run
+from ptq4vm.pipeline.recipe import open_recipe
+
+EARLIER = """
+base: w4a4
+rows:
+  biq: {title: BIQ}
+  ofa: {title: BIQ + GAC + OFA, start: biq}
+block_steps: 100
+block_reconstruction: {drop_prob: 0.5, scale_lr: 1.0e-3, affine_lr: 1.0e-3}
+gac_epochs: 5
+gac: {lr: 2.0e-3, feature_weight: 1.0, flow_weight: 0.05}
+data: {num_sequences: 192}
+"""
+
+
+def described(settings, data):
+    return describe_run("rvm_mobilenetv3", "official", 1.0, settings, data)
+
+
+def begin(folder, version):
+    """Write what a run of the earlier recipe leaves at its start; return its settings."""
+    (folder / "earlier.yaml").write_text(EARLIER)
+    recipe = open_recipe(str(folder / "earlier.yaml"), "builtin")
+    stored = described(recipe.settings, recipe.data)
+    (folder / "settings.json").write_text(json.dumps(stored))
+    start = {"time": "2026-12-23T05:53:50+00:00", "versions": {"ptq4vm": version}}
+    (folder / "run.json").write_text(json.dumps({"starts": [start]}))
+    return stored
+
+
+@pytest.mark.parametrize("numbered", [False, True])
+def test_the_same_command_gets_the_settings_of_the_start(tmp_path, numbered):
+    stored = begin(tmp_path, "0.1.0")
+    today = open_recipe("w4a4", "builtin")
+    assert described(today.settings, today.data) != stored
+    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
+        settings, data = as_begun(tmp_path, numbered, today.settings, today.data)
+    assert described(settings, data) == stored
+
+
+@pytest.mark.parametrize(("version", "recipe"), [("0.2.0", "w4a4"), ("0.1.0", "w6a6")])
+def test_other_runs_get_the_present_recipe(tmp_path, version, recipe):
+    begin(tmp_path, version)
+    today = open_recipe(recipe, "builtin")
+    assert as_begun(tmp_path, True, today.settings, today.data) == (today.settings, today.data)
