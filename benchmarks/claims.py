@@ -1,6 +1,6 @@
 """The claims of arXiv 2506.10840, measured: the first tables of docs/results.md.
 
-Three studies run for each seed: lightning_configs/compare/ablation.yaml with one more weight of
+Three studies run with several seeds: lightning_configs/compare/ablation.yaml with one more weight of
 OFA; OFA on longer windows of faster videos, from the same BIQ; and compare/eight_bits.yaml. Rows
 are scored against the true alpha of the root's evaluation clips, and against the float network on
 other people. Rows that are compared share their start, clips and seed.
@@ -13,6 +13,7 @@ A killed benchmark continues with the same command. Each run's log is beside its
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from statistics import fmean, geometric_mean
@@ -29,10 +30,12 @@ from ptq4vm.video import open_frames
 from ptq4vm.video.folders import find_clips
 
 COMPARE = recipes_folder().parent / "compare"
-STRONG = {"start": "biq", "options": {"flow_weight": 0.5}}
+STRONG = {"title": "BIQ + GAC + OFA × 10", "start": "biq", "options": {"flow_weight": 0.5}}
 """A row with ten times the published weight of OFA."""
 WINDOW, HASTE, HASTY_FRAMES = 4, 3, 12
 """Of the study of motion: frames of a step, speed of the videos, and frames kept of each."""
+SEEDS = {"ablation": 5, "motion": 3, "eight_bits": 3}
+"""Number of seeds by study."""
 AGAINST = {
     "ablation": {
         "brecq_gac": "brecq", "brecq_ofa": "brecq_gac",
@@ -55,18 +58,17 @@ def main() -> None:
     parser.add_argument("--root", type=Path, required=True, help="data, with true alpha to score")
     parser.add_argument("--videos", required=True, help="folder of the videos below the root")
     parser.add_argument("--others", type=Path, required=True, help="videos of other people")
-    parser.add_argument("--seeds", type=int, nargs="+", default=range(5), help="seeds to run")
-    parser.add_argument("--studies", nargs="+", choices=AGAINST, default=AGAINST, help="to run")
+    parser.add_argument("--seeds", type=int, nargs="+", help="by default 5 or 3, by study")
+    parser.add_argument("--studies", nargs="+", choices=SEEDS, default=SEEDS, help="to run")
     parser.add_argument("--output", type=Path, default=Path("runs/claims"), help="folder of runs")
     args = parser.parse_args()
     speed_up(args.root / args.videos, args.output / "hasty")
     for study in args.studies:
-        configs = {
-            args.output / f"{study}-{seed}": configuration(study, seed, args) for seed in args.seeds
-        }
+        numbers = args.seeds or range(SEEDS[study])
+        configs = {args.output / f"{study}-{n}": configuration(study, n, args) for n in numbers}
         with ThreadPoolExecutor(CORES) as pool:
-            runs = [pool.submit(quantize, config, run, CORES) for run, config in configs.items()]
-        seeds = [score(run.result(), configs[run.result()], args) for run in runs]
+            runs = list(pool.map(partial(quantize, jobs=CORES), configs.values(), configs))
+        seeds = [score(run, configs[run], args) for run in runs]
         if len(seeds) > 1:  # an interval needs two
             rows = next(iter(configs.values()))["rows"]
             publish("results.md", {study: table(seeds, rows, AGAINST[study])})
@@ -93,13 +95,13 @@ def configuration(study: str, seed: int, args: Namespace) -> dict[str, Any]:
     data |= {"root": str(args.root), "seed": seed}
     data["source"]["init_args"]["videos"] = args.videos
     if study == "ablation":
-        config["rows"]["biq_strong"] = {"title": "BIQ + GAC + OFA × 10", **STRONG}
+        config["rows"]["biq_strong"] = STRONG
     if study == "motion":
         start = args.output / f"ablation-{seed}" / "w4a4" / "biq.safetensors"
         config["rows"] = {
             "biq": {"title": "BIQ", "checkpoint": str(start)},
             "gac": {"title": "BIQ + GAC", "start": "biq"},
-            "strong": {"title": "BIQ + GAC + OFA × 10", **STRONG},
+            "strong": STRONG,
         }
         config["gac_epochs"] = 2  # of twice as many frames
         config["gac"]["window"] = data["seq_length"] = WINDOW
