@@ -1,6 +1,6 @@
 """The claims of arXiv 2506.10840, measured: the first tables of docs/results.md.
 
-Three studies run with several seeds: lightning_configs/compare/ablation.yaml with one more weight of
+Three studies run with several seeds: compare/ablation.yaml with one more weight of
 OFA; OFA on longer windows of faster videos, from the same BIQ; and compare/eight_bits.yaml. Rows
 are scored against the true alpha of the root's evaluation clips, and against the float network on
 other people. Rows that are compared share their start, clips and seed.
