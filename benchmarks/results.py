@@ -39,7 +39,7 @@ from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 
 RECIPES = ("quick", "w8a8", "w8a8_onnxruntime", "w4a8", "w4a4_mixed", "w4a4")
-WIDTHS = ("w8a8", "w4a8", "w4a4")
+WIDTHS = ("w8a8", "w4a8")
 """Recipes whose bits and grids the methods share; each has a table."""
 STEPS, SEQUENCES = 50, 16
 """Of the methods: steps a block, and calibration sequences."""
