@@ -48,7 +48,7 @@ AGAINST = {
 """By study: for each row, the row that it is compared with."""
 HEADINGS = ("MAD", "dtSSD", "others: difference", "others: flicker")
 
-Scores = Sequence[float]
+Scores = list[float]
 """Of one model, as in ``HEADINGS``."""
 
 
