@@ -27,7 +27,8 @@ class Change(NamedTuple):
     high: float
 
     def __str__(self) -> str:
-        return f"{100 * self.mean:+.0f} ({100 * self.low:+.0f} to {100 * self.high:+.0f})"
+        center, low, high = (f"{100 * share:+z.0f}" for share in self)
+        return f"{center} ({low} to {high})"
 
 
 def paired_change(scores: Sequence[float], baselines: Sequence[float]) -> Change:
