@@ -54,7 +54,7 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     height, width = SMALL["height"], SMALL["width"]
     assert cv2.imread(str(pictures[0])).shape == (height, 3 * width, 3)
 
-    gac = command("gac", cache, "tensorboard")
+    gac = command("gac", cache, "tensorboard", flow_weight=0.05)
     assert execute(*gac, "--trainer.max_epochs=2", "--trainer.check_val_every_n_epoch=3") == 0
     (version,) = Path("runs/tensorboard").iterdir()
     events = EventAccumulator(str(version)).Reload()
