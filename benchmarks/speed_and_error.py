@@ -202,8 +202,9 @@ def draw(points: dict[tuple[str, int], Point], path: Path) -> None:
         sizes = {side: point for (other, side), point in points.items() if other == name}
         speeds, differences, *_ = zip(*sizes.values(), strict=True)
         axes.plot(speeds, differences, "o-" if len(sizes) > 1 else "s", label=name)
+        offset = (-19, 4) if name == "fast" else (5, -11)  # the two lines cross
         for side, point in sizes.items() if len(sizes) > 1 else ():
-            axes.annotate(str(side), point[:2], (5, -11), textcoords="offset points", fontsize=8)
+            axes.annotate(str(side), point[:2], offset, textcoords="offset points", fontsize=8)
     axes.set_xlabel("times as fast as float (numbers: working size)")
     axes.set_ylabel("difference to float, × camera noise")
     axes.grid(alpha=0.3)
