@@ -76,10 +76,10 @@ def scale_groups(
 
 
 def _steepness(log_scale: Tensor) -> float:
-    """Return the change of a scale's logarithm by that of the scale.
+    """Return 1 / scale, which converts a learning rate of the scale to one of its logarithm.
 
-    With a scale for each channel, the largest counts: it is the scale of the single grid that
-    published rates are meant for. That of an almost silent channel would make all others jump.
+    Published rates assume one grid for all channels, so the largest scale is used. The tiny scale
+    of an almost constant channel would make the rate far too high for the others.
     """
     return float(log_scale.detach().max().neg().exp())
 

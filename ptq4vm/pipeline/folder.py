@@ -81,9 +81,10 @@ def describe_run(
 def as_begun(
     folder: Path, numbered: bool, settings: QuantizeSettings, data: VideoMattingDataModule
 ) -> tuple[QuantizeSettings, VideoMattingDataModule]:
-    """Return settings and data of the folder's run, if only an earlier recipe sets it apart.
+    """Return the settings and data that the folder's run began with, if its recipe has changed.
 
-    Otherwise they are returned as they are. Arguments are those of :func:`choose_folder`.
+    If anything else differs too, the given ones are returned.
+    Arguments are those of :func:`choose_folder`.
     """
     stored = _read_settings(folder)
     values = earlier_values(read_record(folder), stored, {**settings.plain(), "data": data.hparams})
