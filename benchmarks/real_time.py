@@ -32,13 +32,14 @@ def time_live(args: Namespace) -> str:
 
 def _play(clip: Path, background: str, args: Namespace) -> list[str]:
     """Matte a video as a camera, print the status lines, and return a row of the table."""
+    lines: list[str] = []
 
     @contextmanager
     def no_window(size: tuple[int, int]) -> Iterator[Callable[[Frame], bool]]:
         end = time.monotonic() + args.seconds
-        yield lambda frame: time.monotonic() < end
+        # On a busy machine, the time may be up before a whole second is measured.
+        yield lambda frame: time.monotonic() < end or not lines
 
-    lines: list[str] = []
     watching = patch.object(live._Meter, "add", autospec=True, side_effect=live._Meter.add)
     with patch.dict(live._SCREENS, window=no_window), watching as add:
         live.matte_live(
