@@ -84,7 +84,7 @@ def as_begun(
     """Return the settings and data that the folder's run began with, if its recipe has changed.
 
     If anything else differs too, the given ones are returned.
-    Arguments are those of :func:`choose_folder`.
+    See :func:`choose_folder` for the arguments.
     """
     stored = _read_settings(folder)
     values = earlier_values(read_record(folder), stored, {**settings.plain(), "data": data.hparams})
@@ -146,7 +146,7 @@ def choose_folder(
 def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> Path | None:
     """Return the folder of a run with the same settings, paths included; None if there is none.
 
-    Arguments are those of :func:`choose_folder`. Weights and clips may have changed since.
+    See :func:`choose_folder` for the arguments. Weights and clips may have changed since.
     """
     for folder in _candidates(output, numbered):
         stored = _read_settings(folder)
