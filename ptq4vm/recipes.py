@@ -173,6 +173,7 @@ def settings_of_run(
         for source in map(dict, data.pop("sources"))
     ]
     data |= {"height": height, "width": width, "source": sources}
+    data.setdefault("framing", "center")
     if own_clips:
         for name in ("root", "source", "held_out", "score_held_out", "evaluation", "eval_clips"):
             del data[name]

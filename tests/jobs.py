@@ -52,6 +52,7 @@ def skip_report(replace=setattr):
 def skip_export(replace=setattr):
     """Let `quantize` end without exported models and their speed."""
     replace(JOB, "deliver", lambda *_, **__: {})
+    replace(JOB, "judge_models", lambda *_: None)
 
 
 def program_without_report(*args):

@@ -17,6 +17,7 @@ from ptq4vm.data.sources import Progress
 from ptq4vm.earlier.stored import read_stored
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import write_json
+from ptq4vm.flow import create_flow
 from ptq4vm.graph import (
     SequenceStore,
     block_layers,
@@ -26,7 +27,7 @@ from ptq4vm.graph import (
     run_blocks,
     trace,
 )
-from ptq4vm.graph.teacher import teacher_key
+from ptq4vm.graph.teacher import make_teacher, teacher_key
 from ptq4vm.graph.trace import example_frame
 from ptq4vm.metrics import dtssd, mad
 from ptq4vm.models.base import MattingModel
@@ -153,6 +154,9 @@ def measure_sensitivity(
             f"Expected at least one sequence to measure on, got {sequences}. Raise it."
         )
     options = [canonical_bits(label) for label in bits]
+    if path is not None and _has_earlier_framing(path) and "framing" in data.settings():
+        data.keep_earlier_framing()
+        data.attach(make_teacher(network), create_flow("dis"))
     count = len(data.calibration_set)
     if sequences is not None:
         count = min(count, sequences)
@@ -165,6 +169,8 @@ def measure_sensitivity(
         "sequences": count,
         "qconfig": shared_qconfig,
     }
+    if "framing" in data.settings():
+        settings["framing"] = data.settings()["framing"]
     sensitivity = quantizable_layers(network, qconfig, *data.size)
     if path is not None:
         read_errors(path, settings, sensitivity)
@@ -339,6 +345,14 @@ class SensitivityFile(TypedDict):
 
     settings: dict[str, Any]
     layers: list[_FileLayer]
+
+
+def _has_earlier_framing(path: Path) -> bool:
+    """Return whether a file was begun on clips as versions up to 0.2 prepared them."""
+    if not path.is_file():
+        return False
+    content = read_stored("sensitivity", path, SensitivityFile, "a sensitivity file")
+    return "framing" not in content["settings"]
 
 
 def read_errors(path: Path, settings: dict[str, Any], found: Sensitivity) -> None:

@@ -15,7 +15,6 @@ from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
 from ptq4vm.digests import digest_file
 from ptq4vm.earlier.warning import other_ratio
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import cache_folder
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model, network_facts
 from ptq4vm.graph.float_model import find_weights
@@ -139,17 +138,9 @@ def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
     has_clips = place.is_file() or (place.is_dir() and find_clips(place, photographs=False)[0])
     if is_tree or not has_clips:
         return VideoMattingDataModule(evaluation=str(place), **limits)
-    # In a cache of their own, since other commands crop all videos to the size of the first.
-    data = VideoMattingDataModule(
-        root=place,
-        source=Videos("."),
-        held_out=["*"],
-        score_held_out=True,
-        cache_dir=cache_folder() / "own_sizes",
-        **limits,
+    return VideoMattingDataModule(
+        root=place, source=Videos("."), held_out=["*"], score_held_out=True, **limits
     )
-    data.evaluation_set.source.own_sizes = True  # type: ignore[attr-defined]
-    return data
 
 
 def _float_network(network: FrameModel, config: Namespace) -> MattingModel | None:

@@ -25,6 +25,7 @@ from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
     AlphaStrips,
     CalibrationHistograms,
+    CalibrationSheet,
     LoggedConfig,
     PromptStop,
     continue_wandb_run,
@@ -84,7 +85,8 @@ class _CLI(LightningCLI):
             trainer = super().instantiate_trainer(**kwargs)
         callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
         # A configuration can name them too, with settings of its own.
-        for kind in (PromptStop, AlphaStrips, CalibrationHistograms, FitRecord, FitSummary):
+        pictures = (AlphaStrips, CalibrationHistograms, CalibrationSheet)
+        for kind in (PromptStop, *pictures, FitRecord, FitSummary):
             if not any(isinstance(callback, kind) for callback in callbacks):
                 callbacks.append(kind())
         return trainer
@@ -114,6 +116,11 @@ class _CLI(LightningCLI):
             self.locks.enter_context(owned(Path(self.model.output)))
         number_within_job(self.trainer)
         self._use_folder(claim_folder(self.trainer))
+        if self.command == "fit":
+            # A resumed fit of version 0.2 keeps its framing.
+            self.config["fit"].data.framing = self.datamodule.hparams["framing"]
+            for line in self.datamodule.describe(self.model.needs_many_people):
+                console.print(line, soft_wrap=True)
         if message is not None:
             console.print(message, soft_wrap=True)
         if self.command == "fit" and self.resumed is not None:

@@ -9,11 +9,11 @@ from ptq4vm.terminal import format_command
 
 @command
 def run_data(folder: str) -> None:
-    """Download public clips, 17 MB, and compose data for calibration and evaluation from them.
+    """Download public clips, 67 MB, and compose data for calibration and evaluation from them.
 
-    The folder gets people with alpha in VideoMatte240K's layout, backgrounds, videos without alpha,
-    evaluation clips, and CREDITS.md, which names their sources and licences. The tables of
-    docs/results.md are measured on this data.
+    The folder gets videos and photographs of people, a man with alpha in VideoMatte240K's layout,
+    backgrounds, evaluation clips, other people in held_out to judge by, and CREDITS.md, which names
+    their sources and licences. The tables of docs/results.md are measured on this data.
 
     Args:
         folder: new folder to write; data that it has already is left as it is
@@ -22,7 +22,7 @@ def run_data(folder: str) -> None:
     place = Path(folder)
     for line in (
         f"calibrate   ptq4vm quantize rvm_mobilenetv3 --data {format_command(place)}",
-        f"score       ptq4vm evaluate MODEL --data {format_command(place / 'evaluation')}",
+        f"score       ptq4vm evaluate MODEL --data {format_command(place / 'held_out')}",
         f"licences    {place / 'CREDITS.md'}",
     ):
         console.print(line, soft_wrap=True)

@@ -15,17 +15,17 @@ from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
-from ptq4vm.data import Builtin
 from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
-from ptq4vm.pipeline.folder import describe_run, find_same_run
+from ptq4vm.pipeline.folder import as_begun, describe_run, find_same_run
 from ptq4vm.pipeline.recipe import add_data_settings, add_trainer_settings
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, read_record
+from ptq4vm.settings.resolve import list_stated
 
 
 def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
@@ -65,13 +65,11 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     """
     parser = _settings()
     config = parse_settings(parser, join_row_options(parser, args))
-    is_builtin = all(isinstance(source, Builtin) for source in config.data.sources)
-    if is_builtin and distributed.is_main_process():
-        console.print("data        built-in clips; use your own with --data CLIPS")
     settings = built(QuantizeSettings, config)
     size = None if config.size is None else parse_size(config.size)
     numbered = not any(word.partition("=")[0] == "--output" for word in args)
     output = config.output or Path("runs/quantize")
+    settings, config.data = as_begun(output, numbered, settings, config.data, list_stated(args))
     origin = {name: config[name] for name in ("weights", "downsample_ratio")}
     interrupted = None
     if (output / SETTINGS).is_file():

@@ -80,6 +80,7 @@ def _sensitivity(
     print_device(model.runs_on)
     path = output / "sensitivity.json"
     with owned(output, folder=True), WorkBar(console=console) as bar:
+        console.print(*data.describe(), soft_wrap=True)
         data.attach(make_teacher(model), create_flow("dis"), bar)
         sensitivity = measure_sensitivity(model, data, widths, qconfig, sequences, path, bar)
     picture = output / "sensitivity.png"

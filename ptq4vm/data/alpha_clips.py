@@ -10,8 +10,9 @@ from torch.nn import functional
 
 from ptq4vm.data.alpha_folders import AlphaFolder
 from ptq4vm.data.builtin import Person, spread_colors
-from ptq4vm.data.files import cover_crop_clip, named_below, one_form, read_frames
+from ptq4vm.data.files import named_below, one_form, read_frames
 from ptq4vm.data.motion import sample
+from ptq4vm.data.photographs import MOVED_FRAMES
 from ptq4vm.data.sources import ClipSource, DataSettings
 from ptq4vm.data.trees import ImageClips, check_same_size, list_layers
 from ptq4vm.data.true_alpha import read_alpha
@@ -19,10 +20,8 @@ from ptq4vm.data.videos import Videos
 from ptq4vm.types import MattingClip
 from ptq4vm.video.folders import is_video
 
-_PORTRAIT_FRAMES = 32
-"""Minimum number of frames over which a portrait moves."""
 _PORTRAIT_SIZE = (288, 512)
-"""Height and width of its frames if none are given."""
+"""Height and width of the frames of a portrait if none are given."""
 
 
 Clip = tuple[Path, Path]
@@ -36,6 +35,7 @@ class AlphaFrames(ImageClips):
         self, root: Path, names: list[str], clips: Sequence[Clip], settings: DataSettings
     ) -> None:
         self.root, self.names, self.size = root, names, settings.drawn_size
+        self.framing = settings.framing
         self.layers = []
         for name, (people, alpha) in zip(names, clips, strict=True):
             if people.is_dir():
@@ -50,7 +50,7 @@ class AlphaVideos(ClipSource):
     def __init__(
         self, root: Path, names: list[str], clips: Sequence[Clip], settings: DataSettings
     ) -> None:
-        self.names, self.size = names, settings.drawn_size
+        self.names, self.size, self.framing = names, settings.drawn_size, settings.framing
         self._people, self._alpha = Videos(), Videos()
         for videos, paths in zip(
             (self._people, self._alpha), zip(*clips, strict=True), strict=True
@@ -79,10 +79,7 @@ class AlphaVideos(ClipSource):
         alpha = self._alpha.read(index, start, stop).src
         paths = [path for _, path in self.files(index, start, stop)]
         check_same_size(self.names[index], clip.src, alpha, *paths)
-        return clip._replace(
-            src=cover_crop_clip(clip.src, self.size),
-            pha=cover_crop_clip(alpha.mean(1, keepdim=True), self.size),
-        )
+        return clip._replace(src=self.fit(clip.src), pha=self.fit(alpha.mean(1, keepdim=True)))
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
         """Return both videos."""
@@ -97,7 +94,7 @@ class Portraits(ClipSource):
     ) -> None:
         self.root, self.names, self.size = root, names, settings.drawn_size
         self._clips = clips
-        self._length = max(2 * settings.seq_length, _PORTRAIT_FRAMES)
+        self._length = max(2 * settings.seq_length, MOVED_FRAMES)
 
     def num_frames(self, index: int) -> int:
         """Return the number of frames, equal for all portraits."""

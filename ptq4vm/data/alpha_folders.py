@@ -78,15 +78,6 @@ def find_alpha_folders(root: Path) -> list[AlphaFolder]:
     return alpha_folders
 
 
-def list_clips_without_alpha(
-    folder: Path, parts: Sequence[AlphaFolder], list_clips: Callable[..., list[Path]]
-) -> list[Path]:
-    """Return the clips of a folder that are no layers of these parts of it."""
-    layers = [layer for part in parts for layer in part.layers()]
-    clips = list_clips(folder, photographs=False, results=layers)
-    return [clip for clip in clips if clip not in layers]
-
-
 def is_part_name(name: str) -> bool:
     """Return whether a folder, such as ``train``, is a part of a data set by its name."""
     return _has_word(name, _SCORED | {"train", "training"})

@@ -18,7 +18,7 @@ from torch import Generator, Tensor
 
 from ptq4vm.data.files import cover_crop_clip, read_image_tensor
 from ptq4vm.data.motion import Wave, flow_between, sample, similarity, uniform
-from ptq4vm.data.sources import DataSettings, LayeredSource, Layers, derive_seed
+from ptq4vm.data.sources import DataSettings, Framing, LayeredSource, Layers, derive_seed
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, make_folder
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
@@ -44,6 +44,7 @@ PICTURES = {
     "test": ("rocket.jpg", "chelsea.png", "gravel.png", "hubble_deep_field.jpg"),
 }
 """Photographs without people, per split, all included in scikit-image's wheel."""
+_MORE_PICTURES = ("clock_motion.png", "ihc.png", "moon.png", "page.png", "coins.png", "retina.jpg")
 TEST_CLIPS, TEST_FRAMES = 4, 25
 _SIZE = (288, 512)
 """Height and width if none are given."""
@@ -62,6 +63,12 @@ def bundled(name: str) -> Path:
         f"The picture {name} is missing in {' and in '.join(map(str, folders))}. Reinstall "
         "scikit-image and matplotlib."
     )
+
+
+def background_pictures(split: str, framing: Framing) -> tuple[str, ...]:
+    """Return the names of the :func:`bundled` backgrounds of a split."""
+    has_more = split == "train" and framing == "whole"
+    return PICTURES[split] + (_MORE_PICTURES if has_more else ())
 
 
 def read_bundled(name: str) -> Tensor:
@@ -227,7 +234,7 @@ class Builtin(LayeredSource):
         self._num_frames = num_frames
         self._people: dict[str, tuple[Tensor, Tensor]] = {}
         self._cut_by = ""
-        for name in (*PORTRAITS[split], *PICTURES[split]):
+        for name in (*PORTRAITS[split], *background_pictures(split, self.framing)):
             bundled(name)
         return self
 
@@ -239,6 +246,9 @@ class Builtin(LayeredSource):
         self.cutout = lambda src: cached_cutout(teacher, src, cache)
         self._cut_by = teacher.key
         self._people = {}
+
+    def contents(self) -> dict[object, str]:  # noqa: D102
+        return dict.fromkeys(PORTRAITS[self.split], "built-in photograph")
 
     def prepare(self) -> None:  # noqa: D102
         self.people()
@@ -317,9 +327,9 @@ class Builtin(LayeredSource):
     def _photographs(self, index: int) -> tuple[str, str]:
         """Return the names of a clip's portrait and background."""
         portraits = list(PORTRAITS[self.split])
-        pictures = PICTURES[self.split]
-        # Each person in turn, over all photographs.
-        turn = index // len(pictures)
+        pictures = background_pictures(self.split, self.framing)
+        # Each person in turn, over four photographs.
+        turn = index // 4
         portrait = portraits[turn % len(portraits)]
         picture = pictures[(index + self.seed) % len(pictures)]
         return portrait, picture

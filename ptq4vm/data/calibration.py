@@ -7,7 +7,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Generator, Tensor
 from torch.nn import functional
 from torch.utils._pytree import tree_map, tree_map_only
@@ -16,12 +18,12 @@ from torch.utils.data.distributed import DistributedSampler
 
 from ptq4vm import distributed
 from ptq4vm.data.drawing import SequencePlace
-from ptq4vm.data.files import ping_pong
+from ptq4vm.data.files import cover_crop_clip, fitted_size, ping_pong
 from ptq4vm.data.masks import add_mask
 from ptq4vm.data.people import show_people
 from ptq4vm.data.sources import DataSettings, LayeredSource, Progress, compose, derive_seed
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
-from ptq4vm.data.transforms import ClipAugmentation, cut_or_shrink
+from ptq4vm.data.transforms import CameraAugmentation, ClipAugmentation, cut_or_shrink
 from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.digests import short_hash
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
@@ -62,7 +64,8 @@ def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) 
     source, clip, start = place
     stop = start + settings.seq_length
     seed = derive_seed(settings.seed, number)
-    augmentation = _usual_augmentation() if settings.augment is True else settings.augment
+    is_whole = settings.framing == "whole"
+    augmentation = _usual_augmentation(is_whole) if settings.augment is True else settings.augment
     if not augmentation:
         sequence = source.read(clip, start, stop)
     elif isinstance(source, LayeredSource):
@@ -71,13 +74,15 @@ def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) 
     else:
         sequence = augmentation.clip(source.read(clip, start, stop), seed)
     if settings.enlarge > 1 and settings.size is not None:
-        sequence = cut_or_shrink(sequence, settings.size, seed)
+        sequence = cut_or_shrink(sequence, settings.size, seed, keeps_heads=is_whole)
     if not settings.labels:
         sequence = sequence._replace(pha=None, fgr=None, flow=None)
     return sequence
 
 
-_usual_augmentation = cache(ClipAugmentation)
+@cache
+def _usual_augmentation(is_whole: bool) -> ClipAugmentation:
+    return CameraAugmentation() if is_whole else ClipAugmentation()
 
 
 def has_exact_flow(places: list[SequencePlace], settings: DataSettings) -> bool:
@@ -224,6 +229,16 @@ class CalibrationSet(Dataset[CalibrationClip]):
             visible=clip["visible"],
             first_state=tuple(first_states),
         )
+
+    def sheet(self) -> NDArray[np.uint8]:
+        """Return the first frames of up to 48 sequences side by side, (H, W, 3) RGB."""
+        from torchvision.utils import make_grid  # takes a second
+
+        frames = [self.stored(number).src[0, :3] for number in range(min(len(self), 48))]
+        size = fitted_size(frames[0], (256, 256))
+        small = cover_crop_clip(torch.stack(frames).float() / 255, size)
+        grid = make_grid(small, nrow=6, pad_value=1)
+        return (grid * 255).round().byte().permute(1, 2, 0).contiguous().numpy()
 
     def look_for_people(self) -> None:
         """Warn if the float network finds nobody in any sequence."""

@@ -10,7 +10,7 @@ from torch import Generator, Tensor
 
 from ptq4vm.data.alpha_clips import Clip, name_clips, open_clips, split_folders
 from ptq4vm.data.alpha_folders import find_alpha_folders
-from ptq4vm.data.builtin import PICTURES, bundled
+from ptq4vm.data.builtin import PICTURES, background_pictures, bundled
 from ptq4vm.data.files import (
     choose,
     cover_crop_clip,
@@ -143,7 +143,8 @@ class PeopleSource(LayeredSource):
                 "data.source.photographs to true."
             )
         root = None if self.backgrounds is None else settings.root / self.backgrounds
-        stills = [bundled(name) for name in PICTURES["train"]] if self.photographs else []
+        pictures = background_pictures("train", settings.framing) if self.photographs else ()
+        stills = [bundled(name) for name in pictures]
         names, held_out = settings.names
         return BackgroundClips(root, names, held_out, photographs=stills)
 
@@ -158,6 +159,9 @@ class PeopleSource(LayeredSource):
         self._stages = stages
         self._pairs = pair_evenly(len(people), len(stages.names), seed)
         self.names = [f"{people[clip]}+{stages.names[stage]}" for clip, stage in self._pairs]
+
+    def contents(self) -> dict[object, str]:  # noqa: D102
+        return self.people.contents()
 
     def cut_out(self, person: MattingClip) -> tuple[Tensor, Tensor]:
         """Return foreground and alpha of a person."""
@@ -232,6 +236,9 @@ class Foregrounds(ClipSource):
         files = [clips[name] for name in self.names]
         self._places = open_clips(self.root, self.names, files, settings, self.as_taken)
         self.claims_are_within = max(source.claims_are_within for source, _ in self._places)
+
+    def contents(self) -> dict[object, str]:  # noqa: D102
+        return {(self.root, name): "alpha clip" for name in self.names}
 
     def num_frames(self, index: int) -> int:
         """Return the number of frames of a clip."""

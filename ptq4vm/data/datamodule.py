@@ -3,6 +3,7 @@
 import copy
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,12 +16,11 @@ from torch.utils.data import DataLoader
 from ptq4vm import distributed
 from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
-from ptq4vm.data.drawing import draw_from_all
-from ptq4vm.data.files import require_matches
 from ptq4vm.data.hyperparameters import open_sources, plain_arguments
-from ptq4vm.data.inputs import Builtin, SourceSettings, list_sources
+from ptq4vm.data.inputs import Builtin, SourceSettings, default_source, list_sources
+from ptq4vm.data.people import describe_sources
 from ptq4vm.data.shared_results import SharedResults
-from ptq4vm.data.sources import DataSettings, Progress, check_numbers
+from ptq4vm.data.sources import DataSettings, Framing, Progress, check_numbers
 from ptq4vm.data.storage import FORMAT_VERSION
 from ptq4vm.data.videos import Videos
 from ptq4vm.digests import short_hash
@@ -29,6 +29,7 @@ from ptq4vm.files import cache_folder
 from ptq4vm.flow import create_flow
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network
+from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 
 
@@ -45,9 +46,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
     batches from which the fit resumes; and ``seed``, of the order of batches.
 
     Args:
-        root: Folder that the paths below are relative to; the working directory if not given.
+        root: Folder of your clips, which the paths below are relative to.
         source: Source of the calibration set; several take turns. Classes of `ptq4vm.data`:
-            `Auto`, `Builtin`, `Composites`, `Videos`, `CutOuts`, `EvaluationTree`.
+            `Auto`, `Builtin`, `Composites`, `Videos`, `CutOuts`, `EvaluationTree`. By default
+            `Auto` with a root, and `Builtin` without.
         held_out: Patterns of clips in the foregrounds, backgrounds and videos of the sources to
             exclude from calibration. Held-out people on held-out backgrounds are also scored, by
             their distance to the float network.
@@ -65,7 +67,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         settle: Frames over which the float network runs before half of the calibration sequences,
             which so begin with a settled recurrent state; the others begin with zeros. The frames
             are the sequence's own, played to and fro.
-        augment: Flip, shift, rotate, scale and recolor each calibration sequence at random.
+        augment: Flip, move, scale and recolor each calibration sequence at random.
         seed: Seed of the choice of sequences and their augmentation, and of their order unless
             ``seed_everything`` is given.
         batch_size: Sequences per training batch.
@@ -77,6 +79,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
         num_workers: Worker processes that build and read sequences ahead, as far as they fit into
             shared memory; on Linux alone. By default up to 4 for a GPU, else none.
         cache_dir: Cache folder; by default $PTQ4VM_CACHE, $XDG_CACHE_HOME/ptq4vm, ~/.cache/ptq4vm.
+        public_people: Also calibrate on about 40 openly licensed people, downloaded once (35 MB).
+        framing: ``whole`` keeps whole frames, with black bars where their shape differs. ``center``
+            repeats runs up to version 0.2: it crops frames, mirrors their edges in augmentation,
+            and leaves out photographs. By default ``whole``, except to resume such a run.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -92,7 +98,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def __init__(
         self,
         root: Path | None = None,
-        source: SourceSettings | list[SourceSettings] = Builtin(),  # noqa: B008  (opening copies it)
+        source: SourceSettings | list[SourceSettings] | None = None,
         held_out: Sequence[str | int] | None = None,
         labels: bool = True,
         evaluation: str | None = None,
@@ -112,9 +118,14 @@ class VideoMattingDataModule(pl.LightningDataModule):
         eval_frames: int | None = None,
         num_workers: int | None = None,
         cache_dir: Path | None = None,
+        public_people: bool = False,
+        framing: Framing | None = None,
     ) -> None:
         arguments = dict(locals())
         check_numbers(arguments)
+        self._is_source_default = source is None
+        if source is None:
+            source = Builtin() if framing == "center" else default_source(root, evaluation)
         super().__init__()
         cache = Path(cache_dir).expanduser() if cache_dir else cache_folder()
         patterns = [str(name) for name in held_out or ()]  # in YAML, a name may be a number
@@ -137,7 +148,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
             eval_frames=eval_frames,
             num_workers=num_workers,
             cache_dir=cache,
+            framing=framing or "whole",
+            public_people=public_people,
         )
+        require_choices(settings, framing=Framing)
         self.save_hyperparameters(plain_arguments(arguments, settings))
         self._given = settings
         self._made = SharedResults(settings)
@@ -204,22 +218,22 @@ class VideoMattingDataModule(pl.LightningDataModule):
         Raises:
             PTQ4VMError: Files are missing or don't match, or no clip is as long as `seq_length`.
         """
-        shared = self._made
-        settings = shared.settings
-        _ = shared.evaluation_source
-        if stage not in (None, "fit") or shared.sources:
-            return
-        sources = [source.open(settings) for source in settings.sources]
-        listed = {name: None for source in sources for name in source.listed}
-        require_matches(settings.held_out, list(listed))
-        shared.places = draw_from_all(
-            sources,
-            count=settings.num_sequences,
-            length=settings.seq_length,
-            seed=settings.seed,
-            progress=progress or self.progress,
-        )
-        shared.sources = sources
+        _ = self._made.evaluation_source
+        if stage in (None, "fit") and not self._made.sources:
+            self._made.draw(progress or self.progress)
+
+    def describe(self, needs_many: bool = False) -> list[str]:
+        """Return lines on the calibration clips, with advice if a method ``needs_many`` people."""
+        self.setup("fit")
+        return describe_sources(self._made.sources, needs_many)
+
+    def keep_earlier_framing(self) -> None:
+        """Prepare the clips as version 0.2 did, to resume its fit, unless a framing is stated."""
+        if self.hparams["framing"] is None:
+            sources = [Builtin()] if self._is_source_default else self.sources
+            self._given = replace(self._given, framing="center", sources=sources)
+            self._made = SharedResults(self._given)
+            self.hparams.update(plain_arguments({**self.hparams, "framing": "center"}, self._given))
 
     def attach(
         self, teacher: Teacher, flow: FlowEstimator | None = None, progress: Progress | None = None
@@ -271,7 +285,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         distributed.first_alone(chunks.source.prepare)
         content = self.content(progress)
         key = {"teacher": teacher.key, "clips": content["evaluation"], "chunks": chunks.chunks}
-        name = short_hash(key | {"format": FORMAT_VERSION})
+        name = short_hash(key | {"format": FORMAT_VERSION} | shared.settings.framing_key())
         folder = self.cache_dir / "references" / teacher.cache_folder / name
         distributed.together(lambda: chunks.add_mattes(teacher, folder, shared.files, progress))
         if isinstance(chunks.source, Videos):  # without true alpha
@@ -376,6 +390,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
         chunks = self._made.evaluation_set or self._made.chunks()
         chunks.source.prepare()
         return chunks
+
+    def unscaled_clips(self) -> scored.EvaluationChunks:
+        """Return the held-out videos at their own size; without any, the evaluation clips."""
+        return scored.open_unscaled(self._made.settings, self.evaluation_set.source)
 
     def _loader(self, clips: Any) -> DataLoader[MattingClip]:
         return scored.evaluation_loader(clips, clips.by_clip(), self.num_workers)

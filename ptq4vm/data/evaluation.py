@@ -18,9 +18,10 @@ from ptq4vm.data.builtin import Builtin
 from ptq4vm.data.calibration import CalibrationSet, build_sequences
 from ptq4vm.data.composites import CutOuts, Foregrounds, ScoredPeople
 from ptq4vm.data.drawing import SequencePlace, draw_sequences
+from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, has_held_out_folder
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.people import require_people, show_people
-from ptq4vm.data.sources import ClipSource, DataSettings, Progress
+from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Progress
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.data.trees import EvaluationTree
 from ptq4vm.data.videos import Videos, working_size
@@ -32,6 +33,8 @@ from ptq4vm.video.cuts import CutDetector
 HELD_OUT_CLIPS, HELD_OUT_FRAMES = 8, 24
 Scenes = tuple[CutOuts, list[SequencePlace], int]
 """Source, locations and length of the sequences of held-out people."""
+_UNSCALED_CHUNK = 6
+"""Frames that are read at a time at their own size; each takes 100 MB in 4K."""
 _LEVELS = 65535
 """Alpha is stored in 16 bits; the step is about 1 % of the smallest differences of interest."""
 
@@ -49,12 +52,35 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
                 "--data.score_held_out needs the names of the videos to score. Name them with "
                 "--data.held_out, or leave out --data.score_held_out."
             )
-        videos = Videos(settings.folder("videos")).open(replace(settings, size=None))
-        videos.size = working_size(*videos.read(0, 0, 1).src.shape[-2:])
-        return videos
+        return _open_videos(settings.folder("videos"), settings)
+    if settings.evaluation == HELD_OUT_FOLDER and has_held_out_folder(settings):
+        return _open_videos(HELD_OUT_FOLDER, replace(settings, held_out=["*"]))
     if settings.evaluation is not None:
         return _open_composites(settings.evaluation, replace(settings, held_out=["*"]))
     return Builtin().open(settings)
+
+
+def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks":
+    """Return the held-out videos at their own size; without any, the evaluation clips."""
+    whole = replace(settings, scored=True, size=None)
+    has_videos = any("videos" in source.folders() for source in settings.sources)
+    source = evaluation
+    if settings.held_out and has_videos:
+        source = Videos(settings.folder("videos")).open(whole)
+    elif has_held_out_folder(settings):
+        source = Videos(HELD_OUT_FOLDER).open(replace(whole, held_out=["*"]))
+    frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
+    return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
+
+
+def _open_videos(folder: str, settings: DataSettings) -> Videos:
+    """Return videos at the size at which models work on them."""
+    videos = Videos(folder).open(replace(settings, size=None))
+    if settings.framing == "whole":
+        videos.own_sizes = True
+    else:
+        videos.size = working_size(*videos.read(0, 0, 1).src.shape[-2:])
+    return videos
 
 
 def _open_composites(folder: str, settings: DataSettings) -> ClipSource:
@@ -346,7 +372,7 @@ def build_held_out(
     sequences = build_sequences(
         places,
         plain,
-        key={"clips": content, "size": source.people.size},
+        key={"clips": content, "size": source.people.size, **settings.framing_key()},
         teacher=teacher,
         flow=flow,
         folder=folder,

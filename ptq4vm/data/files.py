@@ -16,6 +16,8 @@ from ptq4vm.video.folders import is_system_name
 
 _NAMED = 50
 """Number of names that a message lists."""
+_THIN_BAR = 0.04
+"""Share of a side below which frames are cropped rather than given bars."""
 
 
 def list_folders(folder: Path) -> list[Path]:
@@ -166,6 +168,28 @@ def cover_crop_clip(frames: Tensor, size: tuple[int, int] | None) -> Tensor:
     top = (scaled_height - height) // 2
     left = (scaled_width - width) // 2
     return frames[..., top : top + height, left : left + width].contiguous()
+
+
+def fitted_size(frames: Tensor, size: tuple[int, int] | None) -> tuple[int, int]:
+    """Return the largest size within ``size`` in the shape of frames; their own for None."""
+    height, width = frames.shape[-2:]
+    scale = 1.0 if size is None else min(size[0] / height, size[1] / width)
+    return max(1, round(height * scale)), max(1, round(width * scale))
+
+
+def fit_whole_clip(frames: Tensor, size: tuple[int, int] | None) -> Tensor:
+    """Resize frames to fit into ``size``, with black bars at the sides or above them.
+
+    No bar is below them, since people stand on the lower edge. See :func:`cover_crop_clip`.
+    """
+    if size is None:
+        return frames
+    height, width = fitted_size(frames, size)
+    above, beside = size[0] - height, size[1] - width
+    if above <= _THIN_BAR * size[0] and beside <= _THIN_BAR * size[1]:
+        return cover_crop_clip(frames, size)
+    frames = cover_crop_clip(frames, (height, width))
+    return functional.pad(frames, (beside // 2, beside - beside // 2, above, 0))
 
 
 def ping_pong(index: int, length: int) -> int:

@@ -14,16 +14,15 @@ from ptq4vm.data.alpha_folders import (
     is_alpha_file,
     is_layer,
     is_part_name,
-    list_clips_without_alpha,
 )
 from ptq4vm.data.builtin import Builtin
 from ptq4vm.data.composites import Composites, CutOuts, list_people
 from ptq4vm.data.files import list_folders, matches
-from ptq4vm.data.sources import ClipSource, DataSettings, SourceSettings
+from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Framing, SourceSettings
 from ptq4vm.data.trees import EvaluationTree
-from ptq4vm.data.videos import Videos
+from ptq4vm.data.videos import Videos, is_photograph, list_people_without_alpha
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.video.folders import find_clips
+from ptq4vm.video.folders import find_clips, is_video
 
 __all__ = ["Auto", "Builtin", "Composites", "CutOuts", "EvaluationTree", "SourceSettings", "Videos"]
 
@@ -41,7 +40,7 @@ class DataFolders:
     """Folders of a data set by content, relative to its root; None where there is none."""
 
     videos: str | None = None
-    """Video files and folders of frames without alpha."""
+    """Video files, folders of frames and photographs without alpha."""
     foregrounds: str | None = None
     """People and their alpha, as in :mod:`ptq4vm.data.alpha_folders`."""
     backgrounds: str | None = None
@@ -50,7 +49,7 @@ class DataFolders:
     """``<set>/<clip>/{com,pha}/<frame>``, possibly one folder deeper."""
 
 
-def discover(root: Path, **named: str | None) -> DataFolders:
+def discover(root: Path, framing: Framing = "whole", **named: str | None) -> DataFolders:
     """Find videos, people with alpha, backgrounds and an evaluation tree in a folder.
 
     Looks for backgrounds and evaluation trees in the folder itself and one level below, and for
@@ -59,6 +58,7 @@ def discover(root: Path, **named: str | None) -> DataFolders:
     Args:
         root: The data folder, or one video. People or alpha alone stand for both, if their folders
             lie side by side.
+        framing: As for :func:`list_people_without_alpha`.
         named: Folders by field of :class:`DataFolders`, relative to ``root``, if there are several
             of one kind; None searches for one.
 
@@ -84,13 +84,13 @@ def discover(root: Path, **named: str | None) -> DataFolders:
         if (folder != root or foregrounds == ".") and _has_people(folder, alpha_folders):
             continue
         kind = _layout(folder, is_root=folder == root)
-        if kind is None:
+        if kind is None and name != HELD_OUT_FOLDER:
             others.append(name)
-        else:
+        elif kind is not None:
             folders[kind].append(name)
     folders |= {kind: [name] for kind, name in named.items() if name is not None}
     if not folders["videos"]:
-        folders["videos"] = _find_videos(root, others, alpha_folders)
+        folders["videos"] = _find_videos(root, others, alpha_folders, framing)
     for kind, names in folders.items():
         if len(names) > 1:
             setting = kind if kind == "evaluation" else f"source.{kind}"
@@ -100,8 +100,8 @@ def discover(root: Path, **named: str | None) -> DataFolders:
             )
     if not folders["videos"] and not folders["foregrounds"]:
         raise PTQ4VMError(
-            f"Found no clips in {root}. Add videos, folders of frames or people with their alpha, "
-            "in neighbouring folders such as fgr and pha, or correct the path."
+            f"Found no clips in {root}. Add videos, photographs, folders of frames or people with "
+            "their alpha, in neighbouring folders such as fgr and pha, or correct the path."
         )
     return DataFolders(**{kind: names[0] for kind, names in folders.items() if names})
 
@@ -133,27 +133,27 @@ def _layout(folder: Path, *, is_root: bool) -> str | None:
     return None
 
 
-def _find_videos(root: Path, folders: list[str], parts: Sequence[AlphaFolder]) -> list[str]:
+def _find_videos(
+    root: Path, folders: list[str], parts: Sequence[AlphaFolder], framing: Framing
+) -> list[str]:
     """Return which folder has the videos; empty without videos.
 
     Args:
         root: The data folder, or one video.
         folders: Subfolders in question, relative to the root.
         parts: People with alpha in the root, which are no videos.
+        framing: As for :func:`list_people_without_alpha`.
     """
 
     def list_clips(folder: Path, **options: Any) -> list[Path]:
         return find_clips(folder, **options)[0]
 
-    clips = [root] if root.is_file() else list_clips_without_alpha(root, parts, list_clips)
+    clips = (
+        [root] if root.is_file() else list_people_without_alpha(root, parts, list_clips, framing)
+    )
     below = [clip.relative_to(root).parts for clip in clips]
     places = sorted({parts[0] if len(parts) > 1 else "." for parts in below})
     if len(places) > 1:
-        warnings.warn(
-            f"{root}: using the videos in {', '.join(places)}. To use only one of these folders, "
-            "name it with --data.source.videos",
-            stacklevel=2,
-        )
         return ["."]
     unused = [folder for folder in folders if folder not in (".", *places)]
     if unused and places != ["."]:
@@ -170,12 +170,14 @@ def held_out_clips(names: Sequence[str]) -> list[str]:
 class Auto(SourceSettings):
     """All layouts that are found in the root: videos, foregrounds, backgrounds, evaluation.
 
-    Without an evaluation tree, every fifth video is kept out of calibration, and ``eval_clips`` of
-    those are scored, by default 8. With one video alone, the built-in clips are scored. Without
-    videos, people with alpha are scored: those in folders such as ``test``, or every fifth.
+    Without an evaluation tree, the videos in a folder ``held_out`` are scored. Without that, every
+    fifth video is kept out of calibration, and ``eval_clips`` of those are scored, by default 8;
+    with fewer than two videos, every fifth photograph. With one clip alone, the built-in clips are
+    scored. Without videos, people with alpha are scored: those in folders such as ``test``, or
+    every fifth.
 
     Args:
-        videos: Folder of the videos. Needed only if there are several, as for the other folders.
+        videos: Folder of the videos and photographs; by default all in the root.
         foregrounds: Folder of foregrounds with alpha.
         backgrounds: Folder of backgrounds.
         photographs: Add photographs shipped with scikit-image to the backgrounds, and the people of
@@ -199,7 +201,8 @@ class Auto(SourceSettings):
         Raises:
             PTQ4VMError: The root has no known layout, or several folders of one layout.
         """
-        folders = discover(settings.root, **self.folders(), evaluation=settings.evaluation)
+        named = {**self.folders(), "evaluation": settings.evaluation}
+        folders = discover(settings.root, settings.framing, **named)
         photographs = self.photographs or folders.backgrounds is None
         sources: list[SourceSettings] = []
         if folders.foregrounds is not None:
@@ -212,14 +215,21 @@ class Auto(SourceSettings):
         settings = replace(settings, sources=sources, evaluation=folders.evaluation)
         if folders.evaluation is not None:
             return settings
+        if has_held_out_folder(settings) and not settings.held_out:
+            frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
+            return replace(settings, evaluation=HELD_OUT_FOLDER, eval_frames=frames)
         if folders.videos is None:
             return _score_people(settings)
-        clips = Videos(folders.videos, ("*",)).open(settings).listed
-        names = held_out_clips(_short_names(clips))
+        source = Videos(folders.videos, ("*",)).open(settings)
+        clips = source.listed
+        short_names = dict(zip(clips, _short_names(clips), strict=True))
+        videos = [clip for clip in clips if not is_photograph(source.root / clip)]
+        candidates = videos if len(videos) > 1 else clips[len(videos) :]  # photographs are last
+        names = held_out_clips([short_names[clip] for clip in candidates])
         held_out = settings.held_out or [glob.escape(name) for name in names]
         if not held_out:
             warnings.warn(
-                f"{settings.root / folders.videos} has only one video. It is used for calibration, "
+                f"{settings.root / folders.videos} has only one clip. It is used for calibration, "
                 "and the built-in clips are scored. With more videos, some are held out and scored",
                 stacklevel=2,
             )
@@ -232,6 +242,24 @@ class Auto(SourceSettings):
             eval_clips=_limit_scored(settings.eval_clips, count),
             eval_frames=settings.eval_frames or HELD_OUT_VIDEO_FRAMES,
         )
+
+
+def has_held_out_folder(settings: DataSettings) -> bool:
+    """Return whether the root has a folder of videos that only judge a model."""
+    files = (settings.root / HELD_OUT_FOLDER).rglob("*")
+    return settings.framing == "whole" and any(map(is_video, files))
+
+
+def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:
+    """Return `Auto` for a root, and `Builtin` without one or if it only holds ``evaluation``."""
+    if root is None:
+        return Builtin()
+    if evaluation is not None:
+        try:
+            discover(Path(root), evaluation=evaluation)
+        except PTQ4VMError:
+            return Builtin()
+    return Auto()
 
 
 def _score_people(settings: DataSettings) -> DataSettings:

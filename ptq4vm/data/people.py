@@ -1,15 +1,40 @@
-"""Check that clips show people: without them, errors are 0 however bad a network is."""
+"""Whom the clips show: without people, errors are 0 however bad a network is."""
 
 import warnings
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from torch import Tensor
 
 from ptq4vm.data.files import join_names
+from ptq4vm.data.sources import ClipSource
 from ptq4vm.errors import PTQ4VMError
 
 _LEAST = 2e-4
 """Mean alpha of frames with people in them; one of 20 x 20 pixels in 1920 x 1080."""
+_FEW_CLIPS = 30
+"""Fewer clips seldom show enough people for a slim decoder or for 4-bit activations."""
+
+
+def describe_sources(sources: Iterable[ClipSource], needs_many: bool) -> list[str]:
+    """Return a line that counts the clips of opened sources by kind.
+
+    Args:
+        sources: Sources of the calibration set.
+        needs_many: Add a line of advice if the clips are few.
+    """
+    contents = {key: kind for source in sources for key, kind in source.contents().items()}
+    counts = Counter(contents.values())
+    parts = [f"{count} {kind}{'s' * (count > 1)}" for kind, count in counts.items()]
+    lines = [f"data        calibrating on {', '.join(parts)}"]
+    if counts.keys() == {"built-in photograph"}:
+        lines[0] += "; use your own clips with --data.root CLIPS"
+    if needs_many and len(contents) < _FEW_CLIPS:
+        lines.append(
+            "            These are few for this method. --data.public_people true adds about 40 "
+            "people."
+        )
+    return lines
 
 
 def show_people(alphas: Iterable[Tensor]) -> bool:

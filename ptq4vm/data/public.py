@@ -7,7 +7,8 @@ and ``starts`` from which frames on:
 * ``background``: for calibration; a video begins at the start.
 * ``static``, ``motion``: the background of an evaluation clip, whose person is that video from the
   start on. Over a still, the camera of ``motion`` pans.
-* ``clip``: a video without alpha, used as it is.
+* ``clip``: a webcam video without alpha, used as it is.
+* ``calibrate``, ``judge``: a video or photograph of more people, used as it is. Nobody is in both.
 
 The video of the person is read once, so its starts are in order, and evaluation comes last.
 """
@@ -15,8 +16,10 @@ The video of the person is read once, so its starts are in order, and evaluation
 import csv
 import os
 import shutil
+import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from itertools import count, islice
 from math import cos, sin
 from pathlib import Path
@@ -25,9 +28,15 @@ from urllib.parse import quote
 
 import av
 import numpy as np
+from filelock import FileLock
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
+from ptq4vm.data.composites import CutOuts
+from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings
+from ptq4vm.data.storage import make_folder
+from ptq4vm.data.videos import Videos
+from ptq4vm.digests import digest_file
 from ptq4vm.downloads import Report, SourceError, fetch_file, from_url
 from ptq4vm.errors import PTQ4VMError, remedy
 from ptq4vm.files import cache_folder, temporary_path
@@ -42,7 +51,12 @@ _LICENCES = {
     "CC0": "https://creativecommons.org/publicdomain/zero/1.0/",
     "CC BY 2.0": "https://creativecommons.org/licenses/by/2.0/",
     "CC BY 4.0": "https://creativecommons.org/licenses/by/4.0/",
+    "MIT": "https://opensource.org/license/mit",
+    "public domain": "https://creativecommons.org/publicdomain/mark/1.0/",
 }
+_COPIED = {"clip": "user_clips", "calibrate": "people", "judge": HELD_OUT_FOLDER}
+"""Folders of the files that are used as they are, by their use."""
+_CREDITS = "CREDITS.md"
 _SIZE, _LARGE = (512, 288), (640, 360)
 """Width and height of evaluation clips and moving backgrounds; of foregrounds to calibrate on."""
 _FOREGROUND_FRAMES, _BACKGROUND_FRAMES, _EVALUATION_FRAMES = 32, 48, 50
@@ -81,8 +95,8 @@ def fetch_public_data(
     appears when it is complete; one that is there already is left as it is.
 
     Args:
-        folder: Folder to write, with foregrounds, backgrounds, an evaluation tree, videos without
-            alpha, and ``CREDITS.md``.
+        folder: Folder to write, with foregrounds, backgrounds, an evaluation tree, videos and
+            photographs without alpha, videos in ``held_out`` to judge by, and ``CREDITS.md``.
         files: List of the files, see :mod:`ptq4vm.data.public`.
         address: Server that has each file at ``<repository>/<commit>/<path>``.
         cache_dir: Cache folder, whose subfolder ``footage`` is used; :func:`cache_folder` if None.
@@ -95,18 +109,50 @@ def fetch_public_data(
         PTQ4VMError: A file can't be fetched, the folder holds something else or can't be written.
     """
     folder = Path(os.path.realpath(Path(folder).expanduser()))
+    cache = cache_folder() if cache_dir is None else Path(cache_dir).expanduser()
+    return _write_folder(folder, _read_list(files), address, cache, report)
+
+
+def open_public_people(settings: DataSettings) -> list[ClipSource]:
+    """Return sources of the public people to calibrate on, which are fetched into the cache.
+
+    Raises:
+        PTQ4VMError: A file can't be fetched.
+    """
+    cache = settings.cache_dir or cache_folder()
+    folder = make_folder(cache / "public_people") / digest_file(LIST)
+    listed = [file for file in _read_list(LIST) if file.use in ("calibrate", "background")]
+    with FileLock(folder.with_suffix(".lock")):  # all processes of a job come here
+        _write_folder(folder, listed, ADDRESS, cache, report=None)
+    public = replace(settings, root=folder, held_out=(), framing="whole")
+    people = _COPIED["calibrate"]
+    return [CutOuts(people, "backgrounds").open(public), Videos(people).open(public)]
+
+
+def _read_list(files: Path) -> list[PublicFile]:
     with files.open(encoding="utf-8", newline="") as table:
-        listed = [PublicFile(**line) for line in csv.DictReader(table, delimiter="\t")]
+        return [PublicFile(**line) for line in csv.DictReader(table, delimiter="\t")]
+
+
+def _write_folder(
+    folder: Path, listed: list[PublicFile], address: str, cache: Path, report: Report | None
+) -> Path:
+    """Fetch files and write their data to a folder, unless it has them."""
     credits = _credits(listed).encode()
-    credits_path = folder / "CREDITS.md"
-    if credits_path.is_file() and credits_path.read_bytes() == credits:
+    written = (folder / _CREDITS).read_bytes() if (folder / _CREDITS).is_file() else None
+    if written and credits.startswith(written):
+        if written != credits:  # runs on this folder must find it unchanged
+            warnings.warn(
+                f"{folder} has the footage of an earlier version, without the public people. "
+                "Choose another folder to get them",
+                stacklevel=3,
+            )
         return folder
     is_empty = folder.is_dir() and not any(folder.iterdir())
     if folder.exists() and not is_empty:
         raise PTQ4VMError(
             f"{folder} already has other content. Choose another folder, or remove it."
         )
-    cache = cache_folder() if cache_dir is None else Path(cache_dir).expanduser()
     paths = {file: _fetch(file, address, cache / "footage", report) for file in listed}
     if report is not None:
         report(f"Composing {folder}")
@@ -114,7 +160,7 @@ def fetch_public_data(
     try:
         part.mkdir(parents=True)
         _compose(paths, part)
-        (part / credits_path.name).write_bytes(credits)
+        (part / _CREDITS).write_bytes(credits)
         part.replace(folder)
     except OSError as error:
         raise PTQ4VMError(f"Can't write {folder}: {error}. {remedy(error)}") from error
@@ -140,14 +186,21 @@ def _credits(files: list[PublicFile]) -> str:
         "",
         "Made by `ptq4vm data` from these files, which were cut, scaled and composed, but for the",
         "videos in `user_clips`:",
-        "",
-        "| name | source | licence |",
-        "| --- | --- | --- |",
     ]
+    people = [file for file in files if file.use in ("calibrate", "judge")]
+    lines += _credits_table([file for file in files if file not in people])
+    if people:
+        lines += ["", "The files in `people` and `held_out` are unchanged:"]
+        lines += _credits_table(people)
+    return "\n".join([*lines, ""])
+
+
+def _credits_table(files: list[PublicFile]) -> list[str]:
+    lines = ["", "| name | source | licence |", "| --- | --- | --- |"]
     for file in files:
         licence = f"[{file.licence}]({_LICENCES[file.licence.partition(',')[0]]})"
         lines.append(f"| {file.name} | [{file.repository}]({file.url()}) | {licence} |")
-    return "\n".join([*lines, ""])
+    return lines
 
 
 # ---- composition -------------------------------------------------------------------------------
@@ -159,8 +212,18 @@ def _compose(paths: Mapping[PublicFile, Path], folder: Path) -> None:
     for file in paths:
         by_use[file.use].append(file)
 
-    # The video of the person is read once: first for calibration, then for evaluation.
-    (person,) = by_use["person"]
+    for person in by_use["person"]:
+        _compose_person(person, paths, folder)
+    for file in by_use["background"]:
+        _write_background(paths[file], int(file.starts), folder / "backgrounds/train" / file.name)
+    for use, name in _COPIED.items():
+        for file in by_use[use]:
+            (folder / name).mkdir(exist_ok=True)
+            shutil.copyfile(paths[file], folder / name / paths[file].name)
+
+
+def _compose_person(person: PublicFile, paths: Mapping[PublicFile, Path], folder: Path) -> None:
+    """Write the clips of the person with alpha, whose video is read once: evaluation is last."""
     frames = enumerate(_frames_with_alpha(paths[person]))
     for number, start in enumerate(person.starts.split()):
         clip = _cut(frames, int(start), _FOREGROUND_FRAMES, _LARGE)
@@ -170,12 +233,6 @@ def _compose(paths: Mapping[PublicFile, Path], folder: Path) -> None:
         scene = _scene(paths[file], moves=file.use == "motion")
         place = folder / f"evaluation/videomatte_512x288/videomatte_{file.use}/{number:04d}"
         _write_composite(clip, scene, place)
-
-    for file in by_use["background"]:
-        _write_background(paths[file], int(file.starts), folder / "backgrounds/train" / file.name)
-    for file in by_use["clip"]:
-        (folder / "user_clips").mkdir(exist_ok=True)
-        shutil.copyfile(paths[file], folder / "user_clips" / paths[file].name)
 
 
 def _write_foreground(clip: Iterable[tuple[Frame, Frame]], folder: Path, name: str) -> None:

@@ -8,8 +8,10 @@ from typing import Any
 from ptq4vm import distributed
 from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
-from ptq4vm.data.drawing import SequencePlace, fingerprint_sequences
+from ptq4vm.data.drawing import SequencePlace, draw_from_all, fingerprint_sequences
+from ptq4vm.data.files import require_matches
 from ptq4vm.data.own_code import digest_code
+from ptq4vm.data.public import open_public_people
 from ptq4vm.data.sources import ClipSource, DataSettings, Progress
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
 from ptq4vm.data.workers import choose_workers
@@ -42,6 +44,19 @@ class SharedResults:
     def evaluation_source(self) -> ClipSource:
         """Clips that are scored."""
         return scored.open_evaluation(self.settings)
+
+    def draw(self, progress: Progress | None) -> None:
+        """Open the sources, and draw the calibration sequences from them."""
+        settings = self.settings
+        sources = [source.open(settings) for source in settings.sources]
+        listed = {name: None for source in sources for name in source.listed}
+        require_matches(settings.held_out, list(listed))
+        if settings.public_people:
+            sources += open_public_people(settings)
+        self.places = draw_from_all(
+            sources, settings.num_sequences, settings.seq_length, settings.seed, progress
+        )
+        self.sources = sources
 
     def chunks(self) -> scored.EvaluationChunks:
         """Return the parts of evaluation clips that are read at a time, within the limits."""

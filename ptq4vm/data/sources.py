@@ -6,11 +6,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 import torch
 from torch import Generator, Tensor
 
+from ptq4vm.data.files import cover_crop_clip, fit_whole_clip
 from ptq4vm.digests import content_digest
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingClip, Teacher
@@ -21,6 +22,9 @@ _SEARCHED = 32
 """Frames in which cuts are searched for at a time."""
 FOLDERS = ("foregrounds", "backgrounds", "videos", "composites")
 """Settings of sources that are folders, relative to the data's root."""
+HELD_OUT_FOLDER = "held_out"
+"""Folder of videos in the data's root that calibration never uses."""
+Framing = Literal["whole", "center"]
 
 
 class SourceSettings(ABC):
@@ -76,6 +80,8 @@ class DataSettings:
     """None keeps results in memory only."""
     scored: bool = False
     """Open the clips to score, including held-out ones, instead of those to calibrate on."""
+    framing: Framing = "whole"
+    public_people: bool = False
 
     @property
     def has_people(self) -> bool:
@@ -128,7 +134,13 @@ class DataSettings:
         """Return all settings that determine the calibration set, as plain values."""
         names = ("labels", "num_sequences", "seq_length", "size", "enlarge", "settle", "augment")
         sources = [source.plain() for source in self.sources]
-        return {"sources": sources, **{name: getattr(self, name) for name in (*names, "seed")}}
+        values = {"sources": sources, **{name: getattr(self, name) for name in (*names, "seed")}}
+        public_people = {"public_people": True} if self.public_people else {}
+        return values | self.framing_key() | public_people
+
+    def framing_key(self) -> dict[str, str]:
+        """Return the framing for stored settings and cache keys; those without it mean center."""
+        return {} if self.framing == "center" else {"framing": self.framing}
 
     def plain(self) -> dict[str, Any]:
         """Return all that affects the result, as plain values; folders included."""
@@ -181,7 +193,8 @@ class ClipSource(SourceSettings):
     listed: Sequence[str] = ()
     """Names to which the patterns of ``held_out`` apply, once opened; also those held out."""
     size: tuple[int, int] | None = None
-    """Height and width to which frames are resized and cropped; None keeps the file size."""
+    """Height and width that :meth:`fit` gives to frames; None keeps the file size."""
+    framing: Framing = "whole"
     cache: Path | None = None
     """Folder in which results are cached."""
     exact_flow: bool = False
@@ -190,8 +203,18 @@ class ClipSource(SourceSettings):
     def open(self, settings: DataSettings = DataSettings()) -> Self:  # noqa: D102
         opened = copy.copy(self)
         opened.size, opened.cache = settings.drawn_size, settings.cache_dir
+        opened.framing = settings.framing
         opened.look(settings)
         return opened
+
+    def fit(self, frames: Tensor) -> Tensor:
+        """Return frames, (T, C, h, w), at the source's size and in its framing."""
+        fit = fit_whole_clip if self.framing == "whole" else cover_crop_clip
+        return fit(frames, self.size)
+
+    def contents(self) -> dict[object, str]:
+        """Return the kind of each clip, such as ``video``, by a key that other sources share."""
+        return {(type(self).__name__, name): "clip" for name in self.names}
 
     def look(self, settings: DataSettings) -> None:
         """List the clips; :meth:`open` calls it once, and raises its errors."""

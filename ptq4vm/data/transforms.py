@@ -54,6 +54,7 @@ class ClipAugmentation:
         self._geometry = _for_clips(flip, affine)
         self._color = _for_clips(color)
         self._background = _for_clips(flip, background_affine, color, lens)
+        self._background_color = _for_clips(color, lens)
 
     def layers(self, layers: Layers, seed: int) -> Layers:
         """Augment foreground and background independently; alpha follows the foreground.
@@ -62,9 +63,9 @@ class ClipAugmentation:
         """
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            person = _apply(self._geometry, torch.cat([layers.fgr, layers.pha], dim=1))
+            person = self._move_person(torch.cat([layers.fgr, layers.pha], dim=1))
             fgr = _apply(self._color, person[:, :3])
-            bgr = _apply(self._background, layers.bgr)
+            bgr = self._change_background(layers.bgr)
         return Layers(fgr, person[:, 3:].contiguous(), bgr)
 
     def clip(self, clip: MattingClip, seed: int) -> MattingClip:
@@ -72,7 +73,7 @@ class ClipAugmentation:
         layers = [layer for layer in (clip.src, clip.fgr, clip.pha) if layer is not None]
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            moved = _apply(self._geometry, torch.cat(layers, dim=1))
+            moved = self._move_camera(torch.cat(layers, dim=1))
             if clip.fgr is None:
                 src = _apply(self._color, moved[:, :3])
                 fgr = None
@@ -83,6 +84,77 @@ class ClipAugmentation:
         pha = None if clip.pha is None else moved[:, -1:].contiguous()
         return clip._replace(src=src, fgr=fgr, pha=pha, flow=None)
 
+    def _move_camera(self, frames: Tensor) -> Tensor:
+        """Change the geometry of whole pictures, (T, C, H, W)."""
+        return _apply(self._geometry, frames)
+
+    def _move_person(self, frames: Tensor) -> Tensor:
+        """Change the geometry of a person who is cut out, (T, 4, H, W) with alpha last."""
+        return _apply(self._geometry, frames)
+
+    def _change_background(self, frames: Tensor) -> Tensor:
+        return _apply(self._background, frames)
+
+
+class CameraAugmentation(ClipAugmentation):
+    """Augmentation that gives pictures which a camera could have taken.
+
+    Nothing is mirrored at the edges, and the top of a frame is never cut off. Colors change as
+    in the base class.
+    """
+
+    def _move_camera(self, frames: Tensor) -> Tensor:
+        frames = _flip(frames)
+        if _uniform(0, 1) < 0.5:  # these stay as sharp as the camera took them
+            return frames
+        height, width = frames.shape[-2:]
+        enlarged = _scale(frames, _uniform(1.0, 1.25))
+        left = round(_uniform(0, enlarged.shape[-1] - width))
+        return enlarged[..., :height, left : left + width]
+
+    def _move_person(self, frames: Tensor) -> Tensor:
+        frames = _flip(frames)
+        height, width = frames.shape[-2:]
+        covered = frames[:, -1].amax(0) > 0.5
+        at_left, at_right = bool(covered[:, 0].any()), bool(covered[:, -1].any())
+        # Where the edge of the frame cuts the person, that cut must stay at an edge.
+        is_held = covered[0].any() or (at_left and at_right) or not covered.any()
+        person = _scale(frames, 1.0 if is_held else _uniform(0.65, 1.15))
+        spare = width - person.shape[-1]
+        if is_held or at_left:
+            left = 0
+        elif at_right:
+            left = spare
+        else:
+            columns = covered.any(0).nonzero() * person.shape[-1] / width
+            left = round(_uniform(-float(columns.min()), width - 1 - float(columns.max())))
+        # A smaller person stands on the lower edge, a larger one loses some of the bottom.
+        above = max(0, height - person.shape[-2])
+        below = height - person.shape[-2] - above
+        return functional.pad(person, (left, spare - left, above, below))
+
+    def _change_background(self, frames: Tensor) -> Tensor:
+        height, width = frames.shape[-2:]
+        zoom = _uniform(1.0, 2.0)
+        rows, columns = round(height / zoom), round(width / zoom)
+        top, left = round(_uniform(0, height - rows)), round(_uniform(0, width - columns))
+        part = _flip(frames[..., top : top + rows, left : left + columns])
+        enlarged = functional.interpolate(part, (height, width), mode="bilinear")
+        return _apply(self._background_color, enlarged)
+
+
+def _uniform(low: float, high: float) -> float:
+    return low + (high - low) * float(torch.rand(()))
+
+
+def _flip(frames: Tensor) -> Tensor:
+    return frames.flip(-1) if _uniform(0, 1) < 0.5 else frames
+
+
+def _scale(frames: Tensor, factor: float) -> Tensor:
+    size = [round(side * factor) for side in frames.shape[-2:]]
+    return functional.interpolate(frames, size, mode="bicubic", antialias=True).clamp(0, 1)
+
 
 def _for_clips(*steps: nn.Module) -> augmentation.VideoSequential:
     return augmentation.VideoSequential(*steps, data_format="BTCHW", same_on_frame=True)
@@ -92,13 +164,16 @@ def _apply(sequential: augmentation.VideoSequential, frames: Tensor) -> Tensor:
     return sequential(frames[None].contiguous())[0].clamp(0, 1)
 
 
-def cut_or_shrink(clip: MattingClip, size: tuple[int, int], seed: int) -> MattingClip:
+def cut_or_shrink(
+    clip: MattingClip, size: tuple[int, int], seed: int, keeps_heads: bool = False
+) -> MattingClip:
     """Crop or downscale a clip to a size, with equal probability.
 
     Args:
         clip: Frames at least as large as ``size``. Flow is dropped if they are larger.
         size: Height and width.
         seed: Seed of the choice and of the crop's position, the same in all frames.
+        keeps_heads: Crop a close-up from above the people, instead of anywhere.
     """
     height, width = clip.src.shape[-2:]
     if (height, width) == size:
@@ -107,6 +182,10 @@ def cut_or_shrink(clip: MattingClip, size: tuple[int, int], seed: int) -> Mattin
     choice, y, x = torch.rand(3, generator=generator).tolist()
     top = round(y * (height - size[0]))
     left = round(x * (width - size[1]))
+    if keeps_heads:
+        head_row, head_column = _find_head(clip)
+        top = min(max(0, round(head_row - 0.3 * y * size[0])), height - size[0])
+        left = min(max(0, round(head_column - (0.25 + 0.5 * x) * size[1])), width - size[1])
 
     def fit(layer: Tensor) -> Tensor:
         if choice < 0.5:
@@ -114,3 +193,11 @@ def cut_or_shrink(clip: MattingClip, size: tuple[int, int], seed: int) -> Mattin
         return layer[..., top : top + size[0], left : left + size[1]]
 
     return tree_map_only(Tensor, fit, clip._replace(flow=None))  # type: ignore[no-any-return]
+
+
+def _find_head(clip: MattingClip) -> tuple[int, int]:
+    """Return row and column of the highest point of the people; without alpha, the top center."""
+    if clip.pha is not None and len(places := (clip.pha[0, 0] > 0.5).nonzero()):
+        row, column = places[0].tolist()
+        return row, column
+    return 0, clip.src.shape[-1] // 2

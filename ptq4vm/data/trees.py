@@ -9,14 +9,7 @@ from typing import Any, NamedTuple, get_args
 import torch
 from torch import Tensor
 
-from ptq4vm.data.files import (
-    cover_crop_clip,
-    list_folders,
-    named_below,
-    read_frames,
-    require_folder,
-    size_text,
-)
+from ptq4vm.data.files import list_folders, named_below, read_frames, require_folder, size_text
 from ptq4vm.data.sources import ClipSource, DataSettings
 from ptq4vm.data.true_alpha import read_alpha
 from ptq4vm.data.videos import cuts_of_images
@@ -112,7 +105,7 @@ class ImageClips(ClipSource):
                 is_annotated = [path is not None for path in layers["pha"]]
                 alpha[is_annotated] = read["pha"]
             read["pha"] = alpha
-        read = {part: cover_crop_clip(frames, self.size) for part, frames in read.items()}
+        read = {part: self.fit(frames) for part, frames in read.items()}
         return MattingClip(
             src=read["com"],
             pha=read.get("pha"),

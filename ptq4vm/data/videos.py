@@ -1,7 +1,7 @@
 """Source of clips without alpha, video files and folders of frames, and their shots."""
 
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
-from ptq4vm.data.alpha_folders import find_alpha_folders, list_clips_without_alpha
+from ptq4vm.data.alpha_folders import AlphaFolder, find_alpha_folders
 from ptq4vm.data.files import (
     choose,
     cover_crop_clip,
@@ -21,14 +21,15 @@ from ptq4vm.data.files import (
     read_frames,
     require_folder,
 )
-from ptq4vm.data.sources import ClipSource, DataSettings
+from ptq4vm.data.photographs import MOVED_FRAMES, film_photograph, find_photographs
+from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Framing
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import MattingClip
 from ptq4vm.video.cuts import MEMORY, CutDetector, find_cuts
-from ptq4vm.video.folders import list_clips
+from ptq4vm.video.folders import is_image, list_clips
 from ptq4vm.video.frames import Frame
 from ptq4vm.video.images import list_frames, read_image
 from ptq4vm.video.reader import VideoReader
@@ -97,15 +98,44 @@ def working_size(height: int, width: int) -> tuple[int, int]:
     return max(16, 16 * round(height * shrink / 16)), max(16, 16 * round(width * shrink / 16))
 
 
-@dataclass
-class Videos(ClipSource):
-    """Videos without alpha: video files and folders of frames, one clip each.
+def is_photograph(clip: Path) -> bool:
+    """Return whether a clip is a single image."""
+    return is_image(clip) and not clip.is_dir()
 
-    Videos are decoded by :class:`~ptq4vm.video.reader.VideoReader`, as for matting. Pixels more
-    than 1 % from square are resampled to square ones.
+
+def list_people_without_alpha(
+    folder: Path,
+    parts: Sequence[AlphaFolder],
+    list_clips: Callable[..., list[Path]],
+    framing: Framing,
+) -> list[Path]:
+    """Return the videos and folders of frames in a folder, and then its photographs.
 
     Args:
-        videos: Folder of video files or folders of frames, or one video.
+        folder: Folder to search, without its subfolder ``held_out``.
+        parts: People with alpha in the folder, whose files are left out.
+        list_clips: :func:`~ptq4vm.video.folders.list_clips`, or a function like it.
+        framing: ``center`` takes no photographs, and knows no ``held_out``.
+    """
+    skipped = [layer for part in parts for layer in part.layers()]
+    photographs: list[Path] = []
+    if framing == "whole":
+        skipped += [folder / HELD_OUT_FOLDER, folder / "CREDITS.md"]
+        photographs, without_clips = find_photographs(folder, skipped)
+        skipped += [*photographs, *without_clips]
+    clips = list_clips(folder, photographs=False, results=skipped)
+    return [*(clip for clip in clips if clip not in skipped), *photographs]
+
+
+@dataclass
+class Videos(ClipSource):
+    """Clips without alpha: video files, folders of frames and photographs, one clip each.
+
+    Videos are decoded by :class:`~ptq4vm.video.reader.VideoReader`, as for matting. Pixels more
+    than 1 % from square are resampled to square ones. Photographs move a little.
+
+    Args:
+        videos: Folder of video files, folders of frames or photographs, or one such file.
         names: Patterns of the clips to use, held out or not; by default all that aren't held out.
     """
 
@@ -118,7 +148,7 @@ class Videos(ClipSource):
         clips = [place]
         if not place.is_file():
             parts = find_alpha_folders(require_folder(place, "videos", LAYOUT))
-            clips = list_clips_without_alpha(place, parts, list_clips)
+            clips = list_people_without_alpha(place, parts, list_clips, settings.framing)
         self.root = place.parent if clips == [place] else place
         by_name = {clip.relative_to(self.root).as_posix(): clip for clip in clips}
         self.listed = list(by_name)
@@ -129,6 +159,8 @@ class Videos(ClipSource):
         chosen = choose(
             self.listed, patterns, held_out, "videos", f"{self.root}, laid out as {LAYOUT}"
         )
+        if settings.scored:  # real motion says more about a model
+            chosen = [name for name in chosen if not is_photograph(by_name[name])] or chosen
         names = [one_form(f"{self.root.resolve().name}/{name}") for name in chosen]
         self.take(names, [by_name[name] for name in chosen], settings)
 
@@ -137,14 +169,22 @@ class Videos(ClipSource):
         self.names = names  # type: ignore[assignment]  # of clips, in place of patterns
         self.own_sizes = False  # True for the working size of each clip in place of ``size``
         self._paths = paths
+        self._photographs = {index for index, path in enumerate(paths) if is_photograph(path)}
+        self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
         self._clips: dict[int, list[Path] | VideoReader] = {}
         self._counts: dict[int, int] = {}
         self._cuts: dict[tuple[int, int, int], tuple[int, ...]] = {}
         # Shorter clips are searched for cuts once, others around each sequence: which is quicker.
         self._long = _SEARCHED * settings.num_sequences // len(paths)
 
+    def contents(self) -> dict[object, str]:  # noqa: D102
+        kinds = {True: "photograph", False: "video"}
+        return {path: kinds[index in self._photographs] for index, path in enumerate(self._paths)}
+
     def _clip(self, index: int) -> list[Path] | VideoReader:
         """Return the frames of a folder or the reader of a video, opened when it is first used."""
+        if index in self._photographs:
+            return [self._paths[index]] * self._moved_frames
         if index not in self._clips:
             clip = _open_clip(self._paths[index])
             self._clips[index] = clip
@@ -173,6 +213,8 @@ class Videos(ClipSource):
 
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
         """Return the cuts in (start, stop); of a long clip, little more than that is read."""
+        if index in self._photographs:
+            return ()
         if self.num_frames(index) <= self._long:
             first, end = 0, self.num_frames(index)
         else:
@@ -195,14 +237,19 @@ class Videos(ClipSource):
         """Return frames [start, stop) of a clip."""
         self.check_range(index, start, stop)
         clip = self._clip(index)
-        if isinstance(clip, list):
+        if index in self._photographs:
+            src = film_photograph(self._paths[index], start, stop, self.size, seed=index)
+        elif isinstance(clip, list):
             src = read_frames(clip[start:stop])
         else:
             frames = _decode(clip, start, stop)
             src = _square_pixels(np.stack(frames), clip)
-        size = working_size(*src.shape[-2:]) if self.own_sizes else self.size
+        if self.own_sizes:
+            src = cover_crop_clip(src, working_size(*src.shape[-2:]))
+        else:
+            src = self.fit(src)
         names = self.names or ()
-        return MattingClip(cover_crop_clip(src, size), name=names[index], start=start)
+        return MattingClip(src, name=names[index], start=start)
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
         """Return the video file, or the files of these frames of a folder."""

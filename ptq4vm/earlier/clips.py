@@ -17,7 +17,7 @@ Size = tuple[int, int]
 
 
 def _open(source: Any, **settings: Any) -> None:
-    vars(source).update(vars(source.open(_Settings(**settings))))
+    vars(source).update(vars(source.open(_Settings(framing="center", **settings))))
 
 
 @dataclass(frozen=True)
@@ -130,6 +130,7 @@ class DrawnSequences:
             size=size,
             enlarge=1.0 if size is None else 2.0,
             settle=settle,
+            framing="center",
         )
 
     def __len__(self) -> int:

@@ -1,10 +1,12 @@
-"""Values that the recipes had in version 0.1, so that its runs resume with the same command."""
+"""Values that the recipes had in earlier versions, so that the same command resumes their runs."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-_CHANGED: dict[str, tuple[Any, Any]] = {
+_CHANGED_IN_0_3: dict[str, tuple[Any, Any]] = {}
+"""The earlier and the present value, by the path of the setting."""
+_CHANGED_IN_0_2: dict[str, tuple[Any, Any]] = {
     "rows.ofa.title": ("BIQ + GAC + OFA", "BIQ + GAC"),
     "gac.flow_weight": (0.05, 0.0),
     # Of the recipe w4a4:
@@ -17,27 +19,34 @@ _CHANGED: dict[str, tuple[Any, Any]] = {
     "gac.feature_weight": (1.0, 10.0),
     "data.num_sequences": (192, 384),
 }
-"""The earlier and the present value, by the path of the setting."""
 
 
 def earlier_values(
-    record: Mapping[str, Any], stored: Mapping[str, Any], today: Mapping[str, Any]
+    record: Mapping[str, Any],
+    stored: Mapping[str, Any],
+    today: Mapping[str, Any],
+    stated: Collection[str],
 ) -> dict[str, Any]:
-    """Return the values, by path, in which a run of version 0.1 differs only by its recipe's age.
+    """Return the values, by path, in which a run differs only by the age of its recipe.
 
     Args:
         record: the run's ``run.json``.
         stored: its ``settings.json``.
         today: the settings that the command gives, in the same form.
+        stated: paths of the settings, or of their groups, that the user has given. They stay.
     """
     first, *_ = record.get("starts") or [{}]
-    if not first.get("versions", {}).get("ptq4vm", "").startswith("0.1."):
-        return {}
-    return {
-        path: earlier
-        for path, (earlier, present) in _CHANGED.items()
-        if (_value_at(stored, path), _value_at(today, path)) == (earlier, present)
-    }
+    version = first.get("versions", {}).get("ptq4vm", "0.0.")
+    changes = [*_CHANGED_IN_0_2.items()] if version.startswith("0.1.") else []
+    if version.startswith(("0.0.", "0.1.", "0.2.")):
+        changes += _CHANGED_IN_0_3.items()
+    values = {}
+    for path, (earlier, present) in changes:
+        is_stated = any(f"{path}.".startswith(f"{name}.") for name in stated)
+        is_changed = (_value_at(stored, path), _value_at(today, path)) == (earlier, present)
+        if is_changed and not is_stated:
+            values[path] = earlier
+    return values
 
 
 def _value_at(settings: Any, path: str) -> Any:

@@ -18,7 +18,7 @@ from ptq4vm.files import read_json, validate
 if TYPE_CHECKING:  # exported models are read without PyTorch
     from torch import Tensor, nn
 
-Kind = Literal["checkpoint", "fit", "graph", "results", "run", "scores", "sensitivity"]
+Kind = Literal["checkpoint", "fit", "graph", "results", "run", "scores", "sensitivity", "verdict"]
 NUMBER = "format_version"
 """Key of the number of a file's format; files without it are of format 1."""
 
@@ -274,6 +274,7 @@ _TRANSLATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     "run": (stored_runs.run_settings,),
     "scores": (stored_runs.scores,),
     "sensitivity": (stored_runs.sensitivity,),
+    "verdict": (),
 }
 """For each kind of file, the translations from format 1 to 2, from 2 to 3, and so on."""
 

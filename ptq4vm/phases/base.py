@@ -29,6 +29,7 @@ from ptq4vm.phases.checkpoints import (
     CONTRACT,
     FORMAT_VERSION,
     describe_resumption,
+    has_earlier_framing,
     reached,
     require_contract,
     require_shapes,
@@ -118,6 +119,11 @@ class PTQPhase(MattingModule):
         return "W32A32" if self.qconfig is None else self.qconfig.bits
 
     @property
+    def needs_many_people(self) -> bool:
+        """Whether the model gets worse on others if it is calibrated on few people."""
+        return self.qconfig is None or self.qconfig.fewest_activation_bits <= 4
+
+    @property
     def epochs(self) -> int | None:
         """Number of epochs that a fit must have; None if the trainer may choose."""
         return None
@@ -198,10 +204,13 @@ class PTQPhase(MattingModule):
             PTQ4VMError: the trainer, the files or the checkpoint aren't suitable.
         """
         check_trainer(self, trainer, stage)
-        data.setup(stage)
         if checkpoint is None:
+            data.setup(stage)
             return None
         content = trainer.strategy.load_checkpoint(checkpoint, weights_only=True)
+        if stage == "fit" and has_earlier_framing(content):
+            data.keep_earlier_framing()
+        data.setup(stage)
         self._require_same(content, checkpoint, trainer, data, stage)
         epochs = max_epochs(trainer) if stage == "fit" else None
         return describe_resumption(content, checkpoint, self.epoch_is, epochs)
@@ -329,6 +338,9 @@ class PTQPhase(MattingModule):
             PTQ4VMError: the checkpoint is of another module, network or fit, or has no contract.
         """
         if self.is_fitting:
+            if self.data is not None and has_earlier_framing(checkpoint):
+                self.data.keep_earlier_framing()
+                self.setup("fit")  # which Lightning calls before it reads the checkpoint
             self._require_same(checkpoint, self.trainer.ckpt_path, self.trainer, self.data, "fit")
             self.reached = reached(checkpoint)
         else:

@@ -181,21 +181,35 @@ class AlphaStrips(L.Callback):
         quantized_alpha = outputs.pha[0].expand_as(source)
         joined = torch.cat([source, float_alpha, quantized_alpha], dim=3).clamp(0, 1)
         frames = (joined * 255).round().byte().permute(0, 2, 3, 1).cpu().numpy()
-        name = f"val/alpha/{batch.name}"
-        step = _last_step(trainer)
+        caption = "source, float, quantized"
+        _log_picture(trainer, f"val/alpha/{batch.name}", frames[-1], caption)
         for logger in trainer.loggers:
-            if isinstance(logger, TensorBoardLogger):
-                logger.experiment.add_image(name, frames[-1], step, dataformats="HWC")
-            elif isinstance(logger, CSVLogger):
-                path = Path(logger.log_dir, f"{name}.png")
-                path.parent.mkdir(parents=True, exist_ok=True)
-                png = cv2.imencode(".png", frames[-1][..., ::-1])[1]
-                path.write_bytes(png.tobytes())
-            elif isinstance(logger, WandbLogger):
-                caption = ["source, float, quantized"]
-                logger.log_image(name, [frames[-1]], step, caption=caption)
-                if self.video:
-                    _log_video(logger, f"val/video/{batch.name}", frames, step, caption)
+            if isinstance(logger, WandbLogger) and self.video:
+                name = f"val/video/{batch.name}"
+                _log_video(logger, name, frames, _last_step(trainer), [caption])
+
+
+class CalibrationSheet(L.Callback):
+    """Log of the first frames of the calibration set as one picture, ``calibration/sheet``."""
+
+    def on_train_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
+        data = pl_module.data if isinstance(pl_module, PTQPhase) else None
+        if data is not None and trainer.is_global_zero and trainer.loggers:
+            _log_picture(trainer, "calibration/sheet", data.calibration_set.sheet(), "first frames")
+
+
+def _log_picture(trainer: L.Trainer, name: str, picture: np.ndarray, caption: str) -> None:
+    """Log a picture, (H, W, 3) RGB; for a CSV logger, as a file in the folder of its table."""
+    step = _last_step(trainer)
+    for logger in trainer.loggers:
+        if isinstance(logger, TensorBoardLogger):
+            logger.experiment.add_image(name, picture, step, dataformats="HWC")
+        elif isinstance(logger, CSVLogger):
+            path = Path(logger.log_dir, f"{name}.png")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(cv2.imencode(".png", picture[..., ::-1])[1].tobytes())
+        elif isinstance(logger, WandbLogger):
+            logger.log_image(name, [picture], step, caption=[caption])
 
 
 def _last_step(trainer: L.Trainer) -> int:

@@ -126,6 +126,13 @@ def require_contract(
         )
 
 
+def has_earlier_framing(checkpoint: Mapping[str, Any]) -> bool:
+    """Return whether a fit began on clips as versions up to 0.2 prepared them."""
+    contract = checkpoint.get(CONTRACT)
+    data = contract.get("data") if isinstance(contract, dict) else None
+    return not isinstance(data, dict) or "framing" not in data
+
+
 def require_shapes(
     checkpoint: Mapping[str, Any], initial: Mapping[str, Any], path: str | Path | None, phase: str
 ) -> None:

@@ -86,6 +86,7 @@ def measure_noise(
     """
     clips = data.content()["evaluation"]
     about = {"network": teacher_key(network), "clips": clips, "scoring": scoring}
+    about["framing"] = data.settings().get("framing")
     trainer = _trainer(accelerator)
     folder = data.cache_dir / "noise" / device_folder(trainer.strategy.root_device)
     path = folder / f"{short_hash(about)}.json"

@@ -2,7 +2,7 @@
 
 import json
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import count
 from pathlib import Path
@@ -79,33 +79,52 @@ def describe_run(
 
 
 def as_begun(
-    folder: Path, numbered: bool, settings: QuantizeSettings, data: VideoMattingDataModule
+    output: Path,
+    numbered: bool,
+    settings: QuantizeSettings,
+    data: VideoMattingDataModule,
+    stated: Collection[str] = (),
 ) -> tuple[QuantizeSettings, VideoMattingDataModule]:
-    """Return the settings and data that the folder's run began with, if its recipe has changed.
+    """Return the settings and data with which an earlier version began this run.
 
-    If anything else differs too, the given ones are returned.
-    See :func:`choose_folder` for the arguments.
+    Recipes and the framing of clips have changed since. If anything else differs too, the given
+    settings and data are returned. ``stated`` has the paths of the settings that the user has
+    given; see :func:`choose_folder` for the other arguments.
     """
-    stored = _read_settings(folder)
-    values = earlier_values(read_record(folder), stored, {**settings.plain(), "data": data.hparams})
-    if not values:
-        return settings, data
-    earlier_settings, earlier_data = settings, data
+    for folder in _candidates(output, numbered):
+        stored = _read_settings(folder)
+        if not stored:
+            break
+        today = {**settings.plain(), "data": data.hparams}
+        values = earlier_values(read_record(folder), stored, today, stated)
+        if "framing" not in stored["data"] and data.hparams["framing"] is None:
+            values["data.framing"] = "center"
+        has_moved = stored["data"].get("root") != str(data.root.resolve())
+        if not values or (numbered and has_moved and not _is_builtin(stored["data"])):
+            continue
+        earlier_settings, earlier_data = _with_values(settings, data, values)
+        now = stored | as_json({**earlier_settings.plain(), "data": earlier_data.settings()})
+        if not differences(_without_places(stored, _CHOSEN), _without_places(now, _CHOSEN)):
+            warnings.warn(
+                f"{folder} keeps the earlier recipe and data that it was started with. For the "
+                "present ones, choose another --output",
+                stacklevel=2,
+            )
+            return earlier_settings, earlier_data
+    return settings, data
+
+
+def _with_values(
+    settings: QuantizeSettings, data: VideoMattingDataModule, values: Mapping[str, Any]
+) -> tuple[QuantizeSettings, VideoMattingDataModule]:
+    """Return copies of settings and data with other values, by path."""
+    data_values = {}
     for path, value in values.items():
         if path.startswith("data."):
-            earlier_data = type(data)(**{**data.hparams, path.removeprefix("data."): value})
+            data_values[path.removeprefix("data.")] = value
         else:
-            earlier_settings = with_value(earlier_settings, path, value)
-    now = stored | as_json({**earlier_settings.plain(), "data": earlier_data.settings()})
-    changed = differences(_without_places(stored, _CHOSEN), _without_places(now, _CHOSEN))
-    if changed or (numbered and stored["data"].get("root") != now["data"].get("root")):
-        return settings, data
-    warnings.warn(
-        f"{folder} keeps the earlier recipe that it was started with. For the present one, choose "
-        "another --output",
-        stacklevel=2,
-    )
-    return earlier_settings, earlier_data
+            settings = with_value(settings, path, value)
+    return settings, type(data)(**{**data.hparams, "source": data.sources, **data_values})
 
 
 def choose_folder(
@@ -275,8 +294,11 @@ def _without_places(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict
 
 def _places(data: Mapping[str, Any], weights: str | None) -> dict[str, Any]:
     """Return the settings that name weights and clips; built-in clips have none."""
-    builtin = data.get("evaluation") is None and data.get("sources") == [{"source": "Builtin"}]
-    return {"weights": weights, "data": {} if builtin else data}
+    return {"weights": weights, "data": {} if _is_builtin(data) else data}
+
+
+def _is_builtin(data: Mapping[str, Any]) -> bool:
+    return data.get("evaluation") is None and data.get("sources") == [{"source": "Builtin"}]
 
 
 def read_facts(folder: Path) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
-from ptq4vm.model_files import SLIM_CHECKPOINT
+from ptq4vm.model_files import MODEL_FILE, SLIM_CHECKPOINT
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.phases import (
@@ -29,6 +29,7 @@ from ptq4vm.phases.slimming import require_slimmable
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
 from ptq4vm.pipeline.folder import as_begun, choose_folder, claim, describe_run
+from ptq4vm.pipeline.judging import judge_models
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
@@ -96,7 +97,9 @@ def quantize(
         {'W8A8': PosixPath('runs/quick/w8a8/quantized.safetensors')}
     """
     # Arguments override the recipe, as options do on the command line.
+    stated = set() if settings is None else set(vars(settings))
     if isinstance(data, VideoMattingDataModule):
+        stated.add("data")
         given = Recipe() if recipe is None else open_recipe(recipe)
     else:
         given = open_recipe(recipe or DEFAULT_RECIPE, data)
@@ -117,7 +120,7 @@ def quantize(
     if output is None:
         output, numbered = given.output, True
     output = Path(output)
-    settings, data = as_begun(output, numbered, settings, data)
+    settings, data = as_begun(output, numbered, settings, data, {*stated, *given.stated})
     if size is not None:
         require_size(*size)
     if export:
@@ -155,7 +158,8 @@ def quantize(
         distributed.run_on_main(run.begin, teacher, settings)
 
         # Build the calibration set, with mattes of the float model and optical flow.
-        run.prepare(teacher)
+        has_few_bits = any(plan.fewest_activation_bits <= 4 for plan in plans.values())
+        run.prepare(teacher, needs_many_people=has_few_bits or settings.slim_steps > 0)
         if AUTO in plans:
             plans[AUTO] = _choose_bits(run, teacher, plans[AUTO], settings.auto_budget)
         frame_size = size or choose_size(teacher, data.size)
@@ -208,6 +212,7 @@ def quantize(
                         bar,
                         for_other_programs=size is not None,
                     )
+                    judge_models(models, run.folder / "w32a32" / MODEL_FILE, teacher, data, bar)
                 result = replace(result, models=models)
             except Exception as error:  # also any that a user's network raises
                 failure = error

@@ -1,6 +1,7 @@
 """Recipes as objects, read by the same parser as the options of `ptq4vm quantize`."""
 
 import warnings
+from collections.abc import Collection
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_configuration, read_settings
 from ptq4vm.settings.quantize import QuantizeSettings
-from ptq4vm.settings.resolve import add_job_settings, resolve
+from ptq4vm.settings.resolve import add_job_settings, list_stated, resolve
 from ptq4vm.settings.sizes import parse_size
 from ptq4vm.yaml_files import parse_yaml
 
@@ -35,6 +36,8 @@ class Recipe:
     size: tuple[int, int] | None = None
     tolerance: float = 5e-4
     export: bool = True
+    stated: Collection[str] = ()
+    """Paths of the settings that the user's own files give."""
 
 
 def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
@@ -75,6 +78,7 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
         size=None if config.size is None else parse_size(config.size),
         tolerance=config.tolerance,
         export=config.export,
+        stated=list_stated(words),
     )
 
 

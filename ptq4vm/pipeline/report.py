@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.data import Composites, VideoMattingDataModule, Videos
+from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
 from ptq4vm.data.masks import frames_for
 from ptq4vm.deploy import TARGETS, as_network, is_exported
 from ptq4vm.deploy.targets import misfits
@@ -111,6 +111,7 @@ def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
     if settings.get("score_held_out"):
         options |= {name: settings[name] for name in ("held_out", "score_held_out")}
         options["source"] = _scored_source(settings["sources"])
+    options = {"source": Builtin(), "framing": settings.get("framing", "center"), **options}
     return VideoMattingDataModule(
         root=Path(settings["root"]), height=height, width=width, **options
     )

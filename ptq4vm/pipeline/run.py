@@ -11,12 +11,13 @@ from typing import Any
 import lightning.pytorch as L
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
+from PIL import Image
 
 from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.videos import working_size
-from ptq4vm.files import owned
+from ptq4vm.files import atomic_write, owned
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import bits_label, load_quantized, network_cost, trace
 from ptq4vm.graph.trace import example_frame
@@ -45,7 +46,7 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, truth_metrics, write_scores
 from ptq4vm.reporting.row_files import read_usage, write_sorted_json
-from ptq4vm.reporting.run_folder import FRAMES, NOISE, USAGE, now, read_record, record_start
+from ptq4vm.reporting.run_folder import FRAMES, NOISE, SHEET, USAGE, now, read_record, record_start
 from ptq4vm.settings.quantize import QuantizeSettings
 
 
@@ -128,18 +129,25 @@ class Run:
 
     # ---- steps -----------------------------------------------------------------------------------
 
-    def prepare(self, teacher: MattingModel) -> None:
+    def prepare(self, teacher: MattingModel, needs_many_people: bool = False) -> None:
         """Build the calibration set, with mattes of the float model and optical flow."""
+        for line in self.data.describe(needs_many_people):
+            self.progress.announce(line)
         self.progress.say("building the calibration set")
         with self.on_device(teacher):
             sees, flow = make_teacher(teacher), create_flow("dis")
             self.data.attach(sees, flow, self.progress.update)
             self.data.add_references(sees, flow, self.progress.update)
+        distributed.run_on_main(self._write_sheet)
         height, width = self.data.evaluation_set[0].src.shape[-2:]
         self._size = (height, width)
         self._scored_frame = height * width / math.prod(self.data.size)
         scored_frames = self.data.evaluation_set.num_frames + self.data.held_out_frames
         self._scoring_work = scored_frames * self._scored_frame
+
+    def _write_sheet(self) -> None:
+        with atomic_write(self.folder / SHEET) as part:
+            Image.fromarray(self.data.calibration_set.sheet()).save(part, "JPEG", quality=85)
 
     def estimate(
         self, teacher: MattingModel, settings: QuantizeSettings, exported: tuple[int, int] | None

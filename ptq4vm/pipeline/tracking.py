@@ -11,6 +11,7 @@ from ptq4vm.phases.callbacks import ResultLog
 from ptq4vm.pipeline.result import QuantizeResult
 from ptq4vm.reporting import ResultRow
 from ptq4vm.reporting.results import FLOAT, flat_rows, scores_of
+from ptq4vm.reporting.run_folder import SHEET
 
 
 class Tracking:
@@ -63,6 +64,7 @@ class Tracking:
     def log_files(self, result: QuantizeResult) -> None:
         """Pass table, pictures, report and models to the :class:`ResultLog` callbacks."""
         pictures = {"pictures": result.pictures, "report": result.report}
+        pictures["calibration/sheet"] = result.folder / SHEET
         models = list(result.checkpoints.values())
         rows = flat_rows(result.rows)
         cells: list[list[Any]] = [list(rows[0]), *(list(row.values()) for row in rows)]

@@ -21,9 +21,10 @@ from ptq4vm.reporting.layers import Layer, Signal
 from ptq4vm.reporting.pictures import ERROR_MAX, Strip
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_losses, read_timings, row_files, values_by_frame
-from ptq4vm.reporting.run_folder import NOISE, RunFolder
+from ptq4vm.reporting.run_folder import NOISE, SHEET, RunFolder
 from ptq4vm.reporting.summary import count_scored, next_command, summarise_run
 from ptq4vm.reporting.tables import format_number, ratio, speed_cells, table_cells
+from ptq4vm.reporting.verdict import read_verdict
 from ptq4vm.types import CAMERA_NOISE
 from ptq4vm.video import open_writer
 
@@ -129,6 +130,8 @@ def write_page(
         timings={title: speed_cells(speeds) for title, speeds in read_timings(run).items()},
         clips=[_pictures(clip) for clip in clips],
         videos=[_encode_video(clip) for clip in clips],
+        sheet=_encode_file(run.folder / SHEET),
+        verdicts={bits: read_verdict(run.folder / bits.lower()) for bits in run.bits},
         video_rate=_VIDEO_RATE,
         problem=problem,
         error_max=ERROR_MAX,
@@ -161,7 +164,9 @@ def _compare_with_noise(run: RunFolder, row: ResultRow) -> str:
             parts.append(f"{format_number(times)} times {name}")
     if not parts:
         return ""
-    sentences = [f"Difference relative to camera noise: {', '.join(parts)}."]
+    sentences = [
+        f"The checkpoint on the clips of the table, relative to camera noise: {', '.join(parts)}."
+    ]
     fog = ratio(_mean(clips, "fog_to_float"), _mean(clips, "mad_to_float"))
     if fog is not None:
         sentences.append(f"{fog:.0%} of it is fog: alpha where the float model has none.")
@@ -209,6 +214,13 @@ def _pictures(clip: PlayedClip) -> dict[str, Any]:
             pictures["error"][bits] = _encode(_heat(strip.quantized_alpha, strip.float_alpha))
         frames.append(pictures)
     return {"name": clip.name, "size": tuple(clip.src.shape[-2:]), "frames": frames}
+
+
+def _encode_file(path: Path) -> str:
+    """Return a JPEG file as data URI; empty if a run has none."""
+    if not path.is_file():
+        return ""
+    return "data:image/jpeg;base64," + base64.b64encode(path.read_bytes()).decode()
 
 
 def _encode_video(clip: PlayedClip) -> str:

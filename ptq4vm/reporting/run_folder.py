@@ -10,6 +10,8 @@
 * ``BITS/ROW.usage.json``: minutes and memory of its fit
 * ``BITS/ROW/config.yaml``, ``BITS/ROW/run.json``: configuration and record of its fit
 * ``BITS/ROW/version_N/metrics.csv``: Lightning's log of the N-th start of its fit
+* ``BITS/verdict.json``: scores of the exported model, by clip
+* ``calibration.jpg``: first frames of the calibration set
 * ``sensitivity.json``, ``auto/sensitivity.json``: errors of layers quantized alone
 * any other ``.json`` with timings by ``ptq4vm benchmark --json``
 """
@@ -45,6 +47,7 @@ LOG = "log.txt"
 NOISE = "noise.json"
 FRAMES = ".frames.json"
 USAGE = ".usage.json"
+SHEET = "calibration.jpg"
 SPEED = "speed.json"
 GPU = "gpu"
 """Name of the float model on the GPU among the speeds; it has no folder."""

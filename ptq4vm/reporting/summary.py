@@ -10,7 +10,9 @@ from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, values_by_frame
 from ptq4vm.reporting.run_folder import GPU, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
+from ptq4vm.reporting.verdict import mean_ratio, read_verdict, worst_clip
 from ptq4vm.terminal import format_command
+from ptq4vm.video.folders import is_video
 
 if TYPE_CHECKING:  # run folders are read without torch
     from ptq4vm.deploy import Speed
@@ -90,15 +92,29 @@ def _file_size(
 
 
 def _difference(run: RunFolder, row: ResultRow) -> Fact:
+    """Compare the exported model with camera noise; without one, the checkpoint."""
+    clips = read_verdict(run.folder / row.plan.lower())
+    times = mean_ratio(clip.difference for clip in clips)
     mad = row.fidelity and row.fidelity.mad
-    noise_mad = run.noise and run.noise.fidelity and run.noise.fidelity.mad
-    times = ratio(mad, noise_mad)
-    scored = count_scored(run, row)
+    if times is not None:
+        worst = worst_clip(clips)
+        name = worst.name.rpartition("/")[2]
+        of_worst = f", {format_number(worst.difference)} on the worst clip, {name}"
+        frames = sum(clip.frames for clip in clips)
+        scored = f"exported model, {_count(frames, len(clips))}"
+        names = [clip.name for clip in clips]
+    else:
+        times = ratio(mad, run.noise and run.noise.fidelity and run.noise.fidelity.mad)
+        of_worst = ""
+        scored = f"checkpoint at its working size, {count_scored(run, row)}"
+        names = list(values_by_frame(run.row_path(row)))
+    if any(name.startswith("builtin_") for name in names):
+        scored += ", made from one built-in photograph"
     if times is None:
         figure = "not measured" if mad is None else f"{format_number(mad / 10)} % of alpha"
         return Fact("difference", figure, scored)
     compared = "less than" if times < 1 else "more than"
-    detail = f"{format_number(times)} times its effect on alpha; {scored}"
+    detail = f"{format_number(times)} times its effect on alpha{of_worst}; {scored}"
     return Fact("difference", f"{compared} camera noise", detail)
 
 
@@ -108,8 +124,11 @@ def count_scored(run: RunFolder, row: ResultRow) -> str:
     frames = 0
     for metrics in clips.values():
         frames += max(len(values) for values in metrics.values())
-    noun = "clip" if len(clips) == 1 else "clips"
-    return f"{frames} frames of {len(clips)} {noun}"
+    return _count(frames, len(clips))
+
+
+def _count(frames: int, clips: int) -> str:
+    return f"{frames} frames of {clips} {'clip' if clips == 1 else 'clips'}"
 
 
 def summary_lines(run: RunFolder) -> list[str]:
@@ -149,6 +168,7 @@ def _example_clip(run: RunFolder) -> str:
         return "CLIP"
     place = Path(data["root"], folders[0])
     clips = [place] if place.is_file() else []
+    clips += sorted(filter(is_video, Path(data["root"]).glob("held_out/*")))
     for pattern in data.get("held_out", ()):
         clips += [*place.glob(pattern), *place.glob(f"{pattern}.*")]
     return str(clips[0]) if clips else "CLIP"

@@ -47,7 +47,7 @@ def list_clips(folder: Path, photographs: bool = True, results: Sequence[Path] =
     Args:
         folder: Folder of clips. A folder of frames is its own only clip.
         photographs: Take images that are no frames as clips; otherwise they are left out.
-        results: Folders that aren't searched, since results are written to them.
+        results: Folders and files that are left out silently, such as results.
 
     Returns:
         Videos, folders and images in natural order.
@@ -189,7 +189,9 @@ def _walk(top: Path, skipped: Collection[Path]) -> Iterator[tuple[Path, list[str
         folder = Path(place)
         searched = [name for name in folders if _is_searched(folder / name)]
         folders[:] = [name for name in searched if (folder / name).resolve() not in skipped]
-        yield folder, folders, [folder / name for name in files if not is_system_name(name)]
+        resolved = folder.resolve()
+        names = [name for name in files if resolved / name not in skipped]
+        yield folder, folders, [folder / name for name in names if not is_system_name(name)]
 
 
 def _warn_of(unreadable: OSError) -> None:

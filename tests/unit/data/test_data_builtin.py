@@ -159,12 +159,15 @@ def test_reading_without_a_cutout_is_explained():
 
 
 def test_people_take_turns():
-    source = Builtin().make("train", SIZE, 16, 9, cutout=cutout)
+    source = Builtin().make("train", SIZE, 40, 9, cutout=cutout)
     pairs = set()
-    for clip in range(16):
+    for clip in range(40):
         (portrait, _), (background, _) = source.files(clip, 0, 1)
         pairs.add((portrait, background))
-    assert pairs == set(itertools.product(PORTRAITS["train"], PICTURES["train"]))
+    pictures = builtin_module.background_pictures("train", "whole")
+    assert len(pictures) == 10
+    assert not set(pictures) & set(PICTURES["test"])
+    assert pairs == set(itertools.product(PORTRAITS["train"], pictures))
 
 
 def test_cutout_lets_the_network_settle_and_is_asked_once_for_each_person(monkeypatch):

@@ -44,8 +44,7 @@ def test_layouts_are_found_in_the_root_and_below(tmp_path):
 def test_videos_of_several_folders_are_taken_unless_one_is_named(tmp_path):
     write_videos(tmp_path / "a", 1)
     write_videos(tmp_path / "b" / "deep", 1)
-    with pytest.warns(UserWarning, match=r"a, b.*--data.source.videos"):
-        assert discover(tmp_path) == DataFolders(".")
+    assert discover(tmp_path) == DataFolders(".")
     names = Videos(".").open(DataSettings(tmp_path)).names
     assert names == [f"{tmp_path.name}/{clip}/clip [0].mkv" for clip in ("a", "b/deep")]
     assert discover(tmp_path, videos="b").videos == "b"
@@ -218,8 +217,7 @@ def test_videos_of_one_name_are_told_apart_by_their_folders(tmp_path):
         tmp_path, Auto(), num_sequences=2, seq_length=2, height=32, width=48,
         cache_dir=tmp_path / "cache",
     )  # fmt: skip
-    with pytest.warns(UserWarning, match="card1, card2"):
-        data.setup("fit")
+    data.setup("fit")
     assert data._made.sources[1].names == [f"{tmp_path.name}/card1/DCIM/DJI_0001.avi"]
     assert data.evaluation_set.source.names == [f"{tmp_path.name}/card2/DCIM/DJI_0001.avi"]
 

@@ -17,7 +17,7 @@ from layouts import write_video
 
 from ptq4vm import cli
 from ptq4vm.cli import public_data
-from ptq4vm.data import fetch_public_data, public
+from ptq4vm.data import VideoMattingDataModule, fetch_public_data, public
 from ptq4vm.data.inputs import discover
 from ptq4vm.errors import PTQ4VMError
 
@@ -29,6 +29,9 @@ USES = {
     "room.jpg": ("static", "9"),
     "river.avi": ("motion", "14"),
     "one.avi": ("clip", "0"),
+    "two.avi": ("calibrate", "0"),
+    "anna.jpg": ("calibrate", "0"),
+    "three.avi": ("judge", "0"),
 }
 
 
@@ -55,9 +58,9 @@ def footage(tmp_path_factory):
     folder = root / "some/project/0123abc/clips of mine"
     folder.mkdir(parents=True)
     write_dancer(folder / "dancer.webm")
-    for name in ("road.avi", "river.avi", "one.avi"):
+    for name in ("road.avi", "river.avi", "one.avi", "two.avi", "three.avi"):
         write_video(folder / name)  # grey 10, 30, 50, …
-    for name in ("wall.jpg", "room.jpg"):
+    for name in ("wall.jpg", "room.jpg", "anna.jpg"):
         cv2.imwrite(str(folder / name), np.full((300, 400, 3), 200, np.uint8))
     with (root / "list.tsv").open("w", newline="") as table:
         lines = csv.writer(table, delimiter="\t")
@@ -101,11 +104,15 @@ def test_the_data_has_the_layouts_that_recipes_read(footage, tmp_path):
         **{f"{train}/{layer}/{clip}": 3 for layer in ("fgr", "pha") for clip in ("0000", "0001")},
         "backgrounds/train/wall": 1,
         "backgrounds/train/road": 4,
+        "people": 1,
         **{f"{scored}static/0000/{layer}": 5 for layer in ("com", "fgr", "pha")},
         **{f"{scored}motion/0001/{layer}": 5 for layer in ("com", "fgr", "pha")},
     }
     layout = discover(folder)
-    assert layout.videos == "user_clips"
+    assert layout.videos == "."
+    data = VideoMattingDataModule(folder, seq_length=2, cache_dir=tmp_path / "cache")
+    assert data.describe() == ["data        calibrating on 2 alpha clips, 2 videos, 1 photograph"]
+    assert data.unscaled_clips().source.names == ["held_out/three.avi"]
     assert layout.foregrounds == "videomatte240k_layout"
     assert (layout.backgrounds, layout.evaluation) == ("backgrounds", "evaluation")
     clip = footage / "some/project/0123abc/clips of mine/one.avi"
@@ -195,6 +202,29 @@ def test_a_folder_with_something_else_is_left_alone(footage, tmp_path):
     with pytest.raises(PTQ4VMError, match=re.escape(str(tmp_path / "data"))):
         fetch(footage, tmp_path)
     assert [path.name for path in tmp_path.rglob("*")] == ["data", "mine.txt"]
+
+
+def test_a_folder_of_an_earlier_version_stays_as_it_is(footage, tmp_path):
+    lines = (footage / "list.tsv").read_text().splitlines(keepends=True)
+    fetch(footage, tmp_path, "".join(lines[-3:]), "")
+    with pytest.warns(UserWarning, match="without the public people"):
+        assert fetch(footage, tmp_path) == []
+    assert not (tmp_path / "data/people").exists()
+
+
+def test_public_people_join_the_clips_of_a_user(footage, tmp_path, monkeypatch):
+    monkeypatch.setattr(public, "LIST", footage / "list.tsv")
+    monkeypatch.setattr(public, "ADDRESS", footage.as_uri())
+    for name in "abc":
+        write_video(tmp_path / f"clips/{name}.avi")
+    settings = {"num_sequences": 8, "seq_length": 2, "cache_dir": tmp_path / "cache"}
+    own = VideoMattingDataModule(tmp_path / "clips", **settings)
+    both = VideoMattingDataModule(tmp_path / "clips", public_people=True, **settings)
+    assert both.describe() == ["data        calibrating on 3 videos, 1 photograph"]
+    assert both.evaluation_set.source.names == ["clips/c.avi"]
+    assert both.contract()["content"] != own.contract()["content"]
+    fetched = {path.name for path in (tmp_path / "cache/footage").iterdir()}
+    assert fetched == {"wall.jpg", "road.avi", "two.avi", "anna.jpg"}
 
 
 def test_every_listed_file_has_a_name_a_checksum_and_a_licence():

@@ -6,6 +6,8 @@ import pytest
 
 from ptq4vm.pipeline.folder import as_begun, describe_run
 from ptq4vm.pipeline.recipe import open_recipe
+from ptq4vm.recipes import find_recipe
+from ptq4vm.settings.resolve import list_stated, resolve
 
 EARLIER = """
 base: w4a4
@@ -16,7 +18,7 @@ block_steps: 100
 block_reconstruction: {drop_prob: 0.5, scale_lr: 1.0e-3, affine_lr: 1.0e-3}
 gac_epochs: 5
 gac: {lr: 2.0e-3, feature_weight: 1.0, flow_weight: 0.05}
-data: {num_sequences: 192}
+data: {num_sequences: 192, framing: center}
 """
 
 
@@ -50,3 +52,15 @@ def test_other_runs_get_the_present_recipe(tmp_path, version, recipe):
     begin(tmp_path, version)
     today = open_recipe(recipe, "builtin")
     assert as_begun(tmp_path, True, today.settings, today.data) == (today.settings, today.data)
+
+
+@pytest.mark.parametrize("option", ["--gac.flow_weight=0", "--data.framing=whole"])
+def test_a_typed_option_is_not_replaced(tmp_path, option):
+    begin(tmp_path, "0.1.0")
+    words, _ = resolve([find_recipe("w4a4")], "builtin", [option])
+    today = open_recipe("w4a4", "builtin")
+    data = today.data
+    if "framing" in option:
+        data = type(data)(**{**data.hparams, "framing": "whole"})
+    same = as_begun(tmp_path, True, today.settings, data, list_stated(words))
+    assert same == (today.settings, data)

@@ -1,0 +1,52 @@
+"""Scores of exported models on held-out clips."""
+
+import cv2
+import numpy as np
+import pytest
+import tiny
+import torch
+
+from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.phases.scoring import add_noise
+from ptq4vm.pipeline.judging import judge_models
+from ptq4vm.reporting.verdict import JudgedClip, mean_ratio, read_verdict, worst_clip
+
+
+@pytest.mark.slow
+def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
+    frames = np.random.default_rng(0).integers(0, 256, (8, 40, 32, 3), np.uint8) // 8 + 100
+    for name in ("a", "b"):
+        (tmp_path / "clips" / name).mkdir(parents=True)
+        for number, frame in enumerate(frames):
+            cv2.imwrite(str(tmp_path / "clips" / name / f"{number}.png"), frame[..., ::-1])
+    torch.manual_seed(0)
+    teacher, other = tiny.TinyMatting().eval(), tiny.TinyMatting().eval()
+    teacher.head.weight.data *= 8  # so that noise changes alpha by whole grey levels
+    files = [export_any_size(network, tmp_path / name / "model.onnx") for name, network in
+             (("float", teacher), ("other", other))]  # fmt: skip
+    data = VideoMattingDataModule(tmp_path / "clips", cache_dir=tmp_path / "cache")
+    data.setup("test")
+    data.evaluation_set.source.own_sizes = False
+    judge_models({"other": files[1]}, files[0], teacher, data)
+
+    src = torch.from_numpy(frames).permute(0, 3, 1, 2)[None] / 255
+    with torch.no_grad():
+        runs = [(teacher, src), (teacher, add_noise(src, 0)), (other, src)]
+        target, noisy, alpha = ((net.unroll(x).pha[0] * 255).round() for net, x in runs)
+
+    def errors(alpha):
+        error = alpha - target
+        return torch.stack([error.abs().mean(), error.diff(dim=0).flatten(1).norm(dim=1).mean()])
+
+    (clip,) = read_verdict(tmp_path / "other")
+    assert (clip.name, clip.frames, clip.size) == ("clips/b", 8, (40, 32))
+    expected = (errors(alpha) / errors(noisy)).tolist()
+    assert [clip.difference, clip.flicker] == pytest.approx(expected, rel=0.01)
+
+
+def test_the_mean_is_geometric_and_skips_clips_without_people():
+    clips = [JudgedClip(str(x), 2, (4, 4), x, None) for x in (0.5, None, 8.0)]
+    assert mean_ratio(clip.difference for clip in clips) == pytest.approx(2.0)
+    assert mean_ratio(clip.flicker for clip in clips) is None
+    assert worst_clip(clips).name == "8.0"
