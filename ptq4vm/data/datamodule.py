@@ -47,7 +47,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     Args:
         root: Folder of your clips, which the paths below are relative to.
-        source: Source of the calibration set; several take turns. Classes of `ptq4vm.data`:
+        source: Source of the calibration set, or several. Classes of `ptq4vm.data`:
             `Auto`, `Builtin`, `Composites`, `Videos`, `CutOuts`, `EvaluationTree`. By default
             `Auto` with a root, and `Builtin` without.
         held_out: Patterns of clips in the foregrounds, backgrounds and videos of the sources to

@@ -117,15 +117,31 @@ class ClipsTooShort(PTQ4VMError):
 def draw_from_all(
     sources: list[ClipSource], count: int, length: int, seed: int, progress: Progress | None = None
 ) -> list[SequencePlace]:
-    """Draw from several sources in turn; see :func:`draw_sequences` for arguments and errors."""
+    """Draw from several sources; see :func:`draw_sequences` for arguments and errors."""
     for source in sources:
         require_long_enough(source, length)
-    step = len(sources)
+    turns = _take_turns(sources, count)
     drawn = []
     for i, source in enumerate(sources):
-        share = len(range(i, count, step))
-        drawn.append(draw_sequences(source, share, length, derive_seed(seed, i), progress))
-    return [drawn[number % step][number // step] for number in range(count)]
+        places = draw_sequences(source, turns.count(i), length, derive_seed(seed, i), progress)
+        drawn.append(iter(places))
+    return [next(drawn[i]) for i in turns]
+
+
+def _take_turns(sources: list[ClipSource], count: int) -> list[int]:
+    """Return the index of the source of each sequence.
+
+    After a first round, shares follow the square root of each source's number of clips. One person
+    with true alpha then doesn't crowd out fifty without, nor a large data set a user's few videos.
+    """
+    weights = [len(s.contents()) ** 0.5 if s.framing == "whole" else 1.0 for s in sources]
+    counts = [0] * len(sources)
+    turns = []
+    for _ in range(count):
+        turn = min(range(len(sources)), key=lambda i: counts[i] / weights[i])
+        counts[turn] += 1
+        turns.append(turn)
+    return turns
 
 
 def fingerprint_sequences(source: ClipSource, places: list[SequencePlace], length: int) -> str:

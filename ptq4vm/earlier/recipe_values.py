@@ -4,7 +4,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-_CHANGED_IN_0_3: dict[str, tuple[Any, Any]] = {}
+_FAST_CHANGED_IN_0_3: dict[str, tuple[Any, Any]] = {
+    "slim_steps": (1500, 5000),
+    "slim_batch_size": (4, 8),
+    "slim.crop": (96, 32),
+    "slim.lead_in": (16, 12),
+    "data.eval_frames": (12, None),
+}
 """The earlier and the present value, by the path of the setting."""
 _CHANGED_IN_0_2: dict[str, tuple[Any, Any]] = {
     "rows.ofa.title": ("BIQ + GAC + OFA", "BIQ + GAC"),
@@ -38,8 +44,8 @@ def earlier_values(
     first, *_ = record.get("starts") or [{}]
     version = first.get("versions", {}).get("ptq4vm", "0.0.")
     changes = [*_CHANGED_IN_0_2.items()] if version.startswith("0.1.") else []
-    if version.startswith(("0.0.", "0.1.", "0.2.")):
-        changes += _CHANGED_IN_0_3.items()
+    if version.startswith(("0.0.", "0.1.", "0.2.")) and "slim" in stored:
+        changes += _FAST_CHANGED_IN_0_3.items()
     values = {}
     for path, (earlier, present) in changes:
         is_stated = any(f"{path}.".startswith(f"{name}.") for name in stated)

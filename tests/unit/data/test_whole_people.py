@@ -16,6 +16,7 @@ from layouts import (
 )
 
 from ptq4vm.data import Auto, Builtin, DataSettings, Layers, VideoMattingDataModule, Videos
+from ptq4vm.data.drawing import draw_from_all
 from ptq4vm.data.transforms import CameraAugmentation, cut_or_shrink
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingClip
@@ -190,3 +191,12 @@ def test_few_clips_get_advice_where_a_method_needs_many(tmp_path):
 def test_an_unknown_framing_is_refused():
     with pytest.raises(PTQ4VMError, match="whole or center"):
         VideoMattingDataModule(framing="left")
+
+
+def test_many_people_get_more_sequences_than_one(tmp_path):
+    for folder, count in (("one", 1), ("many", 9)):
+        for number, name in enumerate("abcdefghi"[:count]):
+            write(tmp_path / folder / f"{name}.jpg", picture(number, 130, 140))
+    opened = [Videos(name).open(DataSettings(tmp_path, size=(32, 48))) for name in ("one", "many")]
+    places = draw_from_all(opened, 12, 2, seed=0)
+    assert [place.source for place in places].count(opened[0]) == 3
