@@ -29,6 +29,7 @@ from ptq4vm.deploy.onnx import (
 )
 from ptq4vm.deploy.operators import fit_options
 from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, ParityError, measure_parity
+from ptq4vm.deploy.rvm_tail import with_fast_tail
 from ptq4vm.deploy.simplify import drop_unread, share_weights
 from ptq4vm.deploy.targets import misfits
 from ptq4vm.files import atomic_write
@@ -85,7 +86,7 @@ def export_any_size(
     options = ExportOptions(target, simulate=True, dynamic_size=takes_any_size)
     options = fit_options(options, network)
     require_exportable(network, *size, options)
-    body = exportable(network, IntegerLayer)
+    body = exportable(network, IntegerLayer, options.graph_target)
     if body.working_multiple is not None:
         body.downsample_ratio = _TRACED_RATIO
     with atomic_write(Path(path)) as temporary:
@@ -104,7 +105,9 @@ def export_any_size(
         onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
         add_checksum(model)
         onnx.save(model, temporary)
-        _compare(network, ExportedNetwork(temporary), tolerance)
+        _compare(
+            with_fast_tail(network, options.graph_target), ExportedNetwork(temporary), tolerance
+        )
     return Path(path)
 
 

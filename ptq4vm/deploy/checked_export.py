@@ -23,6 +23,7 @@ from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.deploy.operators import describe_float_operations
 from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, Parity, ParityError, measure_parity
 from ptq4vm.deploy.program import export_program
+from ptq4vm.deploy.rvm_tail import with_fast_tail
 from ptq4vm.deploy.stateful import StatefulModel, weights_path
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, require_writable
@@ -121,6 +122,7 @@ def export(
             if progress is not None:
                 progress(done, len(src), f"comparing with {exported.runtime}")
 
+        network = with_fast_tail(network, options.graph_target)  # as it was written
         with cached_weights(quantized_layers(network).values()):
             parity = measure_parity(network, checked, src, report, exported.state_scale)
         if not parity.mean <= tolerance:

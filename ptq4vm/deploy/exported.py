@@ -122,7 +122,9 @@ class ExportedNetwork:
             self._opened = self._open(self.size)  # tells at once if the runtime can't load it
 
     def _open(self, size: tuple[int, int]) -> OpenedModel:
-        return self.model.open(size, self._ratio, "both", self.threads, self._streams)
+        return self.model.open(
+            size, self._ratio, "both", self.threads, self._streams, float_frames=True
+        )
 
     @property
     def fixed_ratio(self) -> float | None:

@@ -46,8 +46,8 @@ class FewChannels(TorchFunctionMode):
             result = None if align_corners else _enlarge_few(x, size)
         elif func is Tensor.mean and args[1:] == (1,) and options == {"keepdim": True}:
             result = _average_colors(args[0])
-        elif func is F.avg_pool2d and self._fixed_size and args[1:] == (2, 2):
-            result = _average_pixels(args[0], options)
+        elif func is F.avg_pool2d and args[1:] == (2, 2):
+            result = _average_pixels(args[0], options, self._fixed_size)
         return func(*args, **options) if result is None else result
 
 
@@ -86,14 +86,17 @@ def _average_colors(x: Tensor) -> Tensor | None:
     return (red + green + blue) / _COLORS
 
 
-def _average_pixels(x: Tensor, options: Mapping[str, Any]) -> Tensor | None:
+def _average_pixels(x: Tensor, options: Mapping[str, Any], fixed_size: bool) -> Tensor | None:
     """Replace the mean of 2x2 pixels."""
-    is_plain = not options.keys() & {"padding", "divisor_override"}
-    is_even = x.shape[2] % 2 == x.shape[3] % 2 == 0
-    if x.shape[1] != _COLORS or not is_plain or not is_even:
+    if x.shape[1] != _COLORS or options.keys() & {"padding", "divisor_override"}:
         return None
-    rows = x[:, :, 0::2] + x[:, :, 1::2]
-    return (rows[..., 0::2] + rows[..., 1::2]) / 4
+    height, width = x.shape[2:]
+    if fixed_size and height % 2 == width % 2 == 0:
+        rows = x[:, :, 0::2] + x[:, :, 1::2]
+        return (rows[..., 0::2] + rows[..., 1::2]) / 4
+    if options.get("ceil_mode"):  # an odd last row is mixed with itself
+        return shrink(x, (height + 1) // 2, (width + 1) // 2, 0.5)
+    return None
 
 
 # ---- the replacements ----------------------------------------------------------------------------
@@ -110,7 +113,7 @@ def resize(x: Tensor, size: Tensor, scale: Tensor) -> Tensor:
 
 
 def _fewer(x: Tensor, axis: int, count: int | Tensor, ratio: float | Tensor) -> Tensor:
-    """Mix two rows (axis 2) or columns (axis 3) for each that is left."""
+    """Shrink to ``count`` rows (axis 2) or columns (axis 3), each mixed from two."""
     indices = torch.arange(count, dtype=x.dtype, device=x.device)  # type: ignore[arg-type]
     positions = (indices + 0.5) / ratio - 0.5
     lower = positions.floor()

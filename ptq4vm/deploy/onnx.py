@@ -14,6 +14,7 @@ from ptq4vm.deploy import simplify
 from ptq4vm.deploy.byte_packing import pack_in_bytes
 from ptq4vm.deploy.compilers import QuantNodeLayer, define_quant
 from ptq4vm.deploy.exporters import has_torchscript_exporter, trace_to
+from ptq4vm.deploy.idle_channels import drop_idle_channels_
 from ptq4vm.deploy.integer import IntegerLayer
 from ptq4vm.deploy.layout import (
     STATE_CODES,
@@ -23,6 +24,8 @@ from ptq4vm.deploy.layout import (
     store_pixels_as_bytes,
 )
 from ptq4vm.deploy.operators import fit_options
+from ptq4vm.deploy.rvm_tail import with_fast_tail
+from ptq4vm.deploy.splitting import split_convolutions
 from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write
@@ -81,7 +84,7 @@ def export_onnx(
     options = fit_options(options, network)
     scale = _state_scale(network, options)
     is_runtime = find_target(options.graph_target).is_runtime
-    body = exportable(network, IntegerLayer if is_runtime else QuantNodeLayer)
+    body = exportable(network, IntegerLayer if is_runtime else QuantNodeLayer, options.graph_target)
     example, layout = signature(body, height, width, options)
     description = describe(network, height, width, options, layout) | {"state_scale": scale}
     try:
@@ -144,8 +147,10 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
         simplify.quantize_before_concat(model)
         simplify.quantize_before_pooling(model)
         simplify.repeat_sums(model)
-    elif options.graph_target == "openvino" and options.dynamic_size:
-        simplify.keep_zero_biases(model)
+    elif options.graph_target == "openvino":
+        split_convolutions(model)
+        if options.dynamic_size:
+            simplify.keep_zero_biases(model)
 
 
 def require_exportable(
@@ -253,13 +258,22 @@ def signature(
     return example, replace(layout, frame_bits=options.frame_bits)
 
 
-def exportable(network: MattingModel, integer_layer: type[IntegerLayer]) -> MattingModel:
-    """Return a copy on the CPU with integer layers, or with BatchNorm folded in a float network."""
-    body = copy.deepcopy(network).eval().cpu().float()
+def exportable(
+    network: MattingModel, integer_layer: type[IntegerLayer], target: str = ""
+) -> MattingModel:
+    """Return a copy on the CPU with integer layers, or with BatchNorm folded in a float network.
+
+    With a ``target``, RVM gets the form that is fastest there.
+    """
+    body = copy.deepcopy(with_fast_tail(network, target)).eval().cpu().float()
     layers = quantized_layers(body)
     for name, layer in layers.items():
         body.set_submodule(name, integer_layer(layer))
-    return body if layers else fold_batch_norm_(body)
+    if not layers:
+        fold_batch_norm_(body)
+    if target and find_target(target).is_runtime:
+        drop_idle_channels_(body)
+    return body
 
 
 class FrameFunction(nn.Module):

@@ -7,9 +7,10 @@ import dataclasses
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NotRequired
 
 import torch
+from pydantic import FiniteFloat
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
@@ -27,6 +28,7 @@ from ptq4vm.torch_files import load_safetensors
 
 FORMAT_VERSION = 2
 _HEADER = "ptq4vm"
+_REFINER = "refiner_ranges"
 
 
 class _Header(TypedDict):
@@ -34,6 +36,7 @@ class _Header(TypedDict):
     arguments: dict[str, Any]
     qconfig: QConfig
     layers: dict[str, str]
+    refiner_ranges: NotRequired[list[list[FiniteFloat]] | None]
 
 
 def save_quantized(
@@ -76,6 +79,7 @@ def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any
         "qconfig": qconfig.to_dict(),
         "layers": {name: layer_bits(layer) for name, layer in layers.items()},
         FLOAT_MODEL: network.float_model,  # optional: readers of format 2 ignore it
+        _REFINER: network.refiner_ranges,  # optional too
     }
 
 
@@ -222,6 +226,7 @@ def quantize_described(
         fast_qconfig = dataclasses.replace(fast_qconfig, ignored_modules=ignored)
         network = quantize_network(plain, fast_qconfig, outputs)
     network.float_model = header.get(FLOAT_MODEL)
+    network.refiner_ranges = header.get(_REFINER)
     return network, qconfig
 
 

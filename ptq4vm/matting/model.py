@@ -214,8 +214,11 @@ class ExportedModel:
         outputs: OutputNames = "both",
         threads: int | None = None,
         streams: int = 1,
+        float_frames: bool = False,
     ) -> "OpenedModel":
         """Open the model for frames of a size; see :meth:`ptq4vm.matting.Backend.open`.
+
+        With ``float_frames``, :meth:`OpenedModel.run` keeps values between the 256 levels.
 
         Raises:
             ModelError: the file is for another size, or the runtime can't load it.
@@ -234,10 +237,13 @@ class ExportedModel:
         if self.takes_any_ratio:
             settings = settings._replace(constants=self._working_constants(size, ratio))
         if fixed_size is None and not layout.short_start:
+            # At ratio 1 bytes gain little, and OpenVINO scales them wrongly (seen in 2026.5).
+            shrinks = self.takes_any_ratio and ratio < 1
             settings = settings._replace(
                 shapes=self._input_shapes(size, state_shapes),
                 outputs=self._output_names(ratio, outputs),
                 states=[*zip(*state_names(layout.states), strict=True)],
+                byte_frames=self.runtime == "openvino" and shrinks and not float_frames,
             )
         session = self._open_session(count_threads(threads), streams, settings)
         if len(session.outputs) != len(settings.outputs or layout.outputs):
@@ -315,6 +321,7 @@ class OpenedModel:
         layout = model.description["layout"]
         self._layout = layout
         self._input_states = state_names(layout.states)[0]
+        self._takes_bytes = {port.name: port.dtype for port in session.inputs}.get("src") == "uint8"
         self._mattes = len(session.outputs) - layout.states
         if not shapes:  # of a model for one frame size
             fixed_shapes = {port.name: port.shape for port in session.inputs}
@@ -330,6 +337,8 @@ class OpenedModel:
 
     def run(self, src: Array, state: Sequence[Array]) -> tuple[list[Array], list[Array]]:
         """Return mattes and states for frames, all as the file has them."""
+        if self._takes_bytes and src.dtype != np.uint8:
+            src = np.rint(src * 255).clip(0, 255).astype(np.uint8)
         feed = dict(zip(("src", *self._input_states), (src, *state), strict=True))
         feed |= {name: np.ones(1, np.float32) for name in self._layout.ignored}
         with naming_model(self.model.path, self.model.runtime):
@@ -349,7 +358,10 @@ class OpenedModel:
             mattes, state = self.run(np.ascontiguousarray(frame[None]), state)
             *foreground, alpha = [np.asarray(matte[0], np.uint8) for matte in mattes]
             return foreground[0] if foreground else frame[..., :3], alpha[..., 0], state
-        src = np.multiply(frame.transpose(2, 0, 1)[None], np.float32(1 / 255), order="C")
+        src: Array = np.stack(cv2.split(frame))[None]
+        if not self._takes_bytes:
+            src = src.astype(np.float32)
+            src *= np.float32(1 / 255)
         mattes, state = self.run(src, state)
         *foreground, alpha = [matte[0] for matte in mattes]
         fgr = frame[..., :3]

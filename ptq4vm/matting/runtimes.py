@@ -20,6 +20,7 @@ import numpy as np
 from ptq4vm.digests import digest_file, short_hash
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.files import atomic_write, cache_folder
+from ptq4vm.matting import openvino_graph
 from ptq4vm.matting.cache import remove_oldest_models
 from ptq4vm.matting.cpu import cpu_features, is_arm
 from ptq4vm.matting.description import REMEDY
@@ -94,10 +95,11 @@ class OpenVINOSession:
                 "shapes": {name: [*shape] for name, shape in settings.shapes.items()},
                 "outputs": [*settings.outputs],
                 "states": [*settings.states],
+                "byte_frames": settings.byte_frames,
                 "exact_sums": "LP_TRANSFORMS_MODE" in self._options,
                 "openvino": package.get_version(),
                 "cpu": sorted(cpu_features()),
-                "code": digest_file(Path(__file__)),
+                "code": [digest_file(Path(file)) for file in (__file__, openvino_graph.__file__)],
             }
         )
         path = cache_folder() / "models" / "compiled" / f"{key}.blob"
@@ -107,7 +109,7 @@ class OpenVINOSession:
         except (OSError, RuntimeError):  # there is none, or it is damaged
             model = self._core.read_model(content)
             if settings.shapes:
-                model = _set_openvino_model(model, settings)
+                model = openvino_graph.apply_settings(model, settings)
             loaded = self._core.compile_model(model, "CPU", self._options)
             exported = loaded.export_model()
             # OpenVINO 2025 returns bytes, later releases a stream.
@@ -164,30 +166,6 @@ class OpenVINOSession:
             if info["layerType"].astype(str) in _OPENVINO_LAYERS
         )
         return {"int8": integer[True], "float32": integer[False]}
-
-
-def _set_openvino_model(model: Any, settings: ModelSettings) -> Any:
-    """Return a model with constants and shapes set, without what only other outputs need.
-
-    Its states have their channels last, as OpenVINO computes: reordering them takes some percent of
-    the time of a frame.
-    """
-    constant = importlib.import_module("openvino.op").Constant
-    for name, value in settings.constants.items():
-        parameter = model.input(name).get_node()
-        parameter.output(0).replace(constant(value).output(0))
-        model.remove_parameter(parameter)
-    model.reshape({name: [*shape] for name, shape in settings.shapes.items()})
-    for result in model.get_results():
-        if result.output(0).names.isdisjoint(settings.outputs):
-            model.remove_result(result)
-    layout = importlib.import_module("openvino").Layout
-    steps = importlib.import_module("openvino.preprocess").PrePostProcessor(model)
-    for state, new_state in settings.states:
-        for port in (steps.input(state), steps.output(new_state)):
-            port.tensor().set_layout(layout("NHWC"))
-            port.model().set_layout(layout("NCHW"))
-    return steps.build()
 
 
 def _openvino_port(port: Any) -> Port:

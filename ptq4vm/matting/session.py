@@ -33,6 +33,8 @@ class ModelSettings(NamedTuple):
     """Outputs to compute; all if empty."""
     states: Sequence[tuple[str, str]] = ()
     """Input and output of each recurrent state (B, C, H, W)."""
+    byte_frames: bool = False
+    """Frames are uint8 instead of floats in [0, 1]; in OpenVINO only."""
 
 
 class Session(Protocol):

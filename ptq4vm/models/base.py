@@ -105,6 +105,8 @@ class MattingModel(nn.Module, ABC):
     """Upper bound of the absolute values of all recurrent states; None if unknown."""
     float_model: dict[str, Any] | None = None
     """Of a quantized network: where the float weights are that it came from, and their checksum."""
+    refiner_ranges: list[list[float]] | None = None
+    """Of a quantized RVM: the largest magnitude of each input channel of its refiner's layers."""
     qconfig: Any = None
     """Configuration of the conversion, a :class:`ptq4vm.QConfig`; None for a float network."""
     facts: NetworkFacts | None = None

@@ -20,7 +20,8 @@ _VECTOR = 8
 
 def expanding_blocks(backbone: nn.Module) -> list[nn.Sequential]:
     """Return the layers of each expanding block of a MobileNetV3 encoder."""
-    return [backbone.get_submodule(f"features.{index}.block") for index in _EXPANDING]  # type: ignore[misc]
+    layers: list[Any] = [backbone.get_submodule(f"features.{index}") for index in _EXPANDING]
+    return [layer.block for layer in layers if hasattr(layer, "block")]
 
 
 def active_channels(block: nn.Sequential) -> list[int]:

@@ -334,11 +334,15 @@ class DeepGuidedFilter(nn.Module):
         # A guided filter has A = cov(x, y) / var(x) and b = mean(y) - A mean(x) in each window.
         # Here 1x1 convolutions take the place of the quotient, and see the features too.
         mean_x, mean_y, cov_xy, var_x = _statistics(self.box_filter, x, y)
-        slope = self.conv(torch.cat([cov_xy, var_x, hidden], 1))
+        slope = self.predict_slope(cov_xy, var_x, hidden)
         # Apart, so that a graph without the foreground has no work of the full size for it.
         residual = _apply(slope[:, :3], mean_x[:, :3], mean_y[:, :3], guide=src)
         pha = _apply(slope[:, 3:], mean_x[:, 3:], mean_y[:, 3:], guide=_gray(src))
         return residual, pha
+
+    def predict_slope(self, cov_xy: Tensor, var_x: Tensor, hidden: Tensor) -> Tensor:
+        """Return the slope A, (B, 4, h, w), from the statistics and the decoder's features."""
+        return self.conv(torch.cat([cov_xy, var_x, hidden], 1))
 
 
 class FastGuidedFilter(nn.Module):

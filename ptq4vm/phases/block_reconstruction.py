@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from ptq4vm import distributed
+from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.errors import PTQ4VMError
@@ -200,6 +201,8 @@ class BlockReconstructionModule(PTQPhase):
         store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
         layers = {block.name: self._layers(block) for block in self.blocks}
         float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
+        frames = (clips[index].src[0] for index in share)
+        self.network.refiner_ranges = measure_refiner(float_twin, frames)
         self._walk = BlockWalk(
             store,
             self.network,

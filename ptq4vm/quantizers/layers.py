@@ -159,6 +159,12 @@ class QuantizedLayer(nn.Module, ABC):
         _find_scaling(self)
         self.weight_quantizer.restart_(self.weight)
 
+    def read_from_(self, source: LearnedScaleFakeQuantize) -> None:
+        """Take an input that is shifted, scaled and on the grid of this quantizer already."""
+        self._source = (source,)
+        self.input_quantizer = None
+        self.scales_input = self.shifts_input = False
+
     def scaled_like(self, weight: Tensor) -> Tensor:
         """Return a weight of the float layer as this layer has it, times the input's scale."""
         return weight if self.input_scale is None else weight * self.for_weight(self.input_scale)

@@ -72,9 +72,9 @@ class QConfig:
             all channels, which ``scale_inputs`` of block reconstruction brings to one range.
         range_method: Calibration method of ranges: minmax, percentile, mse, or the path of a class
             of yours, see :class:`RangeFinder`.
-        ignored_modules: Dotted names of submodules that stay float. The refiner computes variances
-            of the full-size frame, for which 8 bits are too few, and runs only at downsample_ratio
-            < 1.
+        ignored_modules: Dotted names of submodules that stay float in calibration. RVM's refiner
+            runs only at downsample_ratio < 1. Calibration measures its ranges, and exports for
+            OpenVINO and ONNX Runtime make its layers integer.
         small_layers: Share of the network's weights that keep 8 bits, in the smallest layers. At 4
             bits, these cause much of the error, and they take little space in the file.
         layer_bits: Bits by layer name, ``{"aspp.aspp1.0": "W8A8"}``; they override ``bits``,

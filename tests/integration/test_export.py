@@ -206,7 +206,7 @@ def test_all_quantized_layers_of_rvm_run_as_integers(random_rvm, tmp_path):
     for layer in quantized_layers(network).values():
         layer.fix_()
     exported = ExportedNetwork(export_onnx(network, 64, 96, tmp_path / "q.onnx"))
-    assert exported.layers == {"int8": 78, "float32": 7}
+    assert exported.layers == {"int8": 81, "float32": 7}  # three layers are split in halves
     assert measure_parity(network, exported, src).mean < 2e-3
 
 

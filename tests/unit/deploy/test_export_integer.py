@@ -25,6 +25,7 @@ from ptq4vm.graph import network_facts, quantize_network, quantized_layers
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantizedLinear, QuantSpec, observing
 
 RECTIFIED = {"quantize_output": True, "activation": nn.ReLU()}
+SPLIT_LAYERS = 3  # of RVM, which are exported for OpenVINO as two convolutions each
 
 
 def initializers(model):
@@ -145,7 +146,7 @@ def test_frames_equal_pytorch(tmp_path, bits, options):
         assert parity.mean < 2e-3
         assert parity.frames == 4
     if "pack" not in options:
-        assert exported.layers["int8"] == len(quantized_layers(network))
+        assert exported.layers["int8"] == len(quantized_layers(network)) + SPLIT_LAYERS
 
 
 @pytest.mark.parametrize("dynamic_size", [False, True])
@@ -182,7 +183,8 @@ def test_only_integers_and_their_scales_are_left(tmp_path):
     for word in ("log_scale", "shift", "rounding", "offset"):
         assert not [name for name in tensors if word in name]
     for name, layer in quantized_layers(network).items():
-        codes = numpy_helper.to_array(tensors[f"network.{name}.codes"])
+        halves = [key for key in tensors if key.startswith(f"network.{name}.codes")]
+        codes = np.concatenate([numpy_helper.to_array(tensors[key]) for key in sorted(halves)])
         assert codes.dtype == np.int8
         scale = layer.weight_quantizer.scale.numpy()
         np.testing.assert_allclose(codes * scale, layer.weight.numpy(), rtol=0, atol=1e-6)
@@ -195,6 +197,7 @@ def test_only_integers_and_their_scales_are_left(tmp_path):
 @pytest.mark.slow
 def test_packed_weights_are_the_same_in_half_the_room(tmp_path, weight_grid, monkeypatch):
     monkeypatch.setattr("ptq4vm.deploy.onnx.pack_in_bytes", lambda model: None)
+    monkeypatch.setattr("ptq4vm.deploy.onnx.split_convolutions", lambda model: None)
     network = calibrated_network("W4A8", weight_grid=weight_grid)
     wide = graph_of(network, tmp_path, "onnxruntime", pack=False)
     packed = graph_of(network, tmp_path, "onnxruntime", pack=True)

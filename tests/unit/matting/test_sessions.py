@@ -41,7 +41,7 @@ def run(code, *arguments):
 def test_a_model_is_compiled_once(path, compiled, monkeypatch):
     _, alpha, _ = ExportedModel(path).open(SIZE)(FRAME, None)
     (blob,) = compiled.iterdir()
-    monkeypatch.setattr("ptq4vm.matting.runtimes._set_openvino_model", None)
+    monkeypatch.setattr("ptq4vm.matting.openvino_graph.apply_settings", None)
     opened = ExportedModel(path).open(SIZE)
     blob.write_bytes(b"")  # which nobody maps into memory
     np.testing.assert_array_equal(opened(FRAME, None)[1], alpha)

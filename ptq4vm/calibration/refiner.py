@@ -1,0 +1,52 @@
+"""Ranges of the activations inside RVM's refiner, with which an export can make it integer."""
+
+from collections.abc import Iterable
+from contextlib import ExitStack
+from itertools import islice
+
+import torch
+from torch import Tensor, nn
+
+from ptq4vm import distributed
+from ptq4vm.models.base import MattingModel
+from ptq4vm.models.rvm_layers import DeepGuidedFilter
+
+_SEQUENCES = 24
+"""Sequences on whose first frame the ranges are measured, by all processes together."""
+_MARGIN = 1.25
+"""Frames that are shrunk from HD without a filter are sharper than calibration frames."""
+
+
+@torch.no_grad()
+def measure_refiner(network: MattingModel, frames: Iterable[Tensor]) -> list[list[float]] | None:
+    """Return the range of each input channel of the refiner's layers; a collective call.
+
+    Args:
+        network: float network.
+        frames: this process's frames, (3, H, W) each; only the first few are used.
+
+    Returns:
+        The largest magnitudes, a list for each layer; None if the network has no learned refiner.
+    """
+    refiner = getattr(network, "refiner", None)
+    if not isinstance(refiner, DeepGuidedFilter):
+        return None
+    layers = [layer for layer in refiner.conv if isinstance(layer, nn.Conv2d)]
+    seen: dict[nn.Module, list[Tensor]] = {layer: [] for layer in layers}
+
+    def observe(layer: nn.Module, inputs: tuple[Tensor]) -> None:
+        seen[layer].append(inputs[0].abs().amax((0, 2, 3)).cpu())
+
+    with ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_pre_hook(observe))
+        for frame in islice(frames, max(1, _SEQUENCES // distributed.count())):
+            src = frame[None].to(network.runs_on)
+            values, _ = network.forward_values(src, network.initial_state(src))
+            if network.downsample_ratio == 1:  # its layers work at this size for any frame
+                refiner(src, src, values["residual"], values["pha_unclamped"], values["hidden0"])
+    ranges = []
+    for layer in layers:
+        of_processes = distributed.gather(torch.stack(seen[layer]))
+        ranges.append((torch.cat(of_processes).amax(0) * _MARGIN).tolist())
+    return ranges

@@ -1,0 +1,58 @@
+"""Changes to the graph of a model for every frame size, when OpenVINO opens it for one."""
+
+import importlib
+from typing import Any
+
+import numpy as np
+
+from ptq4vm.matting.session import ModelSettings
+
+_COPYING = ("Gather", "Split", "VariadicSplit")
+
+
+def apply_settings(model: Any, settings: ModelSettings) -> Any:
+    """Return a model with constants and shapes set, without what only other outputs need.
+
+    Its states have their channels last, as OpenVINO computes: reordering them takes some percent of
+    the time of a frame.
+    """
+    constant = importlib.import_module("openvino.op").Constant
+    for name, value in settings.constants.items():
+        parameter = model.input(name).get_node()
+        parameter.output(0).replace(constant(value).output(0))
+        model.remove_parameter(parameter)
+    model.reshape({name: [*shape] for name, shape in settings.shapes.items()})
+    for result in model.get_results():
+        if result.output(0).names.isdisjoint(settings.outputs):
+            model.remove_result(result)
+    if settings.byte_frames:
+        _take_bytes(model)
+    layout = importlib.import_module("openvino").Layout
+    steps = importlib.import_module("openvino.preprocess").PrePostProcessor(model)
+    for state, new_state in settings.states:
+        for port in (steps.input(state), steps.output(new_state)):
+            port.tensor().set_layout(layout("NHWC"))
+            port.model().set_layout(layout("NCHW"))
+    return steps.build()
+
+
+def _take_bytes(model: Any) -> None:
+    """Let the frame be uint8, and become float only after its rows or colors are picked.
+
+    Converting a whole frame of 1080p first takes a tenth of a quantized model's time.
+    """
+    openvino = importlib.import_module("openvino")
+    operators = importlib.import_module("openvino.opset13")
+    frame = model.input("src").get_node()
+    frame.set_element_type(openvino.Type.u8)
+    readers = []
+    for reader in frame.output(0).get_target_inputs():
+        node = reader.get_node()
+        if node.get_type_name() in _COPYING:
+            readers += [later for copy in node.outputs() for later in copy.get_target_inputs()]
+        elif node.get_type_name() != "ShapeOf":
+            readers.append(reader)
+    for reader in readers:
+        levels = operators.convert(reader.get_source_output(), np.float32)
+        reader.replace_source_output(operators.multiply(levels, np.float32(1 / 255)).output(0))
+    model.validate_nodes_and_infer_types()
