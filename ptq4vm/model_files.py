@@ -13,7 +13,7 @@ SLIM_CHECKPOINT = "slim.safetensors"
 
 
 def find_checkpoint(path: Path) -> Path:
-    """Return the finished checkpoint of a run folder; any other path unchanged.
+    """Return the finished checkpoint or slim model in a folder; any other path unchanged.
 
     Earlier fits wrote it into the folder itself, today's into one for each start: the path of a
     missing one is that of the newest below its folder.
@@ -27,6 +27,8 @@ def find_checkpoint(path: Path) -> Path:
     if not path.is_dir():
         return path
     checkpoints = sorted(path.rglob(FINAL_CHECKPOINT))
+    if not checkpoints and not (path / "settings.json").exists():  # no unfinished run of `fast`
+        checkpoints = sorted(path.rglob(SLIM_CHECKPOINT))
     if len(checkpoints) == 1:
         return checkpoints[0]
     if checkpoints:
@@ -35,3 +37,17 @@ def find_checkpoint(path: Path) -> Path:
     raise ModelError(
         f"{path} has no finished {FINAL_CHECKPOINT}. Finish the run with `ptq4vm quantize`.", path
     )
+
+
+def refuse_slim(path: Path) -> None:
+    """Say how a slim model is quantized, where a command needs other weights.
+
+    Raises:
+        ModelError: The path is that of a slim model.
+    """
+    if path.name == SLIM_CHECKPOINT and path.is_file():
+        raise ModelError(
+            f"{path} is a slim model in float. Quantize it with `ptq4vm fit --config fit/biq.yaml "
+            f"--model.slim {path}`.",
+            path,
+        )

@@ -4,6 +4,7 @@ import locale
 import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -46,11 +47,33 @@ def parse_yaml(text: str, load: Callable[[str], Any] | None = None) -> Any:
         load: parser to use; by default PyYAML's.
 
     Raises:
+        PTQ4VMError: A key is given twice.
         yaml.YAMLError: It isn't YAML.
     """
     text = _MARGIN.sub(_with_plain_spaces, text)
     text = quote_names(text)
+    with suppress(yaml.YAMLError):  # reported below, in the words of its parser
+        _require_unique_keys(yaml.compose(text, _LOADER), set())
     return expand_paths(yaml.load(text, _LOADER) if load is None else load(text))
+
+
+def _require_unique_keys(node: yaml.Node | None, seen: set[int]) -> None:
+    """Refuse a key that a group has twice: YAML would drop the first one, with all below it."""
+    if not isinstance(node, yaml.CollectionNode) or id(node) in seen:
+        return
+    seen.add(id(node))
+    lines: dict[str, int] = {}
+    for child in node.value:
+        if isinstance(node, yaml.MappingNode):
+            key, child = child
+            name, line = str(key.value), key.start_mark.line + 1
+            if name in lines and name != "<<":
+                raise PTQ4VMError(
+                    f"{name} is given twice in a configuration, in lines {lines[name]} and {line}. "
+                    "Join the two."
+                )
+            lines[name] = line
+        _require_unique_keys(child, seen)
 
 
 def _with_plain_spaces(margin: re.Match[str]) -> str:

@@ -144,8 +144,8 @@ def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
 
 
 def _float_network(network: FrameModel, config: Namespace) -> MattingModel | None:
-    """Return the float network that a quantized one was made from, if it can be had."""
-    if isinstance(network, MattingModel) and network.qconfig is None:
+    """Return the float network that a quantized or slim one was made from, if it can be had."""
+    if isinstance(network, MattingModel) and network.qconfig is None and not network.relearned:
         return None
     model = Path(config.model)
     runs = [folder for folder in (model, *model.parents[:2]) if (folder / SETTINGS).is_file()]

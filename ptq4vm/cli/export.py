@@ -111,7 +111,7 @@ def run_web(
     The page has the quantized model and the float model.
 
     Args:
-        model: run folder or quantized checkpoint
+        model: run folder, quantized checkpoint or slim model
         out: folder of the page
         size: height x width of frames of 16:9; frames of other shapes have as many pixels
         downsample_ratio: fraction of the frame size at which the body of the model works, in (0, 1]
@@ -125,12 +125,14 @@ def run_web(
     from ptq4vm.deploy import choose_downsample_ratio, write_web_page
     from ptq4vm.graph import find_checkpoint, load_quantized, network_facts
     from ptq4vm.graph.float_model import find_weights
+    from ptq4vm.graph.slim_checkpoint import is_slim_checkpoint, load_slim
     from ptq4vm.models import create_model
     from ptq4vm.models.download import are_official
 
-    quantized, _ = load_quantized(find_checkpoint(model))
+    path = find_checkpoint(model)
+    quantized = load_slim(path) if is_slim_checkpoint(path) else load_quantized(path)[0]
     weights = find_weights(quantized.name, quantized.float_model, weights)
-    bits = network_facts(quantized, *frame).bits
+    bits = "slim" if quantized.qconfig is None else network_facts(quantized, *frame).bits
     networks = {bits: quantized, "float": create_model(quantized.name, weights=weights)}
     for network in networks.values():
         network.downsample_ratio = choose_downsample_ratio(network, downsample_ratio, *frame)

@@ -11,11 +11,12 @@ from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 from ptq4vm.cli.common import TRUST, console
 from ptq4vm.cli.fit_options import (
     join_seeds,
+    keep_earlier_slim,
     keep_start,
     optimizer_settings,
-    recipe_words,
     require_effect,
 )
+from ptq4vm.cli.fit_recipe import recipe_words
 from ptq4vm.cli.fit_summary import FitSummary
 from ptq4vm.cli.mistakes import ShortErrors
 from ptq4vm.cli.own_files import configurations_in, find_classes_beside
@@ -32,11 +33,17 @@ from ptq4vm.phases.callbacks import (
 )
 from ptq4vm.phases.seeds import seeded_inside
 from ptq4vm.phases.trainer_checks import is_trial, require_new_output, usable_options
-from ptq4vm.pipeline.fit_folder import claim_folder, find_resumed, number_within_job
+from ptq4vm.pipeline.fit_folder import (
+    claim_folder,
+    find_resumed,
+    number_within_job,
+    remove_requeued,
+)
 from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.pipeline.trainers import trainer_settings
 from ptq4vm.reporting import WorkBar
 from ptq4vm.reporting.run_folder import read_record
+from ptq4vm.settings.resolve import list_stated
 
 
 class _Parser(ShortErrors, LightningArgumentParser):
@@ -61,7 +68,8 @@ class _CLI(LightningCLI):
         parser.add_argument(
             "--recipe",
             type=str | None,
-            help="recipe of quantize that gives the model its defaults; auto: that of its bits",
+            help="recipe of quantize whose method gives the model its defaults; auto: that of its "
+            "bits. Steps, data and trainer stay the fit's own",
         )
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
@@ -74,6 +82,9 @@ class _CLI(LightningCLI):
         require_effect(settings)
         self.resumed = find_resumed(settings.trainer.default_root_dir or ".", settings.ckpt_path)
         keep_start(settings.model.init_args, self.resumed)
+        files = [f"--config={name}" for name in configurations_in(words)]
+        options = [word for word in words if not word.startswith("--config")]
+        keep_earlier_slim(settings, self.resumed, list_stated([*files, *options]))
         # Lightning would silently replace the given settings by those in the checkpoint.
         settings.ckpt_path = None
 
@@ -101,7 +112,8 @@ class _CLI(LightningCLI):
             settings.model.init_args.checkpoint = self.model.checkpoint
         if isinstance(self.model, BlockReconstructionModule) and self.model.slim is not None:
             settings.model.init_args.slim = self.model.slim
-        if self.trainer.is_global_zero:
+        # A bar can't be sent to spawned processes.
+        if self.trainer.is_global_zero and "spawn" not in str(settings.trainer.strategy):
             self.datamodule.progress = self.bar
 
     def before_fit(self) -> None:
@@ -123,11 +135,16 @@ class _CLI(LightningCLI):
                 console.print(line, soft_wrap=True)
         if message is not None:
             console.print(message, soft_wrap=True)
-        if self.command == "fit" and self.resumed is not None:
-            earlier = read_record(Path(self.resumed).parent.parent)
-            continue_wandb_run(self.trainer.loggers, earlier.get("wandb_run"))
+        is_resumed = self.command == "fit" and self.resumed is not None
+        earlier = read_record(Path(str(self.resumed)).parent.parent) if is_resumed else {}
+        continue_wandb_run(self.trainer.loggers, earlier.get("wandb_run"))
 
     before_validate = before_test = before_fit
+
+    def after_fit(self) -> None:
+        """Remove the checkpoints of a SLURM job's requeues, which the next job would resume."""
+        if self.trainer.is_global_zero:
+            remove_requeued(self.trainer.default_root_dir, self.resumed)
 
     def before_predict(self) -> None:
         """Disable the collection of predictions, which would exhaust memory.

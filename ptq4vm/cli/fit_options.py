@@ -1,46 +1,16 @@
 """Options of Lightning's subcommands that depend on each other, and those that are refused."""
 
-import json
 import os
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 from jsonargparse import Namespace
 
-from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import read_header
-from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
-from ptq4vm.phases.checkpoints import WholeCheckpoints
-from ptq4vm.phases.starts import find_start, latest_checkpoint
-from ptq4vm.quantizers import QConfig
-from ptq4vm.settings.choices import import_class
-from ptq4vm.settings.fit_recipe import phase_defaults
-
-
-def recipe_words(given: Namespace) -> list[str]:
-    """Return the settings of the ``recipe`` as a configuration, which precedes the user's own.
-
-    Args:
-        given: the user's settings, without defaults.
-
-    Raises:
-        PTQ4VMError: There is no such recipe, or no model to start from.
-    """
-    if given.get("recipe") is None or "model.class_path" not in given:
-        return []
-    kind = import_class(given.model.class_path)
-    if issubclass(kind, GACModule) and "model.init_args.checkpoint" in given:
-        start = latest_checkpoint(given.model.init_args.checkpoint)
-        arguments = phase_defaults(given.recipe, "gac", read_header(start)["qconfig"]["bits"])
-    elif issubclass(kind, BlockReconstructionModule):
-        bits = given.get("model.init_args.qconfig.bits", QConfig().bits)
-        arguments = phase_defaults(given.recipe, "block_reconstruction", bits)
-    elif issubclass(kind, SlimModule):
-        arguments = phase_defaults(given.recipe, "slim", "W8A8")
-    else:
-        return []
-    model = {"class_path": given.model.class_path, "init_args": arguments}
-    return [f"--config={json.dumps({'model': model})}"]
+from ptq4vm.earlier.recipe_values import SLIM_FIT_CHANGED_IN_0_3
+from ptq4vm.errors import PTQ4VMError, flat_settings
+from ptq4vm.phases.checkpoints import CONTRACT, WholeCheckpoints, has_earlier_framing
+from ptq4vm.phases.starts import find_start
 
 
 def join_seeds(settings: Namespace, given: Namespace) -> None:
@@ -76,6 +46,25 @@ def keep_start(model: Namespace, resumed: str | None) -> None:
         return
     content = WholeCheckpoints().load_checkpoint(resumed)
     model.checkpoint = find_start(model.checkpoint, content) or model.checkpoint
+
+
+def keep_earlier_slim(settings: Namespace, resumed: str | None, stated: Collection[str]) -> None:
+    """Let a slim fit of version 0.2 resume with the values that the shipped files had.
+
+    Args:
+        settings: settings of the command; they are changed in place.
+        resumed: Lightning checkpoint of the fit.
+        stated: paths of the settings that the user has given. They stay.
+    """
+    if resumed is None or "model.init_args.crop" not in settings or not Path(resumed).is_file():
+        return
+    content = WholeCheckpoints().load_checkpoint(resumed)
+    if not has_earlier_framing(content):
+        return
+    begun = flat_settings(content.get(CONTRACT, {}))
+    for name, path in SLIM_FIT_CHANGED_IN_0_3.items():
+        if name in begun and not {path, path.replace("init_args.", "")} & {*stated}:
+            settings[path] = begun[name]
 
 
 def optimizer_settings(settings: Namespace) -> dict[str, Any]:

@@ -19,12 +19,12 @@ from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
-from ptq4vm.pipeline.folder import as_begun, describe_run, find_same_run
+from ptq4vm.pipeline.folder import as_begun, describe_run, find_interrupted
 from ptq4vm.pipeline.recipe import add_data_settings, add_trainer_settings
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
-from ptq4vm.reporting.run_folder import SETTINGS, read_record
+from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
 from ptq4vm.settings.resolve import list_stated
 
 
@@ -75,7 +75,7 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     if (output / SETTINGS).is_file():
         job = {"settings": settings, "data": config.data, "trainer": vars(config.trainer)}
         described = describe_run(config.network, **origin, **job)
-        interrupted = find_same_run(output, numbered, described)
+        interrupted = find_interrupted(output, numbered, described)
 
     trainer = usable_options(vars(config.trainer))  # before forking
     device = trainer_device(trainer["accelerator"])
@@ -149,8 +149,7 @@ def _cpu_processes(folder: Path | None, sequences: int) -> int:
     if sys.argv[1:2] != ["quantize"]:
         return 1  # a script or a notebook, which isn't to go on twice
     if folder is not None:  # as many as before the interruption
-        devices = read_record(folder).get("trainer", {}).get("devices")
-        return devices if isinstance(devices, int) else 1
+        return count_processes(folder)
     return 2 if min(sequences, torch.get_num_threads()) > 1 and can_fork() else 1
 
 

@@ -41,6 +41,8 @@ _CAME_FROM = {
         "calibration.sensitivity:list_layers=quantizable_layers"
     ),
     "cli.export": "cli.benchmark cli.web cli.weights",
+    "cli.fit_recipe": "cli.fit_options:recipe_words",
+    "pipeline.fit_recipe": "settings.fit_recipe",
     "cli.fit_summary": "cli.fit:saved_checkpoints",
     "cli.runs": "cli.adapt",
     "data.builtin": "data.builtin:spread_colours=spread_colors",

@@ -12,6 +12,13 @@ _FAST_CHANGED_IN_0_3: dict[str, tuple[Any, Any]] = {
     "data.eval_frames": (12, None),
 }
 """The earlier and the present value, by the path of the setting."""
+SLIM_FIT_CHANGED_IN_0_3 = {
+    "crop": "model.init_args.crop",
+    "lead_in": "model.init_args.lead_in",
+    "data.batch_size": "data.batch_size",
+    "max_epochs": "trainer.max_epochs",
+}
+"""Options of ``fit/slim.yaml``, by their names in the contract of a fit."""
 _CHANGED_IN_0_2: dict[str, tuple[Any, Any]] = {
     "rows.ofa.title": ("BIQ + GAC + OFA", "BIQ + GAC"),
     "gac.flow_weight": (0.05, 0.0),

@@ -3,6 +3,7 @@
 import hashlib
 import math
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -70,35 +71,32 @@ def create_flow(
                 "'raft'."
             )
         return FlowEstimator(
-            _estimator(dis_pair, _DIS_MIN_SIDE), f"dis-medium-opencv{cv2.__version__}-v{_VERSION}"
+            partial(_estimate, dis_pair, _DIS_MIN_SIDE),
+            f"dis-medium-opencv{cv2.__version__}-v{_VERSION}",
         )
     raft, identity = load_raft(weights, arch)
-    return FlowEstimator(_estimator(raft, min_side=1), f"{identity}-v{_VERSION}")
+    return FlowEstimator(partial(_estimate, raft, 1), f"{identity}-v{_VERSION}")
 
 
-def _estimator(flow_pair: FlowPair, min_side: int) -> Callable[[Tensor], tuple[Tensor, Tensor]]:
-    """Return a clip estimator from a pairwise method.
+def _estimate(flow_pair: FlowPair, min_side: int, src: Tensor) -> tuple[Tensor, Tensor]:
+    """Estimate a clip's flow by a pairwise method.
 
     It processes one pair at a time, so that working memory does not grow with T.
     """
-
-    def forward(src: Tensor) -> tuple[Tensor, Tensor]:
-        _check_frames(src, min_side)
-        steps = len(src) - 1
-        height, width = src.shape[-2:]
-        frames = src.detach().float()
-        flow = frames.new_empty(steps, 2, height, width)
-        visible = frames.new_empty(steps, 1, height, width)
-        for t in range(steps):
-            first, second = frames[t], frames[t + 1]
-            forward_flow, backward_flow = flow_pair(first, second)
-            same_color = photometric_mask(first[None], second[None], backward_flow[None])
-            consistent = forward_backward_mask(forward_flow[None], backward_flow[None])
-            flow[t] = backward_flow
-            visible[t] = (same_color * consistent)[0]
-        return flow, visible
-
-    return forward
+    _check_frames(src, min_side)
+    steps = len(src) - 1
+    height, width = src.shape[-2:]
+    frames = src.detach().float()
+    flow = frames.new_empty(steps, 2, height, width)
+    visible = frames.new_empty(steps, 1, height, width)
+    for t in range(steps):
+        first, second = frames[t], frames[t + 1]
+        forward_flow, backward_flow = flow_pair(first, second)
+        same_color = photometric_mask(first[None], second[None], backward_flow[None])
+        consistent = forward_backward_mask(forward_flow[None], backward_flow[None])
+        flow[t] = backward_flow
+        visible[t] = (same_color * consistent)[0]
+    return flow, visible
 
 
 def dis_pair(first: Tensor, second: Tensor) -> tuple[Tensor, Tensor]:

@@ -21,6 +21,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, parse_json, validate
 from ptq4vm.graph.convert import quantize_network, quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
+from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import FixedRounding, QConfig, QuantSpec
@@ -139,6 +140,7 @@ def read_header(path: Path) -> dict[str, Any]:
         if not isinstance(header, dict):
             raise ValueError("a header that is no object")
     except (OSError, SafetensorError, KeyError, ValueError) as error:
+        refuse_slim(Path(path))
         raise PTQ4VMError(
             f"{path} isn't a quantized checkpoint of ptq4vm ({type(error).__name__}: {error}). "
             "Create one with `ptq4vm quantize`."

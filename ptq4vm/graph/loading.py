@@ -106,6 +106,11 @@ def add_description(
             }
 
 
+def restore_ranges(checkpoint: Mapping[str, Any], network: MattingModel) -> None:
+    """Give a network the refiner's ranges of a Lightning checkpoint, which aren't tensors."""
+    network.refiner_ranges = checkpoint.get(_KEY, {}).get("refiner_ranges")
+
+
 def load_fit(path: Path) -> MattingModel | None:
     """Load the network of a Lightning checkpoint, quantized as the fit would have saved it.
 
@@ -146,11 +151,17 @@ def load_fit(path: Path) -> MattingModel | None:
             f"{path} is damaged: its tensors don't fit its description ({error}). {remedy}"
         ) from error
     require_calibrated(network)
-    for layer in layers.values():
+    fold_learned_(network)
+    return network.eval().requires_grad_(False)
+
+
+def fold_learned_(network: MattingModel) -> None:
+    """Fix the weights, and fold γ and β into weight scales and biases, as a checkpoint has them."""
+    for layer in quantized_layers(network).values():
+        # In this order: γ is folded into codes that no longer change.
         layer.fix_()
         layer.absorb_affine_()
     snap_weights_(network)
-    return network.eval().requires_grad_(False)
 
 
 def snap_weights_(network: MattingModel) -> None:

@@ -358,10 +358,9 @@ class OpenedModel:
             mattes, state = self.run(np.ascontiguousarray(frame[None]), state)
             *foreground, alpha = [np.asarray(matte[0], np.uint8) for matte in mattes]
             return foreground[0] if foreground else frame[..., :3], alpha[..., 0], state
-        src: Array = np.stack(cv2.split(frame))[None]
+        src: Any = np.stack(cv2.split(frame))[None]
         if not self._takes_bytes:
-            src = src.astype(np.float32)
-            src *= np.float32(1 / 255)
+            src = src * np.float32(1 / 255)
         mattes, state = self.run(src, state)
         *foreground, alpha = [matte[0] for matte in mattes]
         fgr = frame[..., :3]

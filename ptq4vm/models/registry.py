@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.download import Report, fetch_weights
 from ptq4vm.models.weights import load_weights
@@ -182,6 +183,7 @@ def float_network(
             "ones."
         )
     if isinstance(network, str):
+        refuse_slim(Path(weights))
         return create_model(network, weights=weights, downsample_ratio=downsample_ratio)
     if (weights, downsample_ratio) != ("official", 1.0):
         raise PTQ4VMError(

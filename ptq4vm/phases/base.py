@@ -1,6 +1,5 @@
 """Base module of the learning phases: float teacher, calibration data, resume contract."""
 
-import copy
 import os
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -16,12 +15,12 @@ from lightning.pytorch.trainer.states import TrainerFn
 from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher, teacher_key
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.data.masks import frames_for
+from ptq4vm.earlier.alias import Alias
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
-from ptq4vm.graph import add_description, fold_batch_norm_, require_calibrated, save_quantized
-from ptq4vm.graph.loading import snap_weights_
-from ptq4vm.metrics import Scoring, matting_metrics
+from ptq4vm.graph import add_description, save_quantized
+from ptq4vm.graph.loading import restore_ranges
+from ptq4vm.metrics import Scoring
 from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights
 from ptq4vm.models.base import MattingModel
@@ -35,18 +34,18 @@ from ptq4vm.phases.checkpoints import (
     require_shapes,
 )
 from ptq4vm.phases.contract import plain, trainer_contract
-from ptq4vm.phases.scoring import MattingModule
+from ptq4vm.phases.finishing import FinishingModule
 from ptq4vm.phases.stops import LastValidation, RefuseUnfinished
+from ptq4vm.phases.taught import TaughtModule
 from ptq4vm.phases.trainer_checks import check_callbacks, check_trainer, is_trial, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
 from ptq4vm.settings.phases import FlowSettings
-from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 
 
-class PTQPhase(MattingModule):
+class PTQPhase(TaughtModule, FinishingModule):
     """Base class of learning phases: has a float teacher and writes a quantized checkpoint.
 
     Arguments that a subclass of yours adds are settings of the fit too, which a resumed fit must
@@ -70,10 +69,8 @@ class PTQPhase(MattingModule):
         output: Path | None,
         scoring: Scoring = "float",
     ) -> None:
-        super().__init__(network, scoring)
+        super().__init__(network, teacher, scoring)
         self.scoring = scoring
-        # In a list, to hide the teacher from Lightning's checkpoints and optimizers.
-        self._teacher = [fold_batch_norm_(copy.deepcopy(teacher))]
         self.qconfig: QConfig | None = qconfig
         self._teacher_key = teacher_key(teacher)
         self.output = output
@@ -82,15 +79,11 @@ class PTQPhase(MattingModule):
             weights = fetch_weights(str(weights))
         self.flow = create_flow(settings.flow, weights)
         self.settings = settings
-        self.val_baseline = matting_metrics(scoring, prefix="val/float/")
-        self.test_baseline = matting_metrics(scoring, prefix="test/float/")
-        self._teacher_state: RecurrentState | None = None
         self._fit = ExitStack()
         self.reached = (0, 0)
         """Epoch, and number of its finished batches, from which the fit resumes."""
         self._draws_by_data = False
         """True if an earlier version began the fit: all its draws depend on the data's seed."""
-        self._is_finished = False
 
     network: MattingModel
     settings: FlowSettings
@@ -113,8 +106,11 @@ class PTQPhase(MattingModule):
     output_name = FINAL_CHECKPOINT
     """Name of the model that a fit writes, if it is given no ``output``."""
 
+    bits = Alias("model_bits")
+    data = Alias("matting_data")
+
     @property
-    def bits(self) -> str:
+    def model_bits(self) -> str:
         """Bits of the network, such as ``W8A8``."""
         return "W32A32" if self.qconfig is None else self.qconfig.bits
 
@@ -135,19 +131,11 @@ class PTQPhase(MattingModule):
         It is the seed of ``lightning.seed_everything``, or of the datamodule if there is none. The
         datamodule's own seed decides which clips are drawn.
         """
-        data_seed = 0 if self.data is None else self.data.seed
+        data_seed = 0 if self.matting_data is None else self.matting_data.seed
         return data_seed if self._draws_by_data else _global_seed(data_seed)
 
     @property
-    def teacher(self) -> MattingModel:
-        """Float network with folded BatchNorm, on this module's device."""
-        teacher = self._teacher[0]
-        if teacher.runs_on != self.device:  # moving it goes through all of its modules
-            teacher.to(self.device)
-        return teacher
-
-    @property
-    def data(self) -> VideoMattingDataModule | None:
+    def matting_data(self) -> VideoMattingDataModule | None:
         """Datamodule of the running trainer; None if it has a DataLoader or another datamodule."""
         datamodule = self.trainer.datamodule  # type: ignore[attr-defined]
         return datamodule if isinstance(datamodule, VideoMattingDataModule) else None
@@ -155,12 +143,12 @@ class PTQPhase(MattingModule):
     @property
     def calibration(self) -> VideoMattingDataModule:
         """Datamodule of the running trainer, where a DataLoader won't do."""
-        if self.data is None:
+        if self.matting_data is None:
             raise PTQ4VMError(
                 f"{type(self).__name__} reads all clips before its first step, which a DataLoader "
                 "doesn't allow. Pass a VideoMattingDataModule; its source can be a class of yours."
             )
-        return self.data
+        return self.matting_data
 
     @property
     def is_fitting(self) -> bool:
@@ -217,21 +205,34 @@ class PTQPhase(MattingModule):
 
     def setup(self, stage: str) -> None:
         """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
-        if stage == "fit" and self._is_finished:
+        if stage == "fit" and self._is_finished and self.epochs is not None:
             raise PTQ4VMError(
                 f"This {type(self).__name__} is fitted already. Create a new one to fit again."
             )
         check_trainer(self, self.trainer, stage)
+        if stage == "fit":
+            self._unfold()  # a second fit learns on
+        self._log_data_apart()
         distributed.introduce(jointly=stage != "predict")  # where each ends with its own clips
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
         self.reached = (0, 0)
         self._draws_by_data = False
-        if self.data is None and (self.takes_loader or stage != "fit"):
+        if self.matting_data is None and (self.takes_loader or stage != "fit"):
             return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
         self.calibration.attach(
             make_teacher(teacher, self._teacher_key), self.flow if stage == "fit" else None
         )
+
+    def _log_data_apart(self) -> None:
+        """Log the data's settings as a group if a subclass has one of the same name."""
+        data = self.matting_data
+        if data is None or not data.hparams.keys() & self.hparams.keys():
+            return
+        data.save_hyperparameters(dict(data.hparams), logger=False)  # Lightning refuses to merge
+        if self.trainer.enable_autolog_hparams:  # type: ignore[attr-defined]
+            for logger in self.trainer.loggers:
+                logger.log_hyperparams({"data": dict(data.hparams)})
 
     def on_fit_start(self) -> None:
         """Disable DDP's gradient synchronization, see :meth:`on_before_optimizer_step`.
@@ -278,16 +279,29 @@ class PTQPhase(MattingModule):
         if stage != "predict":
             distributed.end_joint_work()
 
+    def _total_steps(self) -> int:
+        """Return the number of steps over which the learning rate decays.
+
+        Raises:
+            PTQ4VMError: It isn't known.
+        """
+        steps = self.trainer.estimated_stepping_batches
+        if steps < 0:
+            raise PTQ4VMError(
+                "The DataLoader has no length, but the learning rate decays over all steps. Give "
+                "the Trainer max_steps, or limit_train_batches."
+            )
+        return max(1, int(steps))
+
     def writes(self, trainer: L.Trainer) -> bool:
         """Return whether a fit ends with a quantized checkpoint."""
         return self.output is not None and not is_trial(trainer)
 
     def _save(self, origin: dict[str, Any]) -> None:
-        """Write the quantized checkpoint from rank 0; the others wait."""
-        self._is_finished = True
+        """Fold what was learned, and write the quantized checkpoint from rank 0."""
+        self._fold()
         if self.writes(self.trainer):
             distributed.run_on_main(save_quantized, self.network, self.qconfig, self.output, origin)
-        snap_weights_(self.network)  # the network in memory then equals the file
 
     def contract(
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
@@ -323,9 +337,10 @@ class PTQPhase(MattingModule):
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add the contract to a checkpoint, and what `ptq4vm.load_model` needs to open it."""
-        contract = self.contract(self.trainer, self.data, "fit")
+        super().on_save_checkpoint(checkpoint)
+        contract = self.contract(self.trainer, self.matting_data, "fit")
         checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
-        add_description(checkpoint, self.network, self.qconfig)
+        add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
         arguments = plain({**self.hparams, **self._own_settings()})
         if arguments.get("weights") is None:  # given in memory; loading checks the default ones
             arguments.pop("weights", None)
@@ -337,11 +352,15 @@ class PTQPhase(MattingModule):
         Raises:
             PTQ4VMError: the checkpoint is of another module, network or fit, or has no contract.
         """
+        self._unfold()
+        restore_ranges(checkpoint, self.network)
         if self.is_fitting:
-            if self.data is not None and has_earlier_framing(checkpoint):
-                self.data.keep_earlier_framing()
+            if self.matting_data is not None and has_earlier_framing(checkpoint):
+                self.matting_data.keep_earlier_framing()
                 self.setup("fit")  # which Lightning calls before it reads the checkpoint
-            self._require_same(checkpoint, self.trainer.ckpt_path, self.trainer, self.data, "fit")
+            self._require_same(
+                checkpoint, self.trainer.ckpt_path, self.trainer, self.matting_data, "fit"
+            )
             self.reached = reached(checkpoint)
         else:
             self._require_same(checkpoint, "The checkpoint", None, None, "test")
@@ -365,45 +384,6 @@ class PTQPhase(MattingModule):
             learned=[name for name, value in self.named_parameters() if value.requires_grad],
         )
         require_shapes(checkpoint, initial, path, type(self).__name__)
-
-    # ---- scores, next to the float network's -----------------------------------------------------
-
-    def on_validation_start(self) -> None:
-        """Check that the network is calibrated."""
-        require_calibrated(self.network)
-
-    on_test_start = on_predict_start = on_validation_start
-
-    def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
-        """Score both networks on a chunk of a clip."""
-        return super().validation_step(self._score_teacher(batch, self.val_baseline), batch_idx)
-
-    def test_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
-        """Score both networks on a chunk of a clip."""
-        return super().test_step(self._score_teacher(batch, self.test_baseline), batch_idx)
-
-    def _score_teacher(self, clip: MattingClip, metrics: Any) -> MattingClip:
-        """Score the float network; return the clip with its alpha, the other network's target."""
-        if clip.src.shape[1] == 0:  # empty batch: this rank has no clip
-            return clip
-        float_pha = clip.float_pha
-        if float_pha is None:
-            state = self._teacher_state if int(clip.start) > 0 else None
-            _, float_pha, self._teacher_state = self.teacher.unroll(
-                frames_for(self.teacher, clip), state
-            )
-        self._compare("baseline", clip, metrics, float_pha, clip.pha, {})
-        return clip._replace(float_pha=float_pha)
-
-    def on_validation_epoch_end(self) -> None:
-        """Log the scores of both networks."""
-        super().on_validation_epoch_end()
-        self._log_metrics(self.val_baseline)
-
-    def on_test_epoch_end(self) -> None:
-        """Log the scores of both networks."""
-        super().on_test_epoch_end()
-        self._log_metrics(self.test_baseline)
 
 
 def _global_seed(default: int) -> int:

@@ -8,12 +8,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import lightning.pytorch as L
 import torch
 from torch import Tensor
 
 from ptq4vm import distributed
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
@@ -122,6 +124,11 @@ class BlockReconstructionModule(PTQPhase):
         self.slim = slim
         """The file of the slim model, if one is quantized."""
         self._slim_model = [] if slim is None else [start]  # in a list, as the teacher
+        self._find_blocks()
+        prepare_layers(quantized_layers(self.network).values(), options)
+        self._walk: BlockWalk | None = None
+
+    def _find_blocks(self) -> None:
         self.blocks = partition(self.network)
         layers = quantized_layers(self.network)
         self.layers: dict[str, dict[str, QuantizedLayer]] = {}
@@ -130,8 +137,20 @@ class BlockReconstructionModule(PTQPhase):
             names = block_layers(self.network, block)
             self.layers[block.name] = {name: layers[name] for name in names}
         self.learned_blocks = tuple(block for block in self.blocks if self.layers[block.name])
-        prepare_layers(layers.values(), options)
-        self._walk: BlockWalk | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the blocks, whose functions ``ddp_spawn`` can't send to its processes."""
+        return {**super().__getstate__(), "blocks": (), "learned_blocks": ()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Find the blocks again."""
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        self._find_blocks()
+
+    def _unfold(self) -> None:
+        if self._is_finished:
+            super()._unfold()
+            self._find_blocks()
 
     @property
     def epochs(self) -> int:
@@ -163,8 +182,10 @@ class BlockReconstructionModule(PTQPhase):
             compare=self.losses,
         )
 
-    def contract(self, *args: Any) -> dict[str, Any]:  # noqa: D102
-        contract = super().contract(*args)
+    def contract(  # noqa: D102
+        self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
+    ) -> dict[str, Any]:
+        contract = super().contract(trainer, data, stage)
         if self._slim_model:
             contract["slim"] = weights_checksum(self._slim_model[0])
         return contract
@@ -262,9 +283,6 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_fit_end(self) -> None:
         """Put every weight on its grid and write the quantized checkpoint."""
-        for layer in quantized_layers(self.network).values():
-            layer.fix_()
-            layer.absorb_affine_()
         self._save({"phase": "block_reconstruction"})
 
     def teardown(self, stage: str) -> None:

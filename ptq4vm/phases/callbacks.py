@@ -4,6 +4,7 @@ import math
 import os
 import signal
 import threading
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -20,10 +21,14 @@ from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger, Wand
 
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
+from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.video import open_writer
+
+_RUNS_OF_JOBS: set[str] = set()
+"""IDs of the W&B runs that jobs of this process have started."""
 
 
 class AlphaWriter(L.Callback):
@@ -193,7 +198,7 @@ class CalibrationSheet(L.Callback):
     """Log of the first frames of the calibration set as one picture, ``calibration/sheet``."""
 
     def on_train_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
-        data = pl_module.data if isinstance(pl_module, PTQPhase) else None
+        data = pl_module.matting_data if isinstance(pl_module, PTQPhase) else None
         if data is not None and trainer.is_global_zero and trainer.loggers:
             _log_picture(trainer, "calibration/sheet", data.calibration_set.sheet(), "first frames")
 
@@ -272,7 +277,7 @@ class ResultLog(L.Callback):
         if stage != "fit" or not isinstance(pl_module, PTQPhase) or not trainer.is_global_zero:
             return
         if pl_module.output is not None and Path(pl_module.output).is_file():
-            _log_model(trainer.loggers, Path(pl_module.output), pl_module.bits)
+            _log_model(trainer.loggers, Path(pl_module.output), pl_module.model_bits)
 
     def on_run_end(
         self,
@@ -307,13 +312,14 @@ class ResultLog(L.Callback):
 
 
 def _log_model(loggers: Sequence[Logger], path: Path, bits: str) -> None:
-    """Upload a quantized model; models of the same bits are versions of one artifact."""
+    """Upload a model under its usual name; models of the same bits are versions of one artifact."""
     for logger in loggers:
         if isinstance(logger, WandbLogger):
             import wandb  # optional dependency
 
-            artifact = wandb.Artifact(f"{bits.lower()}-quantized", type="model")
-            artifact.add_file(str(path), name=FINAL_CHECKPOINT)
+            name = SLIM_CHECKPOINT if bits == "W32A32" else FINAL_CHECKPOINT
+            artifact = wandb.Artifact(f"{bits.lower()}-{Path(name).stem}", type="model")
+            artifact.add_file(str(path), name=name)
             logger.experiment.log_artifact(artifact)
 
 
@@ -326,15 +332,34 @@ def wandb_run_id(loggers: Sequence[Logger]) -> str | None:
 
 
 def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
-    """Let W&B's logger continue the run of an interrupted job, unless the user has named a run."""
-    if run_id is None or "WANDB_RUN_ID" in os.environ:
-        return
-    # The logger has no other way to take an ID after its creation.
-    os.environ["WANDB_RUN_ID"] = run_id
-    try:
-        wandb_run_id(loggers)  # starts the run
-    finally:
-        del os.environ["WANDB_RUN_ID"]
+    """Start the W&B run of a job, unless the user has named or started one.
+
+    Args:
+        loggers: the job's loggers.
+        run_id: run of the interrupted job, which is continued; None for a new run.
+    """
+    for logger in loggers:
+        if not isinstance(logger, WandbLogger) or logger.version is not None:
+            continue
+        import wandb  # optional dependency
+
+        if wandb.run is not None and wandb.run.id in _RUNS_OF_JOBS:
+            wandb.finish()  # or Lightning would log this job there too
+        if wandb.run is not None or "WANDB_RUN_ID" in os.environ:
+            continue
+        # The logger has no public way to take an ID after its creation, and W&B reads its
+        # environment variables once for all runs of a process.
+        logger._wandb_init["id"] = run_id
+        try:
+            run = logger.experiment
+        except wandb.Error as error:
+            if run_id is None:
+                raise
+            message = f"W&B can't continue run {run_id}, so this is a new one: {error}"
+            warnings.warn(message, stacklevel=1)
+            logger._wandb_init["id"] = None
+            run = logger.experiment
+        _RUNS_OF_JOBS.add(run.id)
 
 
 class LoggedConfig(SaveConfigCallback):

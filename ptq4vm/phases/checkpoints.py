@@ -16,6 +16,8 @@ from ptq4vm.torch_files import load_plain
 
 CONTRACT = "ptq4vm"
 """Key of the contract in a checkpoint."""
+RESULTS = "ptq4vm_results"
+"""Key of the results in the tensors that Lightning brings back from forked or spawned processes."""
 FORMAT_VERSION = 2
 """Format of the contract."""
 
@@ -59,7 +61,9 @@ class WholeCheckpoints(TorchCheckpointIO):
         remedy = "Resume from another checkpoint, or start again without one."
         checkpoint = load_plain(Path(path), "a checkpoint of a fit", remedy, map_location)
         keys = {"state_dict", "epoch", "loops"}
-        if not isinstance(checkpoint, dict) or not keys <= checkpoint.keys():
+        if not isinstance(checkpoint, dict) or not (
+            keys <= checkpoint.keys() or RESULTS in checkpoint
+        ):
             raise PTQ4VMError(f"{path} isn't a Lightning checkpoint. {remedy}")
         return checkpoint
 

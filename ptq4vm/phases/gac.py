@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import lightning.pytorch as L
 import torch
@@ -16,7 +16,7 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import load_quantized, quantized_layers, run_blocks
+from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.graph.blocks import restart_state
 from ptq4vm.graph.float_model import describe_float_model, find_weights
 from ptq4vm.metrics import Scoring
@@ -27,7 +27,6 @@ from ptq4vm.phases.global_calibration import (
     TERMS,
     begin_global_calibration,
     draw_window,
-    end_global_calibration,
     loss_terms,
 )
 from ptq4vm.phases.losses import cosine, sum_terms
@@ -38,7 +37,7 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.phases.plain_clips import with_targets
-from ptq4vm.phases.starts import latest_checkpoint
+from ptq4vm.phases.starts import latest_checkpoint, load_start, with_start
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
@@ -67,8 +66,8 @@ class GACModule(PTQPhase):
     tensors (B, T, 3, H, W) in [0, 1]. The teacher and the flow then run in every step.
 
     Args:
-        checkpoint: the quantized checkpoint to start from, as block reconstruction writes it; of
-            one or several folders, the newest in them.
+        checkpoint: the quantized checkpoint to start from, as block reconstruction writes it, or
+            the ``.ckpt`` of a finished fit; of one or several folders, the newest in them.
         weights: the teacher: ``official``, a file of float weights, or the float network itself. By
             default the weights that the checkpoint was made from.
         output: path of the quantized checkpoint.
@@ -104,7 +103,7 @@ class GACModule(PTQPhase):
 
     def __init__(
         self,
-        checkpoint: Path | list[Path],
+        checkpoint: list[Path] | Path,  # in this order, or --print_config makes a list one path
         weights: str | MattingModel | None = None,
         output: Path | None = None,
         scoring: Scoring = "float",
@@ -112,7 +111,7 @@ class GACModule(PTQPhase):
     ) -> None:
         options = GACSettings(**settings)
         checkpoint = latest_checkpoint(checkpoint)
-        network, qconfig = load_quantized(checkpoint)
+        network, qconfig = load_start(checkpoint)
         self._start = weights_checksum(network)
         if isinstance(weights, MattingModel):
             teacher, source = float_network(weights), None
@@ -142,8 +141,25 @@ class GACModule(PTQPhase):
             scale_bias=options.scale_bias,
         )
 
-    def contract(self, *args: Any) -> dict[str, Any]:  # noqa: D102
-        return {**super().contract(*args), "start": self._start}
+    @classmethod
+    def load_from_checkpoint(  # type: ignore[override]
+        cls, checkpoint_path: Any, *args: Any, checkpoint: Path | None = None, **kwargs: Any
+    ) -> Self:
+        """Load a fit as Lightning does, also if the model that it started from is gone.
+
+        Args:
+            checkpoint_path: Lightning checkpoint of the fit.
+            args: as for Lightning's method.
+            checkpoint: present place of the model that the fit started from.
+            kwargs: as for Lightning's method.
+        """
+        path = with_start(checkpoint_path, checkpoint)
+        return super().load_from_checkpoint(path, *args, **kwargs)
+
+    def contract(  # noqa: D102
+        self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
+    ) -> dict[str, Any]:
+        return {**super().contract(trainer, data, stage), "start": self._start}
 
     def check(self, trainer: L.Trainer, data: VideoMattingDataModule, *args: Any) -> str | None:
         """Check the labels too; see :meth:`PTQPhase.check`."""
@@ -159,7 +175,7 @@ class GACModule(PTQPhase):
         groups.append({"params": learned_roundings(layers), "lr": settings.weight_lr})
         # Fused: on CPU three times as fast.
         optimizer = torch.optim.Adam([group for group in groups if group["params"]], fused=True)
-        total = max(1, int(self.trainer.estimated_stepping_batches))
+        total = self._total_steps()
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: cosine(step / total))
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
@@ -230,6 +246,5 @@ class GACModule(PTQPhase):
             for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
                 if isinstance(callback, WeightAveraging):
                     callback.on_train_end(self.trainer, self)
-        end_global_calibration(self.network)
         origin = {"flow": self.settings.flow_weight, "start": self._start}
         self._save({"phase": "gac", **origin})

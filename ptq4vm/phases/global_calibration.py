@@ -16,6 +16,7 @@ from torch import Generator, Tensor
 
 from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
+from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
 from ptq4vm.quantizers import clamp_ste
@@ -58,10 +59,7 @@ def begin_global_calibration(
 
 def end_global_calibration(network: MattingModel) -> None:
     """Fix the weights and fold γ and β into weight scales and biases, in place."""
-    for layer in quantized_layers(network).values():
-        # In this order: γ is folded into codes that no longer change.
-        layer.fix_()
-        layer.absorb_affine_()
+    fold_learned_(network)
 
 
 def draw_window(clips: CalibrationClip, length: int | None, seed: int) -> CalibrationClip:

@@ -1,4 +1,4 @@
-"""Batches of a user's own DataLoader as calibration clips."""
+"""Batches of a user's own DataLoader as calibration or evaluation clips."""
 
 from typing import Any
 
@@ -6,7 +6,39 @@ import torch
 from torch import Tensor
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.types import CalibrationClip, FlowEstimator, Teacher
+from ptq4vm.models.base import MattingModel
+from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
+
+_OVERSHOOT = 0.25
+"""How far resizing may take values beyond [0, 1]; normalized frames and bytes go much further."""
+
+
+def checked_frames(batch: Any, channels: int) -> Tensor:
+    """Return the clips of a batch, (B, T, C, H, W) in [0, 1].
+
+    Raises:
+        PTQ4VMError: The batch is something else.
+    """
+    src = batch[0] if isinstance(batch, list | tuple) and len(batch) == 1 else batch
+    if not isinstance(src, Tensor):
+        raise PTQ4VMError(f"Expected batches of one tensor of clips, got a {type(src).__name__}.")
+    if src.dim() != 5 or src.shape[2] != channels or src.dtype != torch.float32:
+        raise PTQ4VMError(
+            f"Expected clips of shape (B, T, {channels}, H, W) in float32, got {tuple(src.shape)} "
+            f"in {src.dtype}."
+        )
+    if not -_OVERSHOOT <= src.min() <= src.max() <= 1 + _OVERSHOOT:
+        raise PTQ4VMError(f"Expected frames in [0, 1], got {src.min():g} to {src.max():g}.")
+    return src.clamp(0, 1)
+
+
+def scored_clips(batch: Any, teacher: MattingModel) -> list[MattingClip]:
+    """Return a chunk of an evaluation clip as it is, or each clip of a plain batch as one."""
+    if hasattr(batch, "src"):
+        return [batch]
+    clips = checked_frames(batch, channels=3 if teacher.mask is None else 4).split(1)
+    masks = [None if teacher.mask is None else clip[:, :, 3:] for clip in clips]
+    return [MattingClip(clip[:, :, :3], mask=mask) for clip, mask in zip(clips, masks, strict=True)]
 
 
 def with_targets(batch: Any, teacher: Teacher, flow: FlowEstimator) -> CalibrationClip:
@@ -21,17 +53,7 @@ def with_targets(batch: Any, teacher: Teacher, flow: FlowEstimator) -> Calibrati
     Raises:
         PTQ4VMError: The batch is something else.
     """
-    src = batch[0] if isinstance(batch, list | tuple) and len(batch) == 1 else batch
-    if not isinstance(src, Tensor):
-        raise PTQ4VMError(f"Expected batches of one tensor of clips, got a {type(src).__name__}.")
-    channels = 3 if teacher.mask is None else 4
-    if src.dim() != 5 or src.shape[2] != channels or src.dtype != torch.float32:
-        raise PTQ4VMError(
-            f"Expected clips of shape (B, T, {channels}, H, W) in float32, got {tuple(src.shape)} "
-            f"in {src.dtype}."
-        )
-    if src.min() < 0 or src.max() > 1:
-        raise PTQ4VMError(f"Expected frames in [0, 1], got {src.min():g} to {src.max():g}.")
+    src = checked_frames(batch, channels=3 if teacher.mask is None else 4)
     output = teacher.forward(src, None)
     count, time, _, height, width = src.shape
     flows = src.new_zeros(count, time - 1, 2, height, width)

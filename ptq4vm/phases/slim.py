@@ -99,7 +99,7 @@ class SlimModule(PTQPhase):
                 size = float(self.teacher.get_parameter(name).square().mean().sqrt())
                 groups.append({"params": [parameter], "lr": self.settings.lr * size})
         optimizer = Muon(groups)
-        total = max(1, int(self.trainer.estimated_stepping_batches))
+        total = self._total_steps()
         schedule = torch.optim.lr_scheduler.LambdaLR(
             optimizer, lambda step: min(1, (step + 1) / _WARM_UP) * cosine(step / total)
         )
@@ -108,6 +108,10 @@ class SlimModule(PTQPhase):
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:  # noqa: D102
         super().on_load_checkpoint(checkpoint)
         self._has_channels = True
+
+    def _unfold(self) -> None:
+        self._has_channels |= self._is_finished  # as a copy in another process may have
+        super()._unfold()
 
     def on_fit_start(self) -> None:
         """Store the features that the decoder reads, and choose the channels."""
@@ -182,13 +186,13 @@ class SlimModule(PTQPhase):
 
     def on_validation_start(self) -> None:
         """Check that the network has a decoder."""
-        if not self._has_channels:
+        if not (self._has_channels or self._is_finished):
             raise PTQ4VMError("The slim decoder isn't learned yet. Pass --ckpt_path of a fit.")
 
     on_test_start = on_predict_start = on_validation_start
 
     def on_fit_end(self) -> None:
         """Write the slim model."""
-        self._is_finished = True
+        self._fold()
         if self.writes(self.trainer):
             distributed.run_on_main(save_slim, self.network, self.output)

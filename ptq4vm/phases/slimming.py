@@ -36,10 +36,15 @@ def require_slimmable(network: MattingModel, settings: SlimSettings) -> RobustVi
     """Return the network as RVM.
 
     Raises:
-        PTQ4VMError: It is another network, or the widths don't make it slimmer.
+        PTQ4VMError: It is another network or downsamples, or the widths don't make it slimmer.
     """
     if not isinstance(network, RobustVideoMatting):
         raise PTQ4VMError(f"Only RVM has a slim decoder, not {network.name}. Use recipe w8a8.")
+    if network.downsample_ratio != 1:
+        raise PTQ4VMError(
+            f"A slim decoder learns at the size of the data, not at downsample_ratio "
+            f"{network.downsample_ratio:g}. Leave it out: the model takes any ratio when it mattes."
+        )
     if checked_widths(settings.widths_for(network.widths), network.widths) == network.widths:
         raise PTQ4VMError(f"The widths {list(network.widths)} are the original's. Lower one.")
     return network

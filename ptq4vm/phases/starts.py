@@ -1,16 +1,21 @@
 """The model from which a phase starts, in folders of fits."""
 
+import io
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized
+from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, read_header
+from ptq4vm.graph.loading import load_fit
 from ptq4vm.graph.slim_checkpoint import load_slim
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.checkpoints import CONTRACT
+from ptq4vm.phases.checkpoints import CONTRACT, WholeCheckpoints
+from ptq4vm.quantizers import QConfig
 
 Places = str | Path | Sequence[str | Path]
 """A quantized checkpoint or a folder of fits, or several of them."""
@@ -34,6 +39,50 @@ def latest_checkpoint(path: Places) -> Path:
     )
 
 
+def load_start(path: Path) -> tuple[MattingModel, QConfig]:
+    """Load a quantized checkpoint, or the network in a Lightning checkpoint as a fit writes it.
+
+    Raises:
+        PTQ4VMError: It has no quantized network.
+    """
+    network = load_fit(path) if path.suffix == ".ckpt" else None
+    if network is not None and network.qconfig is not None:
+        return network, network.qconfig
+    return load_quantized(path)
+
+
+def bits_of_start(path: Path) -> str:
+    """Return the bits of what :func:`load_start` loads."""
+    if path.suffix == ".ckpt":
+        return load_start(path)[1].bits
+    return str(read_header(path)["qconfig"]["bits"])
+
+
+def with_start(fit: Any, start: Path | None) -> Any:
+    """Return a Lightning checkpoint of global calibration that names a start which exists.
+
+    The start only gives the network its form, so the checkpoint itself can replace a missing one.
+
+    Args:
+        fit: the checkpoint: a path, or anything else that Lightning reads.
+        start: present place of the start; None for the place that the checkpoint names.
+    """
+    if not isinstance(fit, str | Path) or not Path(fit).is_file():
+        return fit
+    content = WholeCheckpoints().load_checkpoint(fit)
+    arguments = content.get("hyper_parameters", {})
+    if start is None:
+        if "checkpoint" not in arguments or Path(arguments["checkpoint"]).exists():
+            return fit
+        start = Path(fit)
+        content[CONTRACT]["start"] = weights_checksum(load_start(start)[0])
+    content["hyper_parameters"] = {**arguments, "checkpoint": str(start)}
+    buffer = io.BytesIO()
+    torch.save(content, buffer)
+    buffer.seek(0)
+    return buffer
+
+
 def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
     """Return the checkpoint in folders of fits from which an interrupted fit started.
 
@@ -45,7 +94,7 @@ def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
     """
     start = (resumed.get(CONTRACT) or {}).get("start")
     for path in _list_checkpoints(folder) if start is not None else ():
-        if start == weights_checksum(load_quantized(path)[0]):
+        if start == weights_checksum(load_start(path)[0]):
             return path
     return None
 

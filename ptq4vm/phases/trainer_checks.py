@@ -63,6 +63,7 @@ def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
         _set_epochs(trainer, phase.epochs, phase.epoch_is)
     check_callbacks(phase, trainer)
     _check_early_stopping(phase, trainer)
+    _validate_for_monitors(trainer)
     require_new_output(phase, trainer)
 
 
@@ -184,8 +185,7 @@ def check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
         if phase.epochs is not None:
             if isinstance(callback, SpikeDetection):
                 reasons.append(f"each {phase.epoch_is} has a loss of another size")
-            is_monitor = isinstance(callback, EarlyStopping | ModelCheckpoint) and callback.monitor
-            if is_monitor:
+            if isinstance(callback, EarlyStopping):
                 reasons.append(f"there is no model to monitor before the last {phase.epoch_is}")
             if isinstance(callback, WeightAveraging):
                 reasons.append(f"each {phase.epoch_is} is final when the next one begins")
@@ -211,3 +211,12 @@ def _check_early_stopping(phase: "PTQPhase", trainer: L.Trainer) -> None:
                 f"EarlyStopping can't monitor {callback.monitor!r}. Choose one of "
                 f"{', '.join(names)}."
             )
+
+
+def _validate_for_monitors(trainer: L.Trainer) -> None:
+    """Validate after every epoch, instead of only at the end, if a callback watches the scores."""
+    callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
+    watchers = [each for each in callbacks if isinstance(each, EarlyStopping | ModelCheckpoint)]
+    is_watched = any(str(each.monitor).startswith("val/") for each in watchers)
+    if is_watched and (trainer.check_val_every_n_epoch or 0) > max_epochs(trainer) > 0:
+        trainer.check_val_every_n_epoch = 1

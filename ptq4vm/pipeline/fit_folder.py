@@ -73,3 +73,10 @@ def find_resumed(root: str | Path, name: str | Path | None) -> str | None:
 def _find_newest(root: str | Path, name: str) -> str | None:
     saved = sorted(Path(root).glob(_NAMED[name]), key=lambda path: path.stat().st_mtime)
     return str(saved[-1]) if saved else None
+
+
+def remove_requeued(root: str | Path, resumed: str | None) -> None:
+    """Remove the checkpoints that SLURM's requeues have left, if the fit resumed from one."""
+    if resumed is not None and Path(resumed).match(_NAMED["hpc"]):
+        for path in Path(root).glob(_NAMED["hpc"]):
+            path.unlink(missing_ok=True)

@@ -10,11 +10,11 @@ from lightning.pytorch.utilities import move_data_to_device
 
 from ptq4vm import distributed
 from ptq4vm.data.masks import frames_for
-from ptq4vm.graph import load_quantized
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import GACModule, MattingModule, PTQPhase
 from ptq4vm.phases.scoring import FloatMattes, NoisyFrames
+from ptq4vm.phases.starts import load_start
 from ptq4vm.reporting.results import Scores, fidelity_of, truth_metrics
 from ptq4vm.reporting.tables import format_number, ratio
 from ptq4vm.types import MattingClip
@@ -80,7 +80,7 @@ def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
         "result": (MattingModule, phase.network),
     }
     if isinstance(phase, GACModule):
-        networks["start"] = (MattingModule, load_quantized(phase.checkpoint)[0])
+        networks["start"] = (MattingModule, load_start(phase.checkpoint)[0])
     device = trainer.strategy.root_device
     modules = {
         name: kind(network, phase.scoring).to(device).eval()

@@ -1,6 +1,7 @@
 """The record of a fit, which `ptq4vm runs` and `compare` read like a run of `quantize`."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -8,17 +9,22 @@ import lightning.pytorch as L
 
 from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.digests import short_hash
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.files import parsed
 from ptq4vm.graph import bits_label, network_cost, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
+from ptq4vm.phases.finishing import ReportingCallback
 from ptq4vm.phases.trainer_checks import is_trial
 from ptq4vm.pipeline.fit_folder import claim_folder
 from ptq4vm.pipeline.fit_scores import FitScores, score_fit
 from ptq4vm.pipeline.folder import FORMAT_VERSION, as_json
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
-from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics, write_scores
-from ptq4vm.reporting.run_folder import METRICS, NOISE, now, record_finish, record_start
+from ptq4vm.reporting.averages import without_seed
+from ptq4vm.reporting.results import FLOAT, fidelity_of, row_values, truth_metrics, write_scores
+from ptq4vm.reporting.run_folder import METRICS, NOISE, now, read_run, record_finish, record_start
 
 _ROW = "fit"
 """Method of the row of a fit."""
@@ -26,7 +32,7 @@ _OWN_CLIPS = {"root": "", "size": (0, 0), "evaluation": None, "eval_clips": 0, "
 """Settings of the data for a user's DataLoader, of which nothing is known."""
 
 
-class FitRecord(L.Callback):
+class FitRecord(ReportingCallback):
     """Record of a fit, as ``ptq4vm fit`` writes it, for a Trainer of your own.
 
     ``run.json`` has versions, code and every setting that affects the model or its score. Its
@@ -48,9 +54,21 @@ class FitRecord(L.Callback):
     """
 
     def __init__(self, folder: Path | None = None) -> None:
+        super().__init__()
         self.folder = folder
         self.scores: FitScores | None = None
         self._began = now()
+
+    def results(self) -> dict[str, Any]:
+        """Return folder and scores, for the original of a copy in another process."""
+        scores = None if self.scores is None else [s and row_values(s) for s in self.scores]
+        return {"folder": self.folder and str(self.folder), "scores": scores}
+
+    def take_results(self, results: Mapping[str, Any]) -> None:
+        """Take the :meth:`results` of a copy."""
+        self.folder = results["folder"] and Path(results["folder"])
+        scores, expected = results["scores"], "the scores of a fit"
+        self.scores = parsed(scores, FitScores | None, expected, "A process", "Fit again.")
 
     def setup(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Choose the folder."""
@@ -63,14 +81,16 @@ class FitRecord(L.Callback):
     def on_fit_start(self, trainer: L.Trainer, pl_module: Any) -> None:
         """Write the settings."""
         if self.folder is not None and trainer.is_global_zero and not is_trial(trainer):
-            begin_fit_record(Path(self.folder), pl_module, pl_module.data, trainer, self._began)
+            begin_fit_record(
+                Path(self.folder), pl_module, pl_module.matting_data, trainer, self._began
+            )
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Score the model that was written, and mark the fit as finished."""
         if stage != "fit" or self.folder is None or is_trial(trainer):
             return
         folder = Path(self.folder)
-        if trainer.limit_val_batches and pl_module.data is not None:
+        if trainer.limit_val_batches and pl_module.matting_data is not None:
             self.scores = score_fit(trainer, pl_module)
         if not trainer.is_global_zero:
             return
@@ -82,7 +102,7 @@ class FitRecord(L.Callback):
         write_scores(folder / NOISE, self.scores.noise, weights_checksum(pl_module.teacher))
         values = {f"val/{name}": value for name, value in self.scores.result.logged()}
         values |= {f"val/float/{name}": x for name, x in self.scores.float_model.logged()}
-        end_fit_record(folder, pl_module, pl_module.data, trainer, values)
+        end_fit_record(folder, pl_module, pl_module.matting_data, trainer, values)
 
 
 def begin_fit_record(
@@ -118,7 +138,7 @@ def begin_fit_record(
         "network": phase.network.name,
         "weights": None,
         "downsample_ratio": phase.network.downsample_ratio,
-        "bits": [phase.bits],
+        "bits": [phase.model_bits],
         "qconfig": qconfig,
         "rows": {_ROW: {"title": _title(phase, trainer)}},
         "data": {**clips, "seed": seed},
@@ -130,10 +150,23 @@ def begin_fit_record(
         "weights_checksum": contract["float_network"],
         "qconfig": qconfig,
         "settings": settings,
+        "start_experiment": _describe_start(phase),
         "wandb_run": wandb_run_id(trainer.loggers),
         "finished": None,
     }
     record_start(folder, as_json(facts), began)
+
+
+def _describe_start(phase: PTQPhase) -> str | None:
+    """Return what the fit or run that made a phase's first model shares with its other seeds."""
+    start = getattr(phase, "checkpoint", None) or getattr(phase, "slim", None)
+    if not isinstance(start, Path):
+        return None
+    # The folders of a row, of a fit, and of a run or of a fit's checkpoints.
+    for folder in (start.with_suffix(""), *start.resolve().parents[:2]):
+        with suppress(PTQ4VMError):  # it is none
+            return short_hash({"file": start.name, **without_seed(read_run(folder))})
+    return None
 
 
 def end_fit_record(
@@ -174,13 +207,13 @@ def end_fit_record(
     qconfig = phase.qconfig
     row = ResultRow(
         name=_title(phase, trainer),
-        bits=phase.bits if qconfig is None else bits_label(qconfig, cost),
+        bits=phase.model_bits if qconfig is None else bits_label(qconfig, cost),
         placement="" if qconfig is None else qconfig.placement,
         metrics=truth_metrics(own_values),
         cost=Cost.of(cost),
         fidelity=fidelity_of(own_values),
         method=_ROW,
-        plan=phase.bits,
+        plan=phase.model_bits,
     )
     write_metrics(folder / METRICS, [float_row, row], {"scoring": phase.scoring})
     _record_model(folder, phase, trainer)

@@ -4,7 +4,7 @@ import json
 import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
-from itertools import count
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -173,6 +173,22 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
             return None
         names = (*settings, "trainer", "callbacks", "slim_steps")  # these are left out if unused
         if all(stored.get(name) == settings.get(name) for name in names):
+            return folder
+    return None
+
+
+def find_interrupted(output: Path, numbered: bool, settings: Mapping[str, Any]) -> Path | None:
+    """Return the run that a job probably resumes, without reading its clips, which may have moved.
+
+    See :func:`choose_folder` for the arguments.
+    """
+    same = find_same_run(output, numbered, settings)
+    if same is not None:
+        return same
+    for folder in takewhile(_read_settings, _candidates(output, numbered)):
+        stored = _without_places(_read_settings(folder), _CHOSEN)
+        is_alike = not differences(stored, _without_places(settings, _CHOSEN))
+        if is_alike and not read_record(folder).get("finished"):
             return folder
     return None
 

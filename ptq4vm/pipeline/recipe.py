@@ -38,6 +38,7 @@ class Recipe:
     export: bool = True
     stated: Collection[str] = ()
     """Paths of the settings that the user's own files give."""
+    network: str = "rvm_mobilenetv3"
 
 
 def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
@@ -79,6 +80,7 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
         tolerance=config.tolerance,
         export=config.export,
         stated=list_stated(words),
+        network=config.network,
     )
 
 

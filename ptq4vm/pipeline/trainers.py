@@ -28,8 +28,8 @@ class Trainers:
         options: options of Lightning's Trainer; those that are None are left to their defaults.
 
     Raises:
-        PTQ4VMError: ``fast_dev_run`` is among them, half precision, or a GPU that PyTorch can't
-            use.
+        PTQ4VMError: ``fast_dev_run`` is among them, half precision, a GPU that PyTorch can't
+            use, or a strategy that forks or spawns.
     """
 
     def __init__(self, options: dict[str, Any]) -> None:
@@ -39,15 +39,28 @@ class Trainers:
                 "small scale instead, such as --scale 1/1000."
             )
         self.options = usable_options(options)
+        self._devices: dict[str, Any] = {"devices": 1}
+        for name in ("accelerator", "devices", "num_nodes", "strategy"):
+            if self.options.get(name) is not None:
+                self._devices[name] = self.options[name]
+        self._require_whole_processes()
+
+    def _require_whole_processes(self) -> None:
+        """Refuse strategies whose processes run only one fit: a run has several, and more."""
+        with trainer_settings((ValueError, TypeError)):
+            launcher = Fabric(**self._devices).strategy.launcher
+        is_forked = launcher is not None and launcher.is_interactive_compatible
+        if is_forked or "spawn" in str(self._devices.get("strategy")):
+            raise PTQ4VMError(
+                "quantize can't use several devices in a notebook, nor with ddp_spawn. Run it as a "
+                "command, also from a cell: !ptq4vm quantize --data CLIPS --trainer.devices "
+                f"{self._devices['devices']}"
+            )
 
     def launch(self) -> None:
         """Start the other ranks if the options ask for several; each runs the whole command."""
-        settings: dict[str, Any] = {"devices": 1}
-        for name in ("accelerator", "devices", "num_nodes", "strategy"):
-            if self.options.get(name) is not None:
-                settings[name] = self.options[name]
         with trainer_settings((ValueError, TypeError)):
-            Fabric(**settings).launch()
+            Fabric(**self._devices).launch()
         distributed.introduce()
 
     def loggers(self) -> list[Any]:

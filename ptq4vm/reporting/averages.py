@@ -21,6 +21,8 @@ from ptq4vm.reporting.tables import HEADINGS, NOTHING, Cells
 _SEED = "data.seed"
 _DRAWN = "content.calibration"
 """Hash of the calibration sequences, which are drawn with the seed."""
+_STARTS = {"fit.start", "fit.slim"}
+"""Checksums of the model from which a fit starts."""
 _HEADINGS = {
     **HEADINGS,
     "mad_to_float": "MAD to float ×10³",
@@ -68,7 +70,7 @@ def group_by_settings(runs: Sequence[RunFolder]) -> list[list[RunFolder]]:
         for group in groups:
             seeds = [other.settings["data"].get("seed") for other in group]
             is_new_seed = run.settings["data"].get("seed") not in seeds
-            if is_new_seed and _without_seed(run) == _without_seed(group[0]):
+            if is_new_seed and _is_same_experiment(run, group[0]):
                 group.append(run)
                 break
         else:
@@ -76,10 +78,23 @@ def group_by_settings(runs: Sequence[RunFolder]) -> list[list[RunFolder]]:
     return groups
 
 
-def _without_seed(run: RunFolder) -> dict[str, object]:
+def without_seed(run: RunFolder) -> dict[str, object]:
+    """Return the settings that a run shares with its other seeds, which have their own starts."""
     settings = flat_settings(run.effective_settings)
+    if experiment := run.record.get("start_experiment"):
+        settings |= dict.fromkeys(settings.keys() & _STARTS, experiment)
+    return _without_draws(settings)
+
+
+def _without_draws(settings: Mapping[str, object]) -> dict[str, object]:
     ignored = (_SEED, _DRAWN, FIT_TITLE)
     return {key: value for key, value in settings.items() if not key.startswith(ignored)}
+
+
+def _is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
+    # Fits of version 0.2 know their start only by its checksum.
+    first, second = (_without_draws(flat_settings(r.effective_settings)) for r in (run, other))
+    return first == second or without_seed(run) == without_seed(other)
 
 
 def average_runs(groups: Sequence[Sequence[RunFolder]]) -> list[AverageRow]:

@@ -109,6 +109,8 @@ class Record(TypedDict, total=False):
     """Quantization settings of the result, as the target has changed them."""
     settings: dict[str, Any]
     """Settings of a Lightning fit."""
+    start_experiment: str | None
+    """Hash of the settings, without the seed, that made the model from which a fit starts."""
     seed: int
     wandb_run: str | None
     """ID of the run in Weights & Biases, which a resumed job continues."""
@@ -148,6 +150,8 @@ class RunFolder:
         settings = dict(self.settings)
         if "qconfig" in self.record:
             settings["qconfig"] = self.record["qconfig"]
+        if not self.is_fit and (processes := count_processes(self.folder)) > 1:
+            settings["processes"] = processes  # each adds a batch to every step
         return settings
 
     @property
@@ -261,6 +265,14 @@ def read_record(folder: Path) -> Record:
         PTQ4VMError: the file is damaged.
     """
     return _read(folder / RECORD, Record, "the record of a run")  # type: ignore[no-any-return]
+
+
+def count_processes(folder: Path) -> int:
+    """Return the number of processes in which a run's fits have learned, or were about to."""
+    rows = [read_record(path.parent) for path in folder.glob(f"*/*/{RECORD}")]
+    counts = [row["settings"]["fit"]["processes"] for row in rows if "settings" in row]
+    devices = read_record(folder).get("trainer", {}).get("devices")
+    return max(counts, default=devices if isinstance(devices, int) else 1)
 
 
 def _read(path: Path, kind: Any, expected: str) -> Any:

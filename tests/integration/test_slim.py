@@ -150,3 +150,18 @@ def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, m
     assert (tmp_path / "images" / "speed_and_error.png").is_file()
     ramp = torch.arange(3).view(3, 1, 1).expand(3, 2, 2).numpy()
     assert benchmark.errors(3 * ramp, ramp) == (2, 2)
+
+
+def test_commands_take_a_slim_model_or_say_how_to_quantize_it(fitted, tmp_path, capsys):
+    write_clips(tmp_path)
+    clips = tmp_path / "judged" / "set" / "two" / "com"
+    assert execute(f"evaluate {fitted} --data {clips} --runtime pytorch") == 0
+    assert "camera noise" in capsys.readouterr().out
+    slim = fitted / "slim.safetensors"
+    for line in (f"adapt {fitted} {clips}", f"quantize --weights {slim} --data builtin"):
+        assert "--model.slim" in refused(capsys, line, "--output", tmp_path / "run")
+
+
+def test_a_downsample_ratio_is_refused_before_any_work():
+    with pytest.raises(PTQ4VMError, match="any ratio when it mattes"):
+        SlimModule(downsample_ratio=0.25)

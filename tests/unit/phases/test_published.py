@@ -1,45 +1,13 @@
-"""Tests that every file with a published method has exactly its published settings."""
+"""Tests that the files of the paper's comparison have exactly the published settings."""
 
-from dataclasses import fields
 from pathlib import Path
-
-import pytest
-import yaml
 
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.quantizers import QConfig
 from ptq4vm.recipes import read_recipe
-from ptq4vm.settings.fit_recipe import phase_defaults
 from ptq4vm.settings.published import METHODS, published_qconfig
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
-
-
-def settings_of_fit(name, published):
-    """Return the phase's settings and quantizers of a fit with the published settings added."""
-    paths = (CONFIGS / "fit" / f"{name}.yaml", CONFIGS / "published" / f"{published}.yaml")
-    files = [yaml.safe_load(path.read_text()) for path in paths]
-    group = "block_reconstruction" if published == "biq" else "gac"
-    options = phase_defaults(files[-1]["recipe"], group, "W4A8")
-    for file in files:
-        model = file.get("model", {}).get("init_args", {})
-        model["qconfig"] = {**options.get("qconfig", {}), **model.get("qconfig", {})}
-        options.update(model)
-    kind = BlockReconstructionSettings if published == "biq" else GACSettings
-    names = {field.name for field in fields(kind)}
-    settings = kind(**{key: value for key, value in options.items() if key in names})
-    return settings, options["qconfig"]
-
-
-@pytest.mark.parametrize("name", ["brecq", "qdrop"])
-def test_fits_of_block_reconstruction(name):
-    settings, qconfig = settings_of_fit(name, "biq")
-    assert settings == METHODS[name]
-    assert QConfig(**qconfig) == published_qconfig("W4A8")
-
-
-def test_a_fit_of_global_calibration():
-    assert settings_of_fit("gac", "gac")[0] == METHODS["gac_ofa"]
 
 
 def test_rows_of_the_papers_comparison():

@@ -1,0 +1,79 @@
+"""A network with its float teacher: both are scored on the same clips."""
+
+import copy
+from typing import Any
+
+from ptq4vm.data.masks import frames_for
+from ptq4vm.graph import fold_batch_norm_, require_calibrated
+from ptq4vm.metrics import Scoring, matting_metrics
+from ptq4vm.models.base import MattingModel
+from ptq4vm.phases.plain_clips import scored_clips
+from ptq4vm.phases.scoring import MattingModule
+from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
+
+
+class TaughtModule(MattingModule):
+    """Scoring of a network against its teacher, and of both against true alpha.
+
+    Batches are chunks of evaluation clips, or whole clips as tensors, (B, T, 3, H, W).
+    """
+
+    network: MattingModel
+
+    def __init__(self, network: MattingModel, teacher: MattingModel, scoring: Scoring) -> None:
+        super().__init__(network, scoring)
+        # In a list, to hide the teacher from Lightning's checkpoints and optimizers.
+        self._teacher = [fold_batch_norm_(copy.deepcopy(teacher))]
+        self._teacher_state: RecurrentState | None = None
+        self.val_baseline = matting_metrics(scoring, prefix="val/float/")
+        self.test_baseline = matting_metrics(scoring, prefix="test/float/")
+
+    @property
+    def teacher(self) -> MattingModel:
+        """Float network with folded BatchNorm, on this module's device."""
+        teacher = self._teacher[0]
+        if teacher.runs_on != self.device:  # moving it goes through all of its modules
+            teacher.to(self.device)
+        return teacher
+
+    def on_validation_start(self) -> None:
+        """Check that the network is calibrated."""
+        require_calibrated(self.network)
+
+    on_test_start = on_predict_start = on_validation_start
+
+    def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
+        """Score both networks on a batch; return the mattes of its last clip."""
+        for clip in scored_clips(batch, self.teacher):
+            clip = self._score_teacher(clip, self.val_baseline)
+            output = super().validation_step(clip, batch_idx)
+        return output
+
+    def test_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
+        """Score both networks on a batch; return the mattes of its last clip."""
+        for clip in scored_clips(batch, self.teacher):
+            output = super().test_step(self._score_teacher(clip, self.test_baseline), batch_idx)
+        return output
+
+    def _score_teacher(self, clip: MattingClip, metrics: Any) -> MattingClip:
+        """Score the float network; return the clip with its alpha, the other network's target."""
+        if clip.src.shape[1] == 0:  # empty batch: this rank has no clip
+            return clip
+        float_pha = clip.float_pha
+        if float_pha is None:
+            state = self._teacher_state if int(clip.start) > 0 else None
+            _, float_pha, self._teacher_state = self.teacher.unroll(
+                frames_for(self.teacher, clip), state
+            )
+        self._compare("baseline", clip, metrics, float_pha, clip.pha, {})
+        return clip._replace(float_pha=float_pha)
+
+    def on_validation_epoch_end(self) -> None:
+        """Log the scores of both networks."""
+        super().on_validation_epoch_end()
+        self._log_metrics(self.val_baseline)
+
+    def on_test_epoch_end(self) -> None:
+        """Log the scores of both networks."""
+        super().on_test_epoch_end()
+        self._log_metrics(self.test_baseline)

@@ -1,0 +1,83 @@
+"""A recipe of ``quantize`` as the defaults of a fit, so that each method is defined once."""
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, Literal
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.phases.contract import plain
+from ptq4vm.pipeline.recipe import Recipe, open_recipe
+from ptq4vm.settings.qconfig import QConfig, parse_bits
+from ptq4vm.settings.quantize import Method, QuantizeSettings, with_changes
+
+Phase = Literal["slim", "block_reconstruction", "gac"]
+
+
+def phase_defaults(recipe: str, phase: Phase, bits: str) -> dict[str, Any]:
+    """Return the arguments that a recipe gives a phase, except those with their usual values.
+
+    Args:
+        recipe: name or file of a recipe; ``auto`` for the one that suits the bits.
+        phase: the recipe's group of settings for the phase.
+        bits: bits of the model, such as ``W4A8``.
+
+    Raises:
+        PTQ4VMError: There is no such recipe, it is invalid, or it doesn't have one such phase.
+    """
+    name = choose_recipe(phase, bits) if recipe == "auto" else recipe
+    return recipe_arguments(open_recipe(name), name, phase)
+
+
+def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
+    """Return what :func:`phase_defaults` does, of a recipe that is open."""
+    settings = recipe.settings
+    names = ["weights"] if phase == "gac" else ["network", "weights", "downsample_ratio"]
+    arguments = _changed({key: getattr(recipe, key) for key in names}, vars(Recipe()))
+    if settings.scoring != QuantizeSettings.scoring:
+        arguments["scoring"] = settings.scoring
+    if phase == "slim":
+        if not settings.slim_steps:
+            raise PTQ4VMError(f"The recipe {name} has no slim decoder. Use --recipe fast.")
+        return arguments | _changed(asdict(settings.slim), asdict(QuantizeSettings.slim))
+    method = _method_of(settings, name, phase)
+    options = settings.options(method)
+    arguments |= _changed(asdict(options), asdict(type(options)()))
+    if phase == "block_reconstruction":
+        qconfig = with_changes(settings.qconfig, method)
+        arguments["qconfig"] = _changed(qconfig.to_dict(), QConfig().to_dict())
+        if settings.target is not None:
+            arguments["target"] = settings.target
+    return arguments
+
+
+def _method_of(settings: QuantizeSettings, name: str, phase: Phase) -> Method:
+    """Return the recipe's row for a phase; without one, a row that changes none of its settings."""
+    is_global = phase == "gac"
+    rows = {
+        key: row
+        for key, row in (settings.rows or {}).items()
+        if row.checkpoint is None and (row.start is not None) == is_global
+    }
+    if len(rows) > 1:
+        raise PTQ4VMError(
+            f"The recipe {name} compares several methods ({', '.join(rows)}), and a fit runs one. "
+            "Run it with `ptq4vm quantize --config`, or leave one row for this phase."
+        )
+    return next(iter(rows.values()), Method(name, start="biq" if is_global else None))
+
+
+def _changed(values: Mapping[str, Any], usual: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: plain(value) for name, value in values.items() if value != usual[name]}
+
+
+def choose_recipe(phase: Phase, bits: str) -> str:
+    """Return the recipe whose settings suit a phase at these bits."""
+    if phase == "slim":
+        return "fast"
+    weight_bits, activation_bits = parse_bits(bits)
+    if activation_bits < 6:
+        return "w4a4"
+    if activation_bits < 8:
+        return "w6a6"
+    # With 8-bit activations little is left to correct, which takes the small steps of w8a8.
+    return "w8a8" if weight_bits == 8 or phase == "gac" else "w4a8"

@@ -1,0 +1,224 @@
+"""A phase after its fit, in one process and in several; subclasses and DataLoaders of users."""
+
+import shutil
+from pathlib import Path
+
+import lightning.fabric.connector
+import lightning.pytorch as L
+import pytest
+import tiny
+import torch
+import yaml
+from forked import Forked
+from jobs import QUIET, make_data, quantize, write_clips
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from torch.utils.data import DataLoader, IterableDataset
+
+from ptq4vm import QConfig, load_model
+from ptq4vm.data import EvaluationTree
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models import weights_checksum
+from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
+from ptq4vm.pipeline import FitRecord
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.usefixtures("_coarse_ranges"),
+]
+SCORING = {**QUIET, "limit_val_batches": 1.0}
+PHASES = ["biq", "gac", "averaged", "slim"]
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    tiny.save_weights(tmp_path / "tiny.pth")
+
+
+@pytest.fixture
+def data(cache):
+    return make_data(cache, steps_per_epoch=2)
+
+
+@pytest.fixture
+def start(data):
+    return write_start(data)
+
+
+def write_start(data):
+    phase = make_biq(output=Path("runs/start.safetensors"))
+    L.Trainer(**QUIET).fit(phase, data)
+    return phase.output
+
+
+def make_biq(kind=BlockReconstructionModule, **settings):
+    return kind(network="tiny", weights="tiny.pth", qconfig=QConfig("W4A4"), **settings)
+
+
+def make_phase(name, data):
+    if name == "biq":
+        return make_biq(rounding="codes", affine_lr=0.01)
+    if name == "slim":
+        return SlimModule(crop=32)
+    average = 0.5 if name == "averaged" else 0.0
+    return GACModule(write_start(data), lr=0.02, weight_lr=0.02, average=average)
+
+
+def fit(phase, data, **options):
+    record = FitRecord(Path("runs/fit"))
+    options = {**SCORING, "enable_checkpointing": True, "default_root_dir": "runs/fit", **options}
+    trainer = L.Trainer(**options, max_epochs=phase.epochs or 2, callbacks=[record])
+    trainer.fit(phase, data)
+    return trainer, record
+
+
+def score(phase, data):
+    return L.Trainer(**QUIET).test(phase, data, verbose=False)[0]["test/mad_to_float"]
+
+
+@pytest.mark.parametrize("name", PHASES)
+def test_a_fitted_phase_is_tested_saved_and_loaded_as_the_written_model(name, data):
+    phase = make_phase(name, data)
+    trainer, record = fit(phase, data)
+    written = pytest.approx(record.scores.result.fidelity.mad, rel=1e-3)
+    checksum = weights_checksum(load_model(phase.output))
+    assert weights_checksum(phase.network) == checksum
+
+    trainer.save_checkpoint("after.ckpt")
+    assert weights_checksum(load_model("after.ckpt")) == checksum
+    assert score(type(phase).load_from_checkpoint("after.ckpt"), data) == written
+    assert trainer.test(phase, data, verbose=False)[0]["test/mad_to_float"] == written
+    for path in ("best", "after.ckpt"):
+        (scores,) = trainer.test(datamodule=data, ckpt_path=path, verbose=False)
+        assert scores["test/mad_to_float"] == written
+
+
+def test_a_checkpoint_of_gac_opens_wherever_its_start_is(data):
+    phase = make_phase("gac", data)
+    trainer, record = fit(phase, data)
+    written = pytest.approx(record.scores.result.fidelity.mad, rel=1e-3)
+    trainer.save_checkpoint("runs/last.ckpt")
+    shutil.move("runs", "moved")
+    assert score(GACModule.load_from_checkpoint("moved/last.ckpt"), data) == written
+    named = GACModule.load_from_checkpoint("moved/last.ckpt", checkpoint="moved/start.safetensors")
+    assert score(named, data) == written
+    with pytest.raises(PTQ4VMError, match="start"):
+        GACModule.load_from_checkpoint("moved/last.ckpt", checkpoint="moved/fit")
+
+
+def test_gac_starts_from_a_lightning_checkpoint_as_from_the_written_model(data):
+    biq = make_biq()
+    trainer, _ = fit(biq, data)
+    phases = [GACModule(path) for path in (biq.output, trainer.checkpoint_callback.best_model_path)]
+    for phase in phases:
+        L.Trainer(**QUIET, max_epochs=1).fit(phase, data)
+    assert weights_checksum(phases[0].network) == weights_checksum(phases[1].network)
+
+
+def fit_in_two_processes(name, strategy, cache):
+    write_clips(Path())  # spawned processes would draw the built-in clips otherwise than tests do
+    clips = {"root": Path(), "source": EvaluationTree("clips"), "evaluation": "judged"}
+    data = make_data(cache, steps_per_epoch=2, **clips)
+    phase = make_phase(name, data)
+    _, record = fit(phase, data, devices=2, strategy=strategy)
+    assert weights_checksum(phase.network) == weights_checksum(load_model(phase.output))
+    assert score(phase, data) == pytest.approx(record.scores.result.fidelity.mad, rel=1e-4)
+
+
+@pytest.mark.parametrize(("name", "strategy"), [
+    ("biq", "ddp_notebook"), ("averaged", "ddp_notebook"), ("slim", "ddp_notebook"),
+    ("biq", "ddp_spawn"),
+])  # fmt: skip
+def test_the_module_of_a_notebook_becomes_the_written_model(name, strategy, cache, tmp_path):
+    process = Forked(fit_in_two_processes, name, strategy, cache, folder=tmp_path)
+    _, errors = process.communicate()
+    assert process.returncode == 0, errors
+
+
+@pytest.mark.parametrize("strategy", ["auto", "ddp_spawn"])
+def test_quantize_names_the_command_for_several_devices(strategy, data, monkeypatch):
+    monkeypatch.setattr(lightning.fabric.connector, "_IS_INTERACTIVE", strategy == "auto")
+    trainer = {"accelerator": "cpu", "devices": 2, "strategy": strategy}
+    with pytest.raises(PTQ4VMError, match=r"!ptq4vm quantize .* --trainer\.devices 2"):
+        quantize(data, Path("run"), "tiny", "tiny.pth", trainer)
+    assert not Path("run").exists()
+
+
+# ---- programs of earlier versions ----------------------------------------------------------------
+
+
+class WithOwnNames(BlockReconstructionModule):
+    def __init__(self, bits: int = 4, batch_size: int = 7, **settings):
+        super().__init__(**settings)
+        self.bits, self.data, self.batch_size = bits, "mine", batch_size
+        self.save_hyperparameters("batch_size")
+
+
+def test_a_subclass_may_have_bits_data_and_a_batch_size(data):
+    phase = make_biq(WithOwnNames)
+    trainer, record = fit(phase, data, logger=CSVLogger("logs"))
+    assert (phase.bits, phase.data, make_biq().bits) == (4, "mine", "W4A4")
+    assert record.scores is not None
+    logged = yaml.safe_load(Path(trainer.logger.log_dir, "hparams.yaml").read_text())
+    assert (logged["batch_size"], logged["data"]["batch_size"]) == (7, 1)
+
+
+def test_contract_takes_keywords(start):
+    for phase in (make_biq(), GACModule(start)):
+        assert phase.contract(trainer=None, data=None, stage="test")["qconfig"]["bits"] == "W4A4"
+
+
+def test_block_reconstruction_keeps_its_last_checkpoints(data):
+    keep = ModelCheckpoint("kept", monitor="step", mode="max", save_top_k=2)
+    L.Trainer(**{**QUIET, "enable_checkpointing": True}, callbacks=[keep]).fit(make_biq(), data)
+    assert len(list(Path("kept").iterdir())) == 2
+
+
+def test_early_stopping_gets_its_validations(start, data):
+    stop = EarlyStopping("val/mad_to_float", patience=1, min_delta=1000)
+    trainer = L.Trainer(**SCORING, max_epochs=6, check_val_every_n_epoch=1000, callbacks=[stop])
+    trainer.fit(GACModule(start), data)
+    assert trainer.current_epoch == 2
+
+
+def test_a_second_fit_of_gac_learns_on(start, data):
+    phase = GACModule(start, lr=0.02)
+    checksums = set()
+    for _ in range(2):
+        L.Trainer(**QUIET, max_epochs=1).fit(phase, data)
+        checksums.add(weights_checksum(phase.network))
+    assert len(checksums) == 2
+
+
+# ---- DataLoaders ---------------------------------------------------------------------------------
+
+CLIPS = torch.rand(4, 2, 3, 32, 48, generator=torch.Generator().manual_seed(0))
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(CLIPS)
+
+
+def test_a_stream_needs_a_number_of_steps(start):
+    with pytest.raises(PTQ4VMError, match="max_steps"):
+        L.Trainer(**QUIET, max_epochs=2).fit(GACModule(start), DataLoader(Stream()))
+    trainer = L.Trainer(**QUIET, max_steps=8)
+    trainer.fit(GACModule(start), DataLoader(Stream()))
+    assert trainer.lr_scheduler_configs[0].scheduler.lr_lambdas[0](4) == pytest.approx(0.5)
+
+
+def test_plain_clips_are_scored_against_the_float_model(start):
+    phase = GACModule(start)
+    (scores,) = L.Trainer(**SCORING).validate(phase, DataLoader(CLIPS, 2), verbose=False)
+    with torch.no_grad():
+        error = phase.network.unroll(CLIPS).pha - phase.teacher.unroll(CLIPS).pha
+    assert scores["val/mad_to_float"] == pytest.approx(1000 * float(error.abs().mean()), rel=1e-3)
+
+
+def test_highlights_may_overshoot_as_after_resizing(start):
+    phases = [GACModule(start), GACModule(start)]
+    for phase, clips in zip(phases, (CLIPS * 1.1, (CLIPS * 1.1).clamp(0, 1)), strict=True):
+        L.Trainer(**QUIET, max_epochs=1).fit(phase, DataLoader(clips))
+    assert weights_checksum(phases[0].network) == weights_checksum(phases[1].network)

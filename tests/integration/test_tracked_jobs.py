@@ -1,0 +1,136 @@
+"""Jobs that belong together, and jobs that don't: in comparisons, when resumed, and in W&B."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import wandb
+from jobs import SMALL, end_wandb, execute, flags, write_clips
+from lightning.pytorch.loggers import WandbLogger
+
+from ptq4vm.cli import quantize_job
+from ptq4vm.phases.callbacks import continue_wandb_run
+from ptq4vm.pipeline.fit_folder import remove_requeued
+from ptq4vm.reporting import read_run
+from ptq4vm.reporting.averages import group_by_settings
+
+ROOT = Path(__file__).parents[2]
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.usefixtures("_coarse_ranges", "_no_report", "_tiny_for_rvm"),
+]
+
+
+@pytest.fixture
+def go(tmp_path, monkeypatch, cache):
+    monkeypatch.chdir(tmp_path)
+
+    def run(line):
+        assert execute(line, *flags("data.", **SMALL, cache_dir=cache)) == 0
+
+    return run
+
+
+def count_groups(pattern):
+    return len(group_by_settings([read_run(path) for path in sorted(Path().glob(pattern))]))
+
+
+def pretend_two_processes(run):
+    (path,) = Path(run).glob("*/*/run.json")
+    record = json.loads(path.read_text())
+    record["settings"]["fit"]["processes"] = 2
+    path.write_text(json.dumps(record))
+
+
+def test_seeds_with_their_own_starts_are_averaged_and_other_starts_are_not(go):
+    for method, seed in (("biq", 0), ("biq", 1), ("qdrop", 2)):
+        go(f"fit --config fit/{method}.yaml --data.steps_per_epoch 1 --seed_everything {seed}")
+        go(f"fit --config fit/gac.yaml --trainer.max_epochs 1 --seed_everything {seed}")
+    assert count_groups("runs/gac/*/version_[01]") == 1
+    assert count_groups("runs/gac/*/version_*") == 2
+
+
+def test_runs_with_other_numbers_of_processes_are_not_averaged(go):
+    for seed in (0, 1):
+        go(f"quantize --recipe nearest --data builtin --data.seed {seed} --output run_{seed}")
+    assert count_groups("run_*") == 1
+    pretend_two_processes("run_1")
+    assert count_groups("run_*") == 2
+
+
+def test_a_stopped_run_keeps_its_processes_when_its_clips_have_moved(go, monkeypatch):
+    write_clips(Path("here"))
+    line = "quantize --recipe nearest --data.source EvaluationTree --data.source.folder clips"
+    line += " --data.evaluation judged --data.root"
+    go(f"{line} here")
+    pretend_two_processes("runs/nearest")
+    record = Path("runs/nearest/run.json")
+    record.write_text(json.dumps({**json.loads(record.read_text()), "finished": None}))
+    shutil.move("here", "there")
+    monkeypatch.setattr("sys.argv", ["ptq4vm", "quantize"])
+    monkeypatch.setattr(quantize_job, "fork_ranks", sys.exit)
+    with pytest.raises(SystemExit, match="2"):
+        go(f"{line} there")
+
+
+def test_a_finished_job_leaves_no_checkpoint_for_the_next_job_of_slurm(tmp_path):
+    for name in ("hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt", "last.ckpt"):
+        (tmp_path / name).touch()
+    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"))
+    assert len(list(tmp_path.iterdir())) == 3
+    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"))
+    assert [path.name for path in tmp_path.iterdir()] == ["last.ckpt"]
+
+
+# ---- W&B -----------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def begin(tmp_path):
+    """Return a function that begins a job, and returns the ID of its run."""
+
+    def begin_job(earlier):
+        logger = WandbLogger(save_dir=tmp_path, offline=True)
+        continue_wandb_run([logger], earlier)
+        return logger.experiment.id
+
+    yield begin_job
+    end_wandb()
+
+
+def test_jobs_of_one_process_have_their_own_runs(begin):
+    first, new, second = map(begin, ("first111", None, "second22"))
+    assert (first, second) == ("first111", "second22")
+    assert new not in (first, second)
+
+
+def test_a_run_that_the_user_has_started_is_used(begin, tmp_path):
+    assert wandb.init(dir=tmp_path, mode="offline").id == begin("earlier1")
+
+
+def test_a_deleted_run_does_not_block_its_job(begin, monkeypatch):
+    init = wandb.init
+
+    def refuse_deleted(**settings):
+        if settings["id"] == "deleted1":
+            raise wandb.errors.CommError("run deleted1 was previously created and deleted")
+        return init(**settings)
+
+    monkeypatch.setattr(wandb, "init", refuse_deleted)
+    with pytest.warns(UserWarning, match="can't continue run deleted1"):
+        assert begin("deleted1") != "deleted1"
+
+
+def test_the_documented_upload_finds_the_run(go):
+    go("fit --config fit/rtn.yaml --config logger/wandb.yaml")
+    end_wandb()
+    pages = (ROOT / "docs" / "experiments.md", ROOT / "lightning_configs" / "logger" / "wandb.yaml")
+    text = "".join(page.read_text() for page in pages)
+    (command,) = set(re.findall("`(wandb sync.*?)`", text))
+    words = [sys.executable, "-m", *command.split(), "--dry-run"]
+    done = subprocess.run(words, capture_output=True, text=True, check=True)
+    assert "offline-run-" in done.stdout + done.stderr
