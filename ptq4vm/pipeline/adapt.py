@@ -122,5 +122,6 @@ def _data(clip: Path) -> VideoMattingDataModule:
         enlarge=2,
         settle=12,
         augment=False,
+        framing="center",  # close-ups of all parts of the clip, not only of heads
         eval_frames=_SCORED,
     )

@@ -35,7 +35,7 @@ def folder(tmp_path_factory):
 def run(folder, output, rows):
     gac = {"truth_weight": 0.0, "teacher_weight": 1.0}
     settings = {"bits": ["W4A4"], "rows": rows, "gac": gac, "gac_epochs": 1}
-    data = make_data(folder / "cache")
+    data = make_data(folder / "cache", framing="center")
     weights = str(folder / "tiny.safetensors")
     return quantize(data, output, "tiny", weights, trainer={"accelerator": "cpu"}, **settings)
 

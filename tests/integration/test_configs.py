@@ -314,18 +314,6 @@ def test_help_of_a_group_lists_its_settings(group, capsys):
     assert ("--trainer.devices" in text) == (group in ("all", "trainer"))
 
 
-def test_built_in_data_is_named_first(options_of, tmp_path, capsys, monkeypatch):
-    outputs = []
-    monkeypatch.setattr(
-        quantize_command, "print_device", lambda _: outputs.append(capsys.readouterr().out)
-    )
-    options_of("")
-    options_of(f"--data {tmp_path}")
-    without_data, with_data = outputs
-    assert "--data CLIPS" in without_data
-    assert with_data == ""
-
-
 def test_short_form_sets_what_the_settings_do(options_of, tmp_path):
     options = options_of(
         f"rvm_resnet50 --data {tmp_path} --recipe w4a8 --target onnxruntime --gac_epochs 3 "

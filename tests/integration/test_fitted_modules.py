@@ -117,6 +117,7 @@ def test_gac_starts_from_a_lightning_checkpoint_as_from_the_written_model(data):
 
 
 def fit_in_two_processes(name, strategy, cache):
+    torch.cuda._is_in_bad_fork = lambda: False  # this process is a fork, and a notebook is none
     write_clips(Path())  # spawned processes would draw the built-in clips otherwise than tests do
     clips = {"root": Path(), "source": EvaluationTree("clips"), "evaluation": "judged"}
     data = make_data(cache, steps_per_epoch=2, **clips)

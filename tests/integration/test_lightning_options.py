@@ -82,7 +82,7 @@ CALLBACKS = {
     "LambdaCallback": ((), SAME, SAME),
     "LearningRateFinder": ((), "trial steps", "trial steps"),
     "LearningRateMonitor": ((), SAME, SAME),
-    "ModelCheckpoint": (("saved", None, "val/mad"), "no model to monitor", SAME),
+    "ModelCheckpoint": (("saved", None, "val/mad"), SAME, SAME),
     "ModelPruning": (("l1_unstructured",), "can't be masked", "can't be masked"),
     "ModelSummary": ((), SAME, SAME),
     "OnExceptionCheckpoint": (("saved",), SAME, SAME),

@@ -60,7 +60,7 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     events = EventAccumulator(str(version)).Reload()
     scalars = events.Tags()["scalars"]
     assert set(scalars) >= SCORES
-    assert len(events.Tags()["images"]) == 2
+    assert [tag.split("/")[0] for tag in events.Tags()["images"]] == ["calibration", "val", "val"]
     terms = ("teacher", "fgr", "state", "feature", "flow")
     values = [events.Scalars(f"gac/{name}") for name in ("loss", *terms)]
     for loss, *parts in zip(*values, strict=True):

@@ -291,7 +291,7 @@ def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys):
     events = EventAccumulator(str(folder)).Reload().Tags()
     names = {f"calibration/{name}" for name in ("activation range, log2", "gamma", "beta")}
     assert set(events["histograms"]) == names
-    assert len(events["images"]) == 1
+    assert events["images"] == ["calibration/sheet", "val/alpha/builtin_test/0000"]
     assert {"gac/loss", "val/mad"} <= set(events["scalars"])
 
 

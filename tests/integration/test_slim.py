@@ -26,7 +26,9 @@ pytestmark = [
 def fit(folder, cache, epochs=2, resume=None, **options):
     phase = SlimModule(output=folder / "slim.safetensors", crop=32)
     trainer = L.Trainer(**{**QUIET, "max_epochs": epochs, "default_root_dir": folder, **options})
-    trainer.fit(phase, make_data(cache, steps_per_epoch=3, settle=1), ckpt_path=resume)
+    # At this size, RVM finds only people who fill the frame.
+    data = make_data(cache, steps_per_epoch=3, settle=1, framing="center")
+    trainer.fit(phase, data, ckpt_path=resume)
     return phase
 
 

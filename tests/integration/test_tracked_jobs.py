@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import tiny
 import wandb
 from jobs import SMALL, end_wandb, execute, flags, write_clips
 from lightning.pytorch.loggers import WandbLogger
@@ -64,7 +65,8 @@ def test_runs_with_other_numbers_of_processes_are_not_averaged(go):
 
 def test_a_stopped_run_keeps_its_processes_when_its_clips_have_moved(go, monkeypatch):
     write_clips(Path("here"))
-    line = "quantize --recipe nearest --data.source EvaluationTree --data.source.folder clips"
+    line = f"quantize tiny --weights {tiny.save_weights(Path('tiny.pth'))} --recipe nearest"
+    line += " --data.source EvaluationTree --data.source.composites clips"
     line += " --data.evaluation judged --data.root"
     go(f"{line} here")
     pretend_two_processes("runs/nearest")
@@ -133,4 +135,4 @@ def test_the_documented_upload_finds_the_run(go):
     (command,) = set(re.findall("`(wandb sync.*?)`", text))
     words = [sys.executable, "-m", *command.split(), "--dry-run"]
     done = subprocess.run(words, capture_output=True, text=True, check=True)
-    assert "offline-run-" in done.stdout + done.stderr
+    assert "Would sync 1 run" in done.stdout + done.stderr

@@ -200,3 +200,8 @@ def test_many_people_get_more_sequences_than_one(tmp_path):
     opened = [Videos(name).open(DataSettings(tmp_path, size=(32, 48))) for name in ("one", "many")]
     places = draw_from_all(opened, 12, 2, seed=0)
     assert [place.source for place in places].count(opened[0]) == 3
+
+
+def test_built_in_data_says_how_to_use_other_clips(cache):
+    (line,) = VideoMattingDataModule(source=Builtin(), cache_dir=cache).describe()
+    assert line.endswith("built-in photographs; use your own clips with --data.root CLIPS")

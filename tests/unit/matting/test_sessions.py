@@ -53,7 +53,8 @@ def test_a_damaged_compiled_model_is_made_again(path, compiled):
     content = blob.read_bytes()
     blob.write_bytes(content[: len(content) // 2])
     np.testing.assert_array_equal(ExportedModel(path).open(SIZE)(FRAME, None)[1], alpha)
-    assert len(blob.read_bytes()) == len(content)
+    # Names of nodes have running numbers, whose lengths differ.
+    assert len(blob.read_bytes()) == pytest.approx(len(content), rel=0.01)
 
 
 def test_models_open_without_a_cache(path, monkeypatch, tmp_path):
