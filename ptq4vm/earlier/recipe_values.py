@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 _FAST_CHANGED_IN_0_3: dict[str, tuple[Any, Any]] = {
-    "slim_steps": (1500, 5000),
+    "slim_steps": (1500, 1000),
     "slim_batch_size": (4, 8),
     "slim.crop": (96, 32),
     "slim.lead_in": (16, 12),
