@@ -150,3 +150,12 @@ def open_session(graph, optimized=True):
     if not optimized:
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
     return onnxruntime.InferenceSession(graph, options, providers=["CPUExecutionProvider"])
+
+
+@torch.no_grad()
+def without_lowest_code(network):
+    """Raise weights of the code -128 to -127 in the layers that XNNPACK runs as integers."""
+    for layer in quantized_layers(network).values():
+        if layer.output_quantizer is not None:
+            layer.weight.copy_(layer.weight.maximum(-127 * layer.weight_quantizer.scale))
+    return network

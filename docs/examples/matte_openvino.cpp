@@ -60,7 +60,9 @@ int main(int argc, char** argv) {
     }
   }
 
-  ov::InferRequest request = core.compile_model(model, "CPU").create_infer_request();
+  // Some CPUs would compute in 16 bits otherwise, which changes alpha.
+  const auto precision = ov::hint::inference_precision(ov::element::f32);
+  ov::InferRequest request = core.compile_model(model, "CPU", precision).create_infer_request();
   // The recurrent states are zeros before the first frame. Do the same after a cut.
   for (int i = 1; i <= 4; i++) {
     ov::Tensor state = request.get_tensor("r" + std::to_string(i) + "i");

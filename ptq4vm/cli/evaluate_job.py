@@ -78,6 +78,8 @@ def _score(
     if config.suite is not None:
         console.print(f"data set    {name}")
     clips = data.evaluation_set
+    if isinstance(described, ExportedNetwork) and isinstance(clips.source, Videos):
+        clips.source.kept_size = described.description["size"]
     sizes = {
         clips.source.read(clip, 0, 1).src.shape[-2:]
         for clip in {chunk.clip for chunk in clips.chunks}

@@ -285,6 +285,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         distributed.first_alone(chunks.source.prepare)
         content = self.content(progress)
         key = {"teacher": teacher.key, "clips": content["evaluation"], "chunks": chunks.chunks}
+        if isinstance(chunks.source, Videos) and chunks.source.kept_size is not None:
+            key["size"] = chunks.source.kept_size
         name = short_hash(key | {"format": FORMAT_VERSION} | shared.settings.framing_key())
         folder = self.cache_dir / "references" / teacher.cache_folder / name
         distributed.together(lambda: chunks.add_mattes(teacher, folder, shared.files, progress))

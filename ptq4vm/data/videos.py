@@ -168,6 +168,7 @@ class Videos(ClipSource):
         """Use these clips, by these names."""
         self.names = names  # type: ignore[assignment]  # of clips, in place of patterns
         self.own_sizes = False  # True for the working size of each clip in place of ``size``
+        self.kept_size: tuple[int, int] | None = None  # clips of this size aren't resized
         self._paths = paths
         self._photographs = {index for index, path in enumerate(paths) if is_photograph(path)}
         self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
@@ -244,10 +245,9 @@ class Videos(ClipSource):
         else:
             frames = _decode(clip, start, stop)
             src = _square_pixels(np.stack(frames), clip)
-        if self.own_sizes:
-            src = cover_crop_clip(src, working_size(*src.shape[-2:]))
-        else:
-            src = self.fit(src)
+        size = src.shape[-2], src.shape[-1]
+        if size != self.kept_size:
+            src = cover_crop_clip(src, working_size(*size)) if self.own_sizes else self.fit(src)
         names = self.names or ()
         return MattingClip(src, name=names[index], start=start)
 

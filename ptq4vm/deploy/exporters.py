@@ -6,7 +6,7 @@ has it. The one based on ``torch.export`` takes its place otherwise.
 
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from onnx.helper import find_min_ir_version_for, make_node, make_tensor_value_in
 from torch import Tensor, nn
 from torch.export import Dim
 
+from ptq4vm.deploy.exact_sizes import ExactSizes
 from ptq4vm.deploy.few_channels import FewChannels
 from ptq4vm.deploy.simplify import rename, set_nodes
 from ptq4vm.errors import PTQ4VMError
@@ -60,9 +61,14 @@ def trace_to(
         write(path, function, example, inputs, outputs, options, constant)
 
 
-def _resizing(options: ExportOptions) -> AbstractContextManager[Any]:
-    for_openvino = options.graph_target == "openvino"
-    return FewChannels(not options.dynamic_size) if for_openvino else nullcontext()
+@contextmanager
+def _resizing(options: ExportOptions) -> Iterator[None]:
+    fixed_size, for_openvino = not options.dynamic_size, options.graph_target == "openvino"
+    with (
+        ExactSizes() if fixed_size else nullcontext(),
+        FewChannels(fixed_size) if for_openvino else nullcontext(),
+    ):
+        yield
 
 
 def _by_torchscript(

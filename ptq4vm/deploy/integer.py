@@ -12,6 +12,9 @@ from ptq4vm.deploy.exporters import in_torch_export
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer
 from ptq4vm.quantizers.convolution import pad_and_shift
 
+LOWEST_XNNPACK_CODE = -127
+"""Of weights. On Arm, XNNPACK adds two products in 16 bits, where twice -128 × -128 wraps."""
+
 
 class IntegerGrid(nn.Module):
     """Activation quantizer as QuantizeLinear and DequantizeLinear.

@@ -1,7 +1,8 @@
 """Export for LiteRT: the ONNX graph of one frame size, translated operator by operator.
 
-Codes, scales and zero points are copied. All operators are ones that XNNPACK executes. LiteRT's
-converters aren't used: litert-torch installs JAX and Transformers, and onnx2tf TensorFlow.
+Codes, scales and zero points are copied. All operators are ones that XNNPACK, LiteRT's GPU and
+Qualcomm's NPU take. LiteRT's converters aren't used: litert-torch installs JAX and Transformers,
+and onnx2tf TensorFlow.
 """
 
 import json
@@ -14,6 +15,7 @@ from typing import Any
 import numpy as np
 import onnx
 
+from ptq4vm.deploy.integer import LOWEST_XNNPACK_CODE
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.deploy.static_graph import Node, StaticGraph
 from ptq4vm.deploy.tflite import Grid, TFLiteGraph
@@ -129,8 +131,10 @@ class _Translator:
     def _floats(self, name: str) -> int:
         if name not in self.source.constants:
             return self.graph.convert(self._tensors[name], None)
-        values = np.array(self.source.constants[name], np.float32, ndmin=4)
-        return self.graph.constant(values.transpose(0, 2, 3, 1))
+        return self._constant(self.source.constants[name])
+
+    def _constant(self, values: Any) -> int:
+        return self.graph.constant(np.array(values, np.float32, ndmin=4).transpose(0, 2, 3, 1))
 
     def _argument(self, node: Node, position: int, default: Any = None) -> Any:
         """Return an input that LiteRT needs as a constant, as a number or a list."""
@@ -167,11 +171,16 @@ class _Translator:
         return self._write(node, _ACTIVATIONS[node.kind], [self._floats(node.inputs[0])])
 
     def _arithmetic(self, node: Node) -> int:
+        if node.kind == "Div" and node.inputs[1] in self.source.constants:
+            # LiteRT's GPU pads channels to four with zeros, and 0 / 0 would spoil all that follows.
+            factor = self._constant(1 / self.source.constants[node.inputs[1]])
+            inputs = [self._floats(node.inputs[0]), factor]
+            return self._write(node, "MUL", inputs, options="MulOptions")
         inputs = [self._floats(name) for name in node.inputs]
         return self._write(node, node.kind.upper(), inputs, options=f"{node.kind}Options")
 
     def _with_number(self, kind: str, tensor: int, number: float, **options: Any) -> int:
-        inputs = [tensor, self.graph.constant(np.full((1, 1, 1, 1), number, np.float32))]
+        inputs = [tensor, self._constant(number)]
         return self.graph.operator(kind, inputs, self.graph.shape(tensor), **options)
 
     def _hard_sigmoid(self, node: Node) -> int:
@@ -311,8 +320,8 @@ class _Translator:
         x = self._tensors[source] if is_integer else self._floats(source)
         x, options = self._window(node, x, (np.array(kernel) - 1) * dilations + 1, pads_zeros=True)
         options |= {"dilationHFactor": dilations[0], "dilationWFactor": dilations[1]}
-        if relu:
-            options["fusedActivationFunction"] = self.graph.schema.ActivationFunctionType.RELU
+        activations = self.graph.schema.ActivationFunctionType
+        activation = {"fusedActivationFunction": activations.RELU if relu else activations.NONE}
         groups = node.attributes.get("group", 1)
         if groups > 1 and inputs == 1:
             kind, order = "DEPTHWISE_CONV_2D", (1, 2, 3, 0)
@@ -320,23 +329,33 @@ class _Translator:
         else:
             kind, order = "CONV_2D", (0, 2, 3, 1)
             options |= {"options": "Conv2DOptions"}
+        zeros = np.zeros(outputs, np.float32)
+        float_bias = self.source.constants[bias[0]] if bias else zeros
         if is_integer:
-            bias_tensor = self.graph.constant(*self.source.codes[bias[0]])
+            codes, scales = self._codes(weight, order)
+            stored = self.graph.constant(codes, scales, order.index(0))
+            tensors = [x, stored, self.graph.constant(*self.source.codes[bias[0]])]
+            y = self._write(node, kind, tensors, grid=grid, **options, **activation)
+        elif weight in self.source.codes and self.source.shape(result)[2:] == [1, 1]:
+            # Gates on pooled features have a third of RVM's weights, so they are stored as codes.
+            # Qualcomm's NPU makes floats of codes only by one scale: the others follow the layer.
+            codes, scales = self._codes(weight, order)
+            stored = self.graph.constant(codes, scales.max(keepdims=True))
+            floats = self.graph.operator("DEQUANTIZE", [stored], self.graph.shape(stored))
+            y = self._write(node, kind, [x, floats, self.graph.constant(zeros)], **options)
+            factors = self._constant((scales / scales.max())[:, None, None])
+            y = self._write(node, "MUL", [y, factors], options="MulOptions")
+            tensors = [y, self._constant(float_bias[:, None, None])]
+            y = self._write(node, "ADD", tensors, options="AddOptions", **activation)
         else:
-            values = self.source.constants[bias[0]] if bias else np.zeros(outputs, np.float32)
-            bias_tensor = self.graph.constant(values)
-        tensors = [x, self._weight(weight, order, is_integer), bias_tensor]
-        self._tensors[result] = self._write(node, kind, tensors, grid=grid, **options)
+            floats = self.graph.constant(self.source.constants[weight].transpose(order))
+            tensors = [x, floats, self.graph.constant(float_bias)]
+            y = self._write(node, kind, tensors, **options, **activation)
+        self._tensors[result] = y
         if relu:
-            self._rectified.add(self._tensors[result])
-        return self._tensors[result]
+            self._rectified.add(y)
+        return y
 
-    def _weight(self, name: str, order: tuple[int, ...], is_integer: bool) -> int:
-        if name not in self.source.codes:
-            return self.graph.constant(self.source.constants[name].transpose(order))
-        codes, scales = self.source.codes[name]
-        stored = self.graph.constant(codes.transpose(order), scales, order.index(0))
-        if is_integer:
-            return stored
-        # The file has 8 bits. XNNPACK makes floats of them once, when it loads the model.
-        return self.graph.operator("DEQUANTIZE", [stored], self.graph.shape(stored))
+    def _codes(self, weight: str, order: tuple[int, ...]) -> tuple[Any, Any]:
+        codes, scales = self.source.codes[weight]
+        return codes.transpose(order).clip(min=LOWEST_XNNPACK_CODE), scales

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional as F
 
-from ptq4vm.deploy.integer import IntegerGrid, IntegerLayer, like
+from ptq4vm.deploy.integer import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLayer, like
 from ptq4vm.deploy.onnx import FrameFunction, describe, exportable, require_exportable, signature
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write
@@ -56,6 +56,7 @@ class DecomposedLayer(IntegerLayer):
         if self.bias_scale is None:
             self.weight = self.codes * like(self.weight_scale, self.codes, 0)
         else:
+            self.codes.clamp_(min=LOWEST_XNNPACK_CODE)
             # The delegate rounds a float bias to the same step.
             self.bias = self.bias * self.bias_scale
 

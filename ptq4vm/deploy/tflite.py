@@ -7,6 +7,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+_ALIGNMENT = 16
+"""Bytes to which the schema aligns stored values, so that they can be used where they lie."""
+_INT8_VERSIONS = {"CONV_2D": 3, "DEPTHWISE_CONV_2D": 3, "DEQUANTIZE": 2, "MAX_POOL_2D": 2, "PAD": 2}
+"""First versions of operators that read int8."""
+
 
 class Grid(NamedTuple):
     """Scale, zero point and type of the codes of a quantized tensor."""
@@ -25,8 +30,9 @@ class TFLiteGraph:
         """Grid of each computed tensor; None for floats."""
         self._tensors: list[Any] = []
         self._operators: list[Any] = []
-        self._kinds: list[int] = []
-        self._buffers = [self._table("Buffer")]  # the first stands for no data
+        self._kinds: list[tuple[int, int]] = []
+        """Code and version of each operator that is used."""
+        self._buffers: list[Any] = [self._table("Buffer")]  # the first stands for no data
         self._converted: dict[tuple[int, Grid | None], int] = {}
 
     def shape(self, tensor: int) -> list[int]:
@@ -72,7 +78,7 @@ class TFLiteGraph:
             options: name of its table of options, such as ``Conv2DOptions``.
             fields: values in that table.
         """
-        code = getattr(self.schema.BuiltinOperator, kind)
+        code = getattr(self.schema.BuiltinOperator, kind), self._version(kind, inputs, fields)
         if code not in self._kinds:
             self._kinds.append(code)
         output = self.variable(shape, grid)
@@ -122,8 +128,13 @@ class TFLiteGraph:
         ]
         # The older field for the code has one byte.
         codes = [
-            self._table("OperatorCode", builtinCode=code, deprecatedBuiltinCode=min(code, 127))
-            for code in self._kinds
+            self._table(
+                "OperatorCode",
+                builtinCode=code,
+                deprecatedBuiltinCode=min(code, 127),
+                version=version,
+            )
+            for code, version in self._kinds
         ]
         model = self._table(
             "Model",
@@ -138,6 +149,17 @@ class TFLiteGraph:
         builder.Finish(model.Pack(builder), b"TFL3")
         return bytes(builder.Output())
 
+    def _version(self, kind: str, inputs: Sequence[int], fields: Mapping[str, Any]) -> int:
+        """Return the first version of an operator that has all that is asked of it."""
+        if kind == "CONV_2D" and self.shape(inputs[0])[3] != self.shape(inputs[1])[3]:  # groups
+            return 6
+        if fields.get("halfPixelCenters"):
+            return 3
+        if self._tensors[inputs[0]].type == self.schema.TensorType.INT8:
+            return _INT8_VERSIONS[kind]
+        dilation = max(fields.get("dilationHFactor", 1), fields.get("dilationWFactor", 1))
+        return 2 if kind == "DEPTHWISE_CONV_2D" and dilation > 1 else 1
+
     def _table(self, kind: str, /, **fields: Any) -> Any:
         return getattr(self.schema, f"{kind}T")(**fields)
 
@@ -149,10 +171,21 @@ class TFLiteGraph:
         return index
 
     def _buffer(self, content: bytes) -> int:
-        self._buffers.append(self._table("Buffer", data=np.frombuffer(content, np.uint8)))
+        table = self._table("Buffer", data=np.frombuffer(content, np.uint8))
+        self._buffers.append(_AlignedBuffer(table))
         return len(self._buffers) - 1
 
     def _quantize(self, tensor: int, scales: list[float], zeros: list[int], axis: int = 0) -> None:
         self._tensors[tensor].quantization = self._table(
             "QuantizationParameters", scale=scales, zeroPoint=zeros, quantizedDimension=axis
         )
+
+
+class _AlignedBuffer(NamedTuple):
+    """Table of stored values with the schema's alignment, which its Python classes leave out."""
+
+    table: Any
+
+    def Pack(self, builder: Any) -> int:
+        builder.Prep(_ALIGNMENT, len(self.table.data))
+        return int(self.table.Pack(builder))

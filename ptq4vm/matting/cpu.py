@@ -32,8 +32,8 @@ def integer_instructions() -> str:
 
 
 def is_arm() -> bool:
-    """Return whether this is Linux on a 64-bit Arm CPU, such as a Raspberry Pi."""
-    return platform.machine() == "aarch64"
+    """Return whether this is a 64-bit Arm CPU, by the names of Linux, macOS and Windows."""
+    return platform.machine() in ("aarch64", "arm64", "ARM64")
 
 
 def cpu_features() -> set[str]:

@@ -226,9 +226,10 @@ class ExportedModel:
         fixed_size, layout = self.description["size"], self.description["layout"]
         if fixed_size not in (None, size):
             height, width = fixed_size
+            is_onnx = self.runtime not in ("litert", "executorch")
             raise ModelError(
                 f"{self.path} is for frames of {height}x{width}, not {size[0]}x{size[1]}. Export "
-                "it for this size, or with --dynamic_size true.",
+                f"it for this size{', or with --dynamic_size true' if is_onnx else ''}.",
                 self.path,
             )
         ratio = self.choose_ratio(ratio, size)

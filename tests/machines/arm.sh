@@ -27,7 +27,7 @@ unpack() (
 
 # pip runs on x86, where it is many times as fast, but would read the requirements' markers for x86 too.
 install_wheels() {
-  sed 's/; platform_machine == "aarch64"//' "$requirements" > "$root/requirements.txt"
+  sed 's/; platform_machine in .*//' "$requirements" > "$root/requirements.txt"
   "$bin/python" -m pip install --quiet --target "$root/packages" --only-binary :all: --python-version 3.11 \
     --no-warn-conflicts --platform=manylinux{2014,_2_27,_2_28,_2_31,_2_34,_2_35}_aarch64 \
     --requirement "$root/requirements.txt" ai-edge-litert

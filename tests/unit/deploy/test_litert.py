@@ -1,5 +1,6 @@
 """Tests of models for LiteRT."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -7,12 +8,14 @@ import pytest
 import tiny
 import torch
 from jobs import make_data
-from networks import calibrated, calibrated_network, random_network
+from networks import calibrated, calibrated_network, random_network, without_lowest_code
+from safetensors.torch import save_file
 from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm import cli
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, is_exported
+from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.litert import export_litert
 from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import ModelError, PTQ4VMError
@@ -22,8 +25,10 @@ from ptq4vm.models import create_model
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.pipeline import QuantizeSettings, quantize
 from ptq4vm.quantizers import QConfig
+from ptq4vm.video import open_writer
 
 litert = pytest.importorskip("ai_edge_litert.interpreter", reason="needs the extra litert")
+schema = pytest.importorskip("ai_edge_litert.schema_py_generated")
 OPTIONS = ExportOptions("litert")
 SIZE = (33, 46)
 HALF_A_LEVEL = 0.51 / 255
@@ -88,6 +93,19 @@ def convolutions(**options):
     return nn.Sequential(nn.Conv2d(3, 6, 1), nn.Conv2d(6, 12, **options), nn.Conv2d(12, 3, 1))
 
 
+class Gated(nn.Module):
+    """Normalization as RVM's, and a gate on pooled features whose channels differ in scale."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.gate, self.last = (nn.Conv2d(3, 3, 1) for _ in range(3))
+        self.gate.weight.data *= torch.tensor([4.0, 1.0, 0.1]).view(3, 1, 1, 1)
+
+    def forward(self, x):
+        x = self.first(x / torch.tensor([0.5, 0.6, 0.7]).view(3, 1, 1))
+        return self.last(x * self.gate(F.adaptive_avg_pool2d(x, 1)).sigmoid()) + 0.5
+
+
 FUNCTIONS = {
     "stride": lambda: convolutions(kernel_size=5, stride=2, padding=2),
     "no padding": lambda: convolutions(kernel_size=(3, 2), stride=(2, 1)),
@@ -130,7 +148,10 @@ def test_an_operator_that_cannot_be_written_is_named(function, operator):
 def test_a_quantized_model_and_its_state_equal_pytorch(tmp_path):
     config = QConfig("W8A8", placement="full", depthwise_granularity="per_tensor")
     network = calibrated(tiny_network(), config, SIZE)
-    output, expected = run_both(network, SIZE, tmp_path / "a.tflite")
+    output, unchanged = run_both(network, SIZE, tmp_path / "a.tflite")
+    with torch.no_grad():
+        expected = without_lowest_code(network).unroll(random_clip(SIZE))
+    assert not torch.equal(expected.pha, unchanged.pha), "it had codes of -128"
     assert float((output.pha - (255 * expected.pha).round() / 255).abs().mean()) < 1e-5
     assert float((output.state[0].movedim(3, 1) - expected.state[0]).abs().mean()) < 1e-5
     layers = quantized_layers(network).values()
@@ -157,6 +178,41 @@ def test_rvm_with_its_refiner_is_one_partition(kind, tmp_path):
     tolerance = 1e-2 if kind == "quantized" else 1e-5  # random weights amplify each rounding
     assert float((output.pha - (255 * expected.pha).round() / 255).abs().mean()) < tolerance
     assert is_one_partition(tmp_path / "a.tflite")
+
+
+@pytest.mark.parametrize("name", ["stride", "dilated depthwise", "groups", "maximum", "gated"])
+@pytest.mark.parametrize("bits", [8, 32])
+def test_the_file_keeps_the_specification_and_suits_gpus_and_npus(name, bits, tmp_path):
+    torch.manual_seed(0)
+    network = Wrapped(Gated() if name == "gated" else FUNCTIONS[name]()).eval()
+    if bits == 8:
+        config = QConfig("W8A8", placement="full", depthwise_granularity="per_tensor")
+        network = calibrated(network.requires_grad_(False), config, SIZE)
+    output, expected = run_both(network, SIZE, tmp_path / "a.tflite")
+    assert float((output.fgr - expected.fgr).abs().mean()) < 1 / 255
+
+    content = np.fromfile(tmp_path / "a.tflite", np.uint8)
+    model = schema.ModelT.InitFromPackedBuf(content)
+    (graph,) = model.subgraphs
+    for tensor in graph.tensors:
+        if (values := model.buffers[tensor.buffer].data) is not None:
+            assert (values.ctypes.data - content.ctypes.data) % 16 == 0
+            assert tensor.type != schema.TensorType.INT8 or values.view(np.int8).min() >= -127
+    names = {code: name for name, code in vars(schema.BuiltinOperator).items() if name.isupper()}
+    for operator in graph.operators:
+        code = model.operatorCodes[operator.opcodeIndex]
+        kind, x = names[code.builtinCode], graph.tensors[operator.inputs[0]]
+        assert kind != "DIV", "LiteRT's GPU divides its padding of zeros too"
+        assert kind != "DEQUANTIZE" or len(x.quantization.scale) == 1, "for Qualcomm's NPU"
+        # From tflite/tools/versioning/op_version.cc.
+        versions = {"RESIZE_BILINEAR": 3, "DEPTHWISE_CONV_2D": 2}
+        if x.type == schema.TensorType.INT8:
+            versions = {"CONV_2D": 3, "DEPTHWISE_CONV_2D": 3}
+        elif kind == "CONV_2D":
+            versions = {"CONV_2D": 1}
+        if kind == "CONV_2D" and graph.tensors[operator.inputs[1]].shape[3] < x.shape[3]:
+            versions = {"CONV_2D": 6}
+        assert code.version == versions.get(kind, 2 if x.type == schema.TensorType.INT8 else 1)
 
 
 def test_an_app_finds_bytes_with_channels_last_by_their_names(path):
@@ -186,6 +242,24 @@ def test_a_damaged_file_and_another_runtime_are_refused(path, tmp_path):
     (tmp_path / "half.tflite").write_bytes(path.read_bytes()[:5000])
     with pytest.raises(ModelError, match=r"half\.tflite"):
         open_model(tmp_path / "half.tflite").open(SIZE)
+
+
+def test_another_frame_size_gets_advice_that_litert_can_follow(path):
+    with pytest.raises(ModelError, match=r"Export it for this size\.$"):
+        open_model(path).open((32, 48))
+
+
+@pytest.mark.slow
+def test_evaluate_takes_videos_of_the_file_s_size_as_they_are(path, tmp_path):
+    with open_writer(tmp_path / "clips" / "one", SIZE) as writer:
+        for src in random_clip(SIZE)[0]:
+            writer.write(to_frame(src))
+    weights, scores = tmp_path / "tiny.safetensors", tmp_path / "scores.json"
+    save_file(tiny_network().state_dict(), weights)
+    command = ["evaluate", path, "--data", tmp_path / "clips", "--weights", weights]
+    assert cli.main([*map(str, command), f"--json={scores}"]) == 0
+    (row,) = json.loads(scores.read_text())["rows"]
+    assert row["fidelity"]["mad"] < 1000 * HALF_A_LEVEL
 
 
 @pytest.mark.slow

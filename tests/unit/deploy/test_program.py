@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from networks import calibrated
+from networks import calibrated, without_lowest_code
 from torch import nn
 
 from ptq4vm import matte_video
@@ -74,7 +74,7 @@ def test_a_sequence_equals_pytorch(tmp_path, placement, size, layers, tolerance)
     src = torch.rand(1, 5, 3, *size)
     with torch.no_grad():
         output = exported.unroll(src)
-        expected = network.unroll(src)
+        expected = without_lowest_code(network).unroll(src)
     assert float((output.fgr - expected.fgr).abs().mean()) < tolerance
     assert float((output.pha - expected.pha).abs().mean()) < tolerance
     for state, expected_state in zip(output.state, expected.state, strict=True):

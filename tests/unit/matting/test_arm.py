@@ -1,10 +1,13 @@
 """Choice of the runtime on Arm, and the note on quantized models that run in float."""
 
+import re
 import sys
+from pathlib import Path
 
 import pytest
 import tiny
 from networks import calibrated
+from packaging.markers import Marker
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.matting import cpu, open_model
@@ -25,6 +28,16 @@ def exported(folder, placement):
 @pytest.fixture
 def arm(monkeypatch):
     monkeypatch.setattr(cpu.platform, "machine", lambda: "aarch64")
+
+
+@pytest.mark.parametrize("machine", ["aarch64", "arm64", "ARM64", "x86_64", "AMD64"])
+def test_linux_macs_and_windows_on_arm_count_as_arm_and_get_onnx_runtime(machine, monkeypatch):
+    monkeypatch.setattr(cpu.platform, "machine", lambda: machine)
+    assert cpu.is_arm() == (machine not in ("x86_64", "AMD64"))
+    for name in ("setup.cfg", "ptq4vm/matting/requirements.txt"):
+        text = (Path(__file__).parents[3] / name).read_text(encoding="utf-8")
+        (marker,) = re.findall("onnxruntime.*; (.*)", text)
+        assert Marker(marker).evaluate({"platform_machine": machine}) == cpu.is_arm()
 
 
 def test_features_of_an_arm_cpu_are_read(monkeypatch):

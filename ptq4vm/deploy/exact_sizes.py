@@ -1,0 +1,37 @@
+"""Scales of resizing with which ONNX gets PyTorch's sizes.
+
+Both round side × scale down, but ONNX stores the scale in float32. There, 800 × 0.64 is 511.99999.
+"""
+
+from typing import Any
+
+import numpy as np
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+
+
+class ExactSizes(TorchFunctionMode):
+    """Context in which a trace for one frame size resizes by :func:`storable_scale`."""
+
+    def __torch_function__(
+        self,
+        func: Any,
+        types: Any,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        options = dict(kwargs or {})
+        if func is F.interpolate and isinstance(scale := options["scale_factor"], float):
+            sides = args[0].shape[2:]
+            options["scale_factor"] = [storable_scale(int(side), scale) for side in sides]
+        return func(*args, **options)
+
+
+def storable_scale(side: int, scale: float) -> float:
+    """Return the nearest float32 that gives the same size, multiplied in 32 and in 64 bits."""
+    size, stored = int(side * scale), np.float32(scale)
+    while side * float(stored) < size:
+        stored = np.nextafter(stored, np.float32(np.inf))
+    while np.float32(side) * stored >= size + 1:
+        stored = np.nextafter(stored, np.float32(0))
+    return float(stored)
