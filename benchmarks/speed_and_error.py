@@ -1,11 +1,14 @@
 """Speed against error at 1280x720: the table and the chart of docs/results.md.
 
-Compares the float model, the 8 bits of ONNX Runtime and NNCF, and runs of the recipes `w8a8` and
-`fast`, these also at smaller working sizes. All matte the same frames in turn, on one thread, so
-that a busy machine slows all alike. Several runs of a recipe are its seeds, and are averaged.
+Compares RVM's own ONNX file, in ONNX Runtime and through NNCF; our float export, as it is and with
+the 8 bits of ONNX Runtime and NNCF; and runs of the recipes `w8a8` and `fast`, these also at
+smaller working sizes. All matte the same frames in turn, on one thread, so that a busy machine
+slows all alike. Several runs of a recipe are its seeds, and are averaged.
 
-    python benchmarks/speed_and_error.py --w8a8 runs/w8a8 --fast runs/fast_* \\
-        --calibration CLIPS --videos OTHER_PEOPLE --truth ROOT/evaluation
+    python benchmarks/speed_and_error.py --root DATA --w8a8 runs/w8a8* --fast runs/fast*
+
+DATA is the folder of `ptq4vm data`, on which the runs were calibrated. Of its held-out videos,
+those of at least 1280x720 are scored.
 
 It needs the extra `peers`. On a CPU with VNNI, ONEDNN_MAX_CPU_ISA=AVX2 turns that off.
 """
@@ -22,6 +25,7 @@ from typing import NamedTuple
 import common
 import cv2
 import numpy as np
+import official_file
 import peers
 import torch
 from common import make_parser, markdown, publish
@@ -31,14 +35,16 @@ from ptq4vm.deploy import ExportOptions, TargetName, export_onnx
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.phases.scoring import add_noise
+from ptq4vm.reporting.verdict import mean_ratio
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips
 
 SIZE = (720, 1280)
 SIDES = (512, 448, 384, 256)
 """Working sizes; the first is the default."""
-PEERS = {"minmax": "ONNX Runtime", "nncf": "NNCF"}
+PEERS = {"minmax": "our export through ONNX Runtime", "nncf": "our export through NNCF"}
 _CALIBRATION_CLIPS, _CALIBRATION_FRAMES = 16, 2
+_TRUE_FRAMES = 12
 
 
 class Model(NamedTuple):
@@ -54,6 +60,7 @@ class Point(NamedTuple):
 
     speed: float
     difference: float
+    worst: float
     flicker: float
     mad: float
 
@@ -64,13 +71,8 @@ def main() -> None:
     for name in ("w8a8", "fast"):
         text = f"runs of the recipe {name}"
         parser.add_argument(f"--{name}", type=Path, nargs="+", required=True, help=text)
-    for name, text in (
-        ("calibration", "folder of clips on which the other tools calibrate"),
-        ("videos", "folder of clips of people whom no calibration has seen"),
-        ("truth", "clips with true alpha, as folders com and pha"),
-    ):
-        parser.add_argument(f"--{name}", type=Path, required=True, help=text)
-    parser.add_argument("--frames", type=int, default=12, help="frames of each clip")
+    parser.add_argument("--root", type=Path, required=True, help="folder of `ptq4vm data`")
+    parser.add_argument("--frames", type=int, default=60, help="frames of each held-out video")
     args = parser.parse_args()
     peers.require_packages([*PEERS.keys() & {"nncf"}, "onnxruntime"])
     torch.set_num_threads(1)
@@ -81,7 +83,8 @@ def main() -> None:
     for model, point in points.items():
         seeds[model.name, model.side].append(point)
     body = [[name, str(side), *_cells(group)] for (name, side), group in seeds.items()]
-    headings = ["model", "working size", "times as fast", "difference", "flicker", "MAD"]
+    headings = ["model", "working size", "times as fast", "difference", "worst clip"]
+    headings += ["flicker", "MAD"]
     publish("results.md", {"speed_and_error": markdown(headings, body)})
     means = {key: Point(*np.mean(group, 0)) for key, group in seeds.items()}
     draw(means, common.DOCUMENTS / "images" / "speed_and_error.png")
@@ -89,31 +92,37 @@ def main() -> None:
 
 def open_models(args: Namespace, folder: Path) -> dict[Model, MatteFunction]:
     """Open all models, the float one first. Smaller working sizes are of the first seed alone."""
+    paths = find_clips(args.root / "people", photographs=False)[0]
+    chosen = paths[:: max(1, len(paths) // _CALIBRATION_CLIPS)]
+    clips = [read(path, _CALIBRATION_FRAMES) for path in chosen]
     files: dict[Model, Path | str] = {Model("float", SIDES[0]): "rvm_mobilenetv3"}
-    files |= {Model(title, SIDES[0]): path for title, path in quantize_peers(args, folder)}
+    files |= {Model(title, SIDES[0]): path for title, path in quantize_peers(clips, folder)}
     for name in ("w8a8", "fast"):
         runs = getattr(args, name)
         files |= {Model(name, SIDES[0], seed): run for seed, run in enumerate(runs)}
         files |= {Model(name, side): runs[0] for side in SIDES[1:]}
-    return {
+    functions = {
         model: open_model(file, device="cpu").open(SIZE, model.side / max(SIZE), "alpha", threads=1)
         for model, file in files.items()
     }
+    ratio = SIDES[0] / max(SIZE)
+    functions[Model("RVM's file in ONNX Runtime", SIDES[0])] = official_file.in_onnxruntime(ratio)
+    if "nncf" in PEERS:
+        through_nncf = official_file.through_nncf(ratio, clips)
+        functions[Model("RVM's file through NNCF", SIDES[0])] = through_nncf
+    return functions
 
 
-def quantize_peers(args: Namespace, folder: Path) -> Iterator[tuple[str, Path]]:
+def quantize_peers(clips: list[Frame], folder: Path) -> Iterator[tuple[str, Path]]:
     """Quantize the float model with the other tools, exported for this frame size, alpha alone."""
     network = load_model("rvm_mobilenetv3")
     network.downsample_ratio = SIDES[0] / max(SIZE)
-    paths = find_clips(args.calibration)[0]
-    chosen = paths[:: max(1, len(paths) // _CALIBRATION_CLIPS)]
-    clips = (_as_tensor(read(path, _CALIBRATION_FRAMES)) for path in chosen)
     graphs = {}
     for peer in PEERS:
         target: TargetName = "openvino" if peer == "nncf" else "onnxruntime"
         options = ExportOptions(target, outputs="alpha")
         graphs[peer] = export_onnx(network, *SIZE, folder / f"{target}.onnx", options)
-    feeds = list(peers.make_feeds(graphs["minmax"], network, clips, settled=True))
+    feeds = list(peers.make_feeds(graphs["minmax"], network, map(_as_tensor, clips), settled=True))
     for peer, title in PEERS.items():
         yield title, peers.quantize(peer, graphs[peer], feeds)
 
@@ -122,26 +131,37 @@ def measure(functions: dict[Model, MatteFunction], args: Namespace) -> dict[Mode
     """Matte all clips with all models."""
     reference = next(iter(functions))
     seconds: dict[Model, list[float]] = defaultdict(list)
-    to_float, to_truth, by_noise = defaultdict(list), defaultdict(list), []
-    for path in find_clips(args.videos)[0]:
+    to_float, to_truth = defaultdict(list), defaultdict(list)
+    for path in filter(is_large_enough, find_clips(args.root / "held_out")[0]):
         frames = read(path, args.frames)
         alphas = matte(functions, frames, seconds)
         noisy = matte({reference: functions[reference]}, _with_noise(frames), seconds)
-        by_noise.append(errors(noisy[reference], alphas[reference]))
+        by_noise = errors(noisy[reference], alphas[reference])
         for model, alpha in alphas.items():
-            to_float[model].append(errors(alpha, alphas[reference]))
-    for path in sorted(args.truth.rglob("com")):
-        truth = read(path.with_name("pha"), args.frames)[..., 0]
-        for model, alpha in matte(functions, read(path, args.frames), seconds).items():
+            to_float[model].append(np.divide(errors(alpha, alphas[reference]), by_noise))
+    if not to_float:
+        raise SystemExit(
+            f"Expected videos of at least {SIZE[1]}x{SIZE[0]} in {args.root}/held_out."
+        )
+    for path in sorted((args.root / "evaluation").rglob("com")):
+        truth = read(path.with_name("pha"), _TRUE_FRAMES)[..., 0]
+        for model, alpha in matte(functions, read(path, _TRUE_FRAMES), seconds).items():
             to_truth[model].append(errors(alpha, truth)[0])
 
     points = {}
     for model in functions:
         speed = np.median(seconds[reference]) / np.median(seconds[model])
-        difference, flicker = np.mean(to_float[model], 0) / np.mean(by_noise, 0)
+        differences, flickers = zip(*to_float[model], strict=True)
         mad = np.mean(to_truth[model]) / np.mean(to_truth[reference])
-        points[model] = Point(speed, difference, flicker, float(mad))
+        points[model] = Point(
+            speed, mean_ratio(differences), max(differences), mean_ratio(flickers), float(mad)
+        )
     return points
+
+
+def is_large_enough(path: Path) -> bool:
+    """Return whether a clip fills the frame without being enlarged."""
+    return all(np.greater_equal(next(iter(open_frames(path))).shape[:2], SIZE))
 
 
 def matte(
@@ -208,7 +228,7 @@ def draw(points: dict[tuple[str, int], Point], path: Path) -> None:
     axes.set_xlabel("times as fast as float (numbers: working size)")
     axes.set_ylabel("difference to float, × camera noise")
     axes.grid(alpha=0.3)
-    axes.legend(loc="lower right")
+    axes.legend(loc="lower right", fontsize=8)
     path.parent.mkdir(exist_ok=True)
     figure.savefig(path, dpi=110)
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import lightning.pytorch as L
@@ -139,16 +140,19 @@ def test_the_recipe_refuses_other_networks_before_any_work(capsys, tmp_path):
 def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, monkeypatch):
     write_clips(tmp_path)
     page = document("results.md", "speed_and_error")
-    clips = tmp_path / "clips"
-    options = f"--calibration {clips}/set/one --videos {clips}/set/one --truth {clips} --frames 2"
+    (tmp_path / "clips").rename(tmp_path / "evaluation")
+    for name in ("people", "held_out"):
+        shutil.copytree(tmp_path / "judged" / "set" / "two" / "com", tmp_path / name / "clip")
+    options = f"--root {tmp_path} --frames 2"
     benchmark = script("speed_and_error", f"--w8a8 {run} --fast {run} {run} {options}")
-    monkeypatch.setattr(benchmark, "SIZE", (64, 96))
-    monkeypatch.setattr(benchmark, "SIDES", (64, 48))
+    monkeypatch.setattr(benchmark, "SIZE", (32, 48))
+    monkeypatch.setattr(benchmark, "SIDES", (36, 24))
     monkeypatch.setattr(benchmark, "PEERS", {"minmax": "ONNX Runtime"})
     benchmark.main()
     table = page.read_text()
-    assert "| float | 64 | 1.00 | 0.00 | 0.00 | 1.00 |" in table
-    assert re.search(r"\| fast \| 64 \| [\d.]+ \([\d.]+–[\d.]+\) \|", table)
+    assert "| float | 36 | 1.00 | 0.00 | 0.00 | 0.00 | 1.00 |" in table
+    assert "| RVM's file in ONNX Runtime | 36 |" in table
+    assert re.search(r"\| fast \| 36 \| [\d.]+ \([\d.]+–[\d.]+\) \|", table)
     assert (tmp_path / "images" / "speed_and_error.png").is_file()
     ramp = torch.arange(3).view(3, 1, 1).expand(3, 2, 2).numpy()
     assert benchmark.errors(3 * ramp, ramp) == (2, 2)

@@ -1,0 +1,73 @@
+"""RVM's own ONNX file as users run it: in ONNX Runtime, and quantized by NNCF in OpenVINO.
+
+Both compute alpha alone, from bytes to bytes, on one thread.
+"""
+
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+import numpy as np
+import onnxruntime
+import openvino
+
+from ptq4vm.matting import MatteFunction
+from ptq4vm.models.download import fetch_weights
+from ptq4vm.video import Frame
+
+_STATES = ("r1i", "r2i", "r3i", "r4i")
+_OUTPUTS = ("pha", "r1o", "r2o", "r3o", "r4o")
+_FIRST_STATE = [np.zeros((1, 1, 1, 1), np.float32)] * 4
+_SETTINGS = {"INFERENCE_NUM_THREADS": 1, "INFERENCE_PRECISION_HINT": "f32"}
+
+
+def in_onnxruntime(ratio: float) -> MatteFunction:
+    """Open the file as it is."""
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session = onnxruntime.InferenceSession(fetch_weights("rvm_mobilenetv3"), options)
+    constants = {"downsample_ratio": np.array([ratio], np.float32)}
+    return partial(_matte, lambda feed: session.run(_OUTPUTS, feed | constants), _FIRST_STATE)
+
+
+def through_nncf(ratio: float, clips: Iterable[Frame]) -> MatteFunction:
+    """Fix the file's ratio and shapes, and quantize it on these clips, (T, H, W, 3) each."""
+    import nncf
+
+    in_float, feeds = in_onnxruntime(ratio), []
+    for clip in clips:
+        _, _, state = in_float(clip[-1], None)
+        for frame in clip:
+            feeds.append(_feed(frame, state))
+            _, _, state = in_float(frame, state)
+
+    core = openvino.Core()
+    model = core.read_model(fetch_weights("rvm_mobilenetv3"))
+    parameter = model.input("downsample_ratio").get_node()
+    parameter.output(0).replace(openvino.op.Constant(np.array([ratio], np.float32)).output(0))
+    model.remove_parameter(parameter)
+    model.remove_result(model.get_results()[model.get_result_index(model.output("fgr"))])
+    model.reshape({name: list(value.shape) for name, value in feeds[0].items()})
+    nncf.set_log_level(logging.ERROR)
+    options = {"preset": nncf.QuantizationPreset.MIXED, "subset_size": len(feeds)}
+    quantized = nncf.quantize(model, nncf.Dataset(feeds), **options)
+    request = core.compile_model(quantized, "CPU", _SETTINGS).create_infer_request()
+
+    def run(feed: dict[str, Any]) -> list[Any]:
+        outputs = request.infer(feed, share_inputs=True)
+        return [outputs[name] for name in _OUTPUTS]
+
+    return partial(_matte, run, [np.zeros_like(feeds[0][name]) for name in _STATES])
+
+
+def _matte(
+    run: Callable[[dict[str, Any]], list[Any]], first_state: list[Any], frame: Frame, state: Any
+) -> tuple[None, Frame, list[Any]]:
+    alpha, *state = run(_feed(frame, state or first_state))
+    return None, (255 * alpha[0, 0] + 0.5).astype(np.uint8), state
+
+
+def _feed(frame: Frame, state: list[Any]) -> dict[str, Any]:
+    src = frame.transpose(2, 0, 1)[None].astype(np.float32, order="C") / 255
+    return {"src": src, **dict(zip(_STATES, state, strict=True))}
