@@ -4,17 +4,18 @@ _LIGHTNING = """\
 usage: ptq4vm {command} --config FILE [--SETTING VALUE ...]
 
 Run {task} with PyTorch Lightning. Shipped configurations work in any folder:
-fit/biq.yaml, then fit/gac.yaml; the baselines fit/rtn.yaml, adaround, brecq and qdrop.
+fit/biq.yaml, then fit/gac.yaml; the baselines fit/rtn.yaml, adaround, brecq and qdrop;
+fit/slim.yaml for the slim decoder of the recipe fast.
 
-  ptq4vm {command} --config fit/biq.yaml --data.source Auto --data.root CLIPS
+  ptq4vm {command} --config fit/biq.yaml --data.root CLIPS
 
   --config FILE            settings in YAML; may be repeated, later files take precedence
   --recipe NAME            recipe of quantize that gives the model its defaults; auto: by its bits
-  --model CLASS            BlockReconstructionModule (BIQ) or GACModule
+  --model CLASS            BlockReconstructionModule (BIQ), GACModule or SlimModule
   --model.SETTING VALUE    a setting of the model, such as --model.qconfig.bits W4A4
   --data.SETTING VALUE     a setting of the clips, such as --data.num_sequences 16
   --trainer.SETTING VALUE  a setting of Lightning's Trainer, such as --trainer.devices 2
-  --seed_everything N      random seed; --data.seed N is a separate one for the clips
+  --seed_everything N      random seed of the fit and its clips; --data.seed N sets it too
   --ckpt_path FILE         Lightning checkpoint to start from; last: the newest one
   --print_config           print all settings as YAML, to save them in a file
 
@@ -27,7 +28,7 @@ usage: ptq4vm sensitivity MODEL [--SETTING VALUE ...]
 Quantize one layer at a time, and measure how much the alpha of the model changes. Rerun the same
 command to resume after an interruption.
 
-  ptq4vm sensitivity rvm_mobilenetv3 --data.source Auto --data.root CLIPS --bits "[W4A4, W8A8]"
+  ptq4vm sensitivity rvm_mobilenetv3 --data.root CLIPS --bits "[W4A4, W8A8]"
 
   --bits "[W4A4, ...]"     bits of weights (W) and activations (A) to try; by default W4A4
   --sequences N            number of calibration sequences; by default all

@@ -252,7 +252,7 @@ class BlockReconstructionModule(PTQPhase):
         )
 
     def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:
-        """Return ‖Q(x_q) − y‖² + λ Σ (1 − |2 h(V) − 1|^β) for the sequences with these numbers."""
+        """Return ‖Q(x_q) − y‖² for these sequences, plus the rounding's penalty if it has one."""
         if not self.learns:
             # Lightning wants a loss, in several processes at least; no parameter is in it.
             return torch.zeros((), device=self.device, requires_grad=True)

@@ -71,7 +71,7 @@ def quantize(
         data: a video or a folder of clips; or a datamodule, to choose calibration and evaluation
             clips yourself.
         settings: bits, methods and their steps; by default those of the recipe, and without a
-            recipe those of the paper.
+            recipe those of its classes.
         output: run folder; by default a new one in ``runs``.
         weights: ``official``, or a file of float weights; only with a name.
         downsample_ratio: fraction of the frame size at which the body of the model works; only with
