@@ -6,6 +6,7 @@ from torchvision.models.optical_flow import raft_small
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow, warp
+from ptq4vm.flow.providers import _grey8
 
 
 def photo():
@@ -152,3 +153,8 @@ def test_refuses_weights_of_another_network(tmp_path, raft_weights):
 def test_refuses_frames(src):
     with pytest.raises(PTQ4VMError, match="Expected frames"):
         create_flow("dis").forward(src)
+
+
+def test_dis_sees_the_grey_levels_of_the_frame():
+    levels = torch.arange(256).view(16, 16)
+    assert _grey8(levels.expand(3, 16, 16) / 255).tolist() == levels.tolist()

@@ -7,6 +7,7 @@ from torch.testing import assert_close
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import forward_backward_mask, photometric_mask, warp
+from ptq4vm.flow.functional import _sample_by_gather
 
 H, W = 45, 67
 
@@ -164,3 +165,12 @@ def test_photometric_mask_rejects_what_has_been_uncovered_and_bears_noise():
 def test_photometric_mask_of_frames_of_other_sizes():
     with pytest.raises(PTQ4VMError, match="two frames of one shape"):
         photometric_mask(torch.rand(1, 3, 8, 8), torch.rand(1, 3, 8, 9), torch.zeros(1, 2, 8, 9))
+
+
+def test_the_deterministic_warp_of_gpus_equals_grid_sample_also_beyond_the_edges():
+    generator = torch.Generator().manual_seed(0)
+    image = torch.rand(2, 3, 5, 7, generator=generator)
+    grid = 4 * torch.rand(2, 5, 7, 2, generator=generator) - 2
+    x, y = ((grid + 1) / 2 * torch.tensor([6, 4])).unbind(-1)
+    expected = torch.nn.functional.grid_sample(image, grid, "bilinear", "border", True)
+    torch.testing.assert_close(_sample_by_gather(image, x, y), expected)

@@ -5,6 +5,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from ptq4vm.phases import input_scales
 from ptq4vm.phases.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.quantizers import (
     AdaRound,
@@ -205,3 +206,12 @@ def test_processes_look_at_layers_of_their_own():
     assert len(scales) == 3
     assert len(odd_scales) == 1
     assert torch.equal(odd_scales[0].scale, scales[1].scale)
+
+
+def test_compared_frames_are_of_one_size_and_spread_over_all_calls(monkeypatch):
+    monkeypatch.setattr(input_scales, "_MOST_FRAMES", 4)
+    inputs = input_scales._ObservedInputs()
+    for call in range(16):
+        inputs.add(torch.full((1 + call % 3, 2, 4, 4), float(call)))
+    inputs.add(torch.zeros(1, 2, 2, 4))
+    assert [int(frame.max()) for frame in inputs.frames] == [0, 4, 8, 12]

@@ -62,6 +62,45 @@ def test_channels_that_repeat_others_are_dropped_without_loss(original):
     assert (actual - expected)[unrefined].abs().mean() < 0.01 * expected.abs().mean()
 
 
+@pytest.mark.parametrize("refiner", ["deep_guided_filter", "fast_guided_filter"])
+def test_channels_that_nothing_reads_are_the_ones_that_are_dropped(refiner):
+    torch.manual_seed(0)
+    original = fold_batch_norm_(create_model("rvm_mobilenetv3", refiner=refiner).eval())
+    gates, candidate = "decoder.decode1.gru.ih.0", "decoder.decode1.gru.hh.0"
+    first, second = "decoder.decode0.conv.0", "decoder.decode0.conv.3"
+    # For each group of 16 channels: the layers that read it, and its place in their inputs.
+    groups = [[(first, 0)], [(gates, 0), (candidate, 0)], [(second, 0)], [("project_mat.conv", 0)]]
+    groups.append([(gates, 16), (candidate, 16), (first, 16)])
+    if refiner == "deep_guided_filter":
+        groups[3].append(("refiner.conv.0", 8))
+        groups += [[("refiner.conv.3", 0)], [("refiner.conv.6", 0)]]
+    original.requires_grad_(False)
+    for readers in groups:
+        unread = torch.randperm(16)[:8]
+        for name, place in readers:
+            original.get_submodule(name).weight[:, place + unread] = 0
+    slim = slimming.make_slim(original, SlimSettings())
+    shapes = {"src": (3, 32, 32), "f1": (16, 16, 16), "hidden2": (40, 8, 8)}
+    features = {name: 10 * torch.randn(2, 2, *shape) for name, shape in shapes.items()}
+    with input_moments(slimming.learned_convolutions(original, slim.relearned)) as moments:
+        expected = slimming.decode(original, slim.relearned, features)
+    choose_channels(slim, original, moments)
+    for name, actual in slimming.decode(slim, slim.relearned, features).items():
+        for half, wanted in zip(actual.chunk(2), expected[name].chunk(2), strict=True):
+            assert (half - wanted).abs().mean() < 0.01 * wanted.std()
+
+
+def test_the_margin_counts_up_to_1_beyond_the_range_of_alpha():
+    def margin(pha, target):
+        fgr = torch.zeros(1, 1, 3, 1, 1)
+        mattes = [{"pha": torch.full((1, 1, 1, 1, 1), x), "fgr": fgr} for x in (pha, target)]
+        return slimming.loss_terms(*mattes, SlimSettings(margin_weight=1.0))["margin"]
+
+    assert [margin(*pair) for pair in ((9.0, 1.5), (1.5, 9.0), (-9.0, 0.0), (0.0, -9.0))] == [
+        0.5, 0.5, 1.0, 1.0,
+    ]  # fmt: skip
+
+
 def test_a_settled_decoder_continues_a_longer_clip(original):
     values = values_of(original, torch.rand(3, 3, 32, 32, generator=Generator().manual_seed(0)))
     features = {name: values[name][None] for name in ("src", "f1", "hidden2")}

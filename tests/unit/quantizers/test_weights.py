@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers import (
     AdaRound,
     FixedRounding,
@@ -155,3 +156,25 @@ def test_layers_whose_pairs_fit_anyway():
     safe = QConfig(weight_range="safe")
     assert safe.specs("layer", edge=False, depthwise=False)[0].fits_pairs
     assert not safe.specs("layer", edge=False, depthwise=True)[0].fits_pairs
+
+
+@pytest.mark.parametrize("direction", [-1, 1])
+def test_a_learned_code_moves_by_one_step_at_most(direction):
+    weight = torch.tensor([[7.0, -8.0, 0.0, 2.0]])
+    grid = WeightQuantizer(weight, QuantSpec(4, "symmetric", "per_channel", "minmax")).grid
+    rounding = LearnedCodes(weight, weight, grid)
+    rounding.latent.data += 5 * direction
+    assert rounding.codes(weight, grid)[0, 2:].tolist() == [direction, 2 + direction]
+
+
+def test_fixing_a_layer_brings_a_runaway_zero_point_back():
+    layer = QuantizedConv2d(nn.Conv2d(2, 2, 1), SPEC, QuantSpec(4, "affine"))
+    layer.input_quantizer.offset.data.fill_(40.0)
+    layer.fix_()
+    assert 1 <= layer.input_quantizer.offset < 40 / 4
+
+
+@pytest.mark.parametrize("options", [{"padding": "same"}, {"padding_mode": "reflect"}])
+def test_padding_that_integer_kernels_lack_is_refused(options):
+    with pytest.raises(PTQ4VMError, match="padding"):
+        QuantizedConv2d(nn.Conv2d(2, 2, 3, **options), SPEC, QuantSpec(4, "affine"))
