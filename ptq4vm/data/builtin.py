@@ -44,7 +44,7 @@ PICTURES = {
     "test": ("rocket.jpg", "chelsea.png", "gravel.png", "hubble_deep_field.jpg"),
 }
 """Photographs without people, per split, all included in scikit-image's wheel."""
-_MORE_PICTURES = ("clock_motion.png", "ihc.png", "moon.png", "page.png", "coins.png", "retina.jpg")
+_MORE_PICTURES = ("clock_motion.png", "ihc.png", "moon.png", "text.png", "coins.png", "retina.jpg")
 TEST_CLIPS, TEST_FRAMES = 4, 25
 _SIZE = (288, 512)
 """Height and width if none are given."""

@@ -1,8 +1,8 @@
-"""The mattes of RVM, quantized by the recipe `quick`, next to those of the float model.
+"""The mattes of RVM, quantized by short runs of the recipes, next to those of the float model.
 
-They are scored on people that calibration hasn't seen, and compared with the values in
-`tests/data/quality.json`. Each kind of CPU has its own, since it rounds differently and so learns
-another model. If a change is meant to move them, update the file:
+They are scored on people that calibration hasn't seen. Those of `quick` are compared with the
+values in `tests/data/quality.json`. Each kind of CPU has its own, since it rounds differently and
+so learns another model. If a change is meant to move them, update the file:
 
     UPDATE_QUALITY=1 python -m pytest -m slow tests/integration/test_quality.py
 
@@ -75,3 +75,29 @@ def test_quantized_mattes_are_as_good_as_ever(measured, model):
     for metric, error in measured[model].items():
         assert error < measured["camera noise"][metric]
         assert error < MARGIN * reference[model][metric]
+
+
+def run_briefly(recipe, cache, folder, **changes):
+    """Return the difference to float of each row of a short run, in multiples of camera noise."""
+    data = VideoMattingDataModule(
+        height=96, width=160, num_sequences=12, seq_length=3, settle=4,
+        eval_clips=3, eval_frames=6, source=Builtin(), cache_dir=cache,
+    )  # fmt: skip
+    settings = replace(open_settings(recipe), **changes)
+    with pytest.MonkeyPatch.context() as patch:
+        skip_report(patch.setattr)
+        result = quantize("rvm_mobilenetv3", data, settings, folder, trainer={"accelerator": "cpu"})
+    return [row.fidelity.mad / result.noise.fidelity.mad for row in result.rows[1:]]
+
+
+@pytest.mark.usefixtures("official_weights", "_coarse_ranges")
+def test_four_bits_stay_within_their_usual_error(cache, tmp_path):
+    biq, gac = run_briefly("w4a4", cache, tmp_path, block_steps=12, gac_epochs=4)
+    assert biq < 12.5  # usually 9 to 10
+    assert gac < min(10.5, 1.05 * biq)  # usually 8
+
+
+@pytest.mark.usefixtures("official_weights", "_coarse_ranges")
+def test_the_slim_model_stays_within_its_usual_error(cache, tmp_path):
+    (fast,) = run_briefly("fast", cache, tmp_path, slim_steps=100, block_steps=2)
+    assert fast < 6  # usually 4.5
