@@ -46,6 +46,8 @@ _OPTIONS = (
 """Earlier options, advice and types."""
 _SIDE = 512
 """Longer side, in pixels, from which ``auto`` chooses a ratio below 1."""
+_ALWAYS_SAVED = {"eval_chunk", "num_workers", "cache_dir", "augment", "labels"}
+"""Settings of ``data`` that every saved configuration has, and hardly any written by hand."""
 _SUFFIXES = (".yaml", ".yml", ".json")
 
 
@@ -84,6 +86,7 @@ def _translate(command: str, args: Sequence[str]) -> tuple[list[str], list[str]]
         _check_job(options, notes)
     if command in ("benchmark", "export"):
         _check_ratio(options, notes)
+    _keep_framing(data, notes)
     words = []
     for option in options:
         words += _words(option, notes)
@@ -178,6 +181,19 @@ def _take_source(groups: list[dict[str, Any]]) -> Any:
         elif value is not None:
             source = value
     return source_settings(source, beside)
+
+
+def _keep_framing(groups: list[dict[str, Any]], notes: dict[str, str]) -> None:
+    """Let a configuration that version 0.2 or an earlier one has saved give the same clips."""
+    if any("framing" in data for data in groups):
+        return
+    for data in groups:
+        if data.keys() >= _ALWAYS_SAVED:
+            data["framing"] = "center"
+            notes["framing"] = (
+                "This configuration was saved by an earlier version, and keeps its cropped frames. "
+                "For whole people, add --data.framing whole."
+            )
 
 
 def _check_job(options: list[_Option], notes: dict[str, str]) -> None:

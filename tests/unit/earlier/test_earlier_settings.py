@@ -164,3 +164,15 @@ def test_the_help_has_earlier_options(capsys):
     help_text = capsys.readouterr().out
     assert "Write qconfig.first_last_bits. (type: int" in help_text
     assert "ptq4vm.callbacks.AlphaStrips" in help_text
+
+
+def test_a_saved_configuration_without_a_framing_keeps_its_cropped_frames(tmp_path):
+    saved = tmp_path / "config.yaml"
+    saved.write_text("data: {labels: true, augment: true, eval_chunk: 25, num_workers: 0}\n")
+    assert translate("fit", [f"--config={saved}"]) == ([f"--config={saved}"], []), "is the user's"
+    saved.write_text(saved.read_text().replace("}", ", cache_dir: null}"))
+    (word,), (note,) = translate("fit", [f"--config={saved}"])
+    assert "framing: center" in word
+    assert "--data.framing whole" in note
+    words = [f"--config={saved}", "--data.framing=whole"]
+    assert translate("fit", words) == (words, [])
