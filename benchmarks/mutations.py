@@ -32,7 +32,7 @@ TESTS = (
     "tests/unit/quantizers", "tests/unit/flow", "tests/unit/phases",
     "tests/integration/test_phases.py",
 )  # fmt: skip
-OTHER = {
+OTHER: dict[type, Any] = {
     ast.Add: ast.Sub, ast.Sub: ast.Add, ast.Mult: ast.Div, ast.Div: ast.Mult, ast.Pow: ast.Mult,
     ast.Lt: ast.GtE, ast.LtE: ast.Gt, ast.Gt: ast.LtE, ast.GtE: ast.Lt, ast.Eq: ast.NotEq,
     ast.NotEq: ast.Eq, ast.And: ast.Or, ast.Or: ast.And,
@@ -113,9 +113,12 @@ def _computing_nodes(node: ast.AST, in_function: bool = False) -> Iterator[ast.A
         return
     if in_function:
         yield node
-    is_function = isinstance(node, ast.FunctionDef)
-    for child in node.body if is_function else ast.iter_child_nodes(node):
-        yield from _computing_nodes(child, in_function or is_function)
+    if isinstance(node, ast.FunctionDef):
+        for statement in node.body:
+            yield from _computing_nodes(statement, in_function=True)
+    else:
+        for child in ast.iter_child_nodes(node):
+            yield from _computing_nodes(child, in_function)
 
 
 def _changed(node: ast.AST) -> str | None:

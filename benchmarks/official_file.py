@@ -63,9 +63,9 @@ def through_nncf(ratio: float, clips: Iterable[Frame]) -> MatteFunction:
 
 def _matte(
     run: Callable[[dict[str, Any]], list[Any]], first_state: list[Any], frame: Frame, state: Any
-) -> tuple[None, Frame, list[Any]]:
+) -> tuple[Frame, Frame, Any]:
     alpha, *state = run(_feed(frame, state or first_state))
-    return None, (255 * alpha[0, 0] + 0.5).astype(np.uint8), state
+    return frame, (255 * alpha[0, 0] + 0.5).astype(np.uint8), state
 
 
 def _feed(frame: Frame, state: list[Any]) -> dict[str, Any]:

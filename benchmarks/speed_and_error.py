@@ -19,6 +19,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
+from statistics import geometric_mean
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -35,7 +36,6 @@ from ptq4vm.deploy import ExportOptions, TargetName, export_onnx
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.phases.scoring import add_noise
-from ptq4vm.reporting.verdict import mean_ratio
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips
 
@@ -153,9 +153,10 @@ def measure(functions: dict[Model, MatteFunction], args: Namespace) -> dict[Mode
         speed = np.median(seconds[reference]) / np.median(seconds[model])
         differences, flickers = zip(*to_float[model], strict=True)
         mad = np.mean(to_truth[model]) / np.mean(to_truth[reference])
-        points[model] = Point(
-            speed, mean_ratio(differences), max(differences), mean_ratio(flickers), float(mad)
+        difference, flicker = (
+            geometric_mean(ratios) if all(ratios) else 0.0 for ratios in (differences, flickers)
         )
+        points[model] = Point(speed, difference, max(differences), flicker, float(mad))
     return points
 
 

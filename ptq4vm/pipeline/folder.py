@@ -99,12 +99,13 @@ def as_begun(
         values = earlier_values(read_record(folder), stored, today, stated)
         if "framing" not in stored["data"] and data.hparams["framing"] is None:
             values["data.framing"] = "center"
-        has_moved = stored["data"].get("root") != str(data.root.resolve())
-        if not values or (numbered and has_moved and not _is_builtin(stored["data"])):
+        if not values:
             continue
         earlier_settings, earlier_data = _with_values(settings, data, values)
         now = stored | as_json({**earlier_settings.plain(), "data": earlier_data.settings()})
-        if not differences(_without_places(stored, _CHOSEN), _without_places(now, _CHOSEN)):
+        if differences(_without_places(stored, _CHOSEN), _without_places(now, _CHOSEN)):
+            continue
+        if not numbered or _has_same_clips(stored, earlier_data):
             warnings.warn(
                 f"{folder} keeps the earlier recipe and data that it was started with. For the "
                 "present ones, choose another --output",
@@ -112,6 +113,17 @@ def as_begun(
             )
             return earlier_settings, earlier_data
     return settings, data
+
+
+def _has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
+    """Return whether a run was made from these clips, which are read only if they have moved."""
+    if stored["data"].get("root") == str(data.root.resolve()) or _is_builtin(stored["data"]):
+        return True
+    try:
+        data.setup("fit")
+        return data.content().items() <= (stored.get("content") or {}).items()
+    except PTQ4VMError:  # such as photographs, which earlier versions didn't take
+        return False
 
 
 def _with_values(

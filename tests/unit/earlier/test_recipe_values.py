@@ -1,9 +1,13 @@
 """Tests of runs that version 0.1 began with the recipes it had."""
 
 import json
+import shutil
 
 import pytest
+from jobs import make_data, write_clips
 
+from ptq4vm.data import EvaluationTree
+from ptq4vm.pipeline import QuantizeSettings
 from ptq4vm.pipeline.folder import as_begun, describe_run
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.recipes import find_recipe
@@ -64,3 +68,22 @@ def test_a_typed_option_is_not_replaced(tmp_path, option):
         data = type(data)(**{**data.hparams, "framing": "whole"})
     same = as_begun(tmp_path, True, today.settings, data, list_stated(words))
     assert same == (today.settings, data)
+
+
+def test_a_run_keeps_its_framing_for_clips_that_have_moved_but_not_for_others(tmp_path):
+    def data_of(root, **more):
+        clips = {"source": EvaluationTree("clips"), "evaluation": "judged", **more}
+        return make_data(tmp_path / "cache", root=tmp_path / root, **clips)
+
+    write_clips(tmp_path / "here")
+    settings, earlier = QuantizeSettings(), data_of("here", framing="center")
+    earlier.setup("fit")
+    stored = described(settings, earlier) | {"content": {"weights": "0", **earlier.content()}}
+    (tmp_path / "settings.json").write_text(json.dumps(stored))
+    (tmp_path / "here").rename(tmp_path / "there")
+    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
+        _, data = as_begun(tmp_path, True, settings, data_of("there"))
+    assert data.hparams["framing"] == "center"
+    for frame in (tmp_path / "there/judged/set/two/com").iterdir():
+        shutil.copy(frame, tmp_path / "there/clips/set/one/com")
+    assert as_begun(tmp_path, True, settings, data_of("there"))[1].hparams["framing"] is None
