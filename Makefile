@@ -27,7 +27,7 @@ test-all: test
 	$(PYTEST) -m "slow and not stress"
 
 stress: $(VENV)/installed-test
-	$(PYTEST) -m stress
+	$(PYTEST) -m stress -o faulthandler_timeout=0
 
 test-windows: $(VENV)/installed
 	tests/machines/windows.sh $(BIN)

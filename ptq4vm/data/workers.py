@@ -1,5 +1,7 @@
 """Processes that load data ahead, and the memory that they need."""
 
+import gc
+import os
 import shutil
 import sys
 import warnings
@@ -17,6 +19,11 @@ from ptq4vm.machine import available_cores, available_memory
 _SHARED_MEMORY = Path("/dev/shm")
 _USUAL = 4
 """Number of processes for a GPU. Composing a sequence takes 0.3 s, its passes on the GPU less."""
+
+if hasattr(os, "register_at_fork"):
+    # A fork must not collect its parent's garbage: a video decoder or a session of ONNX Runtime
+    # would wait forever for threads that the fork doesn't have.
+    os.register_at_fork(after_in_child=gc.freeze)
 
 
 def choose_workers(count: int | None, on_gpu: bool) -> int:

@@ -1,3 +1,4 @@
+import gc
 import os
 import sys
 import warnings
@@ -15,6 +16,7 @@ from layouts import (
     write_foregrounds,
     write_video,
 )
+from torch.utils.data import DataLoader
 
 from ptq4vm import distributed
 from ptq4vm.data import (
@@ -35,6 +37,7 @@ from ptq4vm.data.sources import LEAST
 from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingOutput, Teacher
+from ptq4vm.video import open_frames, open_writer
 
 COMPOSITES = Composites("fg", "bg")
 VIDEOS = Videos("vid")
@@ -554,6 +557,22 @@ def test_loader_processes(make):
     module = attached(make, source=Builtin(), evaluation=None, **limits)
     assert len(list(module.train_dataloader())) == 4
     assert next(iter(module.val_dataloader())).name == "builtin_test/0000"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has loader processes")
+def test_a_loader_process_does_not_wait_for_the_threads_of_an_abandoned_video(tmp_path, request):
+    with open_writer(tmp_path / "clip.mp4", (48, 64)) as writer:
+        for frame in torch.zeros(30, 48, 64, 3, dtype=torch.uint8):
+            writer.write(frame.numpy())
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    garbage = [iter(open_frames(tmp_path / "clip.mp4"))]
+    next(garbage[0])
+    garbage.append(garbage)  # a cycle, as in the traceback of an error
+    del garbage
+    loader = DataLoader([7], worker_init_fn=lambda _: gc.collect(), timeout=20, **worker_options(1))
+    assert list(loader) == [7]
 
 
 def test_each_process_makes_its_share_and_the_first_the_portrait(make, monkeypatch):
