@@ -1,13 +1,15 @@
 """The claims of arXiv 2506.10840, measured: the first tables of docs/results.md.
 
-Three studies run with several seeds: compare/ablation.yaml with one more weight of
-OFA; OFA on longer windows of faster videos, from the same BIQ; and compare/eight_bits.yaml. Rows
+A study is a file of lightning_configs/compare/, run with several seeds. `ablation` gets one more
+weight of OFA, and `motion` is OFA on longer windows of faster videos, from the ablation's BIQ. Rows
 are scored against the true alpha of the root's evaluation clips, and against the float network on
 other people. Rows that are compared share their start, clips and seed.
 
 A killed benchmark continues with the same command. Each run's log is beside its folder.
 
-    python benchmarks/claims.py --root ROOT --videos CLIPS --others OTHER_PEOPLE
+    python benchmarks/claims.py --root DATA --studies published_gac published_grids
+
+DATA is the folder of `ptq4vm data`.
 """
 
 from argparse import Namespace
@@ -34,9 +36,11 @@ STRONG = {"title": "BIQ + GAC + OFA × 10", "start": "biq", "options": {"flow_we
 """A row with ten times the published weight of OFA."""
 WINDOW, HASTE, HASTY_FRAMES = 4, 3, 12
 """Of the study of motion: frames of a step, speed of the videos, and frames kept of each."""
-SEEDS = {"ablation": 5, "motion": 3, "eight_bits": 3}
+SEEDS = {"published_gac": 3, "published_grids": 3, "ablation": 5, "motion": 3, "eight_bits": 3}
 """Number of seeds by study."""
 AGAINST = {
+    "published_gac": {"gac": "qdrop", "ofa": "gac"},
+    "published_grids": {"gac": "qdrop", "ofa": "gac"},
     "ablation": {
         "brecq_gac": "brecq", "brecq_ofa": "brecq_gac",
         "qdrop_gac": "qdrop", "qdrop_ofa": "qdrop_gac",
@@ -56,13 +60,15 @@ def main() -> None:
     """Run the studies, one seed on each core, and write their tables."""
     parser = make_parser(__doc__)
     parser.add_argument("--root", type=Path, required=True, help="data, with true alpha to score")
-    parser.add_argument("--videos", required=True, help="folder of the videos below the root")
-    parser.add_argument("--others", type=Path, required=True, help="videos of other people")
+    parser.add_argument("--videos", help="folder of the videos below the root; by default all")
+    parser.add_argument("--others", type=Path, help="videos of other people; ROOT/held_out")
     parser.add_argument("--seeds", type=int, nargs="+", help="by default 5 or 3, by study")
     parser.add_argument("--studies", nargs="+", choices=SEEDS, default=SEEDS, help="to run")
     parser.add_argument("--output", type=Path, default=Path("runs/claims"), help="folder of runs")
     args = parser.parse_args()
-    speed_up(args.root / args.videos, args.output / "hasty")
+    args.others = args.others or args.root / "held_out"
+    if "motion" in args.studies:
+        speed_up(args.root / (args.videos or "people"), args.output / "hasty")
     for study in args.studies:
         numbers = args.seeds or range(SEEDS[study])
         configs = {args.output / f"{study}-{n}": configuration(study, n, args) for n in numbers}
@@ -79,7 +85,7 @@ def speed_up(videos: Path, folder: Path) -> None:
     if folder.is_dir():
         return
     part = folder.with_suffix(".part")
-    for number, path in enumerate(find_clips(videos)[0]):
+    for number, path in enumerate(find_clips(videos, photographs=False)[0]):
         clip = part / f"{number:04}"
         clip.mkdir(parents=True, exist_ok=True)
         frames = islice(open_frames(path), 0, HASTE * HASTY_FRAMES, HASTE)
@@ -91,6 +97,7 @@ def speed_up(videos: Path, folder: Path) -> None:
 def configuration(study: str, seed: int, args: Namespace) -> dict[str, Any]:
     """Return the configuration of a study's run."""
     config = read_recipe(COMPARE / ("ablation.yaml" if study == "motion" else f"{study}.yaml"))
+    config["trainer"] = {"devices": 1}  # more would share the steps of an epoch
     data = config["data"]
     data |= {"root": str(args.root), "seed": seed}
     data["source"]["init_args"]["videos"] = args.videos
