@@ -14,7 +14,8 @@ def prefetch(
     """Yield the items of an iterable, which a background thread makes in advance.
 
     An exception of the iterable is raised after the items before it. A generator is closed in the
-    background thread too.
+    background thread too. Always close the result: the garbage collector may wait for the thread
+    where that can't end, such as at exit.
 
     Args:
         items: the iterable.

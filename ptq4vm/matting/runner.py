@@ -151,6 +151,7 @@ def write_mattes(
     # them: of 4K each takes 25 MB.
     with (
         outputs.writing(reader, start, comment) as write,
+        closing(frames),
         closing(prefetch(matte_frames(model, frames, joint), 1)) as mattes,
     ):
         for matte in mattes:

@@ -47,6 +47,19 @@ def test_work_is_cancelled_before_the_first_frame(tmp_path, slow, video, kind):
     assert [path.name for path in tmp_path.iterdir()] == ["in.mkv"]
 
 
+def test_cancelled_work_leaves_no_thread(tmp_path, model, make_video, make_frames):
+    def cancel(done, total):
+        if done:
+            raise RuntimeError("the client has left")
+
+    video = make_video(tmp_path / "long.mp4", [*make_frames(48, 64)] * 10)
+    before = set(threading.enumerate())
+    with pytest.raises(RuntimeError) as kept:  # its traceback holds the job's variables
+        matte_video(model, video, alpha=tmp_path / "a.mp4", progress=cancel)
+    assert set(threading.enumerate()) <= before
+    assert kept.match("client has left")
+
+
 def test_progress_is_reported_while_a_model_is_prepared(tmp_path, slow, video):
     calls = []
 
