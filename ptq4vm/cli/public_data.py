@@ -13,7 +13,7 @@ def run_data(folder: str) -> None:
 
     The folder gets videos and photographs of people, a man with alpha in VideoMatte240K's layout,
     backgrounds, evaluation clips, other people in held_out to judge by, and CREDITS.md, which names
-    their sources and licences. The tables of docs/results.md are measured on this data.
+    their sources and licences. The README's headline is measured on this data.
 
     Args:
         folder: new folder to write; data that it has already is left as it is
