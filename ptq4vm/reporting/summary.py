@@ -110,6 +110,8 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
         names = list(values_by_frame(run.row_path(row)))
     if any(name.startswith("builtin_") for name in names):
         scored += ", made from one built-in photograph"
+        if sum(other.plan == row.plan for other in run.rows) > 1:
+            scored += ", which is too little to rank the methods"
     if times is None:
         figure = "not measured" if mad is None else f"{format_number(mad / 10)} % of alpha"
         return Fact("difference", figure, scored)

@@ -62,3 +62,10 @@ def test_a_speed_in_another_runtime_than_the_chosen_one_is_not_told(tmp_path):
     run = write_run(tmp_path / "run", ["W8A8"], target="tensorrt")
     record_end(run, {"W8A8": run / "w8a8" / "model.onnx"}, (64, 96))
     assert "no models in tensorrt" in summary_lines(read_run(run))[0]
+
+
+@pytest.mark.parametrize(("clip", "warns"), [("builtin_test/0000", True), ("eat.mkv", False)])
+def test_one_photograph_does_not_rank_methods(tmp_path, monkeypatch, clip, warns):
+    run = read_run(write_run(tmp_path / "run", ["W4A4"]))
+    monkeypatch.setattr(summary, "values_by_frame", lambda _: {clip: {"mad_to_float": [1.0]}})
+    assert ("too little to rank" in summary_lines(run)[2]) == warns
