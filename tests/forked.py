@@ -5,6 +5,7 @@ safely. So the first test forks a server, in which no test ever runs, and `Forke
 On macOS no fork is safe, and Windows has none: tests that need one are skipped there.
 """
 
+import faulthandler
 import os
 import pickle
 import signal
@@ -19,6 +20,7 @@ from multiprocessing.connection import Client, Connection, Listener
 from pathlib import Path
 
 import pytest
+import torch
 
 from ptq4vm import cli, files
 from ptq4vm.deploy import benchmark
@@ -35,6 +37,8 @@ def fork_server():
         yield
         return
     _requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    # A fork that sets a timeout of its own would wait for the thread of pytest's.
+    faulthandler.cancel_dump_traceback_later()
     if os.fork() == 0:
         try:
             _requests.close()
@@ -47,6 +51,8 @@ def fork_server():
 
 
 def _serve(requests):
+    # torch renews its thread pool after a fork, and aborts if two autograd threads do so at once.
+    os.register_at_fork(after_in_child=lambda: torch.set_num_threads(torch.get_num_threads()))
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:
