@@ -4,7 +4,6 @@ import copy
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,14 +15,12 @@ from torch.utils.data import DataLoader
 from ptq4vm import distributed
 from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
+from ptq4vm.data.batches import ShuffledPasses, clip_loader
 from ptq4vm.data.hyperparameters import open_sources, plain_arguments
 from ptq4vm.data.inputs import Builtin, SourceSettings, default_source, list_sources
 from ptq4vm.data.people import describe_sources
 from ptq4vm.data.shared_results import SharedResults
 from ptq4vm.data.sources import DataSettings, Framing, Progress, check_numbers
-from ptq4vm.data.storage import FORMAT_VERSION
-from ptq4vm.data.videos import Videos
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
 from ptq4vm.flow import create_flow
@@ -279,33 +276,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             PTQ4VMError: Files can't be read or written, ``held_out`` matches no videos or no
                 backgrounds, or the float network finds nobody in the videos that are scored.
         """
-        progress = progress or self.progress
-        shared = self._made
-        chunks = shared.chunks()
-        distributed.first_alone(chunks.source.prepare)
-        content = self.content(progress)
-        key = {"teacher": teacher.key, "clips": content["evaluation"], "chunks": chunks.chunks}
-        if isinstance(chunks.source, Videos) and chunks.source.kept_size is not None:
-            key["size"] = chunks.source.kept_size
-        name = short_hash(key | {"format": FORMAT_VERSION} | shared.settings.framing_key())
-        folder = self.cache_dir / "references" / teacher.cache_folder / name
-        distributed.together(lambda: chunks.add_mattes(teacher, folder, shared.files, progress))
-        if isinstance(chunks.source, Videos):  # without true alpha
-            chunks.require_people()
-        shared.evaluation_set = chunks
-        if shared.scenes is not None:
-            build_held_out = partial(
-                scored.build_held_out,
-                shared.scenes,
-                shared.settings,
-                content=content["held_out"],
-                teacher=teacher,
-                flow=flow,
-                folder=self.cache_dir / "held_out",
-                progress=progress,
-                files=shared.files,
-            )
-            shared.held_out = distributed.together(build_held_out)
+        self._made.add_references(teacher, flow, self.cache_dir, progress or self.progress)
 
     def content(self, progress: Progress | None = None) -> dict[str, Any]:
         """Return fingerprints of the frames in use, by purpose; independent of file location.
@@ -317,17 +288,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         Raises:
             PTQ4VMError: A file can't be read, or ``held_out`` matches no videos or no backgrounds.
         """
-        shared = self._made
-        hashes: dict[str, Any] = {"evaluation": shared.evaluation_content, "format": FORMAT_VERSION}
-        if shared.settings.has_people:
-            if shared.scenes is None:
-                shared.scenes = scored.draw_held_out_scenes(
-                    shared.settings, shared.evaluation_source, progress or self.progress
-                )
-            hashes["held_out"] = shared.held_out_content
-        if shared.sources:
-            hashes["calibration"] = shared.calibration_content
-        return hashes
+        return self._made.content(progress or self.progress)
 
     def contract(self) -> dict[str, Any]:
         """Return all data settings and fingerprints that affect a fit's result, as plain values."""
@@ -365,14 +326,12 @@ class VideoMattingDataModule(pl.LightningDataModule):
         else:
             samples = self.steps_per_epoch * self.batch_size
         seed = getattr(module, "seed", self.seed)
-        sampler = calibration.ShuffledPasses(distributed.share(range(count)), samples, seed)
+        sampler = ShuffledPasses(distributed.share(range(count)), samples, seed)
         sampler.go_on(epoch, batches, self.batch_size)
         if getattr(module, "keeps_sequences", False):
             return DataLoader(torch.arange(count), batch_size=self.batch_size, sampler=sampler)  # type: ignore[arg-type]
         device = None if trainer is None else trainer.strategy.root_device
-        return calibration.clip_loader(
-            sequences, sampler, self.batch_size, self._given.num_workers, device
-        )
+        return clip_loader(sequences, sampler, self.batch_size, self._given.num_workers, device)
 
     def transfer_batch_to_device(
         self, batch: Any, device: torch.device, dataloader_idx: int

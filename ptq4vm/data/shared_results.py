@@ -1,7 +1,7 @@
 """What a datamodule has made, for itself and its views."""
 
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,9 @@ from ptq4vm.data.own_code import digest_code
 from ptq4vm.data.public import open_public_people
 from ptq4vm.data.sources import ClipSource, DataSettings, Progress
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
+from ptq4vm.data.videos import Videos
 from ptq4vm.data.workers import choose_workers
+from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import FlowEstimator, Teacher
 
@@ -83,6 +85,19 @@ class SharedResults:
         length = self.settings.seq_length
         return [fingerprint_sequences(source, self.places, length) for source in self.sources]
 
+    def content(self, progress: Progress | None) -> dict[str, Any]:
+        """Return the fingerprints of all frames in use, by purpose."""
+        hashes: dict[str, Any] = {"evaluation": self.evaluation_content, "format": FORMAT_VERSION}
+        if self.settings.has_people:
+            if self.scenes is None:
+                self.scenes = scored.draw_held_out_scenes(
+                    self.settings, self.evaluation_source, progress
+                )
+            hashes["held_out"] = self.held_out_content
+        if self.sources:
+            hashes["calibration"] = self.calibration_content
+        return hashes
+
     def calibration_key(self) -> dict[str, Any]:
         """Return all that determines the drawn sequences: frames by content, not by folder."""
         key = {**self.settings.calibration(), "content": self.calibration_content}
@@ -114,3 +129,33 @@ class SharedResults:
             progress=progress,
             files=self.files,
         )
+
+    def add_references(
+        self, teacher: Teacher, flow: FlowEstimator, cache: Path, progress: Progress | None
+    ) -> None:
+        """Build the float network's mattes of the evaluation clips and of held-out people."""
+        chunks = self.chunks()
+        distributed.first_alone(chunks.source.prepare)
+        content = self.content(progress)
+        key = {"teacher": teacher.key, "clips": content["evaluation"], "chunks": chunks.chunks}
+        if isinstance(chunks.source, Videos) and chunks.source.kept_size is not None:
+            key["size"] = chunks.source.kept_size
+        name = short_hash(key | {"format": FORMAT_VERSION} | self.settings.framing_key())
+        folder = cache / "references" / teacher.cache_folder / name
+        distributed.together(lambda: chunks.add_mattes(teacher, folder, self.files, progress))
+        if isinstance(chunks.source, Videos):  # without true alpha
+            chunks.require_people()
+        self.evaluation_set = chunks
+        if self.scenes is not None:
+            build_held_out = partial(
+                scored.build_held_out,
+                self.scenes,
+                self.settings,
+                content=content["held_out"],
+                teacher=teacher,
+                flow=flow,
+                folder=cache / "held_out",
+                progress=progress,
+                files=self.files,
+            )
+            self.held_out = distributed.together(build_held_out)

@@ -45,10 +45,12 @@ _CAME_FROM = {
     "pipeline.fit_recipe": "settings.fit_recipe",
     "cli.fit_summary": "cli.fit:saved_checkpoints",
     "cli.runs": "cli.adapt",
-    "data.builtin": "data.builtin:spread_colours=spread_colors",
-    "data.calibration": (
-        "data.calibration:in_floats=to_float32 data.loading:ShuffledPasses,collate_calibration"
+    "data.batches": (
+        "data.calibration:ShuffledPasses,clip_loader,collate_calibration "
+        "data.loading:ShuffledPasses,collate_calibration"
     ),
+    "data.builtin": "data.builtin:spread_colours=spread_colors",
+    "data.calibration": "data.calibration:in_floats=to_float32",
     "data.composites": (
         "data.background_clips data.backgrounds data.cutouts "
         "data.backgrounds:Backgrounds=BackgroundClips data.datasets:FOREGROUND_LAYOUT"
