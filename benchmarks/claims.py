@@ -25,6 +25,7 @@ import cv2
 from common import CORES, make_parser, markdown, publish, quantize
 from results import score_others
 
+from ptq4vm.data.sources import HELD_OUT_FOLDER
 from ptq4vm.recipes import read_recipe, recipes_folder
 from ptq4vm.reporting.paired import paired_change
 from ptq4vm.reporting.row_files import values_by_frame
@@ -66,7 +67,7 @@ def main() -> None:
     parser.add_argument("--studies", nargs="+", choices=SEEDS, default=SEEDS, help="to run")
     parser.add_argument("--output", type=Path, default=Path("runs/claims"), help="folder of runs")
     args = parser.parse_args()
-    args.others = args.others or args.root / "held_out"
+    args.others = args.others or args.root / HELD_OUT_FOLDER
     if "motion" in args.studies:
         speed_up(args.root / (args.videos or "people"), args.output / "hasty")
     for study in args.studies:
@@ -97,7 +98,6 @@ def speed_up(videos: Path, folder: Path) -> None:
 def configuration(study: str, seed: int, args: Namespace) -> dict[str, Any]:
     """Return the configuration of a study's run."""
     config = read_recipe(COMPARE / ("ablation.yaml" if study == "motion" else f"{study}.yaml"))
-    config["trainer"] = {"devices": 1}  # more would share the steps of an epoch
     data = config["data"]
     data |= {"root": str(args.root), "seed": seed}
     data["source"]["init_args"]["videos"] = args.videos

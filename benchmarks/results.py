@@ -6,8 +6,8 @@ Several seeds give a mean and a range.
 
 Methods: known ones and a recipe's own calibrate on the same frames, with the same few steps a block
 and the recipe's bits and grids; all else is as published. At 8 bits, other tools quantize too.
-Recipes: each at its full length, for one seed; the table has all seeds that have run, and with
-`--others` also the distances on a folder of videos, of people unlike those of the data.
+Recipes: each at its full length; the table has all seeds that have run, and with `--others` also
+the distances on another folder of videos.
 
 A killed benchmark continues with the same command. Each run's log is beside its folder.
 
@@ -20,6 +20,7 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
+from functools import partial
 from pathlib import Path
 from statistics import fmean, geometric_mean
 from typing import Any
@@ -30,6 +31,7 @@ from common import CORES, make_parser, markdown, publish, quantize
 from ptq4vm import load_model
 from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.evaluate_job import open_clips
+from ptq4vm.data.sources import HELD_OUT_FOLDER
 from ptq4vm.digests import short_hash
 from ptq4vm.flow import create_flow
 from ptq4vm.phases.scoring import MattingModule, NoisyFrames
@@ -38,15 +40,16 @@ from ptq4vm.reporting.results import read_rows
 from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 
-RECIPES = ("quick", "w8a8", "w8a8_onnxruntime", "w4a8", "w4a4_mixed", "w4a4")
+RECIPES = {"quick": 3, "w8a8": 1, "w8a8_onnxruntime": 1, "w4a8": 1, "w4a4_mixed": 1, "w4a4": 3}
+"""Number of seeds by recipe."""
 WIDTHS = ("w8a8", "w4a8")
 """Recipes whose bits and grids the methods share; each has a table."""
-STEPS, SEQUENCES = 50, 16
-"""Of the methods: steps a block, and calibration sequences."""
+STEPS, SEQUENCES, SEEDS = 50, 16, 3
+"""Of the methods: steps a block, calibration sequences, and seeds."""
 SCORED = 8
 """Scored frames of each video."""
 HELD_OUT = ["book", "learn", "school", "walk", "hungry", "want", "china", "curtains", "drive"]
-"""Name patterns of the held-out clips: two of the five signers, three of the ten backgrounds."""
+"""Held-out clips of a root without the folder held_out: two signers, and three backgrounds."""
 QDROP: dict[str, Any] = {
     "granularity": "block", "learn_rounding": True, "rounding": "adaround", "rounding_lr": 5e-2,
     "rounding_weight": 0.01, "warmup": 0.2, "learn_scales": True, "scale_lr": 1e-3,
@@ -91,10 +94,10 @@ def main() -> None:
     parser.add_argument("--videos", help="folder of the videos below the root, if it holds several")
     parser.add_argument("--others", type=Path, help="folder of videos of other people, for recipes")
     parser.add_argument(
-        "--held_out", nargs="+", default=HELD_OUT, help="name patterns of the held-out clips"
+        "--held_out", nargs="+", help="name patterns of clips to score in place of ROOT/held_out"
     )
-    parser.add_argument("--seed", type=int, default=0, help="seed of the sequences and their order")
-    parser.add_argument("--seeds", type=int, default=3, help="number of seeds of the methods")
+    parser.add_argument("--seed", type=int, default=0, help="first seed of the sequences and order")
+    parser.add_argument("--seeds", type=int, help="number of seeds; by default 3, or 1 by recipe")
     parser.add_argument(
         "--scale",
         type=Fraction,
@@ -115,7 +118,7 @@ def main() -> None:
 
 def compare_methods(args: Namespace) -> dict[str, str]:
     """Run the methods for each width and seed, one process a core; return the tables by width."""
-    seeds = range(args.seed, args.seed + args.seeds)
+    seeds = range(args.seed, args.seed + (args.seeds or SEEDS))
     with ThreadPoolExecutor(CORES) as pool:
         runs = {
             width: [pool.submit(run_methods, width, seed, args) for seed in seeds]
@@ -156,9 +159,14 @@ def run_tools(data: dict[str, Any], output: Path) -> dict[str, Path]:
 
 
 def compare_recipes(args: Namespace) -> str:
-    """Run the recipes one after the other; return the table of all that have run."""
+    """Run the recipes, one process a core; return the table of all that have run."""
+    configs = {}
     for recipe in args.recipes:
-        quantize(configuration(recipe, args), args.output / f"{recipe}-{args.seed}")
+        count = args.seeds or RECIPES.get(recipe, 1)
+        for seed in range(args.seed, args.seed + count):
+            configs[args.output / f"{recipe}-{seed}"] = configuration(recipe, args, seed=seed)
+    with ThreadPoolExecutor(CORES) as pool:
+        list(pool.map(partial(quantize, jobs=CORES), configs.values(), configs))
     rows = {
         path.parent: own_row(configuration(recipe, args), path.parent)
         for recipe in dict.fromkeys([*RECIPES, *args.recipes])
@@ -211,8 +219,13 @@ def score_others(
 def configuration(recipe: str, args: Namespace, **data: Any) -> dict[str, Any]:
     """Return a recipe's configuration for the data of the command line, with changes of its own."""
     config = read_recipe(find_recipe(recipe))
-    scored = {"held_out": args.held_out, "score_held_out": True, "eval_frames": SCORED}
-    config["data"] |= {"root": str(args.root), "seed": args.seed, **scored, **data}
+    # Checkpoints are scored; more devices would share the steps of an epoch.
+    config |= {"export": False, "trainer": {"devices": 1}}
+    config["data"] |= {"root": str(args.root), "eval_frames": SCORED, **data}
+    if (args.root / HELD_OUT_FOLDER).is_dir() and not args.held_out:
+        config["data"]["evaluation"] = HELD_OUT_FOLDER
+    else:
+        config["data"] |= {"held_out": args.held_out or HELD_OUT, "score_held_out": True}
     if args.videos:
         config["data"]["source"]["init_args"]["videos"] = args.videos
     if args.scale < 1:

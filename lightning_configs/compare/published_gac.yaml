@@ -8,6 +8,8 @@ rows:
   ofa: {title: QDrop + GAC + OFA, start: qdrop, method: gac_ofa}
 block_steps: 100
 gac_epochs: 11  # of 80 steps
+trainer:
+  devices: 1  # more would share these steps
 data:
   num_sequences: 80
   seq_length: 2

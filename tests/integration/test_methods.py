@@ -91,7 +91,7 @@ def runs(monkeypatch):
 
 def test_recipes_replace_the_table_of_the_document(script, document, tmp_path, runs):
     text = document("results.md", "recipes")
-    line = f"--root data --methods --output {tmp_path}/runs --recipes"
+    line = f"--root data --methods --seeds 1 --output {tmp_path}/runs --recipes"
     for more in ("w8a8 w4a4 --seed 2", "w4a4 --seed 3"):
         script("results", f"{line} {more}").main()
     assert [config["data"]["seed"] for config in runs] == [2, 2, 3]
@@ -108,6 +108,17 @@ def test_recipes_replace_the_table_of_the_document(script, document, tmp_path, r
     script("results", f"{line} w4a4 --seed 2 --scale 1/50").main()
     assert (runs[-1]["scale"], runs[-1]["data"]["num_sequences"]) == ("1/50", 8)
     assert text.read_text() == published, "a trial is only printed"
+
+
+def test_recipes_are_scored_on_the_folder_held_out(script, document, tmp_path, runs):
+    document("results.md", "recipes")
+    (tmp_path / "held_out").mkdir()
+    line = f"--root {tmp_path} --methods --recipes w4a4 --seed 1 --output {tmp_path}/runs"
+    script("results", line).main()
+    assert sorted(config["data"]["seed"] for config in runs) == [1, 2, 3]
+    for config in runs:
+        assert config["data"]["evaluation"] == "held_out"
+        assert "held_out" not in config["data"], "all other clips are calibrated on"
 
 
 def test_methods_are_compared_on_equal_terms(script, document, tmp_path, runs):
