@@ -215,3 +215,14 @@ def test_compared_frames_are_of_one_size_and_spread_over_all_calls(monkeypatch):
         inputs.add(torch.full((1 + call % 3, 2, 4, 4), float(call)))
     inputs.add(torch.zeros(1, 2, 2, 4))
     assert [int(frame.max()) for frame in inputs.frames] == [0, 4, 8, 12]
+
+
+@torch.no_grad()
+def test_a_layer_that_is_scaled_twice_computes_the_same():
+    layer, x = make_layer(), make_input(torch.ones(6))
+    with disable_quantization([layer]):
+        target = layer(x)
+        for factor in (0.5, 4.0):
+            scale = torch.full_like(layer.input_scale, factor)
+            set_input_scales([layer], [(scale, scale / 8)])
+            torch.testing.assert_close(layer(x), target)

@@ -308,3 +308,18 @@ def test_a_setting_without_effect_gives_a_warning(settings, setting):
 def test_settings_that_belong_together_give_none(settings, recwarn):
     ReconstructionSettings(**settings)
     assert not recwarn.list
+
+
+@pytest.mark.parametrize("learn_scales", [False, True])
+def test_scales_are_learned_only_if_asked(learn_scales):
+    layer, _ = quantized_block("head")
+    prepare_layers([layer], ReconstructionSettings(learn_scales=learn_scales))
+    learned = {quantizer.log_scale.requires_grad for quantizer in layer.activation_quantizers}
+    assert learned == {learn_scales}
+
+
+def test_the_loss_of_a_linear_layer_sums_over_its_features():
+    torch.manual_seed(0)
+    layer, original, x = torch.nn.Linear(3, 5), torch.nn.Linear(3, 5), torch.rand(2, 7, 3)
+    loss = layerwise_loss([layer], [original], lambda: layer(x), lambda: original(x))
+    torch.testing.assert_close(loss, (layer(x) - original(x)).square().sum(-1).mean())

@@ -134,3 +134,12 @@ def test_processes_send_only_the_samples_that_are_used(granularity):
         thinned.calculate_qparams(), merged.calculate_qparams(), strict=True
     ):
         assert torch.equal(value, expected)
+
+
+@pytest.mark.parametrize(("enabled", "drop_prob"), [(True, 0.0), (True, 0.5), (False, 0.0)])
+def test_a_quantizer_knows_whether_its_outputs_are_on_the_grid(enabled, drop_prob):
+    quantizer = LearnedScaleFakeQuantize(QuantSpec(4, "affine"))
+    quantizer.set_qparams(torch.ones(1), torch.zeros(1))
+    quantizer.enabled, quantizer.drop_prob = enabled, drop_prob
+    outputs = quantizer(torch.full((1, 2, 8, 8), 2.25))
+    assert quantizer.on_grid == torch.equal(outputs, outputs.round())
