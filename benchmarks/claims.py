@@ -14,15 +14,13 @@ DATA is the folder of `ptq4vm data`.
 
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from itertools import islice
 from pathlib import Path
 from statistics import fmean, geometric_mean
 from typing import Any
 
 import cv2
-from common import CORES, make_parser, markdown, publish, quantize
+from common import make_parser, markdown, publish, quantize_all
 from results import score_others
 
 from ptq4vm.data.sources import HELD_OUT_FOLDER
@@ -73,8 +71,7 @@ def main() -> None:
     for study in args.studies:
         numbers = args.seeds or range(SEEDS[study])
         configs = {args.output / f"{study}-{n}": configuration(study, n, args) for n in numbers}
-        with ThreadPoolExecutor(CORES) as pool:
-            runs = list(pool.map(partial(quantize, jobs=CORES), configs.values(), configs))
+        runs = quantize_all(configs)
         seeds = [score(run, configs[run], args) for run in runs]
         if len(seeds) > 1:  # an interval needs two
             rows = next(iter(configs.values()))["rows"]
@@ -98,6 +95,7 @@ def speed_up(videos: Path, folder: Path) -> None:
 def configuration(study: str, seed: int, args: Namespace) -> dict[str, Any]:
     """Return the configuration of a study's run."""
     config = read_recipe(COMPARE / ("ablation.yaml" if study == "motion" else f"{study}.yaml"))
+    config["trainer"] = {"devices": 1}  # more would share the steps of an epoch
     data = config["data"]
     data |= {"root": str(args.root), "seed": seed}
     data["source"]["init_args"]["videos"] = args.videos

@@ -4,7 +4,9 @@ import os
 import subprocess
 import sys
 from argparse import ArgumentParser, RawDescriptionHelpFormatter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
@@ -64,6 +66,12 @@ def quantize(
         *_, last = log.read_text().strip().splitlines() or [""]
         raise SystemExit(f"{output} failed with status {done.returncode}; see {log}: {last}")
     return output
+
+
+def quantize_all(configs: Mapping[Path, dict[str, Any]]) -> list[Path]:
+    """Run configurations, given by their runs' folders, one on each core; return the folders."""
+    with ThreadPoolExecutor(CORES) as pool:
+        return list(pool.map(partial(quantize, jobs=CORES), configs.values(), configs))
 
 
 def to_and_fro(frames: Sequence[Frame], count: int) -> list[Frame]:

@@ -20,13 +20,12 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
-from functools import partial
 from pathlib import Path
 from statistics import fmean, geometric_mean
 from typing import Any
 
 import lightning.pytorch as L
-from common import CORES, make_parser, markdown, publish, quantize
+from common import CORES, make_parser, markdown, publish, quantize, quantize_all
 
 from ptq4vm import load_model
 from ptq4vm.calibration import make_teacher
@@ -165,8 +164,7 @@ def compare_recipes(args: Namespace) -> str:
         count = args.seeds or RECIPES.get(recipe, 1)
         for seed in range(args.seed, args.seed + count):
             configs[args.output / f"{recipe}-{seed}"] = configuration(recipe, args, seed=seed)
-    with ThreadPoolExecutor(CORES) as pool:
-        list(pool.map(partial(quantize, jobs=CORES), configs.values(), configs))
+    quantize_all(configs)
     rows = {
         path.parent: own_row(configuration(recipe, args), path.parent)
         for recipe in dict.fromkeys([*RECIPES, *args.recipes])

@@ -43,7 +43,7 @@ def test_rows_are_compared_within_each_seed(script, document, tmp_path, monkeypa
             write_scores(tmp_path / "others" / f"{output.name}-{name}", error)
         return output
 
-    monkeypatch.setattr(claims, "quantize", quantize)
+    monkeypatch.setattr("common.quantize", quantize)
     monkeypatch.setattr(claims, "score_others", lambda *_: tmp_path / "others")
     text = document("results.md", "ablation")
     claims.main()
