@@ -108,6 +108,18 @@ def test_channels_alike_are_left_alone():
     assert choose_input_scales([layer], lambda: layer(x)) == [None]
 
 
+def test_a_wide_layer_is_judged_by_evenly_spread_outputs(monkeypatch):
+    monkeypatch.setattr(input_scales, "_OUTPUTS", 6)
+    wide, narrow, x = make_layer(4, outputs=12), make_layer(4, outputs=6), make_input()
+    with torch.no_grad():
+        narrow.weight[:, :2] *= 0.01
+        wide.weight[::2] = narrow.weight
+        wide.weight[1::2, 2:] = 0.0  # these outputs would gain nothing from scales
+    expected = choose_input_scales([narrow], lambda: narrow(x))
+    assert expected != [None]
+    torch.testing.assert_close(choose_input_scales([wide], lambda: wide(x)), expected)
+
+
 def test_a_layer_that_is_called_for_maps_of_two_sizes():
     layer, x = make_layer(), make_input()
 

@@ -11,6 +11,7 @@ import pytest
 import tiny
 import torch
 from jobs import QUIET, make_data
+from lightning.pytorch.callbacks import LambdaCallback
 from networks import calibrated
 from torch import nn
 from torch.nn import functional as F
@@ -202,6 +203,11 @@ def muon_direction(gradient):
     return (left * values @ right * max(matrix.shape) ** 0.5).view(gradient.shape)
 
 
+def is_crop_of(crop, frames):
+    squares = frames.unfold(2, 16, 16).unfold(3, 16, 16).flatten(2, 3).unbind(2)
+    return any(torch.allclose(crop, square, atol=1e-3) for square in squares)
+
+
 @pytest.mark.usefixtures("official_weights")
 def test_a_fit_of_the_slim_decoder_equals_a_plain_loop(cache, tmp_path, monkeypatch):
     weights = {"mse_weight": 3, "coherence_weight": 0.7, "fgr_weight": 0.4, "margin_weight": 0.3}
@@ -217,8 +223,13 @@ def test_a_fit_of_the_slim_decoder_equals_a_plain_loop(cache, tmp_path, monkeypa
     monkeypatch.setattr(slimming, "decode", watched)
     monkeypatch.setattr("ptq4vm.phases.slim._MEASURED_CROPS", 4)
     data = make_data(cache, seq_length=3, batch_size=2, steps_per_epoch=STEPS // 2)
-    L.Trainer(**QUIET, max_epochs=2, default_root_dir=tmp_path).fit(phase, data)
+    batches = []
+    watcher = LambdaCallback(on_train_batch_start=lambda _, __, batch, ___: batches.append(batch))
+    L.Trainer(**QUIET, max_epochs=2, default_root_dir=tmp_path, callbacks=watcher).fit(phase, data)
     assert {0} < {settle for _, settle in draws} <= set(range(7))
+    for batch, (crops, _) in zip(batches, draws, strict=True):
+        for number, crop in zip(batch.tolist(), crops["src"], strict=True):
+            assert is_crop_of(crop, data.calibration_set[number].src)
 
     network, teacher = first[0], phase.teacher
     start, parameters = copy_learned(network), learned(network)

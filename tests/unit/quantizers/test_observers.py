@@ -35,6 +35,13 @@ def test_mse_range_is_no_worse_than_brute_force_in_numpy(grid):
     assert error(low, high) <= 1.05 * lowest_error
 
 
+@pytest.mark.parametrize("bits", [3, 4, 8])
+def test_mse_range_clips_nothing_of_values_that_lie_on_a_grid(bits):
+    values = torch.arange(2.0**bits)[None] - 3
+    low, high = find_range(values, QuantSpec(bits, "affine"))
+    assert (low.item(), high.item()) == (-3, 2**bits - 4)
+
+
 def test_percentile_range_leaves_outliers_out():
     values = torch.cat([torch.linspace(-1, 1, 10000), torch.tensor([50.0])])[None]
     _, high = find_range(values, QuantSpec(8, "affine", range_method="percentile"))
