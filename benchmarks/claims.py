@@ -56,7 +56,7 @@ Scores = list[float]
 
 
 def main() -> None:
-    """Run the studies, one seed on each core, and write their tables."""
+    """Run the studies, their seeds side by side, and write their tables."""
     parser = make_parser(__doc__)
     parser.add_argument("--root", type=Path, required=True, help="data, with true alpha to score")
     parser.add_argument("--videos", help="folder of the videos below the root; by default all")

@@ -15,11 +15,14 @@ import yaml
 from rich.console import Console
 
 from ptq4vm.files import atomic_write
+from ptq4vm.machine import available_cores, available_memory
 from ptq4vm.video.frames import Frame
 
 DOCUMENTS = Path(__file__).parents[1] / "docs"
 CONSOLE = Console(highlight=False)
-CORES = os.cpu_count() or 1
+CORES = available_cores()
+RUN_BYTES = 8 * 10**9
+"""Memory that is set aside for a run of `quantize`."""
 QUANTIZE = ("-m", "ptq4vm.cli", "quantize")
 
 
@@ -68,9 +71,15 @@ def quantize(
     return output
 
 
+def runs_at_a_time() -> int:
+    """Return the number of runs that get a core each, and enough memory."""
+    free = available_memory() or 0
+    return max(1, min(CORES, free // RUN_BYTES))
+
+
 def quantize_all(configs: Mapping[Path, dict[str, Any]]) -> list[Path]:
-    """Run configurations, given by their runs' folders, one on each core; return the folders."""
-    with ThreadPoolExecutor(CORES) as pool:
+    """Run configurations, given by their runs' folders, side by side; return the folders."""
+    with ThreadPoolExecutor(runs_at_a_time()) as pool:
         return list(pool.map(partial(quantize, jobs=CORES), configs.values(), configs))
 
 

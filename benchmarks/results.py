@@ -25,7 +25,7 @@ from statistics import fmean, geometric_mean
 from typing import Any
 
 import lightning.pytorch as L
-from common import CORES, make_parser, markdown, publish, quantize, quantize_all
+from common import CORES, make_parser, markdown, publish, quantize, quantize_all, runs_at_a_time
 
 from ptq4vm import load_model
 from ptq4vm.calibration import make_teacher
@@ -116,9 +116,9 @@ def main() -> None:
 
 
 def compare_methods(args: Namespace) -> dict[str, str]:
-    """Run the methods for each width and seed, one process a core; return the tables by width."""
+    """Run the methods for each width and seed, side by side; return the tables by width."""
     seeds = range(args.seed, args.seed + (args.seeds or SEEDS))
-    with ThreadPoolExecutor(CORES) as pool:
+    with ThreadPoolExecutor(runs_at_a_time()) as pool:
         runs = {
             width: [pool.submit(run_methods, width, seed, args) for seed in seeds]
             for width in args.methods
@@ -158,7 +158,7 @@ def run_tools(data: dict[str, Any], output: Path) -> dict[str, Path]:
 
 
 def compare_recipes(args: Namespace) -> str:
-    """Run the recipes, one process a core; return the table of all that have run."""
+    """Run the recipes side by side; return the table of all that have run."""
     configs = {}
     for recipe in args.recipes:
         count = args.seeds or RECIPES.get(recipe, 1)

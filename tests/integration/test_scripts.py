@@ -10,6 +10,7 @@ import pytest
 import tiny
 import torch
 
+from ptq4vm.deploy import export_onnx
 from ptq4vm.deploy.backends import to_float16, to_tensor
 from ptq4vm.models import create_model
 from ptq4vm.video import open_frames, open_writer
@@ -111,6 +112,23 @@ def test_calibration_is_timed_on_little_and_much_footage(script, document, monke
     monkeypatch.setattr(clips, "FOOTAGE", {"two films": (2, 3, (32, 48))})
     speed.main()
     assert "| two films | 48×32 | 600 | 3.0 |" in text.read_text()
+
+
+def test_the_memory_of_a_worker_stands_in_the_document(script, document, tmp_path, monkeypatch):
+    text = document("service.md", "memory")
+    model = export_onnx(create_model("tiny"), 48, 64, tmp_path / "tiny.onnx")
+    benchmark = script("service_memory", str(model))
+    monkeypatch.setattr(benchmark, "SIZES", [(48, 64)])
+    benchmark.main()
+    assert re.search(r"\| 64×48 \| 0\.[1-9] \| 0\.[1-9] \|", text.read_text())
+
+
+@pytest.mark.parametrize(("free", "runs"), [(None, 1), (10**9, 1), (30 * 10**9, 3), (10**12, 16)])
+def test_runs_side_by_side_fit_into_memory(free, runs, script, monkeypatch):
+    common = script("common")
+    monkeypatch.setattr(common, "CORES", 16)
+    monkeypatch.setattr(common, "available_memory", lambda: free)
+    assert common.runs_at_a_time() == runs
 
 
 def test_both_phases_are_timed_and_compared(script, tmp_path, capsys):
