@@ -150,7 +150,11 @@ def make_graphs(
 
     installed = [name for name in OURS if find_spec(name)]
     floats = {name: write(network, name, "both", "float") for name in installed}
-    models = {f"{TARGETS[name].title} float": str(graph) for name, graph in floats.items()}
+    # A float ONNX file without a named runtime would run in that of the first quantized model.
+    models = {
+        f"{TARGETS[name].title} float": str(graph) if name == "executorch" else f"{graph}@{name}"
+        for name, graph in floats.items()
+    }
     for name in installed:
         quantized = ranged(network, src, name)
         for outputs, way in WAYS.items():

@@ -34,6 +34,9 @@ def test_all_are_timed_and_stand_in_the_document(script, document, tmp_path, mon
     names.append("OpenVINO W8A8, ours, alpha alone")
     assert all(f"| {name} |" in text.read_text() for name in names)
     rows = json.loads((tmp_path / "bench" / "64x96" / "speed.json").read_text())["rows"]
+    runtimes = {row["model"]: row["runtime"] for row in rows}
+    assert runtimes["OpenVINO float"] == "openvino"
+    assert runtimes["ONNX Runtime float"] == "onnxruntime"
     layers = {row["model"]: row["layers"] for row in rows}
     assert (layers["PyTorch float"], layers["ONNX Runtime float"]) == ("", "4 float32")
     assert re.fullmatch(r"4 int8( \(VNNI\)| \(AVX2\))?", layers["OpenVINO W8A8, ours"])
