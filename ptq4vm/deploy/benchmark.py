@@ -240,15 +240,15 @@ class _Worker:
 def _worker(plan: _Plan) -> Iterator[_Worker]:
     """Run a network in a process of its own.
 
-    A PyTorch network runs in a fork, which knows the networks that the caller registered. CUDA, the
-    threads of runtimes and macOS wouldn't survive a fork: these get a fresh process, or a thread if
-    there are networks of the caller. On Windows, which has no peak of memory to measure either, all
-    run in threads.
+    The process is a fresh one where possible: a fork reuses memory that its parent has freed, which
+    hides a part of its peak. But only a fork knows the networks that the caller registered. CUDA,
+    the threads of runtimes and macOS wouldn't survive a fork: on a GPU or a Mac, the caller's
+    networks run in threads. On Windows, which has no peak of memory to measure either, all do.
     """
     ours, theirs = multiprocessing.Pipe()
     on_cpu = plan.device == "cpu" and not torch.cuda.is_initialized()
-    forks = sys.platform == "linux" and on_cpu and not plan.is_exported
     is_known = plan.is_exported or not callers_models()
+    forks = sys.platform == "linux" and on_cpu and not is_known
     if sys.platform == "win32" or not (forks or is_known):
         threading.Thread(target=_serve, args=(theirs, plan), daemon=True).start()
         with ours:

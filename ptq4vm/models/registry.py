@@ -62,9 +62,12 @@ def list_models() -> tuple[str, ...]:
 
 def callers_models() -> tuple[str, ...]:
     """Return the names that the caller registered, which another interpreter doesn't know."""
-    return tuple(
-        name for name in list_models() if not _FACTORIES[name].__module__.startswith("ptq4vm.")
-    )
+    return tuple(name for name in list_models() if not _is_built_in(name))
+
+
+def _is_built_in(name: str) -> bool:
+    factory = _FACTORIES[name]
+    return factory.__module__.startswith("ptq4vm.") and getattr(factory, "__name__", None) == name
 
 
 def has_copied_models() -> bool:

@@ -14,7 +14,8 @@ from tiny import TinyMatting
 
 from ptq4vm.deploy import ExportOptions, export_onnx, measure_speed
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models import create_model
+from ptq4vm.models import create_model, register_model, registry
+from ptq4vm.models.rvm import rvm_mobilenetv3
 from ptq4vm.reporting import speed_cells
 from ptq4vm.reporting.results import read_speeds
 
@@ -70,6 +71,25 @@ def test_networks_of_the_caller_are_measured(tmp_path):
         torch.set_num_threads(threads)
     assert [speed.runtime for speed in speeds] == ["openvino", "openvino", "torch"]
     assert all(speed.median_ms > 0 for speed in speeds)
+
+
+@pytest.fixture
+def _only_rvm(monkeypatch):
+    monkeypatch.setattr(registry, "_FACTORIES", {"rvm_mobilenetv3": rvm_mobilenetv3})
+
+
+@pytest.mark.usefixtures("_only_rvm")
+def test_the_memory_of_a_built_in_network_is_that_of_a_fresh_process(monkeypatch):
+    monkeypatch.setattr(os, "fork", None)
+    (speed,) = measure_speed(["rvm_mobilenetv3@pytorch"], 64, 96, rounds=1, threads=1)
+    assert speed.memory_mb > speed.size_mb
+
+
+@pytest.mark.usefixtures("_only_rvm")
+def test_a_built_in_network_is_measured_under_the_callers_name():
+    register_model("mine")(rvm_mobilenetv3)
+    (speed,) = measure_speed(["mine@pytorch"], 64, 96, rounds=1, threads=1)
+    assert speed.runtime == "torch"
 
 
 @pytest.mark.parametrize(("platform", "device"), [("darwin", "cpu"), ("linux", "cuda")])
