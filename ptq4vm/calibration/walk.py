@@ -135,7 +135,8 @@ class BlockWalk:
         if f"{side}/{block.outputs[0]}" in self.store:
             return  # the teacher's, when the block was learned
         count = self.counts[side]
-        with cached_weights(self.layers.get(name, ())):
+        layers = self.layers.get(name, ()) if side == "quantized" else ()
+        with cached_weights(layers):
             for start in range(0, count, self.batch_size):
                 sequences = slice(start, min(start + self.batch_size, count))
                 outputs = self.run(block, side, self.inputs(block, side, sequences), sequences)

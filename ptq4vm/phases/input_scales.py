@@ -1,5 +1,6 @@
 """Scales and shifts of input channels, chosen by the error of each layer's output."""
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -13,6 +14,7 @@ from ptq4vm.quantizers import (
     Observer,
     QuantizedConv2d,
     QuantizedLayer,
+    QuantSpec,
     WeightQuantizer,
     disable_quantization,
 )
@@ -149,55 +151,72 @@ def _choose(layer: QuantizedLayer, inputs: _ObservedInputs) -> InputScale | None
         """Return the float layer's output, which is the same for all scales."""
         return layer.multiply(x - shift, weight, bias=None)
 
-    def measure_error(input_scale: InputScale) -> float:
-        """Return the squared error of the layer's output."""
-        output = _quantized_output(layer, x, weight, input_scale)
-        return float(F.mse_loss(output, float_output(input_scale.shift)))
+    @cache
+    def reach(shift: Tensor) -> Tensor:
+        return _relative_reach(low, high, shift)
+
+    def scale_by_reach(shift: Tensor, exponent: float) -> InputScale:
+        return InputScale(reach(shift).pow(exponent).clamp(min=_LEAST_SCALE), shift)
+
+    def measure_errors(candidates: list[InputScale]) -> list[float]:
+        """Return the squared error of the layer's output for each candidate."""
+        weights = [weight * layer.for_weight(candidate.scale) for candidate in candidates]
+        weights = _round_weights(weights, layer.weight_quantizer.spec)
+        errors = []
+        for candidate, rounded_weight in zip(candidates, weights, strict=True):
+            rounded_x = _round_input(x, candidate, layer.activation_spec)
+            output = layer.multiply(rounded_x, rounded_weight, bias=None)
+            errors.append(float(F.mse_loss(output, float_output(candidate.shift))))
+        return errors
 
     # Each output of a depthwise convolution has a weight scale of its own, and loses nothing.
     exponents = (1.0,) if layer.weight.shape[1] == 1 else EXPONENTS
     # The shift first, at one exponent: all pairs take twice as long and choose nearly the same.
     first_exponent = exponents[len(exponents) // 2]
     no_shift = torch.zeros_like(low)
-    best = _scale_by_reach(low, high, no_shift, first_exponent)
-    least_error = measure_error(best)
+    shifts = [no_shift]
     # In runtimes, a shifted input must be padded before: that costs more time than 8 bits gain.
     if not (padded and layer.activation_spec.bits == 8):
         middle = (low + high) / 2
         mean = x.mean((0, 2, 3)).view_as(low)
-        for centre in (middle, mean):
-            shift = torch.where(inputs.zeros < _ZEROS, centre, 0.0)
-            shifted = _scale_by_reach(low, high, shift, first_exponent)
-            error = measure_error(shifted)
-            if error < _GAIN * least_error:
-                best, least_error = shifted, error
+        has_few_zeros = inputs.zeros < _ZEROS
+        shifts += [torch.where(has_few_zeros, centre, 0.0) for centre in (middle, mean)]
+    shifted = [scale_by_reach(shift, first_exponent) for shift in shifts]
+    best, least_error = shifted[0], math.inf
+    for candidate, error in zip(shifted, measure_errors(shifted), strict=True):
+        if error < _GAIN * least_error:
+            best, least_error = candidate, error
 
-    best_shift = best.shift
-    for exponent in exponents:
-        if exponent != first_exponent:
-            scaled = _scale_by_reach(low, high, best_shift, exponent)
-            error = measure_error(scaled)
-            if error < least_error:
-                best, least_error = scaled, error
-
+    other_exponents = [exponent for exponent in exponents if exponent != first_exponent]
+    scaled = [scale_by_reach(best.shift, exponent) for exponent in other_exponents]
     unchanged = InputScale(torch.ones_like(no_shift), no_shift)
-    return best if least_error < _GAIN * measure_error(unchanged) else None
+    errors = measure_errors([*scaled, unchanged])
+    unchanged_error = errors.pop()
+    for candidate, error in zip(scaled, errors, strict=True):
+        if error < least_error:
+            best, least_error = candidate, error
+    return best if least_error < _GAIN * unchanged_error else None
 
 
-def _scale_by_reach(low: Tensor, high: Tensor, shift: Tensor, exponent: float) -> InputScale:
-    """Return the scales rᵅ, where r is the largest magnitude of a channel after the shift."""
+def _relative_reach(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
+    """Return r, the largest magnitude of each channel after the shift, relative to the largest."""
     reach = torch.maximum(high - shift, shift - low)
     least_reach = float(reach.max()) * _LEAST_REACH
     reach = reach.clamp(min=max(least_reach, _ABOVE_ZERO))
-    scale = (reach / reach.max()).pow(exponent)
-    return InputScale(scale.clamp(min=_LEAST_SCALE), shift)
+    return reach / reach.max()
 
 
-def _quantized_output(
-    layer: QuantizedLayer, x: Tensor, weight: Tensor, input_scale: InputScale
-) -> Tensor:
-    """Return the layer's output for inputs that are shifted and scaled before quantization."""
-    spec = layer.activation_spec
+def _round_weights(weights: list[Tensor], spec: QuantSpec) -> list[Tensor]:
+    """Round weights of the same shape to nearest, each on its own grid."""
+    if spec.granularity != "per_channel" or spec.range_method != "mse":
+        return [WeightQuantizer(weight, spec)(weight) for weight in weights]
+    # This search treats each channel separately. One search for all weights saves kernel launches.
+    joined = torch.cat(weights)
+    return list(WeightQuantizer(joined, spec)(joined).chunk(len(weights)))
+
+
+def _round_input(x: Tensor, input_scale: InputScale, spec: QuantSpec) -> Tensor:
+    """Shift and scale an input, and round it to the grid that suits the result."""
     x = (x - input_scale.shift) / input_scale.scale
     observer = Observer(spec)
     observer.observe(x)
@@ -205,8 +224,4 @@ def _quantized_output(
     scale = scale.to(x.device)
     zero_point = zero_point.to(x.device)
     codes = quantize_tensor(x, scale, zero_point, spec.quant_min, spec.quant_max)
-    rounded_x = dequantize_tensor(codes, scale, zero_point)
-
-    weight = weight * layer.for_weight(input_scale.scale)
-    rounded_weight = WeightQuantizer(weight, layer.weight_quantizer.spec)(weight)
-    return layer.multiply(rounded_x, rounded_weight, bias=None)
+    return dequantize_tensor(codes, scale, zero_point)

@@ -88,19 +88,23 @@ def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) ->
     mattes are left out, and the narrower maps of a slim decoder. Without feature maps, as in a
     network of one block, the loss is 0.
     """
-    errors = []
+    frame = (2, 3, 4)
+    means, norms, distances, sizes = [], [], [], []
     for name, target in targets.items():
         if target.shape[2] > _MATTE_CHANNELS and values[name].shape == target.shape:
-            # E[x²] - E[x]², of all channels of a frame together. Flat maps would divide by 0.
-            variance = _energy(target) - target.mean((2, 3, 4)).square()
-            error = _energy(values[name] - target)
-            errors.append(error / variance.clamp(min=_LEAST_VARIANCE))
-    return torch.stack(errors).mean() if errors else targets["pha"].new_zeros(())
-
-
-def _energy(x: Tensor) -> Tensor:
-    """Compute the mean square of each frame, (B, T), without storing the squares."""
-    return torch.linalg.vector_norm(x, dim=(2, 3, 4)).square() / x[0, 0].numel()
+            means.append(target.mean(frame))
+            # A norm doesn't store the squares.
+            norms.append(torch.linalg.vector_norm(target, dim=frame))
+            distances.append(torch.linalg.vector_norm(values[name] - target, dim=frame))
+            sizes.append(target[0, 0].numel())
+    if not sizes:
+        return targets["pha"].new_zeros(())
+    # All maps at once, (maps, B, T), to save kernel launches.
+    size = torch.tensor(sizes).to(means[0], non_blocking=True).view(-1, 1, 1)
+    errors = torch.stack(distances).square() / size
+    # E[x²] - E[x]², of all channels of a frame together. Flat maps would divide by 0.
+    variances = torch.stack(norms).square() / size - torch.stack(means).square()
+    return (errors / variances.clamp(min=_LEAST_VARIANCE)).mean()
 
 
 def temporal_loss(pha: Tensor, previous: Tensor, flow: Tensor, visible: Tensor) -> Tensor:

@@ -7,7 +7,6 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.quantizers.fast import centred_codes, fake_quantize, random_mask
-from ptq4vm.quantizers.functional import clamp_ste, round_ste
 from ptq4vm.quantizers.observers import Observer
 from ptq4vm.settings.qconfig import QuantSpec
 
@@ -57,7 +56,11 @@ class LearnedScaleFakeQuantize(nn.Module):
     def zero_point(self) -> Tensor:
         """Zero point, same shape as ``scale``, an integer in [quant_min, quant_max]."""
         span = self.spec.quant_max - self.spec.quant_min
-        return clamp_ste(round_ste(self.offset * span), self.spec.quant_min, self.spec.quant_max)
+        zero_point = self.offset * span
+        # Hidden from autograd: a straight-through gradient that launches no kernels.
+        with torch.no_grad():
+            zero_point.round_().clamp_(self.spec.quant_min, self.spec.quant_max)
+        return zero_point
 
     @torch.no_grad()
     def set_qparams(self, scale: Tensor, zero_point: Tensor) -> None:

@@ -86,44 +86,57 @@ class _FakeQuantize(torch.autograd.Function):
         keep: Tensor | None,
     ) -> Tensor:
         x_hat = torch.empty_like(x)
-        for x_part, x_hat_part, keep_part in _parts(scale, x, x_hat, keep):
-            quantize_tensor(x_part, scale, zero_point, quant_min, quant_max, out=x_hat_part)
-            x_hat_part.sub_(zero_point).mul_(scale)
-            if keep_part is not None:
-                # Equals torch.where, since lerp is exact at weights 0 and 1.
-                torch.lerp(x_part, x_hat_part, keep_part.to(x_part.dtype), out=x_hat_part)
-        ctx.save_for_backward(x, scale, zero_point, x_hat, keep)
+        inside = None
+        if not x.is_cpu and keep is None and any(ctx.needs_input_grad):
+            # On a GPU, a stored mask takes fewer launches than computing the codes again.
+            code = (x / scale).round_().add_(zero_point)
+            torch.clamp(code, quant_min, quant_max, out=x_hat)
+            inside = x_hat == code
+            x_hat.sub_(zero_point).mul_(scale)
+        else:
+            for x_part, x_hat_part, keep_part in _parts(scale, x, x_hat, keep):
+                quantize_tensor(x_part, scale, zero_point, quant_min, quant_max, out=x_hat_part)
+                x_hat_part.sub_(zero_point).mul_(scale)
+                if keep_part is not None:
+                    # Equals torch.where, since lerp is exact at weights 0 and 1.
+                    torch.lerp(x_part, x_hat_part, keep_part.to(x_part.dtype), out=x_hat_part)
+        ctx.save_for_backward(x, scale, zero_point, x_hat, keep, inside)
         ctx.bounds = (quant_min, quant_max)
         return x_hat
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
-        x, scale, zero_point, x_hat, keep = ctx.saved_tensors
+        x, scale, zero_point, x_hat, keep, inside = ctx.saved_tensors
         quant_min, quant_max = ctx.bounds
         grad_x = torch.empty_like(x)
         error_sums, outside_sums = [], []
         parts = _parts(scale, x, x_hat, grad, grad_x, keep)
         for x_part, x_hat_part, grad_part, grad_x_part, keep_part in parts:
-            code = (x_part / scale).round_().add_(zero_point)
-            if keep_part is not None:
-                code.mul_(keep_part.to(code.dtype))  # code 0 is in range, so the gradient passes
-            # Equals grad where quant_min <= code <= quant_max, and zero elsewhere.
-            # Bounds half a step outside, since hardtanh blocks values that lie on its own.
-            torch.ops.aten.hardtanh_backward(
-                grad_part, code, quant_min - 0.5, quant_max + 0.5, grad_input=grad_x_part
-            )
+            # grad_x equals grad where quant_min <= code <= quant_max, and zero elsewhere.
+            code = None
+            if inside is not None:
+                torch.mul(grad_part, inside, out=grad_x_part)
+            else:
+                code = (x_part / scale).round_().add_(zero_point)
+                if keep_part is not None:
+                    code.mul_(keep_part.to(code.dtype))  # code 0 is in range: the gradient passes
+                # Bounds half a step outside, since hardtanh blocks values that lie on its own.
+                torch.ops.aten.hardtanh_backward(
+                    grad_part, code, quant_min - 0.5, quant_max + 0.5, grad_input=grad_x_part
+                )
             if ctx.needs_input_grad[1] or ctx.needs_input_grad[2]:
-                outside = torch.sub(grad_part, grad_x_part, out=code)
+                # Equals -grad outside the range, and zero inside.
+                outside = torch.sub(grad_x_part, grad_part, out=code)
                 # d x_hat / d scale, times scale: the rounding error inside the range, the clamped
                 # code outside.
-                error = (x_hat_part - x_part).mul_(grad_part).addcmul_(outside, x_part)
+                error = (x_hat_part - x_part).mul_(grad_part).addcmul_(outside, x_part, value=-1)
                 error_sums.append(_sum_like(error, scale))
                 outside_sums.append(_sum_like(outside, zero_point))
         if not error_sums:
             return grad_x, None, None, None, None, None
-        grad_scale = torch.stack(error_sums).sum(0) / scale
+        grad_scale = _total(error_sums) / scale
         # Inside the range d x_hat / d zero_point is 0: code and zero point move together.
-        grad_zero_point = -torch.stack(outside_sums).sum(0) * scale
+        grad_zero_point = _total(outside_sums) * scale
         return grad_x, grad_scale, grad_zero_point, None, None, None
 
 
@@ -202,8 +215,13 @@ def _parts(scale: Tensor, *tensors: Tensor | None) -> Iterable[tuple[Any, ...]]:
 
 def _sum_like(x: Tensor, like: Tensor) -> Tensor:
     if like.numel() == 1:
-        return x.sum().expand_as(like).clone()
+        return x.sum().view_as(like)
     return x.sum_to_size(like.shape)
+
+
+def _total(sums: list[Tensor]) -> Tensor:
+    """Add the sums of chunks; a GPU has a single chunk, and needs no kernel."""
+    return sums[0] if len(sums) == 1 else torch.stack(sums).sum(0)
 
 
 # ---- AdaRound's regularizer ----------------------------------------------------------------------

@@ -18,6 +18,8 @@ _SAMPLES_A_CALL, _SAMPLES_A_ROW = 4096, 64
 _SEARCH_SAMPLES, _SEARCH_SAMPLES_A_ROW = 32768, 2048
 _SEARCH_ROWS, _STEPS = 64, 40
 _SEARCHED_AT_ONCE = 2**16
+_SEARCHED_AT_ONCE_ON_GPU = 2**24
+"""64 MB. With pieces that fit the cache of a CPU, a GPU would wait for its kernel launches."""
 
 _LOUDEST_TO_QUIETEST = 64
 
@@ -170,6 +172,8 @@ def find_range(values: Tensor, spec: QuantSpec) -> tuple[Tensor, Tensor]:
     if spec.range_method != "mse":
         own_class, arguments = find_class(spec.range_method, RangeFinder)
         return own_class(**arguments).find_range(values, spec)  # type: ignore[no-any-return]
+    if not values.is_cpu:
+        return _search_mse(values, spec)
     lows, highs = [], []
     # A few rows at a time stay in the cache from one candidate to the next.
     for rows in values.split(_SEARCH_ROWS):
@@ -186,29 +190,36 @@ def _search_mse(values: Tensor, spec: QuantSpec) -> tuple[Tensor, Tensor]:
     # Some of the fractions, then those next to the best one; with few codes, the error of fractions
     # in between may rise and fall, and all are tried.
     stride = round(_STEPS**0.5) if spec.bits > 4 else 1
-    spread_offsets = torch.arange(0, _STEPS, stride, device=values.device)
-    nearby_offsets = torch.arange(1 - stride, stride, device=values.device)
+    nearby_offsets = torch.arange(1 - stride, stride, device=values.device)[:, None]
     # The best low depends on high, and the other way round: two rounds over both ends.
     ends = ["both"] if spec.grid == "symmetric" else ["high", "low", "high", "low"]
     for end in ends:
-        best = torch.zeros(1, len(low), dtype=torch.int64, device=values.device)
-        for offsets in (spread_offsets, nearby_offsets):
-            indices = (best + offsets[:, None]).clamp(0, _STEPS - 1)  # (candidates, rows)
-            lows = low.expand_as(indices) if end == "high" else low * fractions[indices]
-            highs = high.expand_as(indices) if end == "low" else high * fractions[indices]
-            # The widest of equally good ones.
-            choice = _range_errors(values, lows, highs, spec).argmin(0, keepdim=True)
-            best = indices.gather(0, choice)
-        low = lows.gather(0, choice)[0]
-        high = highs.gather(0, choice)[0]
+        lows, highs = _shrink(low, high, end, fractions[::stride, None])
+        # The widest of equally good ones.
+        best = _range_errors(values, lows, highs, spec).argmin(0, keepdim=True)
+        if stride > 1:
+            nearby = (best * stride + nearby_offsets).clamp(0, _STEPS - 1)
+            lows, highs = _shrink(low, high, end, fractions[nearby])
+            best = _range_errors(values, lows, highs, spec).argmin(0, keepdim=True)
+        low = lows.gather(0, best)[0]
+        high = highs.gather(0, best)[0]
     return low, high
+
+
+def _shrink(low: Tensor, high: Tensor, end: str, fractions: Tensor) -> tuple[Tensor, Tensor]:
+    """Return ranges with one end or both multiplied by the fractions, (candidates, rows) each."""
+    shape = (len(fractions), len(low))
+    lows = low.expand(shape) if end == "high" else low * fractions
+    highs = high.expand(shape) if end == "low" else high * fractions
+    return lows, highs
 
 
 def _range_errors(values: Tensor, lows: Tensor, highs: Tensor, spec: QuantSpec) -> Tensor:
     """Return the error of each row of values in its candidate ranges, (candidates, rows)."""
     scales, zero_points = choose_qparams(lows, highs, spec.quant_min, spec.quant_max, spec.grid)
-    # As many grids at a time as stay in the cache.
-    grids_at_once = max(1, _SEARCHED_AT_ONCE // values.numel())
+    # On a CPU, as many grids at a time as stay in the cache.
+    at_once = _SEARCHED_AT_ONCE if values.is_cpu else _SEARCHED_AT_ONCE_ON_GPU
+    grids_at_once = min(max(1, at_once // values.numel()), len(scales))
     # In place: new memory for every candidate takes three times as long.
     buffer = values.new_empty(grids_at_once, *values.shape)
     errors = []
@@ -219,4 +230,4 @@ def _range_errors(values: Tensor, lows: Tensor, highs: Tensor, spec: QuantSpec) 
         quantize_tensor(values, scale, zero_point, spec.quant_min, spec.quant_max, out=differences)
         differences.sub_(zero_point).mul_(scale).sub_(values)
         errors.append(torch.linalg.vector_norm(differences, dim=2))
-    return torch.cat(errors)
+    return errors[0] if len(errors) == 1 else torch.cat(errors)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import hardtanh
 
 from ptq4vm.quantizers.fast import rounding_regularizer
 from ptq4vm.quantizers.functional import (
@@ -15,7 +16,6 @@ from ptq4vm.quantizers.functional import (
     inverse_rectified_sigmoid,
     quantize_tensor,
     rectified_sigmoid,
-    round_ste,
 )
 from ptq4vm.quantizers.observers import find_range
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, fit_pairs, largest_pair
@@ -186,8 +186,11 @@ class LearnedCodes(Rounding):
 
     def codes(self, weight: Tensor, grid: WeightGrid) -> Tensor:  # noqa: D102
         # Bounded, or the codes would leave the neighbourhood of the float weight.
-        latent = self.home + (self.latent - self.home).clamp(-1.0, 1.0)
-        return round_ste(latent).clamp(grid.quant_min, grid.quant_max)
+        # hardtanh is a clamp whose backward pass is a single kernel.
+        codes = self.home + hardtanh(self.latent - self.home, -1.0, 1.0)
+        with torch.no_grad():  # the gradient passes straight through
+            codes.round_()
+        return hardtanh(codes, grid.quant_min, grid.quant_max)
 
 
 ROUNDINGS: dict[RoundingName, type[Rounding]] = {"adaround": AdaRound, "codes": LearnedCodes}

@@ -20,7 +20,8 @@ from ptq4vm.deploy.backends import PyTorchBackend, to_float16
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.registry import callers_models
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.quantizers import QConfig
+from ptq4vm.phases.input_scales import choose_input_scales
+from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantSpec
 from ptq4vm.settings.frames import auto_downsample_ratio
 
 NETWORKS = ("rvm_mobilenetv3", "rvm_resnet50", "modnet")
@@ -71,6 +72,21 @@ def test_a_frame_takes_few_kernels_and_waits(name):
     assert work.waits <= 3  # for foreground and alpha, and whether they are finite
 
 
+@pytest.mark.parametrize(("bits", "grid", "most"), [(4, "affine", 460), (8, "symmetric", 360)])
+def test_a_large_layer_gets_the_input_scales_of_a_cpu_in_few_kernels(bits, grid, most):
+    torch.manual_seed(0)
+    weight_spec = QuantSpec(bits, grid, "per_channel")
+    layer = QuantizedConv2d(torch.nn.Conv2d(256, 96, 1), weight_spec, QuantSpec(4))
+    x = torch.randn(1, 256, 4, 4) * torch.randn(256, 1, 1).exp()
+    (expected,) = choose_input_scales([layer], lambda: layer(x))
+    with pretend_gpus():
+        layer.to("cuda")
+        with gpu_work() as work:
+            (chosen,) = choose_input_scales([layer], lambda: layer(x.to("cuda")))
+        assert torch.equal(chosen.scale.cpu(), expected.scale)
+    assert 0.8 * most < work.launches < most
+
+
 class SecondSteps(L.Callback):
     """Callback that counts the work of the second step of each epoch."""
 
@@ -106,7 +122,7 @@ def test_a_step_takes_few_kernels_and_waits(tmp_path):
         phase = GACModule(path, network, window=2, weight_lr=1e-3, feature_weight=1.0, average=0.98)
         L.Trainer(max_epochs=1, callbacks=[whole], **trainer).fit(phase, data)
     kernels = [work.launches for work in blocks.works + whole.works]
-    bounds = (140, 540, 190, 700)  # of the three blocks, and of the whole network
+    bounds = (115, 450, 160, 570)  # of the three blocks, and of the whole network
     assert all(0.6 * most < count < most for count, most in zip(kernels, bounds, strict=True))
     assert [work.waits for work in blocks.works] == [0, 0, 0]
     assert whole.works[0].waits <= 1

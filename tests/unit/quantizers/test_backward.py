@@ -3,6 +3,7 @@
 import pytest
 import torch
 import torch.nn.functional as F
+from pretend_device import pretend_gpus
 
 from ptq4vm.quantizers import (
     AdaRound,
@@ -96,6 +97,21 @@ def test_fake_quantize_with_one_scale_a_channel():
     ours = fake_quantize(x, scale, zero, 0, 15)
     plain = plain_fake_quantize(x, scale, zero, 0, 15)
     assert_alike(ours, plain, (x, scale, zero))
+
+
+@pytest.mark.parametrize("shape", [(1,), (3, 1, 1)])
+def test_fake_quantize_has_the_same_values_and_gradients_on_a_gpu(shape):
+    def differentiate(device):
+        x = torch.arange(-24.0, 36.0).view(1, 3, 4, 5) / 8  # ties, and values beyond both bounds
+        tensors = (x, torch.full(shape, 0.25), torch.full(shape, 5.0))
+        inputs = [tensor.to(device).requires_grad_() for tensor in tensors]
+        x_hat = fake_quantize(*inputs, 0, 15)
+        x_hat.square().sum().backward()
+        return [x_hat.cpu(), *(tensor.grad.cpu() for tensor in inputs)]
+
+    with pretend_gpus():
+        on_gpu = differentiate("cuda")
+    torch.testing.assert_close(on_gpu, differentiate("cpu"), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("share", [0.0, 0.2, 0.5, 1.0])
