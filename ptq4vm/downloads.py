@@ -1,13 +1,14 @@
 """Downloads into the cache, verified by checksum."""
 
 import hashlib
+import math
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from pathlib import Path
-from ssl import SSLCertVerificationError
+from ssl import SSLCertVerificationError, SSLEOFError
 from urllib.error import HTTPError, URLError
 from urllib.request import urlopen
 
@@ -18,8 +19,9 @@ _PAUSES = (1, 3, 9)
 """Seconds before each further try on a connection that dropped."""
 _BUSY = (429, 502, 503, 504)
 """HTTP statuses of a busy server or proxy that may answer later."""
+_GONE = (404, 410, 451)
 _LONGEST_PAUSE = 60
-"""Most seconds to wait for a busy server before each further try, whatever it asks for."""
+"""Most seconds to wait for a busy server before each further try."""
 
 Report = Callable[[str], None]
 Attempt = Callable[[Path], None]
@@ -41,6 +43,12 @@ class UntrustedError(SourceError):
     )
 
 
+class GoneError(SourceError):
+    """File that the server no longer has."""
+
+    remedy = "The file is no longer there. Update ptq4vm"
+
+
 class DroppedError(SourceError):
     """Connection that broke during the download; worth another try."""
 
@@ -48,12 +56,15 @@ class DroppedError(SourceError):
 class BusyError(SourceError):
     """Answer of a busy server; worth another try later."""
 
-    remedy = "Run the command again in a few minutes"
+    remedy = "Run the command again later; a limit on downloads can last half an hour"
 
     def __init__(self, message: str, seconds: float) -> None:
         super().__init__(message)
         self.seconds = seconds
         """Seconds that the server asks to wait; 0 if it doesn't say."""
+        if seconds:
+            wait = f"{seconds:.0f} s" if seconds < 120 else f"{math.ceil(seconds / 60)} min"
+            self.remedy = f"The server asks to wait {wait}. Run the command again after that"
 
 
 def fetch_file(
@@ -100,6 +111,7 @@ def _fetch(
 ) -> None:
     """Write the file to ``fresh`` from the first source that has it."""
     reasons, remedy = [], SourceError.remedy
+    failure = None
     for origin, attempt in sources.items():
         say(f"Downloading {path.name} from {origin}")
         try:
@@ -111,12 +123,13 @@ def _fetch(
             if remedy == SourceError.remedy:
                 remedy = error.remedy
             fresh.unlink(missing_ok=True)
+            failure = error
         else:
             return
     raise PTQ4VMError(
         f"Can't download {path.name} (sha256 {sha256}):{''.join(reasons)}\n{remedy}, or save the "
         f"file as {path} yourself."
-    )
+    ) from failure
 
 
 def from_url(url: str, fresh: Path, report: Report | None = None) -> None:
@@ -136,7 +149,9 @@ def from_url(url: str, fresh: Path, report: Report | None = None) -> None:
         except DroppedError:
             time.sleep(pause)
         except BusyError as error:
-            seconds = min(error.seconds or 5 * pause, _LONGEST_PAUSE)
+            if error.seconds > _LONGEST_PAUSE:
+                raise
+            seconds = error.seconds or 5 * pause
             if report is not None:
                 report(f"The server is busy ({error}). Trying again in {seconds:.0f} s")
             time.sleep(seconds)
@@ -163,6 +178,10 @@ def _received(url: str) -> Iterator[bytes]:
         message = f"{type(error).__name__}: {error}"
         if isinstance(error, HTTPError) and error.code in _BUSY:
             raise BusyError(message, _seconds_until(error.headers["Retry-After"])) from error
+        if isinstance(error, HTTPError) and error.code in _GONE:
+            raise GoneError(message) from error
+        if isinstance(error.reason, ConnectionResetError | ConnectionAbortedError | SSLEOFError):
+            raise DroppedError(message) from error
         if isinstance(error.reason, SSLCertVerificationError):
             raise UntrustedError(message) from error
         raise SourceError(message) from error
