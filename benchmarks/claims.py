@@ -20,11 +20,12 @@ from statistics import fmean, geometric_mean
 from typing import Any
 
 import cv2
-from common import make_parser, markdown, publish, quantize_all
+from common import make_parser, markdown, measured, publish, quantize_all
 from results import score_others
 
 from ptq4vm.data.sources import HELD_OUT_FOLDER
 from ptq4vm.recipes import read_recipe, recipes_folder
+from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.paired import paired_change
 from ptq4vm.reporting.row_files import values_by_frame
 from ptq4vm.video import open_frames
@@ -119,14 +120,15 @@ def score(run: Path, config: Mapping[str, Any], args: Namespace) -> dict[str, Sc
     rows = {name: run / config["bits"][0].lower() / name for name in config["rows"]}
     models = {f"{run.name}-{name}": row for name, row in rows.items()}
     others = score_others(models, args.others, args.output, config["data"]["eval_frames"])
+    noise = values_by_frame(others / "noise")
     scores = {}
     for name, row in rows.items():
-        on_others = others / f"{run.name}-{name}"
+        errors = values_by_frame(others / f"{run.name}-{name}")
         scores[name] = [
             mean_of(row, "mad") / mean_of(run / "float", "mad"),
             mean_of(row, "dtssd") / mean_of(run / "float", "dtssd"),
-            mean_of(on_others, "mad_to_float") / mean_of(others / "noise", "mad_to_float"),
-            mean_of(on_others, "dtssd_to_float") / mean_of(others / "noise", "dtssd_to_float"),
+            measured(noise_ratio(errors, noise)),
+            measured(noise_ratio(errors, noise, "dtssd_to_float")),
         ]
     return scores
 

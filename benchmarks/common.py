@@ -116,3 +116,10 @@ def publish(document: str, tables: dict[str, str]) -> None:
             CONSOLE.print(f"Not in {path}\n", soft_wrap=True)
     with atomic_write(path) as part:
         part.write_text(text)
+
+
+def measured(ratio: float | None) -> float:
+    """Return a multiple of camera noise, or end the script if there is none."""
+    if ratio is None:
+        raise SystemExit("No clip shows a person whose alpha noise changes. Choose other clips.")
+    return ratio

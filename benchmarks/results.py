@@ -21,11 +21,20 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 from pathlib import Path
-from statistics import fmean, geometric_mean
+from statistics import fmean
 from typing import Any
 
 import lightning.pytorch as L
-from common import CORES, make_parser, markdown, publish, quantize, quantize_all, runs_at_a_time
+from common import (
+    CORES,
+    make_parser,
+    markdown,
+    measured,
+    publish,
+    quantize,
+    quantize_all,
+    runs_at_a_time,
+)
 
 from ptq4vm import load_model
 from ptq4vm.calibration import make_teacher
@@ -35,6 +44,7 @@ from ptq4vm.digests import short_hash
 from ptq4vm.flow import create_flow
 from ptq4vm.phases.scoring import MattingModule, NoisyFrames
 from ptq4vm.recipes import find_recipe, read_recipe
+from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import read_rows
 from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
@@ -240,14 +250,8 @@ def own_row(config: Mapping[str, Any], folder: Path) -> Path:
 
 def distances(row: Path, run: Path) -> list[float]:
     """Return a row's distances to the float network, as multiples of those by camera noise."""
-    clips = values_by_frame(row).values()
-    noisy_clips = values_by_frame(run / "noise").values()
-    ratios = []
-    for metric, frames in MEASURES.values():
-        distance = geometric_mean(fmean(clip[metric][frames]) for clip in clips)
-        noise = geometric_mean(fmean(clip[metric][frames]) for clip in noisy_clips)
-        ratios.append(distance / noise)
-    return ratios
+    errors, noise = values_by_frame(row), values_by_frame(run / "noise")
+    return [measured(noise_ratio(errors, noise, *measure)) for measure in MEASURES.values()]
 
 
 def spread(values: Sequence[float]) -> str:

@@ -19,7 +19,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from statistics import geometric_mean
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -29,13 +28,15 @@ import numpy as np
 import official_file
 import peers
 import torch
-from common import make_parser, markdown, publish
+from common import make_parser, markdown, measured, publish
 from matplotlib.figure import Figure
 
 from ptq4vm.deploy import ExportOptions, TargetName, export_onnx
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.phases.scoring import add_noise
+from ptq4vm.pipeline.judging import ClipErrors
+from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips
 
@@ -131,14 +132,15 @@ def measure(functions: dict[Model, MatteFunction], args: Namespace) -> dict[Mode
     """Matte all clips with all models."""
     reference = next(iter(functions))
     seconds: dict[Model, list[float]] = defaultdict(list)
-    to_float, to_truth = defaultdict(list), defaultdict(list)
+    to_float: dict[Model, dict[str, dict[str, list[float]]]] = defaultdict(dict)
+    to_truth, noise = defaultdict(list), {}
     for path in filter(is_large_enough, find_clips(args.root / "held_out")[0]):
         frames = read(path, args.frames)
         alphas = matte(functions, frames, seconds)
         noisy = matte({reference: functions[reference]}, _with_noise(frames), seconds)
-        by_noise = errors(noisy[reference], alphas[reference])
+        noise[path.name] = errors(noisy[reference], alphas[reference])
         for model, alpha in alphas.items():
-            to_float[model].append(np.divide(errors(alpha, alphas[reference]), by_noise))
+            to_float[model][path.name] = errors(alpha, alphas[reference])
     if not to_float:
         raise SystemExit(
             f"Expected videos of at least {SIZE[1]}x{SIZE[0]} in {args.root}/held_out."
@@ -146,17 +148,16 @@ def measure(functions: dict[Model, MatteFunction], args: Namespace) -> dict[Mode
     for path in sorted((args.root / "evaluation").rglob("com")):
         truth = read(path.with_name("pha"), _TRUE_FRAMES)[..., 0]
         for model, alpha in matte(functions, read(path, _TRUE_FRAMES), seconds).items():
-            to_truth[model].append(errors(alpha, truth)[0])
+            to_truth[model].append(np.mean(errors(alpha, truth)["mad_to_float"]))
 
     points = {}
     for model in functions:
         speed = np.median(seconds[reference]) / np.median(seconds[model])
-        differences, flickers = zip(*to_float[model], strict=True)
         mad = np.mean(to_truth[model]) / np.mean(to_truth[reference])
-        difference, flicker = (
-            geometric_mean(ratios) if all(ratios) else 0.0 for ratios in (differences, flickers)
-        )
-        points[model] = Point(speed, difference, max(differences), flicker, float(mad))
+        difference = measured(noise_ratio(to_float[model], noise))
+        flicker = measured(noise_ratio(to_float[model], noise, "dtssd_to_float"))
+        worst = max(noise_ratio(to_float[model], {name: noise[name]}) or 0 for name in noise)
+        points[model] = Point(speed, difference, worst, flicker, float(mad))
     return points
 
 
@@ -180,11 +181,12 @@ def matte(
     return {model: np.stack(planes) for model, planes in alphas.items()}
 
 
-def errors(alpha: Frame, reference: Frame) -> tuple[float, float]:
-    """Return MAD and dtSSD of alpha, (T, H, W), in grey levels."""
-    error = alpha.astype(np.float32) - reference
-    changes = np.diff(error, axis=0)
-    return float(np.abs(error).mean()), float(np.sqrt(np.square(changes).mean((1, 2))).mean())
+def errors(alpha: Frame, reference: Frame) -> dict[str, list[float]]:
+    """Return MAD and dtSSD in each frame of alpha, (T, H, W)."""
+    clip = ClipErrors()
+    for frame, target in zip(alpha, reference, strict=True):
+        clip.compare(frame, target)
+    return clip.curves
 
 
 def read(path: Path, count: int) -> Frame:

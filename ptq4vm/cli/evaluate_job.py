@@ -4,13 +4,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jsonargparse import Namespace
+from lightning.pytorch.callbacks import LambdaCallback
 
 from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.common import console
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.data import VideoMattingDataModule, Videos
-from ptq4vm.data.alpha_folders import find_alpha_folders
-from ptq4vm.data.trees import SUITES, find_suite
+from ptq4vm.data.inventory import WITH_ALPHA, WITHOUT_ALPHA, Inventory
+from ptq4vm.data.trees import SUITES, find_suite, is_in_tree
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
 from ptq4vm.digests import digest_file
 from ptq4vm.earlier.warning import other_ratio
@@ -24,12 +25,18 @@ from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.callbacks import AlphaWriter
 from ptq4vm.pipeline import evaluate
-from ptq4vm.pipeline.evaluation import measure_noise
+from ptq4vm.pipeline.evaluation import cache_noise
 from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
-from ptq4vm.reporting.results import Scores, fidelity_of, row_values, truth_metrics
-from ptq4vm.reporting.run_folder import SETTINGS, describe_start, now, read_run_settings
+from ptq4vm.reporting.camera_noise import noise_ratio
+from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, row_values, truth_metrics
+from ptq4vm.reporting.run_folder import (
+    SETTINGS,
+    describe_start,
+    now,
+    read_run_settings,
+    values_by_frame,
+)
 from ptq4vm.types import FrameModel
-from ptq4vm.video.folders import find_clips
 
 
 def run_job(config: Namespace) -> None:
@@ -57,6 +64,7 @@ def run_job(config: Namespace) -> None:
         if config.suite is None:
             noise = scored[0].noise
             meta |= {**scored[0].conditions, "noise": noise and row_values(noise)}
+            meta["noise_ratio"] = rows[0].noise_ratio
         else:
             conditions = {scores.row.name: scores.conditions for scores in scored}
             meta |= {"suite": config.suite, "conditions": conditions, "not_found": missing}
@@ -94,11 +102,13 @@ def _score(
     described.downsample_ratio = network.downsample_ratio
     print_device(network.runs_on, backend.why)
     protocol = config.protocol or choose_protocol(height, width)
-    callbacks = []
+    per_frame: dict[str, Any] = {}
+    keep = LambdaCallback(on_test_end=lambda _, module: per_frame.update(module.per_frame))
+    callbacks: list[Any] = [keep]
     if config.alpha is not None:
         # The writer names its folders <set>/<clip>, which doesn't include the data set.
         place = config.alpha if config.suite is None else config.alpha / folder.parent.name
-        callbacks = [AlphaWriter(place)]
+        callbacks.append(AlphaWriter(place))
     # A suite is long, and made for comparison with published figures.
     reference = None if config.suite is not None else _float_network(described, config)
     if reference is not None:
@@ -107,16 +117,19 @@ def _score(
             data.attach(teacher, progress=bar)
             data.add_references(teacher, create_flow("dis"), bar)
     metrics = evaluate(network, data, config.scoring, config.accelerator, callbacks, protocol)
+    row = _row(name, described, metrics, height, width)
     noise = None
     if reference is not None:
-        noise = measure_noise(reference, data, config.scoring, config.accelerator)
+        path = cache_noise(reference, data, config.scoring, config.accelerator)
+        noise = read_scores(path)
+        row = row._replace(noise_ratio=noise_ratio(per_frame, values_by_frame(path)))
     conditions = {
         "protocol": protocol,
         "downsample_ratio": network.downsample_ratio,
         "settings": data.settings(),
         "content": data.content(),
     }
-    return _Scored(_row(name, described, metrics, height, width), conditions, noise)
+    return _Scored(row, conditions, noise)
 
 
 def _describe(config: Namespace) -> FrameModel:
@@ -134,10 +147,10 @@ def _checksum(described: FrameModel) -> str:
 
 def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
     """Return a datamodule that evaluates on a tree, on the videos of a folder or on one video."""
-    is_tree = any(any(place.glob(f"{level}/com")) for level in ("*", "*/*", "*/*/*"))
-    if place.is_dir() and find_alpha_folders(place):
-        is_tree = True
-    has_clips = place.is_file() or (place.is_dir() and find_clips(place, photographs=False)[0])
+    inventory = Inventory()
+    composites = inventory.entries(place, "composite")
+    is_tree = inventory.entries(place, *WITH_ALPHA) or any(map(is_in_tree, composites))
+    has_clips = place.is_file() or inventory.entries(place, *WITHOUT_ALPHA)
     if is_tree or not has_clips:
         return VideoMattingDataModule(evaluation=str(place), **limits)
     return VideoMattingDataModule(

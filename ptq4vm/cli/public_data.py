@@ -9,11 +9,11 @@ from ptq4vm.terminal import format_command
 
 @command
 def run_data(folder: str) -> None:
-    """Download public clips, 67 MB, and compose data for calibration and evaluation from them.
+    """Download public clips, 62 MB, and compose data for calibration and evaluation from them.
 
     The folder gets videos and photographs of people, a man with alpha in VideoMatte240K's layout,
     backgrounds, evaluation clips, other people in held_out to judge by, and CREDITS.md, which names
-    their sources and licences. The README's headline is measured on this data.
+    their sources and licences. A file that is no longer online is left out with a warning.
 
     Args:
         folder: new folder to write; data that it has already is left as it is

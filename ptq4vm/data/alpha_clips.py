@@ -1,6 +1,6 @@
 """People with true alpha: videos, folders of frames and portraits."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -8,13 +8,13 @@ import torch
 from torch import Generator, Tensor
 from torch.nn import functional
 
-from ptq4vm.data.alpha_folders import AlphaFolder
 from ptq4vm.data.builtin import Person, spread_colors
-from ptq4vm.data.files import named_below, one_form, read_frames
+from ptq4vm.data.files import named_below, read_frames
+from ptq4vm.data.inventory import Entry
 from ptq4vm.data.motion import sample
 from ptq4vm.data.photographs import MOVED_FRAMES
 from ptq4vm.data.sources import ClipSource, DataSettings
-from ptq4vm.data.trees import ImageClips, check_same_size, list_layers
+from ptq4vm.data.trees import ImageClips, check_layers, check_same_size
 from ptq4vm.data.true_alpha import read_alpha
 from ptq4vm.data.videos import Videos
 from ptq4vm.types import MattingClip
@@ -24,40 +24,27 @@ _PORTRAIT_SIZE = (288, 512)
 """Height and width of the frames of a portrait if none are given."""
 
 
-Clip = tuple[Path, Path]
-"""People and their alpha: two folders of frames, two videos or two pictures."""
-
-
 class AlphaFrames(ImageClips):
     """Folders of frames with folders of their alpha; pictures are clips of one frame."""
 
-    def __init__(
-        self, root: Path, names: list[str], clips: Sequence[Clip], settings: DataSettings
-    ) -> None:
-        self.root, self.names, self.size = root, names, settings.drawn_size
-        self.framing = settings.framing
-        self.layers = []
-        for name, (people, alpha) in zip(names, clips, strict=True):
-            if people.is_dir():
-                self.layers.append(list_layers(name, {"com": people, "pha": alpha}))
-            else:
-                self.layers.append({"com": [people], "pha": [alpha]})
+    def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
+        self.names = [clip.name for clip in clips]
+        self.root, self.size, self.framing = root, settings.drawn_size, settings.framing
+        self.layers = [{"com": list(clip.files), "pha": list(clip.alpha)} for clip in clips]
+        for clip, layers in zip(clips, self.layers, strict=True):
+            if clip.frames:
+                check_layers(clip, layers)
 
 
 class AlphaVideos(ClipSource):
     """Videos with videos of their alpha."""
 
-    def __init__(
-        self, root: Path, names: list[str], clips: Sequence[Clip], settings: DataSettings
-    ) -> None:
-        self.names, self.size, self.framing = names, settings.drawn_size, settings.framing
-        self._people, self._alpha = Videos(), Videos()
-        for videos, paths in zip(
-            (self._people, self._alpha), zip(*clips, strict=True), strict=True
-        ):
-            videos.root = root
-            videos.cache = settings.cache_dir
-            videos.take(names, list(paths), settings)
+    def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
+        self.names = [clip.name for clip in clips]
+        self.size, self.framing = settings.drawn_size, settings.framing
+        self._people = Videos().take(root, clips, settings)
+        mattes = [clip._replace(path=clip.alpha[0]) for clip in clips]
+        self._alpha = Videos().take(root, mattes, settings)
 
     claims_are_within = Videos.claims_are_within
 
@@ -89,11 +76,10 @@ class AlphaVideos(ClipSource):
 class Portraits(ClipSource):
     """Pictures of people with their alpha, which move as built-in portraits do."""
 
-    def __init__(
-        self, root: Path, names: list[str], clips: Sequence[Clip], settings: DataSettings
-    ) -> None:
-        self.root, self.names, self.size = root, names, settings.drawn_size
-        self._clips = clips
+    def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
+        self.names = [clip.name for clip in clips]
+        self.root, self.size = root, settings.drawn_size
+        self._clips = [(clip.path, clip.alpha[0]) for clip in clips]
         self._length = max(2 * settings.seq_length, MOVED_FRAMES)
 
     def num_frames(self, index: int) -> int:
@@ -145,51 +131,18 @@ def _extent(pha: Tensor) -> tuple[slice, slice]:
 
 
 def open_clips(
-    root: Path, names: Sequence[str], clips: Sequence[Clip], settings: DataSettings, as_taken: bool
+    root: Path, clips: Sequence[Entry], settings: DataSettings, as_taken: bool
 ) -> list[tuple[ClipSource, int]]:
-    """Open the clips of each kind as a source of their own.
+    """Open the clips of each kind as one source; return each clip's source and its number there.
 
-    Args:
-        root: Folder to which the names of files are relative.
-        names: Names of the clips.
-        clips: Their files.
-        settings: Size and length of the clips.
-        as_taken: Read pictures as clips of one frame, instead of moving the people in them.
-
-    Returns:
-        The source and the number of each clip in it.
+    With ``as_taken``, pictures are clips of one frame, and the people in them don't move.
     """
-    indices: dict[Any, list[int]] = {AlphaVideos: [], AlphaFrames: [], Portraits: []}
-    for index, (people, _) in enumerate(clips):
-        if is_video(people):
-            kind: Any = AlphaVideos
-        else:
-            kind = AlphaFrames if people.is_dir() or as_taken else Portraits
-        indices[kind].append(index)
-    places: dict[int, tuple[ClipSource, int]] = {}
-    for kind, members in indices.items():
-        if members:
-            own_names = [names[index] for index in members]
-            source = kind(root, own_names, [clips[index] for index in members], settings)
-            places |= {index: (source, number) for number, index in enumerate(members)}
-    return [places[index] for index in range(len(clips))]
-
-
-def split_folders(root: Path, folders: list[AlphaFolder], scored: bool) -> list[AlphaFolder]:
-    """Return the folders that are meant for scores or for calibration; all without such a split."""
-    chosen = [folder for folder in folders if folder.is_scored(root) == scored]
-    return chosen if 0 < len(chosen) < len(folders) else folders
-
-
-def name_clips(root: Path, folders: Iterable[AlphaFolder]) -> dict[str, Clip]:
-    """Return the clips by the name of their folder and their own, such as ``train/0000``."""
-    clips = {}
-    for folder in folders:
-        part = folder.path.relative_to(root).as_posix()
-        place = root.resolve().name if part == "." else part
-        for people, alpha in folder.clips:
-            name = people.relative_to(folder.path)
-            inside = Path(*name.parts[1:]) if len(name.parts) > 1 else name  # without the layer
-            plain = inside if people.is_dir() else inside.with_suffix("")
-            clips[one_form(f"{place}/{plain.as_posix()}")] = (people, alpha)
-    return clips
+    members: dict[Any, list[Entry]] = {AlphaVideos: [], AlphaFrames: [], Portraits: []}
+    places = []
+    for clip in clips:
+        kind: Any = AlphaFrames if clip.frames or as_taken else Portraits
+        kind = AlphaVideos if is_video(clip.files[0]) else kind
+        places.append((kind, len(members[kind])))
+        members[kind].append(clip)
+    sources = {kind: kind(root, own, settings) for kind, own in members.items() if own}
+    return [(sources[kind], number) for kind, number in places]

@@ -8,23 +8,22 @@ from pathlib import Path
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm.data.alpha_clips import Clip, name_clips, open_clips, split_folders
-from ptq4vm.data.alpha_folders import find_alpha_folders
+from ptq4vm.data.alpha_clips import open_clips
 from ptq4vm.data.builtin import PICTURES, background_pictures, bundled
 from ptq4vm.data.files import (
     choose,
     cover_crop_clip,
-    list_folders,
     named_below,
     ping_pong,
     read_frames,
     require_folder,
 )
+from ptq4vm.data.inventory import WITH_ALPHA, Entry, list_backgrounds
+from ptq4vm.data.roles import for_calibration, list_held_out, without_copies
 from ptq4vm.data.sources import ClipSource, DataSettings, LayeredSource, Layers
 from ptq4vm.data.videos import Videos
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingClip, Teacher
-from ptq4vm.video.images import list_frames
 
 LAYOUT = "train/<clip>/<frame>.jpg|png"
 FOREGROUND_LAYOUT = "train/{fgr,pha}/<clip>/<frame>.jpg|png"
@@ -36,11 +35,11 @@ class BackgroundClips:
     """Background clips: stills, or frame sequences, looped back and forth if too short.
 
     Args:
-        root: Folder with `train/<clip>/<frame>`; images directly in `train` are stills. None uses
-            the photographs only.
+        root: Folder of stills and folders of frames, or with those in `train`; None for none.
         names: Shell patterns of the clips to use.
         held_out: Shell patterns of clips to exclude.
         photographs: Files of additional stills.
+        settings: Settings of the job, for its inventory.
 
     Raises:
         PTQ4VMError: The folder is missing, or holds no matching clips.
@@ -52,18 +51,17 @@ class BackgroundClips:
         names: Sequence[str] = ("*",),
         held_out: Sequence[str] = (),
         photographs: Sequence[Path] = (),
+        settings: DataSettings | None = None,
     ) -> None:
-        stills = {photograph.name: [photograph] for photograph in photographs}
-        if root is None:
-            clips = stills
-            place = "the photographs"
-        else:
-            clips = _list_backgrounds(root / "train")
-            if clips:  # a folder without images is an error all the same
-                clips |= stills
-            place = f"{root}, laid out as {LAYOUT}"
+        found = [] if root is None else _list_backgrounds(root, settings or DataSettings(root))
+        clips = {clip.name: list(clip.files) for clip in found if not clip.held_out}
+        if clips or root is None:  # a folder without images is an error all the same
+            clips |= {photograph.name: [photograph] for photograph in photographs}
+        place = "the photographs" if root is None else f"{root}, laid out as {LAYOUT}"
         self.listed = list(clips)
         self.names = choose(clips, names, held_out, "backgrounds", place)
+        used = set(self.names)
+        self.entries = [clip._replace(held_out=clip.name not in used) for clip in found]
         self.root = root or Path()
         self._clips = clips
 
@@ -84,16 +82,11 @@ class BackgroundClips:
         return [paths[ping_pong(t, len(paths))] for t in range(start, stop)]
 
 
-def _list_backgrounds(folder: Path) -> dict[str, list[Path]]:
-    """Return the images of each clip in a folder, by name: one for a still."""
-    require_folder(folder, "backgrounds", f"{LAYOUT}, or set backgrounds to null")
-    clips = {}
-    for image in list_frames(folder):  # two may differ in their suffixes alone
-        name = image.name if image.stem in clips else image.stem
-        clips[name] = [image]
-    for subfolder in list_folders(folder):
-        clips[subfolder.name] = list_frames(subfolder)
-    return {name: frames for name, frames in clips.items() if frames}
+def _list_backgrounds(root: Path, settings: DataSettings) -> list[Entry]:
+    require_folder(root, "backgrounds", f"{LAYOUT}, or set backgrounds to null")
+    entries = list_backgrounds(settings.inventory.folder(root))
+    backgrounds = [entry for entry in entries if entry.kind == "background"]
+    return without_copies(backgrounds, list_held_out(settings))
 
 
 def pair_evenly(people: int, backgrounds: int, seed: int) -> list[tuple[int, int]]:
@@ -146,12 +139,13 @@ class PeopleSource(LayeredSource):
         pictures = background_pictures("train", settings.framing) if self.photographs else ()
         stills = [bundled(name) for name in pictures]
         names, held_out = settings.names
-        return BackgroundClips(root, names, held_out, photographs=stills)
+        return BackgroundClips(root, names, held_out, stills, settings)
 
     def look(self, settings: DataSettings) -> None:  # noqa: D102
         self.people = self.open_people(settings)
         backgrounds = self.open_backgrounds(settings)
         self.listed = [*self.people.listed, *backgrounds.listed]
+        self.entries = [*self.people.entries, *backgrounds.entries]
         self.pair(self.people.names, backgrounds, settings.seed)
 
     def pair(self, people: Sequence[str], stages: BackgroundClips, seed: int) -> None:
@@ -200,19 +194,6 @@ class PeopleSource(LayeredSource):
         return list(range(len(self)))
 
 
-def list_people(root: Path, scored: bool) -> dict[str, Clip]:
-    """Return the people with alpha in a folder by name, to score or to calibrate on.
-
-    Raises:
-        PTQ4VMError: There are none.
-    """
-    folders = find_alpha_folders(root)
-    if not folders:
-        for layer in ("fgr", "pha"):
-            require_folder(root / "train" / layer, "foregrounds", FOREGROUND_LAYOUT)
-    return name_clips(root, split_folders(root, folders, scored))
-
-
 class Foregrounds(ClipSource):
     """People with alpha in a folder, in any layout of :mod:`ptq4vm.data.alpha_folders`.
 
@@ -228,13 +209,17 @@ class Foregrounds(ClipSource):
 
     def look(self, settings: DataSettings) -> None:  # noqa: D102
         self.root = settings.path("foregrounds", self.folder)
-        clips = list_people(self.root, settings.scored)
-        self.listed = list(clips)
-        patterns, held_out = settings.names
+        require_folder(self.root, "foregrounds", FOREGROUND_LAYOUT)
+        people = settings.entries(self.folder, *WITH_ALPHA)
+        self.listed = [clip.name for clip in people]
+        if settings.scored:
+            people = [clip for clip in people if clip.held_out] or people
+        clips = {clip.name: clip for clip in people}
         place = f"{self.root}, laid out as {FOREGROUND_LAYOUT}"
-        self.names = choose(self.listed, patterns, held_out, "foregrounds", place)
-        files = [clips[name] for name in self.names]
-        self._places = open_clips(self.root, self.names, files, settings, self.as_taken)
+        chosen = [clips[name] for name in choose(clips, *settings.names, "foregrounds", place)]
+        self.entries = chosen if settings.scored else for_calibration(chosen, settings)
+        self.names = [clip.name for clip in self.entries]
+        self._places = open_clips(self.root, self.entries, settings, self.as_taken)
         self.claims_are_within = max(source.claims_are_within for source, _ in self._places)
 
     def contents(self) -> dict[object, str]:  # noqa: D102
@@ -273,7 +258,7 @@ class Composites(PeopleSource):
     Args:
         foregrounds: Folder of people and their alpha, as VideoMatte240K and sets of portraits are
             downloaded. Folders such as `test` and `validation` are left out.
-        backgrounds: Folder with `train/<clip>/<frame>`; a clip of one frame is a still. None uses
+        backgrounds: Folder of stills and folders of frames, or with those in `train`. None uses
             the photographs only.
         photographs: Add photographs shipped with scikit-image to the backgrounds. To use only
             these, set ``backgrounds`` to null.
@@ -309,7 +294,7 @@ class CutOuts(PeopleSource):
 
     Args:
         videos: Folder of video files or folders of frames.
-        backgrounds: Folder with `train/<clip>/<frame>`; a clip of one frame is a still. None uses
+        backgrounds: Folder of stills and folders of frames, or with those in `train`. None uses
             the photographs only.
         photographs: Add photographs shipped with scikit-image to the backgrounds.
     """

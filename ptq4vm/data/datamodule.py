@@ -5,7 +5,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import lightning.pytorch as pl
 import torch
@@ -19,8 +19,10 @@ from ptq4vm.data.batches import ShuffledPasses, clip_loader
 from ptq4vm.data.hyperparameters import open_sources, plain_arguments
 from ptq4vm.data.inputs import Builtin, SourceSettings, default_source, list_sources
 from ptq4vm.data.people import describe_sources
+from ptq4vm.data.roles import Roles, describe_roles
 from ptq4vm.data.shared_results import SharedResults
 from ptq4vm.data.sources import DataSettings, Framing, Progress, check_numbers
+from ptq4vm.earlier.stored import saved_framing
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
 from ptq4vm.flow import create_flow
@@ -76,10 +78,11 @@ class VideoMattingDataModule(pl.LightningDataModule):
         num_workers: Worker processes that build and read sequences ahead, as far as they fit into
             shared memory; on Linux alone. By default up to 4 for a GPU, else none.
         cache_dir: Cache folder; by default $PTQ4VM_CACHE, $XDG_CACHE_HOME/ptq4vm, ~/.cache/ptq4vm.
-        public_people: Also calibrate on about 40 openly licensed people, downloaded once (35 MB).
+        public_people: Also calibrate on about 35 openly licensed people, downloaded once (35 MB).
         framing: ``whole`` keeps whole frames, with black bars where their shape differs. ``center``
             repeats runs up to version 0.2: it crops frames, mirrors their edges in augmentation,
-            and leaves out photographs. By default ``whole``, except to resume such a run.
+            leaves out photographs, has other built-in backgrounds and gives all sources equal
+            shares. By default ``whole``, except to resume such a run.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -182,16 +185,33 @@ class VideoMattingDataModule(pl.LightningDataModule):
             PTQ4VMError: A number is out of range.
         """
         check_numbers({"batch_size": batch_size, "steps_per_epoch": steps_per_epoch})
+        view = self._copy(batch_size=batch_size, steps_per_epoch=steps_per_epoch)
+        view.batch_size, view.steps_per_epoch = batch_size, steps_per_epoch
+        return view
+
+    def _copy(self, **hyperparameters: Any) -> Self:
         view = copy.copy(self)
-        view.batch_size = batch_size
-        view.steps_per_epoch = steps_per_epoch
         view.trainer = None
-        batches = {"batch_size": batch_size, "steps_per_epoch": steps_per_epoch}
         for name, value in vars(self).items():  # the copy must not share its hyperparameters
             if value is self.hparams:
                 setattr(view, name, copy.copy(value))
-        view.save_hyperparameters({**self.hparams, **batches})
+        view.save_hyperparameters({**self.hparams, **hyperparameters})
         return view
+
+    def _with_settings(self, **settings: Any) -> Self:
+        """Return a copy with other settings; a subclass may have any constructor."""
+        other = self._copy(**settings)
+        other._given = replace(self._given, **settings)
+        other._made = SharedResults(other._given)
+        return other
+
+    @classmethod
+    def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:  # type: ignore[override]
+        """Return the datamodule of a fit, as Lightning does, with the framing of that fit."""
+        data = super().load_from_checkpoint(checkpoint_path, *args, **kwargs)
+        if not saved_framing(checkpoint_path, cls.CHECKPOINT_HYPER_PARAMS_KEY):
+            data.keep_earlier_framing()
+        return data
 
     def settings(self) -> dict[str, Any]:
         """Return the settings that affect the result, as plain values, with `Auto` resolved.
@@ -220,9 +240,14 @@ class VideoMattingDataModule(pl.LightningDataModule):
             self._made.draw(progress or self.progress)
 
     def describe(self, needs_many: bool = False) -> list[str]:
-        """Return lines on the calibration clips, with advice if a method ``needs_many`` people."""
+        """Return lines on the roles of files, with advice if a method ``needs_many`` people."""
         self.setup("fit")
-        return describe_sources(self._made.sources, needs_many)
+        return describe_sources(self._made.sources, needs_many) + describe_roles(self._made.roles)
+
+    def roles(self) -> Roles:
+        """Return the role of each file, with the reason if it is skipped."""
+        self.setup("fit")
+        return self._made.roles
 
     def keep_earlier_framing(self) -> None:
         """Prepare the clips as version 0.2 did, to resume its fit, unless a framing is stated."""
@@ -258,6 +283,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
                 source.use(teacher.finder or teacher)
             for source in self._made.sources:
                 source.prepare()  # fills the cache on the first rank, before others read it
+            if self._made.skipped is None:
+                self._made.skipped = self._made.chunks().find_people(teacher)
 
         distributed.first_alone(prepare)
         if flow is not None:

@@ -1,6 +1,7 @@
 """Clips that are scored: evaluation clips in chunks, and held-out people."""
 
 import warnings
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -13,12 +14,13 @@ from torch.utils.data import DataLoader, Dataset, Subset
 from torch.utils.data.distributed import DistributedSampler
 
 from ptq4vm import distributed
-from ptq4vm.data.alpha_folders import find_alpha_folders
 from ptq4vm.data.builtin import Builtin
 from ptq4vm.data.calibration import CalibrationSet, build_sequences
 from ptq4vm.data.composites import CutOuts, Foregrounds, ScoredPeople
 from ptq4vm.data.drawing import SequencePlace, draw_sequences
-from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, has_held_out_folder
+from ptq4vm.data.files import cover_crop_clip
+from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, in_held_out_folders
+from ptq4vm.data.inventory import WITH_ALPHA
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.people import require_people, show_people
 from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Progress
@@ -33,8 +35,8 @@ from ptq4vm.video.cuts import CutDetector
 HELD_OUT_CLIPS, HELD_OUT_FRAMES = 8, 24
 Scenes = tuple[CutOuts, list[SequencePlace], int]
 """Source, locations and length of the sequences of held-out people."""
-_UNSCALED_CHUNK = 6
-"""Frames that are read at a time at their own size; each takes 100 MB in 4K."""
+_PROBES = 32
+"""Frames of a video that are searched for people if its beginning has none."""
 _LEVELS = 65535
 """Alpha is stored in 16 bits; the step is about 1 % of the smallest differences of interest."""
 
@@ -42,8 +44,7 @@ _LEVELS = 65535
 def open_evaluation(settings: DataSettings) -> ClipSource:
     """Return the source of evaluation clips; raise a PTQ4VMError if files are missing."""
     settings = replace(settings, scored=True, enlarge=1.0)
-    has_videos = any("videos" in source.folders() for source in settings.sources)
-    if settings.score_held_out and not has_videos:
+    if settings.score_held_out and not settings.folders("videos"):
         names = settings.held_out or ["*"]  # all in folders such as test
         return ScoredPeople(settings.folder("foregrounds")).open(replace(settings, held_out=names))
     if settings.score_held_out:
@@ -52,9 +53,9 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
                 "--data.score_held_out needs the names of the videos to score. Name them with "
                 "--data.held_out, or leave out --data.score_held_out."
             )
-        return _open_videos(settings.folder("videos"), settings)
-    if settings.evaluation == HELD_OUT_FOLDER and has_held_out_folder(settings):
-        return _open_videos(HELD_OUT_FOLDER, replace(settings, held_out=["*"]))
+        return _at_working_size(_open_named(settings), settings)
+    if settings.evaluation == HELD_OUT_FOLDER and (videos := _open_folders(settings)):
+        return _at_working_size(videos, settings)
     if settings.evaluation is not None:
         return _open_composites(settings.evaluation, replace(settings, held_out=["*"]))
     return Builtin().open(settings)
@@ -62,20 +63,22 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
 
 def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks":
     """Return the held-out videos at their own size; without any, the evaluation clips."""
-    whole = replace(settings, scored=True, size=None)
-    has_videos = any("videos" in source.folders() for source in settings.sources)
-    source = evaluation
-    if settings.held_out and has_videos:
-        source = Videos(settings.folder("videos")).open(whole)
-    elif has_held_out_folder(settings):
-        source = Videos(HELD_OUT_FOLDER).open(replace(whole, held_out=["*"]))
+    is_named = settings.held_out and settings.folders("videos")
+    source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
     frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
-    return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
+    return EvaluationChunks(source, 1, settings.eval_clips, frames)
 
 
-def _open_videos(folder: str, settings: DataSettings) -> Videos:
-    """Return videos at the size at which models work on them."""
-    videos = Videos(folder).open(replace(settings, size=None))
+def _open_named(settings: DataSettings) -> Videos:
+    return Videos(settings.folder("videos")).open(replace(settings, scored=True, size=None))
+
+
+def _open_folders(settings: DataSettings) -> Videos | None:
+    clips = in_held_out_folders(settings)
+    return Videos().take(settings.root / HELD_OUT_FOLDER, clips, settings) if clips else None
+
+
+def _at_working_size(videos: Videos, settings: DataSettings) -> Videos:
     if settings.framing == "whole":
         videos.own_sizes = True
     else:
@@ -85,11 +88,10 @@ def _open_videos(folder: str, settings: DataSettings) -> Videos:
 
 def _open_composites(folder: str, settings: DataSettings) -> ClipSource:
     """Return the clips of an evaluation tree, or of people with alpha, as they were taken."""
-    place = settings.root / folder
-    parts = find_alpha_folders(place)
-    if not parts:
+    people = settings.entries(folder, *WITH_ALPHA)
+    if not people:
         return EvaluationTree(folder).open(replace(settings, size=None, labels=True))
-    if all(part.has_background for part in parts):
+    if all(clip.kind == "portrait" for clip in people):
         return Foregrounds(folder, as_taken=True).open(replace(settings, size=None))
     return ScoredPeople(folder).open(settings)
 
@@ -120,6 +122,8 @@ class EvaluationChunks(Dataset[MattingClip]):
         self.source = source
         self._mattes: tuple[Path, CheckedFiles] | None = None
         self.chunks: list[Chunk] = []
+        self.skipped: dict[int, int] = {}
+        """Frames that are left out at the beginning, by clip; see :meth:`find_people`."""
         count = min(clips or len(source), len(source))
         for number in range(count):
             clip = number * len(source) // count
@@ -142,12 +146,40 @@ class EvaluationChunks(Dataset[MattingClip]):
 
     def __getitem__(self, index: int) -> MattingClip:
         """Return one chunk, (T, C, H, W); warn once about each cut in it."""
-        clip = self.source.read(*self.chunks[index])
+        clip = self.source.read(*self._in_source(self.chunks[index]))
+        clip = clip._replace(start=self.chunks[index].start)
         self._look_for_cuts(self.chunks[index], clip)
         if self._mattes is None:
             return clip
         stored = self._stored(index)
         return clip._replace(float_pha=stored["pha"], mask=stored.get("mask"))
+
+    def _in_source(self, chunk: Chunk) -> Chunk:
+        skipped = self.skipped.get(chunk.clip, 0)
+        return Chunk(chunk.clip, chunk.start + skipped, chunk.stop + skipped)
+
+    def parts(self, clip: Chunk) -> Iterator[MattingClip]:
+        """Yield one of :meth:`clips` in parts; a video at its own size is decoded only once."""
+        source = self.source
+        if isinstance(source, Videos) and not source.own_sizes and source.size is None:
+            for number, src in enumerate(source.stream(*self._in_source(clip))):
+                yield MattingClip(src, name=source.entries[clip.clip].name, start=number)
+        else:
+            yield from (self[i] for i, chunk in enumerate(self.chunks) if chunk.clip == clip.clip)
+
+    @torch.no_grad()
+    def find_people(self, teacher: Teacher) -> dict[int, int]:
+        """Skip the beginning of videos that show people only later, as after a title."""
+        for clip, _, length in self.clips() if isinstance(self.source, Videos) else ():
+            count = self.source.num_frames(clip)
+            later = range(length, count, count // _PROBES + 1)
+            for frame in (0, length // 2, *later) if later else ():
+                src = self.source.read(clip, frame, frame + 1).src
+                src = cover_crop_clip(src, working_size(*src.shape[-2:]))
+                if show_people([(teacher.finder or teacher).forward(src[None]).pha]):
+                    self.skipped[clip] = min(frame, count - length) if frame in later else 0
+                    break
+        return self.skipped
 
     def _stored(self, index: int) -> dict[str, Tensor]:
         """Return the float network's alpha of a chunk, and its mask if that had to be found."""
@@ -213,7 +245,9 @@ class EvaluationChunks(Dataset[MattingClip]):
         if (chunk.clip, chunk.start) != self._next:
             self._is_cut = CutDetector()
         self._next = (chunk.clip, chunk.stop)
-        frames = (clip.src * 255).round().to(torch.uint8).permute(0, 2, 3, 1).numpy()
+        # A cut in the background of a composite is none for the person.
+        shown = clip.src if clip.fgr is None else clip.fgr
+        frames = (shown * 255).round().to(torch.uint8).permute(0, 2, 3, 1).numpy()
         for number, frame in enumerate(frames, chunk.start):
             if self._is_cut(frame) and (chunk.clip, number) not in self._cuts:
                 self._cuts.add((chunk.clip, number))

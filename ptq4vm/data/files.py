@@ -1,10 +1,13 @@
 """Listing, reading and resizing of frames in folders."""
 
+import glob
+import re
 import unicodedata
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
+import cv2
 import numpy as np
 import torch
 from torch import Tensor
@@ -13,9 +16,13 @@ from torch.nn import functional
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.video import images
 from ptq4vm.video.folders import is_system_name
+from ptq4vm.video.frames import Frame
+from ptq4vm.video.image_headers import read_opacity
 
 _NAMED = 50
 """Number of names that a message lists."""
+_MOST_PIXELS = 4096 * 2160
+"""Larger frames without true alpha are shrunk before they become floats."""
 _THIN_BAR = 0.04
 """Share of a side below which frames are cropped rather than given bars."""
 
@@ -29,17 +36,21 @@ def list_folders(folder: Path) -> list[Path]:
     return sorted((path for path in inside if path.is_dir()), key=images.natural_key)
 
 
-def matches(name: str, patterns: Iterable[str], held_out: Iterable[str] = ()) -> bool:
-    """Return whether a name matches a shell pattern, e.g. ``take_*``, and none of ``held_out``.
+def matching(names: Iterable[str], patterns: Iterable[str]) -> dict[str, list[str]]:
+    """Return the names that match a shell pattern, e.g. ``take_*``, each with its patterns.
 
-    The pattern may leave out the suffix and the folders.
+    A pattern may leave out the suffix and the folders.
     """
-    path = PurePath(one_form(name))
-    forms = (path.as_posix(), path.name, path.stem)
-    for pattern in patterns:
-        if any(fnmatchcase(form, one_form(pattern)) for form in forms):
-            return not matches(name, held_out)
-    return False
+    # There may be a pattern for every fifth name, so those without wildcards are looked up.
+    plain = {one_form(pattern) for pattern in patterns}
+    wild = [text for text in plain if glob.has_magic(re.sub(r"\[[*?[]]", "", text))]
+    found = {}
+    for name in names:
+        path = PurePath(one_form(name))
+        forms = (path.as_posix(), path.name, path.stem)
+        found[name] = [text for text in map(glob.escape, forms) if text in plain]
+        found[name] += [text for text in wild if any(fnmatchcase(form, text) for form in forms)]
+    return {name: matched for name, matched in found.items() if matched}
 
 
 def one_form(name: str) -> str:
@@ -55,7 +66,8 @@ def choose(
     Without any, a PTQ4VMError says ``what`` was looked for, in which ``place`` and layout.
     """
     present = list(names)
-    if chosen := [name for name in present if matches(name, patterns, held_out)]:
+    excluded = matching(present, held_out)
+    if chosen := [name for name in matching(present, patterns) if name not in excluded]:
         return chosen
     without = f", without {', '.join(held_out)}" if held_out else ""
     remedy = "Correct held_out." if present else "Correct the path."
@@ -65,10 +77,11 @@ def choose(
     )
 
 
-def require_matches(patterns: Iterable[str], names: Sequence[str]) -> None:
+def require_matches(patterns: Sequence[str], names: Sequence[str]) -> None:
     """Raise a PTQ4VMError if one of the patterns of ``held_out`` matches none of these names."""
+    matched = set[str]().union(*matching(names, patterns).values())
     for pattern in patterns:
-        if not any(matches(name, [pattern]) for name in names):
+        if one_form(pattern) not in matched:
             raise PTQ4VMError(
                 f"held_out names {pattern}, but no clip has this name. Available: "
                 f"{join_names(names)}. Correct held_out."
@@ -108,6 +121,23 @@ def read_image_tensor(path: Path) -> Tensor:
     """Read an image as (3, H, W) uint8; see :func:`ptq4vm.video.images.read_image`."""
     image = np.require(images.read_image(path), requirements="W")  # as PyTorch wants it
     return torch.from_numpy(image).permute(2, 0, 1).contiguous()
+
+
+def read_opaque(path: Path) -> Frame:
+    """Read an image over grey: cutouts often keep the erased picture under their transparency."""
+    image, opacity = images.read_image(path), read_opacity(path)
+    if opacity is None:
+        return image
+    share = opacity / np.float32(255)
+    return np.asarray(cv2.blendLinear(image, np.full_like(image, 128), share, 1 - share))
+
+
+def to_floats(frame: Frame) -> Tensor:
+    """Return a frame, (H, W, 3) uint8, as (1, 3, H, W) in [0, 1], of at most 4K."""
+    scale = (_MOST_PIXELS / frame.shape[0] / frame.shape[1]) ** 0.5
+    if scale < 1:
+        frame = np.asarray(cv2.resize(frame, None, None, scale, scale, cv2.INTER_AREA))
+    return torch.from_numpy(frame[None].astype(np.float32)).permute(0, 3, 1, 2).div_(255)
 
 
 def read_frames(paths: Sequence[Path]) -> Tensor:

@@ -4,25 +4,19 @@ import glob
 import warnings
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
-from typing import Any
 
-from ptq4vm.data.alpha_folders import (
-    AlphaFolder,
-    find_alpha_folders,
-    is_alpha_file,
-    is_layer,
-    is_part_name,
-)
+from ptq4vm.data.alpha_folders import SCORED, has_word, is_alpha_file, is_layer
 from ptq4vm.data.builtin import Builtin
-from ptq4vm.data.composites import Composites, CutOuts, list_people
-from ptq4vm.data.files import list_folders, matches
+from ptq4vm.data.composites import Composites, CutOuts
+from ptq4vm.data.files import matching, one_form
+from ptq4vm.data.inventory import WITH_ALPHA, Entry, Inventory
+from ptq4vm.data.roles import explain_unused, list_held_out, without_copies
 from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Framing, SourceSettings
 from ptq4vm.data.trees import EvaluationTree
-from ptq4vm.data.videos import Videos, is_photograph, list_people_without_alpha
+from ptq4vm.data.videos import Videos, list_videos
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.video.folders import find_clips, is_video
 
 __all__ = ["Auto", "Builtin", "Composites", "CutOuts", "EvaluationTree", "SourceSettings", "Videos"]
 
@@ -33,6 +27,8 @@ HELD_OUT_PEOPLE = 100
 """Maximum number of people with alpha that are held out."""
 SCORED_VIDEOS = 8
 """Default number of held-out videos that are scored."""
+_MOST_SCORED = 16
+"""Default number of clips that are scored of a held-out folder with many photographs."""
 
 
 @dataclass(frozen=True)
@@ -40,125 +36,102 @@ class DataFolders:
     """Folders of a data set by content, relative to its root; None where there is none."""
 
     videos: str | None = None
-    """Video files, folders of frames and photographs without alpha."""
     foregrounds: str | None = None
-    """People and their alpha, as in :mod:`ptq4vm.data.alpha_folders`."""
     backgrounds: str | None = None
-    """``train/<clip>/<frame>`` without ``fgr`` and ``pha``."""
     evaluation: str | None = None
-    """``<set>/<clip>/{com,pha}/<frame>``, possibly one folder deeper."""
 
 
 def discover(root: Path, framing: Framing = "whole", **named: str | None) -> DataFolders:
-    """Find videos, people with alpha, backgrounds and an evaluation tree in a folder.
+    """Return the folders that `Auto` chooses in a root, besides the ``named`` ones."""
+    evaluation = named.pop("evaluation", None)
+    settings = DataSettings(root, evaluation=evaluation, framing=framing, _inventory=Inventory())
+    auto = Auto(named.get("videos"), named.get("foregrounds"), named.get("backgrounds"))
+    return _choose_folders(auto, settings)
 
-    Looks for backgrounds and evaluation trees in the folder itself and one level below, and for
-    videos and people with alpha at any depth. Only these are required.
 
-    Args:
-        root: The data folder, or one video. People or alpha alone stand for both, if their folders
-            lie side by side.
-        framing: As for :func:`list_people_without_alpha`.
-        named: Folders by field of :class:`DataFolders`, relative to ``root``, if there are several
-            of one kind; None searches for one.
-
-    Raises:
-        PTQ4VMError: ``root`` doesn't exist or has neither videos nor people with alpha, or several
-            folders have the same layout.
-    """
+def _choose_folders(named: "Auto", settings: DataSettings) -> DataFolders:
+    """Return the folder of each kind of entry in the root, unless one is named."""
+    root = settings.root
     if not root.exists():
         raise PTQ4VMError(f"{root} doesn't exist. Correct the path to your clips.")
-    if not any(named.values()) and is_layer(root):
+    if not any([*named.folders().values(), settings.evaluation]) and is_layer(root):
         return DataFolders(foregrounds="..")
     if is_alpha_file(root):
         raise PTQ4VMError(
             f"{root} is alpha, not a person. Give the folder {root.parent} or the one above it."
         )
-    alpha_folders = [] if root.is_file() else find_alpha_folders(root)
-    foregrounds = _common_folder(root, alpha_folders)
-    folders: dict[str, list[str]] = {field.name: [] for field in fields(DataFolders)}
-    folders["foregrounds"] = [] if foregrounds is None else [foregrounds]
-    others: list[str] = []
-    for folder in (root, *list_folders(root)):
-        name = folder.relative_to(root).as_posix()
-        if (folder != root or foregrounds == ".") and _has_people(folder, alpha_folders):
-            continue
-        kind = _layout(folder, is_root=folder == root)
-        if kind is None and name != HELD_OUT_FOLDER:
-            others.append(name)
-        elif kind is not None:
-            folders[kind].append(name)
-    folders |= {kind: [name] for kind, name in named.items() if name is not None}
-    if not folders["videos"]:
-        folders["videos"] = _find_videos(root, others, alpha_folders, framing)
-    for kind, names in folders.items():
-        if len(names) > 1:
-            setting = kind if kind == "evaluation" else f"source.{kind}"
-            raise PTQ4VMError(
-                f"{root} has several folders of {kind}: {', '.join(names)}. Choose one with "
-                f"--data.{setting}, or give one of them as the data folder."
-            )
-    if not folders["videos"] and not folders["foregrounds"]:
-        raise PTQ4VMError(
-            f"Found no clips in {root}. Add videos, photographs, folders of frames or people with "
-            "their alpha, in neighbouring folders such as fgr and pha, or correct the path."
+    folders = DataFolders(
+        named.videos or _find_videos(replace(settings, sources=[named])),
+        named.foregrounds or _find_foregrounds(settings),
+        named.backgrounds or _find_backgrounds(settings, named.videos),
+        settings.evaluation or _find_evaluation(settings),
+    )
+    if folders.videos is None and folders.foregrounds is None:
+        problem = (
+            f"Found no clips to calibrate on in {root}. Add videos, photographs, folders of frames "
+            "or people with their alpha, in folders such as fgr and pha, or correct the path."
         )
-    return DataFolders(**{kind: names[0] for kind, names in folders.items() if names})
+        raise explain_unused(problem, settings.entries("."))
+    return folders
 
 
-def _has_people(folder: Path, parts: Sequence[AlphaFolder]) -> bool:
-    """Return whether a folder contains one of these parts, or is a layer of one."""
-    return any(
-        part.path.is_relative_to(folder) or folder.is_relative_to(part.path) for part in parts
-    )
-
-
-def _common_folder(root: Path, parts: Sequence[AlphaFolder]) -> str | None:
-    """Return the one subfolder of all parts of a data set, or the root; None without parts."""
-    tops = {part.path.relative_to(root).parts[:1] for part in parts}
-    if not tops:
+def _find_videos(settings: DataSettings) -> str | None:
+    clips = list_videos(settings, ".")
+    if not without_copies(clips, [clip for clip in clips if clip.held_out]):
         return None
-    top = "/".join(tops.pop())
-    return "." if tops or is_part_name(top) else top
+    named = matching([clip.name for clip in clips], settings.held_out)
+    places = set()
+    for clip in clips:
+        top, *below = PurePath(clip.name).parts or (".",)
+        if top != HELD_OUT_FOLDER or clip.name in named:
+            places.add(top if below else ".")
+    stills = {PurePath(clip.name).parent for clip in clips if clip.kind == "photograph"}
+    for folder in stills if len(places) > 1 else ():
+        if folder.parts[1:] == ("train",):
+            remedy = f"If it shows backgrounds: --data.source.backgrounds {folder.parent}"
+            warnings.warn(f"{folder.as_posix()} counts as people. {remedy}", stacklevel=2)
+    return places.pop() if len(places) == 1 else "."
 
 
-def _layout(folder: Path, *, is_root: bool) -> str | None:
-    """Return the kind of a folder of images in layers."""
-    if not list_folders(folder):  # as in a folder of frames, of which there may be thousands
+def _find_foregrounds(settings: DataSettings) -> str | None:
+    people = settings.entries(".", *WITH_ALPHA)
+    held_out = list_held_out(replace(settings, sources=[]))
+    if not without_copies(people, held_out + [clip for clip in people if clip.held_out]):
         return None
-    if (folder / "train").is_dir():
-        return "backgrounds"
-    if any(folder.glob("*/*/com")) or (not is_root and any(folder.glob("*/*/*/com"))):
-        return "evaluation"
-    return None
+    top, *others = {"".join(clip.data_set.relative_to(settings.root).parts[:1]) for clip in people}
+    return "." if others or not top or has_word(top, {"train", "training", *SCORED}) else top
 
 
-def _find_videos(
-    root: Path, folders: list[str], parts: Sequence[AlphaFolder], framing: Framing
-) -> list[str]:
-    """Return which folder has the videos; empty without videos.
+def _find_backgrounds(settings: DataSettings, videos: str | None) -> str | None:
+    people = {clip.files[0].parent for clip in list_videos(settings, videos)} if videos else ()
+    backgrounds = settings.entries(".", "background")
+    overruled = {clip.data_set for clip in backgrounds if clip.files[0].parent in people}
+    doubts = {}
+    for clip in backgrounds:
+        if not clip.held_out and clip.data_set not in overruled:
+            doubts[clip.data_set.relative_to(settings.root).as_posix()] = clip.note
+    depth = min((name.count("/") for name in doubts), default=0)
+    nearest = [name for name in doubts if name.count("/") == depth]
+    folder = _only_one(nearest, settings.root, "source.backgrounds")
+    if folder is not None and doubts[folder]:
+        warnings.warn(doubts[folder], stacklevel=2)
+    return folder
 
-    Args:
-        root: The data folder, or one video.
-        folders: Subfolders in question, relative to the root.
-        parts: People with alpha in the root, which are no videos.
-        framing: As for :func:`list_people_without_alpha`.
-    """
 
-    def list_clips(folder: Path, **options: Any) -> list[Path]:
-        return find_clips(folder, **options)[0]
+def _find_evaluation(settings: DataSettings) -> str | None:
+    paths = [PurePath(clip.name).parts for clip in settings.entries(".", "composite")]
+    # <set>/<clip>/com, in the root or up to two folders below it.
+    tops = {"." if len(parts) == 3 else parts[0] for parts in paths if 3 <= len(parts) <= 5}
+    return _only_one(sorted(tops), settings.root, "evaluation")
 
-    clips = (
-        [root] if root.is_file() else list_people_without_alpha(root, parts, list_clips, framing)
-    )
-    below = [clip.relative_to(root).parts for clip in clips]
-    places = sorted({parts[0] if len(parts) > 1 else "." for parts in below})
-    if len(places) > 1:
-        return ["."]
-    unused = [folder for folder in folders if folder not in (".", *places)]
-    if unused and places != ["."]:
-        warnings.warn(f"{root}: ignoring folders without videos: {', '.join(unused)}", stacklevel=2)
-    return places
+
+def _only_one(folders: Sequence[str], root: Path, setting: str) -> str | None:
+    if len(folders) > 1:
+        raise PTQ4VMError(
+            f"{root} has several folders of one kind: {', '.join(folders)}. Choose one with "
+            f"--data.{setting}, or give one of them as the data folder."
+        )
+    return folders[0] if folders else None
 
 
 def held_out_clips(names: Sequence[str]) -> list[str]:
@@ -170,11 +143,9 @@ def held_out_clips(names: Sequence[str]) -> list[str]:
 class Auto(SourceSettings):
     """All layouts that are found in the root: videos, foregrounds, backgrounds, evaluation.
 
-    Without an evaluation tree, the videos in a folder ``held_out`` are scored. Without that, every
-    fifth video is kept out of calibration, and ``eval_clips`` of those are scored, by default 8;
-    with fewer than two videos, every fifth photograph. With one clip alone, the built-in clips are
-    scored. Without videos, people with alpha are scored: those in folders such as ``test``, or
-    every fifth.
+    Without an evaluation tree, the clips in folders such as ``held_out`` are scored. Without those,
+    every fifth video is held out; with fewer than two videos, every fifth photograph; without
+    either, every fifth person with alpha. With one clip alone, the built-in clips are scored.
 
     Args:
         videos: Folder of the videos and photographs; by default all in the root.
@@ -201,8 +172,7 @@ class Auto(SourceSettings):
         Raises:
             PTQ4VMError: The root has no known layout, or several folders of one layout.
         """
-        named = {**self.folders(), "evaluation": settings.evaluation}
-        folders = discover(settings.root, settings.framing, **named)
+        folders = _choose_folders(self, settings)
         photographs = self.photographs or folders.backgrounds is None
         sources: list[SourceSettings] = []
         if folders.foregrounds is not None:
@@ -213,41 +183,68 @@ class Auto(SourceSettings):
         if self.photographs:
             sources.append(Builtin())
         settings = replace(settings, sources=sources, evaluation=folders.evaluation)
-        if folders.evaluation is not None:
-            return settings
-        if has_held_out_folder(settings) and not settings.held_out:
-            frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
-            return replace(settings, evaluation=HELD_OUT_FOLDER, eval_frames=frames)
-        if folders.videos is None:
-            return _score_people(settings)
-        source = Videos(folders.videos, ("*",)).open(settings)
-        clips = source.listed
-        short_names = dict(zip(clips, _short_names(clips), strict=True))
-        videos = [clip for clip in clips if not is_photograph(source.root / clip)]
-        candidates = videos if len(videos) > 1 else clips[len(videos) :]  # photographs are last
-        names = held_out_clips([short_names[clip] for clip in candidates])
-        held_out = settings.held_out or [glob.escape(name) for name in names]
-        if not held_out:
-            warnings.warn(
-                f"{settings.root / folders.videos} has only one clip. It is used for calibration, "
-                "and the built-in clips are scored. With more videos, some are held out and scored",
-                stacklevel=2,
-            )
-            return settings
-        count = sum(matches(clip, held_out) for clip in clips)
-        return replace(
-            settings,
-            score_held_out=True,
-            held_out=held_out,
-            eval_clips=_limit_scored(settings.eval_clips, count),
-            eval_frames=settings.eval_frames or HELD_OUT_VIDEO_FRAMES,
+        return settings if folders.evaluation is not None else _choose_scored(settings, folders)
+
+
+def _choose_scored(settings: DataSettings, folders: DataFolders) -> DataSettings:
+    """Return the settings with the clips to score, for data without an evaluation tree."""
+    scored = replace(settings, eval_frames=settings.eval_frames or HELD_OUT_VIDEO_FRAMES)
+    if not settings.held_out and (clips := in_held_out_folders(settings)):
+        limit = _MOST_SCORED if sum(c.kind == "photograph" for c in clips) > _MOST_SCORED else None
+        return replace(scored, evaluation=HELD_OUT_FOLDER, eval_clips=settings.eval_clips or limit)
+    if not settings.held_out and settings.entries(HELD_OUT_FOLDER, *WITH_ALPHA):
+        return replace(scored, evaluation=HELD_OUT_FOLDER)
+    if folders.videos is not None:
+        clips = list_videos(settings, folders.videos)
+        held_out = settings.held_out or _hold_out(clips, _every_fifth_video(clips))
+        count = len(matching([clip.name for clip in clips], held_out))
+    else:
+        clips = settings.entries(settings.folder("foregrounds"), *WITH_ALPHA)
+        tests = sum(clip.held_out for clip in clips)
+        names = [] if tests else held_out_clips([clip.name for clip in clips])
+        names = names[:: len(names) // HELD_OUT_PEOPLE + 1]
+        held_out = settings.held_out or _hold_out(clips, names)
+        count = len(held_out) or tests
+    if not held_out and not count:
+        warnings.warn(
+            f"{settings.root} has only one clip. It is used for calibration, and the built-in "
+            "clips are scored. With more videos, some are held out and scored",
+            stacklevel=2,
         )
+        return settings
+    eval_clips = _limit_scored(settings.eval_clips, count)
+    return replace(scored, score_held_out=True, held_out=held_out, eval_clips=eval_clips)
 
 
-def has_held_out_folder(settings: DataSettings) -> bool:
-    """Return whether the root has a folder of videos that only judge a model."""
-    files = (settings.root / HELD_OUT_FOLDER).rglob("*")
-    return settings.framing == "whole" and any(map(is_video, files))
+def _every_fifth_video(clips: Sequence[Entry]) -> list[str]:
+    """Return names, without folder and suffix where no other clip has the same."""
+    videos = [clip for clip in clips if clip.kind == "video"]
+    candidates = videos if len(videos) > 1 else clips[len(videos) :]  # photographs are last
+    stems = {clip.name: PurePath(clip.name).stem for clip in clips}
+    counts = Counter(stems.values())
+    names = held_out_clips([clip.name for clip in candidates])
+    return [stems[name] if counts[stems[name]] == 1 else name for name in names]
+
+
+def _hold_out(clips: Sequence[Entry], names: Sequence[str]) -> list[str]:
+    """Return patterns for these names; for fewer, if nothing but their copies would be left."""
+    for count in (len(names), 1):
+        patterns = [glob.escape(name) for name in names[:count]]
+        named = matching([clip.name for clip in clips], patterns)
+        if without_copies(clips, [clip for clip in clips if clip.name in named]):
+            return patterns
+    return []
+
+
+def in_held_out_folders(settings: DataSettings) -> list[Entry]:
+    """Return the videos and photographs that their folders hold out, named from the root on."""
+    clips: dict[Path, Entry] = {}
+    for folder in (HELD_OUT_FOLDER, *settings.folders("videos")):
+        for clip in list_videos(settings, folder):
+            if clip.held_out or folder == HELD_OUT_FOLDER:
+                name = one_form(PurePath(folder, clip.name).as_posix())
+                clips.setdefault(clip.path, clip._replace(name=name))
+    return list(clips.values())
 
 
 def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:
@@ -260,33 +257,6 @@ def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:
         except PTQ4VMError:
             return Builtin()
     return Auto()
-
-
-def _score_people(settings: DataSettings) -> DataSettings:
-    """Return the settings for a data set of people with alpha, some of whom are scored."""
-    root = settings.path("foregrounds", settings.folder("foregrounds"))
-    scored = list(list_people(root, scored=True))
-    calibrated = list(list_people(root, scored=False))
-    held_out = list(settings.held_out)
-    if scored == calibrated and not held_out:  # the data set has no part for scores
-        names = held_out_clips(scored)
-        held_out = [glob.escape(name) for name in names[:: len(names) // HELD_OUT_PEOPLE + 1]]
-        if not held_out:
-            return settings
-    return replace(
-        settings,
-        score_held_out=True,
-        held_out=held_out,
-        eval_clips=_limit_scored(settings.eval_clips, len(held_out) or len(scored)),
-        eval_frames=settings.eval_frames or HELD_OUT_VIDEO_FRAMES,
-    )
-
-
-def _short_names(clips: Sequence[str]) -> list[str]:
-    """Return the names of clips, without folder and suffix where no other has the same."""
-    stems = [PurePath(clip).stem for clip in clips]
-    counts = Counter(stems)
-    return [stem if counts[stem] == 1 else clip for stem, clip in zip(stems, clips, strict=True)]
 
 
 def _limit_scored(clips: int | None, held_out: int) -> int | None:

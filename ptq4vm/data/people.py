@@ -9,9 +9,8 @@ from torch import Tensor
 from ptq4vm.data.files import join_names
 from ptq4vm.data.sources import ClipSource
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.scoring import LEAST_ALPHA
 
-_LEAST = 2e-4
-"""Mean alpha of frames with people in them; one of 20 x 20 pixels in 1920 x 1080."""
 _FEW_CLIPS = 30
 """Fewer clips seldom show enough people for a slim decoder or for 4-bit activations."""
 
@@ -31,7 +30,7 @@ def describe_sources(sources: Iterable[ClipSource], needs_many: bool) -> list[st
         lines[0] += "; use your own clips with --data.root CLIPS"
     if needs_many and len(contents) < _FEW_CLIPS:
         lines.append(
-            "            These are few for this method. --data.public_people true adds about 40 "
+            "            These are few for this method. --data.public_people true adds about 35 "
             "people."
         )
     return lines
@@ -39,7 +38,7 @@ def describe_sources(sources: Iterable[ClipSource], needs_many: bool) -> list[st
 
 def show_people(alphas: Iterable[Tensor]) -> bool:
     """Return whether there are people by the float network's alpha, in parts of a clip."""
-    return any(float(pha.mean()) >= _LEAST for pha in alphas)
+    return any(float(pha.mean()) >= LEAST_ALPHA for pha in alphas)
 
 
 def require_people(empty: Sequence[str], count: int) -> None:
@@ -60,4 +59,4 @@ def require_people(empty: Sequence[str], count: int) -> None:
             f"{message}, so errors would be 0 for any model. Score clips with people: name them "
             "with --data.held_out."
         )
-    warnings.warn(f"{message}. Errors are 0 there for any model", stacklevel=2)
+    warnings.warn(f"{message}. Times camera noise leaves such clips out", stacklevel=2)

@@ -1,109 +1,82 @@
-"""Photographs of people as clips: finding them among videos, and moving a camera over them."""
+"""Photographs: telling them from the frames of a video, and moving a camera over them."""
 
 import math
 import os
-from collections.abc import Collection
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
-import torch
 from torch import Generator, Tensor
 
-from ptq4vm.data.files import cover_crop_clip, fitted_size, read_frames
+from ptq4vm.data.files import cover_crop_clip, fitted_size, read_opaque, to_floats
+from ptq4vm.data.listing import Folder
 from ptq4vm.data.motion import Wave, sample, similarity
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.video.cuts import show_other_things
-from ptq4vm.video.folders import is_image, is_system_name, is_video
-from ptq4vm.video.images import ImageReader, image_size, natural_key, read_image
+from ptq4vm.video.image_headers import UNREADABLE, open_image
+from ptq4vm.video.images import is_photograph, read_image
 
 MOVED_FRAMES = 32
 """Minimum number of frames over which a photograph moves."""
-_SHORTEST_SIDE = 128
+SHORTEST_SIDE = 128
 """Smaller pictures are thumbnails or icons."""
-_OTHER_FOLDERS = ("train", "thmbnl", "wandb")
-"""Folders of backgrounds or layers, of a camera's thumbnails and of logged pictures."""
 _ZOOM = 1.08
 """Enough to keep the edges of a photograph outside of the frame while it moves."""
 
 
-class FoundPhotographs(NamedTuple):
-    """Result of :func:`find_photographs`."""
+def find_frames(folder: Folder, images: list[Path]) -> list[Path]:
+    """Return those images of a folder that are the frames of a video; nothing for an album.
 
-    files: list[Path]
-    without_clips: list[Path]
-    """Folders that needn't be searched for videos or frames."""
-
-
-def find_photographs(top: Path, skipped: Collection[Path] = ()) -> FoundPhotographs:
-    """Find the images in a folder, at any depth, that are no frames of a video.
-
-    Args:
-        top: Folder of clips.
-        skipped: Folders that aren't searched.
+    Frames are most of the images. They have one size, names that differ in numbers alone, no
+    camera in their EXIF data, and neighbours that look alike.
     """
-    found = FoundPhotographs([], [])
-    visited = {path.resolve() for path in skipped}
-    for place, folders, names in os.walk(top, followlinks=True):
-        folder = Path(place)
-        is_layout = "com" in folders or (folder.name == "backgrounds" and "train" in folders)
-        is_run = "run.json" in names or "settings.json" in names  # whose pictures are results
-        if is_layout and folder != top:
-            found.without_clips.append(folder)
-        if is_layout or (is_run and folder != top) or folder.resolve() in visited:
-            folders.clear()
-            continue
-        visited.add(folder.resolve())
-        folders[:] = sorted(name for name in folders if _is_searched(name))
-        files = [folder / name for name in names if not is_system_name(name)]
-        photographs = _photographs_among(sorted(files, key=natural_key))
-        found.files.extend(photographs)
-        if photographs and not folders and not any(map(is_video, files)):
-            found.without_clips.append(folder)
-    return found
-
-
-def _is_searched(name: str) -> bool:
-    return not is_system_name(name) and name.lower() not in _OTHER_FOLDERS
-
-
-def _photographs_among(files: list[Path]) -> list[Path]:
-    """Return the photographs among the files of one folder."""
-    videos = {file.stem for file in files if is_video(file)}
-    images = [file for file in files if is_image(file) and file.stem not in videos]  # no covers
-    if not videos and _are_frames(images):
+    groups = defaultdict(list)
+    for image in images:
+        groups[re.sub("[0-9]+", "0", image.stem), folder.sizes[image]].append(image)
+    frames = max(groups.values(), key=len, default=[])
+    if len(frames) < 2 or 2 * len(frames) <= len(images) or is_photograph(frames[len(frames) // 2]):
         return []
-    return [image for image in images if min(image_size(image) or (0,)) >= _SHORTEST_SIDE]
+    if 0 < min(folder.sizes[frames[0]]) < SHORTEST_SIDE:  # too small for photographs
+        return frames
+    votes = 0
+    for first in range(0, len(frames) - 1, max(1, len(frames) // 5)):
+        with suppress(PTQ4VMError):
+            differ = show_other_things(read_image(frames[first]), read_image(frames[first + 1]))
+            votes += -1 if differ else 1
+        if abs(votes) == 2:  # there may be thousands of folders
+            break
+    return frames if votes > 0 else []
 
 
-def _are_frames(images: list[Path]) -> bool:
-    """Return whether the images of a folder are the frames of a video."""
-    if len(images) < 2 or image_size(images[0]) != image_size(images[1]):
-        return False
-    try:
-        # The first two settle it for most videos, of which there may be thousands.
-        if not show_other_things(read_image(images[0]), read_image(images[1])):
-            return True
-        return not ImageReader(images[0].parent).are_photographs()
-    except PTQ4VMError:  # raised again if the frames are used
-        return True
+def is_intact(image: Path) -> bool:
+    """Return whether an image can be read. It is decoded unless it ends as a whole JPEG or PNG."""
+    with suppress(OSError, PTQ4VMError), image.open("rb") as file:
+        file.seek(-8, os.SEEK_END)
+        return file.read().endswith((b"\xff\xd9", b"IEND\xaeB`\x82")) or read_image(image).size > 0
+    return False
+
+
+def is_sticker(video: Path) -> bool:
+    """Return whether a file is a GIF that doesn't move, or is as small as an icon."""
+    if video.suffix.lower() == ".gif":
+        with suppress(*UNREADABLE), open_image(video) as image:
+            return not getattr(image, "is_animated", False) or max(image.size) < SHORTEST_SIDE
+    return False
 
 
 def film_photograph(
-    path: Path, start: int, stop: int, size: tuple[int, int] | None, seed: int
-) -> Tensor:
-    """Return frames [start, stop) of a hand-held camera that looks at a photograph.
+    path: Path, frames: range, size: tuple[int, int] | None, seed: int, longest: int
+) -> Iterator[Tensor]:
+    """Yield frames, (1, 3, h, w) in [0, 1], of a hand-held camera that looks at a photograph.
 
-    Args:
-        path: The photograph.
-        start: First frame.
-        stop: Frame after the last.
-        size: Height and width within which the frames fit; None for the photograph's own.
-        seed: Seed of the motion.
-
-    Returns:
-        (T, 3, h, w) in the photograph's shape, floats in [0, 1].
+    They have the photograph's shape and fit into ``size``. For None they have its own size, up to
+    a side of ``longest`` pixels.
     """
-    picture = read_frames([path])
+    picture = to_floats(read_opaque(path)).contiguous()
+    if size is None and max(picture.shape) > longest:
+        size = longest, longest
     height, width = fitted_size(picture, size)
     picture = cover_crop_clip(picture, (round(height * _ZOOM), round(width * _ZOOM)))[0]
     generator = Generator().manual_seed(seed)
@@ -111,8 +84,6 @@ def film_photograph(
     y = Wave(generator, middle=(height - 1) / 2 + 0.015 * height, amplitude=0.01 * height)
     angle = Wave(generator, middle=0.0, amplitude=math.radians(1))
     pivot = ((picture.shape[-1] - 1) / 2, (picture.shape[-2] - 1) / 2)
-    frames = []
-    for frame in range(start, stop):
+    for frame in frames:
         matrix = similarity(x(frame), y(frame), 1.0, angle(frame), pivot, mirror=False)
-        frames.append(sample(picture, matrix, (height, width), "border"))
-    return torch.stack(frames)
+        yield sample(picture, matrix, (height, width), "border")[None]

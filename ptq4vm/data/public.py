@@ -8,7 +8,8 @@ and ``starts`` from which frames on:
 * ``static``, ``motion``: the background of an evaluation clip, whose person is that video from the
   start on. Over a still, the camera of ``motion`` pans.
 * ``clip``: a webcam video without alpha, used as it is.
-* ``calibrate``, ``judge``: a video or photograph of more people, used as it is. Nobody is in both.
+* ``calibrate``, ``judge``: a video or photograph of more people, used as it is. No person and no
+  place is in both.
 
 The video of the person is read once, so its starts are in order, and evaluation comes last.
 """
@@ -37,7 +38,7 @@ from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings
 from ptq4vm.data.storage import make_folder
 from ptq4vm.data.videos import Videos
 from ptq4vm.digests import digest_file
-from ptq4vm.downloads import Report, SourceError, fetch_file, from_url
+from ptq4vm.downloads import GoneError, Report, SourceError, fetch_file, from_url
 from ptq4vm.errors import PTQ4VMError, remedy
 from ptq4vm.files import cache_folder, temporary_path
 from ptq4vm.video import Frame
@@ -56,7 +57,10 @@ _LICENCES = {
 }
 _COPIED = {"clip": "user_clips", "calibrate": "people", "judge": HELD_OUT_FOLDER}
 """Folders of the files that are used as they are, by their use."""
-_CREDITS = "CREDITS.md"
+_CREDITS, _MISSING = "CREDITS.md", "MISSING_DOWNLOADS.txt"
+_HEADING = "# Credits\n\nMade by `ptq4vm data` from these files"
+_LIST_OF_0_3 = "d1aad3c61def177cff6165b426ce3caa"
+"""Digest of the list of version 0.3, whose people stay in use so that its runs resume."""
 _SIZE, _LARGE = (512, 288), (640, 360)
 """Width and height of evaluation clips and moving backgrounds; of foregrounds to calibrate on."""
 _FOREGROUND_FRAMES, _BACKGROUND_FRAMES, _EVALUATION_FRAMES = 32, 48, 50
@@ -76,6 +80,10 @@ class PublicFile(NamedTuple):
     sha256: str
     licence: str
     """Short name, followed by a comma and the author if the project isn't the author's."""
+    notice: str = "LICENSE"
+    """Licence file of the repository."""
+    origin: str = "camera"
+    """Or ``generated``."""
 
     def url(self, address: str = ADDRESS) -> str:
         """Return the address of the file on a server with the paths of GitHub's."""
@@ -92,7 +100,8 @@ def fetch_public_data(
     """Fetch public footage, and compose calibration and evaluation data from it.
 
     Fetched files stay in the cache: after an interruption, only the others are fetched. The folder
-    appears when it is complete; one that is there already is left as it is.
+    appears when it is complete; one that is there already is left as it is. A file that the
+    server no longer has is left out with a warning.
 
     Args:
         folder: Folder to write, with foregrounds, backgrounds, an evaluation tree, videos and
@@ -120,13 +129,27 @@ def open_public_people(settings: DataSettings) -> list[ClipSource]:
         PTQ4VMError: A file can't be fetched.
     """
     cache = settings.cache_dir or cache_folder()
-    folder = make_folder(cache / "public_people") / digest_file(LIST)
+    folder = make_folder(cache / "public_people") / _LIST_OF_0_3
+    if not folder.is_dir():
+        folder = folder.with_name(digest_file(LIST))
     listed = [file for file in _read_list(LIST) if file.use in ("calibrate", "background")]
     with FileLock(folder.with_suffix(".lock")):  # all processes of a job come here
         _write_folder(folder, listed, ADDRESS, cache, report=None)
-    public = replace(settings, root=folder, held_out=(), framing="whole")
+    public = replace(settings, root=folder, sources=[], held_out=(), framing="whole")
     people = _COPIED["calibrate"]
     return [CutOuts(people, "backgrounds").open(public), Videos(people).open(public)]
+
+
+def warn_if_incomplete(files: Iterable[Path]) -> None:
+    """Warn if files belong to public data of which some couldn't be downloaded."""
+    folders = {file.absolute().parent for file in files}
+    for folder in folders.union(*(folder.parents for folder in folders)):
+        if os.path.isfile(folder / _MISSING):  # noqa: PTH113  # also where access is denied
+            warnings.warn(
+                f"The public data is incomplete, so scores differ from the published ones: see "
+                f"{folder / _MISSING}",
+                stacklevel=1,
+            )
 
 
 def _read_list(files: Path) -> list[PublicFile]:
@@ -140,20 +163,24 @@ def _write_folder(
     """Fetch files and write their data to a folder, unless it has them."""
     credits = _credits(listed).encode()
     written = (folder / _CREDITS).read_bytes() if (folder / _CREDITS).is_file() else None
-    if written and credits.startswith(written):
+    if written and written.startswith(_HEADING.encode()):
         if written != credits:  # runs on this folder must find it unchanged
             warnings.warn(
-                f"{folder} has the footage of an earlier version, without the public people. "
-                "Choose another folder to get them",
+                f"{folder} keeps the footage of an earlier version. For the present footage, "
+                "remove it or choose another folder",
                 stacklevel=3,
             )
+        warn_if_incomplete([folder / _CREDITS])
         return folder
     is_empty = folder.is_dir() and not any(folder.iterdir())
     if folder.exists() and not is_empty:
         raise PTQ4VMError(
             f"{folder} already has other content. Choose another folder, or remove it."
         )
-    paths = {file: _fetch(file, address, cache / "footage", report) for file in listed}
+    fetched = {file: _fetch(file, address, cache / "footage", report) for file in listed}
+    paths = {file: path for file, path in fetched.items() if path is not None}
+    if not paths:
+        raise PTQ4VMError(f"{address} has none of the files. Check your proxy, or update ptq4vm.")
     if report is not None:
         report(f"Composing {folder}")
     part = temporary_path(folder)
@@ -161,7 +188,13 @@ def _write_folder(
         part.mkdir(parents=True)
         _compose(paths, part)
         (part / _CREDITS).write_bytes(credits)
-        part.replace(folder)
+        if missing := [f"{file.url(address)}\n" for file in listed if file not in paths]:
+            (part / _MISSING).write_text("".join(missing), encoding="utf-8")
+        if is_empty:  # it may be a shell's working directory. The credits mark it as finished
+            for path in sorted(part.iterdir(), key=lambda path: path.name == _CREDITS):
+                shutil.move(path, folder)
+        else:
+            part.replace(folder)
     except OSError as error:
         raise PTQ4VMError(f"Can't write {folder}: {error}. {remedy(error)}") from error
     finally:
@@ -169,38 +202,38 @@ def _write_folder(
     return folder
 
 
-def _fetch(file: PublicFile, address: str, cache: Path, report: Report | None) -> Path:
+def _fetch(file: PublicFile, address: str, cache: Path, report: Report | None) -> Path | None:
     def download(fresh: Path) -> None:
         from_url(file.url(address), fresh, report)
         if (size := fresh.stat().st_size) != int(file.bytes):
             raise SourceError(f"expected {file.bytes} bytes, got {size}: another file")
 
     path = cache / f"{file.name}{Path(file.path).suffix}"
-    return fetch_file(path, file.sha256, {file.url(address): download}, report)
+    try:
+        return fetch_file(path, file.sha256, {file.url(address): download}, report)
+    except PTQ4VMError as error:
+        if not isinstance(error.__cause__, GoneError):
+            raise
+        warnings.warn(f"{file.url(address)} is gone, so {file.name} is left out", stacklevel=2)
+        return None
 
 
 def _credits(files: list[PublicFile]) -> str:
     """Return a text that names projects, authors and licences."""
     lines = [
-        "# Credits",
+        f"{_HEADING}. Those in `user_clips`, `people` and `held_out` are unchanged;",
+        "the others were cut, scaled and composed. Most licences are those of the whole",
+        "repository. Whether the people have consented is unknown.",
         "",
-        "Made by `ptq4vm data` from these files, which were cut, scaled and composed, but for the",
-        "videos in `user_clips`:",
+        "| name | origin | source | licence | owner's notice |",
+        "| --- | --- | --- | --- | --- |",
     ]
-    people = [file for file in files if file.use in ("calibrate", "judge")]
-    lines += _credits_table([file for file in files if file not in people])
-    if people:
-        lines += ["", "The files in `people` and `held_out` are unchanged:"]
-        lines += _credits_table(people)
-    return "\n".join([*lines, ""])
-
-
-def _credits_table(files: list[PublicFile]) -> list[str]:
-    lines = ["", "| name | source | licence |", "| --- | --- | --- |"]
     for file in files:
+        source = f"[{file.repository}]({file.url()})"
         licence = f"[{file.licence}]({_LICENCES[file.licence.partition(',')[0]]})"
-        lines.append(f"| {file.name} | [{file.repository}]({file.url()}) | {licence} |")
-    return lines
+        notice = f"[{file.notice}]({file._replace(path=file.notice).url()})"
+        lines.append(f"| {file.name} | {file.origin} | {source} | {licence} | {notice} |")
+    return "\n".join([*lines, ""])
 
 
 # ---- composition -------------------------------------------------------------------------------

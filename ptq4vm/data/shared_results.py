@@ -10,9 +10,11 @@ from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.drawing import SequencePlace, draw_from_all, fingerprint_sequences
 from ptq4vm.data.files import require_matches
+from ptq4vm.data.inputs import Auto
 from ptq4vm.data.own_code import digest_code
-from ptq4vm.data.public import open_public_people
-from ptq4vm.data.sources import ClipSource, DataSettings, Progress
+from ptq4vm.data.public import open_public_people, warn_if_incomplete
+from ptq4vm.data.roles import Roles, assign_roles
+from ptq4vm.data.sources import FOLDERS, ClipSource, DataSettings, Progress
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
 from ptq4vm.data.videos import Videos
 from ptq4vm.data.workers import choose_workers
@@ -36,6 +38,8 @@ class SharedResults:
     """Source, locations and length of the sequences of held-out people."""
     held_out: scored.HeldOutClips | None = None
     files: CheckedFiles = field(default_factory=CheckedFiles)
+    skipped: dict[int, int] | None = None
+    """Frames without people at the beginning of evaluation clips; None until they are searched."""
 
     @cached_property
     def settings(self) -> DataSettings:
@@ -45,7 +49,17 @@ class SharedResults:
     @cached_property
     def evaluation_source(self) -> ClipSource:
         """Clips that are scored."""
-        return scored.open_evaluation(self.settings)
+        source = scored.open_evaluation(self.settings)
+        warn_if_incomplete(clip.path for clip in source.entries)
+        return source
+
+    @cached_property
+    def roles(self) -> Roles:
+        """Role of each file in the root; if the sources are named, in their folders."""
+        folders = self.settings.folders(*FOLDERS) if any(s.entries for s in self.sources) else []
+        if isinstance(self.unresolved.sources[0], Auto) and folders != [".."]:
+            folders = ["."]
+        return assign_roles(self.settings, folders, self.sources)
 
     def draw(self, progress: Progress | None) -> None:
         """Open the sources, and draw the calibration sequences from them."""
@@ -55,6 +69,7 @@ class SharedResults:
         require_matches(settings.held_out, list(listed))
         if settings.public_people:
             sources += open_public_people(settings)
+        warn_if_incomplete(clip.path for source in sources for clip in source.entries)
         self.places = draw_from_all(
             sources, settings.num_sequences, settings.seq_length, settings.seed, progress
         )
@@ -62,12 +77,10 @@ class SharedResults:
 
     def chunks(self) -> scored.EvaluationChunks:
         """Return the parts of evaluation clips that are read at a time, within the limits."""
-        return scored.EvaluationChunks(
-            self.evaluation_source,
-            chunk=self.settings.eval_chunk,
-            clips=self.settings.eval_clips,
-            frames=self.settings.eval_frames,
-        )
+        limits = self.settings.eval_chunk, self.settings.eval_clips, self.settings.eval_frames
+        chunks = scored.EvaluationChunks(self.evaluation_source, *limits)
+        chunks.skipped = self.skipped or {}
+        return chunks
 
     @cached_property
     def evaluation_content(self) -> str:
@@ -138,8 +151,8 @@ class SharedResults:
         distributed.first_alone(chunks.source.prepare)
         content = self.content(progress)
         key = {"teacher": teacher.key, "clips": content["evaluation"], "chunks": chunks.chunks}
-        if isinstance(chunks.source, Videos) and chunks.source.kept_size is not None:
-            key["size"] = chunks.source.kept_size
+        if isinstance(chunks.source, Videos):
+            key |= {"size": chunks.source.kept_size, "skipped": chunks.skipped}
         name = short_hash(key | {"format": FORMAT_VERSION} | self.settings.framing_key())
         folder = cache / "references" / teacher.cache_folder / name
         distributed.together(lambda: chunks.add_mattes(teacher, folder, self.files, progress))

@@ -4,7 +4,7 @@ import copy
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Self
 
@@ -12,6 +12,7 @@ import torch
 from torch import Generator, Tensor
 
 from ptq4vm.data.files import cover_crop_clip, fit_whole_clip
+from ptq4vm.data.inventory import Entry, Inventory
 from ptq4vm.digests import content_digest
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingClip, Teacher
@@ -23,7 +24,7 @@ _SEARCHED = 32
 FOLDERS = ("foregrounds", "backgrounds", "videos", "composites")
 """Settings of sources that are folders, relative to the data's root."""
 HELD_OUT_FOLDER = "held_out"
-"""Folder of videos in the data's root that calibration never uses."""
+"""As ``evaluation``, it stands for all folders that hold clips out."""
 Framing = Literal["whole", "center"]
 
 
@@ -82,6 +83,21 @@ class DataSettings:
     """Open the clips to score, including held-out ones, instead of those to calibrate on."""
     framing: Framing = "whole"
     public_people: bool = False
+    _inventory: Inventory | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def inventory(self) -> Inventory:
+        """The files, as all sources of a job see them; outside of a job, as they are now."""
+        return self._inventory or Inventory()
+
+    def entries(self, folder: str, *kinds: str) -> list[Entry]:
+        """Return the entries of some kinds, or of all, in a folder relative to the root."""
+        return self.inventory.entries(self.root / folder, *kinds)
+
+    def folders(self, *kinds: str) -> list[str]:
+        """Return the folders of some kinds that the sources name, each once."""
+        named = {source.folders().get(kind): None for source in self.sources for kind in kinds}
+        return [folder for folder in named if folder is not None]
 
     @property
     def has_people(self) -> bool:
@@ -116,8 +132,7 @@ class DataSettings:
         Raises:
             PTQ4VMError: No source has a folder of this kind, or several have different ones.
         """
-        folders = {source.folders().get(kind): None for source in self.sources}
-        named = [folder for folder in folders if folder is not None]
+        named = self.folders(kind)
         if len(named) == 1:
             return named[0]
         names = ", ".join(named or (type(source).__name__ for source in self.sources))
@@ -128,7 +143,7 @@ class DataSettings:
 
     def resolved(self) -> "DataSettings":
         """Return the settings with ``Auto`` replaced by the sources found in the root."""
-        return self.sources[0].resolve(self)
+        return self.sources[0].resolve(replace(self, _inventory=self.inventory))
 
     def calibration(self) -> dict[str, Any]:
         """Return all settings that determine the calibration set, as plain values."""
@@ -192,6 +207,8 @@ class ClipSource(SourceSettings):
     """`<set>/<clip>` of each clip, once opened."""
     listed: Sequence[str] = ()
     """Names to which the patterns of ``held_out`` apply, once opened; also those held out."""
+    entries: Sequence[Entry] = ()
+    """What it has taken from the inventory, once opened."""
     size: tuple[int, int] | None = None
     """Height and width that :meth:`fit` gives to frames; None keeps the file size."""
     framing: Framing = "whole"

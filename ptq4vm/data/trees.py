@@ -10,35 +10,30 @@ import torch
 from torch import Tensor
 
 from ptq4vm.data.files import list_folders, named_below, read_frames, require_folder, size_text
+from ptq4vm.data.inventory import Entry
 from ptq4vm.data.sources import ClipSource, DataSettings
 from ptq4vm.data.true_alpha import read_alpha
 from ptq4vm.data.videos import cuts_of_images
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.scoring import SuiteName
 from ptq4vm.types import MattingClip
-from ptq4vm.video.images import list_frames
 
 EVALUATION_LAYOUT = "<set>/<clip>/{com,pha,fgr}/<frame>.jpg|png"
 
 
-def list_layers(
-    clip: str, folders: Mapping[str, Path], optional: Sequence[str] = ()
-) -> dict[str, list[Any]]:
-    """List the frames of each layer.
+def is_in_tree(composite: Entry) -> bool:
+    """Return whether a composite lies no deeper than ``<folder>/<set>/<clip>/com``."""
+    return composite.name.count("/") <= 3
 
-    Raises:
-        PTQ4VMError: They aren't the same in all, or a layer that isn't optional has none.
-    """
-    layers: dict[str, list[Any]] = {}
-    for part, folder in folders.items():
-        if frames := list_frames(folder):
-            layers[part] = frames
-            check_same_frames(clip, layers["com"], frames)
-        elif part not in optional:
+
+def check_layers(clip: Entry, layers: Mapping[str, list[Path]]) -> None:
+    """Raise a PTQ4VMError unless all layers of a clip have the same frames."""
+    for part, frames in layers.items():
+        if not frames:
             raise PTQ4VMError(
-                f"Clip {clip} has no frames in {folder}. Add them, or remove the clip."
+                f"Clip {clip.name} has no frames of {part} ({clip.path}). Add them, or remove it."
             )
-    return layers
+        check_same_frames(clip.name, layers["com"], frames)
 
 
 def check_same_frames(clip: str, first: list[Path], second: list[Path]) -> None:
@@ -140,47 +135,36 @@ class EvaluationTree(ImageClips):
         For scores, a folder ``annotated`` with the alpha of some frames can replace ``pha``. The
         alpha of the other frames is NaN.
         """
-        root = self.find_root(settings.path("composites", self.composites))
-        is_set = any(root.glob("*/com"))
-        self.root = root.parent if is_set else root
-        pattern = "*/com" if is_set else "*/*/com"
-        folders = sorted(com.parent for com in root.glob(pattern))
-        self.names = [folder.relative_to(self.root).as_posix() for folder in folders]
+        top = settings.path("composites", self.composites)
+        require_folder(top, "evaluation sets", EVALUATION_LAYOUT)
+        clips = list(filter(is_in_tree, settings.entries(self.composites, "composite")))
+        clips = [clip for clip in clips if clip.name.count("/") == 1] or clips  # a single set
+        roots = sorted({clip.path.parent.parent.parent for clip in clips})
+        if len(roots) != 1:
+            raise PTQ4VMError(
+                f"Expected one folder of evaluation sets in {top}, laid out as "
+                f"{EVALUATION_LAYOUT}, got {', '.join(map(str, roots)) or 'none'}. Name one."
+            )
+        self.root = roots[0]
+        self.entries = [clip for clip in clips if settings.scored or not clip.held_out]
+        self.names = [clip.path.parent.relative_to(self.root).as_posix() for clip in self.entries]
         self.layers = []
-        labels = ("pha", "fgr") if settings.labels else ()
-        for name, folder in zip(self.names, folders, strict=True):
-            parts = {part: folder / part for part in ("com", *labels)}
-            layers = list_layers(name, parts, optional=labels)
+        for name, clip in zip(self.names, self.entries, strict=True):
+            layers: dict[str, list[Any]] = {"com": list(clip.frames)}
+            for file in clip.alpha if settings.labels else ():
+                layers.setdefault(file.parent.name, []).append(file)
+            annotated = layers.pop("annotated", [])
+            check_layers(clip._replace(name=name), layers)
             if settings.scored and "pha" not in layers:
-                annotated = list_frames(folder / "annotated")
                 check_annotated(name, layers["com"], annotated)
                 by_name = {path.stem: path for path in annotated}
                 layers["pha"] = [by_name.get(path.stem) for path in layers["com"]]
             if settings.labels and not any(layers.get("pha", ())):
                 raise PTQ4VMError(
-                    f"Clip {name} has no true alpha in {folder / 'pha'}. Add it, or calibrate with "
-                    "labels: false."
+                    f"Clip {name} has no true alpha in {clip.path.with_name('pha')}. Add it, or "
+                    "calibrate with labels: false."
                 )
             self.layers.append(layers)
-
-    @staticmethod
-    def find_root(root: Path) -> Path:
-        """Return the folder that holds the sets: `root`, also if it is one, or its only subfolder.
-
-        Raises:
-            PTQ4VMError: There is no such folder, or more than one.
-        """
-        require_folder(root, "evaluation sets", EVALUATION_LAYOUT)
-        if any(root.glob("*/com")):
-            return root
-        roots = [folder for folder in (root, *list_folders(root)) if any(folder.glob("*/*/com"))]
-        if len(roots) != 1:
-            names = ", ".join(str(folder) for folder in roots)
-            raise PTQ4VMError(
-                f"Expected one folder of evaluation sets in {root}, laid out as "
-                f"{EVALUATION_LAYOUT}, got {names or 'none'}. Name one."
-            )
-        return roots[0]
 
 
 def check_annotated(clip: str, frames: list[Path], annotated: list[Path]) -> None:

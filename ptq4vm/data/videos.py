@@ -1,42 +1,44 @@
 """Source of clips without alpha, video files and folders of frames, and their shots."""
 
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
-from ptq4vm.data.alpha_folders import AlphaFolder, find_alpha_folders
 from ptq4vm.data.files import (
     choose,
     cover_crop_clip,
     named_below,
     one_form,
-    read_frames,
+    read_opaque,
     require_folder,
+    to_floats,
 )
-from ptq4vm.data.photographs import MOVED_FRAMES, film_photograph, find_photographs
-from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Framing
+from ptq4vm.data.inventory import Entry
+from ptq4vm.data.photographs import MOVED_FRAMES, film_photograph
+from ptq4vm.data.roles import explain_unused, for_calibration
+from ptq4vm.data.sources import ClipSource, DataSettings
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import MattingClip
 from ptq4vm.video.cuts import MEMORY, CutDetector, find_cuts
-from ptq4vm.video.folders import is_image, list_clips
+from ptq4vm.video.folders import is_image
 from ptq4vm.video.frames import Frame
-from ptq4vm.video.images import list_frames, read_image
+from ptq4vm.video.images import natural_key, read_image
 from ptq4vm.video.reader import VideoReader
 
 LAYOUT = "<clip>.mp4|mkv|mov|avi|webm and <clip>/<frame>.jpg|png"
 _SHOTS_VERSION = 1
 """Part of every cache key of shots; increment when the cut detector changes."""
+_WORKING_SIDE, _PHOTOGRAPH_SIDE = 512, 1920
+"""Longest side of a scored photograph: at the working size, and at its own."""
 _SEARCHED = 40
 """Frames of a clip that are searched for cuts while one sequence is searched and reached."""
 
@@ -83,13 +85,8 @@ def find_shots(frames: Iterable[Frame], fingerprint: str, cache: Path | None) ->
 def cuts_of_images(paths: Sequence[Path], start: int, stop: int) -> list[int]:
     """Detect the cuts in (start, stop) of a sequence of images; also reads a few images before."""
     first = max(0, start - MEMORY)
-    cuts = find_cuts(image_frames(paths[first:stop]))
+    cuts = find_cuts(map(read_image, paths[first:stop]))
     return [first + cut for cut in cuts if first + cut > start]
-
-
-def image_frames(paths: Iterable[Path]) -> Iterator[Frame]:
-    """Read each file as (H, W, 3) uint8 RGB."""
-    return map(read_image, paths)
 
 
 def working_size(height: int, width: int) -> tuple[int, int]:
@@ -98,33 +95,21 @@ def working_size(height: int, width: int) -> tuple[int, int]:
     return max(16, 16 * round(height * shrink / 16)), max(16, 16 * round(width * shrink / 16))
 
 
-def is_photograph(clip: Path) -> bool:
-    """Return whether a clip is a single image."""
-    return is_image(clip) and not clip.is_dir()
-
-
-def list_people_without_alpha(
-    folder: Path,
-    parts: Sequence[AlphaFolder],
-    list_clips: Callable[..., list[Path]],
-    framing: Framing,
-) -> list[Path]:
-    """Return the videos and folders of frames in a folder, and then its photographs.
-
-    Args:
-        folder: Folder to search, without its subfolder ``held_out``.
-        parts: People with alpha in the folder, whose files are left out.
-        list_clips: :func:`~ptq4vm.video.folders.list_clips`, or a function like it.
-        framing: ``center`` takes no photographs, and knows no ``held_out``.
-    """
-    skipped = [layer for part in parts for layer in part.layers()]
-    photographs: list[Path] = []
-    if framing == "whole":
-        skipped += [folder / HELD_OUT_FOLDER, folder / "CREDITS.md"]
-        photographs, without_clips = find_photographs(folder, skipped)
-        skipped += [*photographs, *without_clips]
-    clips = list_clips(folder, photographs=False, results=skipped)
-    return [*(clip for clip in clips if clip not in skipped), *photographs]
+def list_videos(settings: DataSettings, folder: str) -> list[Entry]:
+    """Return the videos in a folder in natural order, and then its photographs; or one file."""
+    place = settings.path("videos", folder)
+    if place.is_file():
+        return [Entry("photograph" if is_image(place) else "video", place, name=".")]
+    clips = settings.entries(folder, "video")
+    clips.sort(key=lambda clip: [natural_key(Path(part)) for part in clip.name.split("/")])
+    if settings.framing == "whole":
+        clips += settings.entries(folder, "photograph")
+    for name in settings.folders("backgrounds"):
+        backgrounds = settings.root / name
+        if place.is_relative_to(backgrounds):
+            backgrounds /= "train"
+        clips = [clip for clip in clips if not clip.path.is_relative_to(backgrounds)]
+    return clips
 
 
 @dataclass
@@ -143,56 +128,56 @@ class Videos(ClipSource):
     names: tuple[str, ...] | None = None
 
     def look(self, settings: DataSettings) -> None:  # noqa: D102
-        place = settings.path("videos", self.videos)
-        place = place if place.name else place.resolve()  # the working directory
-        clips = [place]
-        if not place.is_file():
-            parts = find_alpha_folders(require_folder(place, "videos", LAYOUT))
-            clips = list_people_without_alpha(place, parts, list_clips, settings.framing)
-        self.root = place.parent if clips == [place] else place
-        by_name = {clip.relative_to(self.root).as_posix(): clip for clip in clips}
-        self.listed = list(by_name)
-        patterns, held_out = settings.names
-        if self.names is not None:
-            patterns = self.names or ("*",)
-            held_out = ()
-        chosen = choose(
-            self.listed, patterns, held_out, "videos", f"{self.root}, laid out as {LAYOUT}"
-        )
-        if settings.scored:  # real motion says more about a model
-            chosen = [name for name in chosen if not is_photograph(by_name[name])] or chosen
-        names = [one_form(f"{self.root.resolve().name}/{name}") for name in chosen]
-        self.take(names, [by_name[name] for name in chosen], settings)
+        self.root = settings.path("videos", self.videos)
+        clips = {clip.name: clip for clip in list_videos(settings, self.videos)}
+        if not clips:
+            require_folder(self.root, "videos", LAYOUT)
+            problem = f"Expected videos in {self.root}, laid out as {LAYOUT}, got none."
+            raise explain_unused(problem, settings.entries(self.videos))
+        if list(clips) == ["."]:  # it is a clip itself
+            if not self.root.name:  # the working directory
+                return self.look(replace(settings, root=settings.root.resolve()))
+            clips = {self.root.name: clips["."]}
+            self.root = self.root.parent
+        self.listed = list(clips)
+        patterns, held_out = settings.names if self.names is None else (self.names or ("*",), ())
+        names = choose(clips, patterns, held_out, "videos", f"{self.root}, laid out as {LAYOUT}")
+        folder = self.root.resolve().name
+        chosen = [clips[name]._replace(name=one_form(f"{folder}/{name}")) for name in names]
+        if not settings.scored:
+            unless_named = settings if self.names is None else replace(settings, held_out=())
+            chosen = for_calibration(chosen, unless_named)
+        elif list(patterns) == ["*"]:  # real motion says more about a model
+            chosen = [clip for clip in chosen if clip.kind == "video" or clip.held_out] or chosen
+        self.take(self.root, chosen, settings)
 
-    def take(self, names: list[str], paths: list[Path], settings: DataSettings) -> None:
-        """Use these clips, by these names."""
-        self.names = names  # type: ignore[assignment]  # of clips, in place of patterns
+    def take(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> Self:
+        """Use these clips, whose files are named relative to ``root``."""
+        self.root, self.entries, self.cache = root, clips, settings.cache_dir
+        self.names = [clip.name for clip in clips]  # type: ignore[assignment]  # no longer patterns
         self.own_sizes = False  # True for the working size of each clip in place of ``size``
         self.kept_size: tuple[int, int] | None = None  # clips of this size aren't resized
-        self._paths = paths
-        self._photographs = {index for index, path in enumerate(paths) if is_photograph(path)}
         self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
-        self._clips: dict[int, list[Path] | VideoReader] = {}
+        self._readers: dict[int, VideoReader] = {}
         self._counts: dict[int, int] = {}
         self._cuts: dict[tuple[int, int, int], tuple[int, ...]] = {}
         # Shorter clips are searched for cuts once, others around each sequence: which is quicker.
-        self._long = _SEARCHED * settings.num_sequences // len(paths)
+        self._long = _SEARCHED * settings.num_sequences // len(clips)
+        return self
 
     def contents(self) -> dict[object, str]:  # noqa: D102
-        kinds = {True: "photograph", False: "video"}
-        return {path: kinds[index in self._photographs] for index, path in enumerate(self._paths)}
+        return {clip.path: clip.kind for clip in self.entries}
 
     def _clip(self, index: int) -> list[Path] | VideoReader:
         """Return the frames of a folder or the reader of a video, opened when it is first used."""
-        if index in self._photographs:
-            return [self._paths[index]] * self._moved_frames
-        if index not in self._clips:
-            clip = _open_clip(self._paths[index])
-            self._clips[index] = clip
-            if isinstance(clip, VideoReader):
-                for note in clip.notes:
-                    warnings.warn(note, stacklevel=2)
-        return self._clips[index]
+        clip = self.entries[index]
+        if clip.frames or clip.kind == "photograph":
+            return list(clip.frames) or [clip.path] * self._moved_frames
+        if index not in self._readers:
+            self._readers[index] = VideoReader(clip.path)
+            for note in self._readers[index].notes:
+                warnings.warn(note, stacklevel=2)
+        return self._readers[index]
 
     def num_frames(self, index: int) -> int:
         """Return the number of frames; they are decoded only if the video has no times."""
@@ -214,7 +199,7 @@ class Videos(ClipSource):
 
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
         """Return the cuts in (start, stop); of a long clip, little more than that is read."""
-        if index in self._photographs:
+        if self.entries[index].kind == "photograph":
             return ()
         if self.num_frames(index) <= self._long:
             first, end = 0, self.num_frames(index)
@@ -231,25 +216,30 @@ class Videos(ClipSource):
         """Yield frames [start, stop) of a clip, (H, W, 3) uint8 RGB."""
         clip = self._clip(index)
         if isinstance(clip, list):
-            return image_frames(clip[start:stop])
+            return map(read_opaque, clip[start:stop])
         return clip.sample(start, stop)
 
     def read(self, index: int, start: int, stop: int) -> MattingClip:
         """Return frames [start, stop) of a clip."""
+        src = torch.cat([self._resize(frame) for frame in self.stream(index, start, stop)])
+        return MattingClip(src, name=self.entries[index].name, start=start)
+
+    def stream(self, index: int, start: int, stop: int) -> Iterator[Tensor]:
+        """Yield frames [start, stop) of a clip one at a time, (1, 3, H, W), before resizing."""
         self.check_range(index, start, stop)
         clip = self._clip(index)
-        if index in self._photographs:
-            src = film_photograph(self._paths[index], start, stop, self.size, seed=index)
-        elif isinstance(clip, list):
-            src = read_frames(clip[start:stop])
-        else:
-            frames = _decode(clip, start, stop)
-            src = _square_pixels(np.stack(frames), clip)
+        if isinstance(clip, VideoReader):
+            return _decode(clip, start, stop)
+        if self.entries[index].kind != "photograph":
+            return (to_floats(frame).contiguous() for frame in self._frames(index, start, stop))
+        longest = _WORKING_SIDE if self.own_sizes and not self.kept_size else _PHOTOGRAPH_SIDE
+        return film_photograph(clip[0], range(start, stop), self.size, index, longest)
+
+    def _resize(self, src: Tensor) -> Tensor:
         size = src.shape[-2], src.shape[-1]
-        if size != self.kept_size:
-            src = cover_crop_clip(src, working_size(*size)) if self.own_sizes else self.fit(src)
-        names = self.names or ()
-        return MattingClip(src, name=names[index], start=start)
+        if size == self.kept_size:
+            return src
+        return cover_crop_clip(src, working_size(*size)) if self.own_sizes else self.fit(src)
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
         """Return the video file, or the files of these frames of a folder."""
@@ -257,14 +247,16 @@ class Videos(ClipSource):
         return named_below(self.root, clip[start:stop] if isinstance(clip, list) else [clip.path])
 
 
-def _open_clip(path: Path) -> list[Path] | VideoReader:
-    return list_frames(path) if path.is_dir() else VideoReader(path)
-
-
-def _decode(reader: VideoReader, start: int, stop: int) -> list[Frame]:
-    """Return frames [start, stop) of a video."""
-    frames = list(reader.sample(start, stop))
-    if len(frames) < stop - start:
+def _decode(reader: VideoReader, start: int, stop: int) -> Iterator[Tensor]:
+    """Yield frames [start, stop) of a video as (1, 3, H, W) floats with square pixels."""
+    decoded = 0
+    for src in map(to_floats, reader.sample(start, stop)):
+        if abs(reader.pixel_aspect - 1) > 0.01:
+            size = (src.shape[-2], max(1, round(src.shape[-1] * reader.pixel_aspect)))
+            src = functional.interpolate(src, size, mode="bilinear", antialias=True).clamp(0, 1)
+        decoded += 1
+        yield src
+    if decoded < stop - start:
         count = VideoReader(reader.path).count()
         raise PTQ4VMError(
             f"{reader.path} has changed during the run: it has {count} frames instead of at least "
@@ -272,13 +264,3 @@ def _decode(reader: VideoReader, start: int, stop: int) -> list[Frame]:
         )
     if reader.concealed:
         warnings.warn(reader.notes[0], stacklevel=2)
-    return frames
-
-
-def _square_pixels(frames: NDArray[np.uint8], reader: VideoReader) -> Tensor:
-    """Return frames of a video, (T, H, W, 3), as (T, 3, H, W) floats with square pixels."""
-    src = torch.from_numpy(frames).permute(0, 3, 1, 2).float() / 255
-    if abs(reader.pixel_aspect - 1) <= 0.01:
-        return src
-    size = (reader.height, max(1, round(reader.width * reader.pixel_aspect)))
-    return functional.interpolate(src, size, mode="bilinear", antialias=True).clamp(0, 1)

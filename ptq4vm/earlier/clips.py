@@ -200,9 +200,8 @@ class PreparedClips:
     """Write VideoMattingDataModule, of ptq4vm.data."""
 
     def __init__(self, given: Any) -> None:
-        settings = {
-            name: value for name, value in vars(given).items() if name not in ("scored", "size")
-        }
+        others = ("scored", "size", "_inventory")
+        settings = {name: value for name, value in vars(given).items() if name not in others}
         (height, width), source = given.size, settings.pop("sources")
         self.module = data.VideoMattingDataModule(
             source=source, height=height, width=width, **settings

@@ -88,7 +88,11 @@ def _translate(command: str, args: Sequence[str]) -> tuple[list[str], list[str]]
         _check_ratio(options, notes)
     _keep_framing(data, notes)
     words = []
+    has_source = command not in _STAGES or any("source" in group for group in data)
     for option in options:
+        if option.names == ("data", "source+") and not has_source:
+            words.append("--data.source=Builtin")  # the default that it adds to
+            has_source = True
         words += _words(option, notes)
     return words + source_option, list(notes.values())
 

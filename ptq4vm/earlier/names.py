@@ -177,6 +177,7 @@ _CAME_FROM = {
         "inference.backgrounds video.backgrounds:COLOURS=COLORS,parse_colour=parse_color"
     ),
     "video.folders": "data.videos:VIDEO_SUFFIXES video.reader:VIDEO_SUFFIXES",
+    "reporting.camera_noise": "reporting.verdict:mean_ratio",
     "video.frames": "inference.frames",
     "video.images": "inference.image_io data.files:IMAGE_SUFFIXES,list_frames,natural_key",
     "video.reader": (

@@ -6,7 +6,9 @@ two spellings: one of the first release, and one of the second, which has the cu
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
+from pickle import UnpicklingError
 from typing import TYPE_CHECKING, Any, Literal
 
 from ptq4vm.earlier import stored_runs
@@ -81,6 +83,22 @@ def read_stored(
     """
     content = upgrade(kind, read_json(path), path, **facts)
     return validate(content, form, expected, path, remedy)
+
+
+def saved_framing(checkpoint: Any, key: str) -> bool:
+    """Return whether a fit, by path, URL or open file, has saved the framing of its data."""
+    import fsspec
+    import torch
+
+    is_open = hasattr(checkpoint, "seek")
+    with nullcontext(checkpoint) if is_open else fsspec.open(str(checkpoint)) as file:
+        file.seek(0)
+        try:
+            content = torch.load(file, map_location="cpu", weights_only=True)
+        except UnpicklingError:  # it has objects of the user's, which only the user may unpickle
+            warnings.warn('For a fit of version 0.2, give framing="center"', stacklevel=3)
+            return True
+    return "framing" in content.get(key, {})
 
 
 # ---- quantized checkpoints -----------------------------------------------------------------------
@@ -274,7 +292,7 @@ _TRANSLATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     "run": (stored_runs.run_settings,),
     "scores": (stored_runs.scores,),
     "sensitivity": (stored_runs.sensitivity,),
-    "verdict": (),
+    "verdict": (dict,),  # format 2 adds fog
 }
 """For each kind of file, the translations from format 1 to 2, from 2 to 3, and so on."""
 

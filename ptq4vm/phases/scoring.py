@@ -7,12 +7,14 @@ import lightning.pytorch as L
 import torch
 from torch import Generator, Tensor
 
+from ptq4vm import distributed
 from ptq4vm.data.masks import frames_for
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.metrics import Protocol, Scoring, fidelity_metrics, matting_metrics
 from ptq4vm.models.devices import full_float32
 from ptq4vm.quantizers import cached_weights
+from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState
 
 _CURVES = ("mad", "dtssd", "fog")
@@ -60,6 +62,11 @@ class MattingModule(L.LightningModule):
         """Alpha and target of the last scored frame, by comparison; dtSSD compares the next one."""
         self.per_frame: dict[str, dict[str, list[float]]] = {}
         """Per-frame MAD, dtSSD and fog of the last test, to truth or float, by clip and metric."""
+
+    def gather_per_frame(self) -> dict[str, dict[str, list[float]]]:
+        """Return :attr:`per_frame` with the clips of all processes; a collective call."""
+        shares = distributed.gather(self.per_frame)
+        return {name: curves for share in shares for name, curves in share.items()}
 
     def configure_callbacks(self) -> list[L.Callback]:
         """Return the callback that keeps GPUs from computing in less than float32."""
@@ -175,6 +182,9 @@ class NoisyFrames(MattingModule):
     """Scoring of the float network on frames with camera noise, against its mattes without."""
 
     def test_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
+        if batch.float_pha is not None:
+            curves = self.per_frame.setdefault(batch.name, {})
+            curves.setdefault(FLOAT_ALPHA, []).extend(batch.float_pha[0].mean((1, 2, 3)).tolist())
         src = add_noise(batch.src, int(batch.start))
         mask = batch.pha if batch.mask is None else batch.mask
         return super().test_step(batch._replace(src=src, pha=None, mask=mask), batch_idx)
@@ -193,6 +203,7 @@ def add_noise(src: Tensor, start: int) -> Tensor:
     noisy = src.clone()
     for number, frame in enumerate(noisy.unbind(1), start):
         drawn = Generator().manual_seed(number)
-        levels = torch.randint(-CAMERA_NOISE, CAMERA_NOISE + 1, frame.shape, generator=drawn)
+        levels = torch.empty(frame.shape, dtype=torch.int8, device="cpu")
+        levels.random_(-CAMERA_NOISE, CAMERA_NOISE + 1, generator=drawn)
         frame.add_(levels.to(frame) / 255)
     return noisy.clamp_(0, 1)

@@ -104,9 +104,8 @@ def _settings(checkpoint: Path, qconfig: QConfig, steps: int) -> QuantizeSetting
 
 def _data(clip: Path) -> VideoMattingDataModule:
     """Return sequences of the clip for calibration, and the clip itself for evaluation."""
-    # Of a file alone, since others may have its name and another suffix.
-    videos, name = (clip.name, clip.stem) if clip.is_file() else (".", clip.name)
-    name = glob.escape(name)
+    # Of the clip alone, since others may have its name and another suffix.
+    videos, name = clip.name, glob.escape(clip.stem if clip.is_file() else clip.name)
     frame = Videos(str(clip.parent / videos), (name,)).open().read(0, 0, 1).src
     height, width = (16 * round(side / 32) for side in working_size(*frame.shape[-2:]))
     return VideoMattingDataModule(

@@ -1,6 +1,7 @@
 """Evaluation of a network on evaluation clips."""
 
 from collections.abc import Sequence
+from pathlib import Path
 
 import lightning.pytorch as L
 
@@ -16,6 +17,8 @@ from ptq4vm.phases.scoring import NoisyFrames
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.quiet import quiet_lightning
 from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, write_scores
+from ptq4vm.reporting.row_files import write_sorted_json
+from ptq4vm.reporting.run_folder import FRAMES
 from ptq4vm.types import FrameModel
 
 
@@ -64,7 +67,6 @@ def evaluate(
     return _test(MattingModule(network, scoring, protocol), data, _trainer(accelerator, callbacks))
 
 
-@quiet_lightning()
 def measure_noise(
     network: MattingModel,
     data: VideoMattingDataModule,
@@ -84,16 +86,27 @@ def measure_noise(
     Raises:
         PTQ4VMError: The cache can't be written.
     """
+    return read_scores(cache_noise(network, data, scoring, accelerator))
+
+
+@quiet_lightning()
+def cache_noise(
+    network: MattingModel, data: VideoMattingDataModule, scoring: Scoring, accelerator: str
+) -> Path:
+    """Return the file of :func:`measure_noise`, which has the values by frame next to it."""
     clips = data.content()["evaluation"]
     about = {"network": teacher_key(network), "clips": clips, "scoring": scoring}
     about["framing"] = data.settings().get("framing")
+    about["names"] = list(data.evaluation_set.source.names)
     trainer = _trainer(accelerator)
     folder = data.cache_dir / "noise" / device_folder(trainer.strategy.root_device)
     path = folder / f"{short_hash(about)}.json"
     if not path.is_file():
-        metrics = _test(NoisyFrames(network, scoring), data, trainer)
+        module = NoisyFrames(network, scoring)
+        metrics = _test(module, data, trainer)
+        write_sorted_json(path.with_suffix(FRAMES), module.per_frame)
         write_scores(path, Scores({}, fidelity_of(metrics), None), weights_checksum(network))
-    return read_scores(path)
+    return path
 
 
 def _trainer(accelerator: str, callbacks: Sequence[L.Callback] = ()) -> L.Trainer:

@@ -15,6 +15,7 @@ from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import GACModule, MattingModule, PTQPhase
 from ptq4vm.phases.scoring import FloatMattes, NoisyFrames
 from ptq4vm.phases.starts import load_start
+from ptq4vm.reporting.camera_noise import Curves, fog_without_people, noise_ratio
 from ptq4vm.reporting.results import Scores, fidelity_of, truth_metrics
 from ptq4vm.reporting.tables import format_number, ratio
 from ptq4vm.types import MattingClip
@@ -29,9 +30,15 @@ class FitScores(NamedTuple):
     result: Scores
     start: Scores | None = None
     """Scores of the quantized model that the fit started from, if there is one."""
+    per_frame: Mapping[str, Curves] = {}
+    """Values of each clip and frame, by the names of the fields above."""
+
+    def noise_ratio(self, model: str = "result") -> float | None:
+        """Return the difference of ``result`` or ``start`` in multiples of camera noise."""
+        return noise_ratio(self.per_frame.get(model, {}), self.per_frame.get("noise", {}))
 
     def times_noise(self, scores: Scores) -> float | None:
-        """Return a model's difference to float in multiples of camera noise."""
+        """Return the ratio of a model's mean difference to that of noise; hard clips count most."""
         return ratio(_mad(scores), _mad(self.noise))
 
     def logged(self) -> dict[str, float]:
@@ -43,23 +50,29 @@ class FitScores(NamedTuple):
             values |= {f"{group}/{name}": value for name, value in scores.logged()}
             if (times := self.times_noise(scores)) is not None:
                 values[f"{group}/times_noise"] = times
+            if (times := self.noise_ratio(group)) is not None:
+                values[f"{group}/noise_ratio"] = times
         return values
 
     def lines(self) -> list[str]:
         """Return the difference to float for the terminal, and what the fit has changed."""
-        lines = [f"MAD to float     {self._difference(self.result)}"]
+        lines = [f"MAD to float     {self._difference('result')}"]
+        fog = fog_without_people(self.per_frame.get("result", {}), self.per_frame.get("noise", {}))
+        for name, alpha in fog.items():
+            lines.append(f"fog              {alpha:.2f} ×10⁻³ in {name}, which shows no person")
         if self.start is None:
             return lines
-        lines.append(f"before this fit  {self._difference(self.start)}")
-        change = ratio(_mad(self.result), _mad(self.start))
+        lines.append(f"before this fit  {self._difference('start')}")
+        change = ratio(self.noise_ratio("result"), self.noise_ratio("start"))
+        change = change or ratio(_mad(self.result), _mad(self.start))  # if noise has no effect
         if change is not None and change > 1:
             lines.append(f"The model got worse: {change - 1:.1%} further from float than before.")
         elif change is not None:
             lines.append(f"The model is {1 - change:.1%} closer to float than before.")
         return lines
 
-    def _difference(self, scores: Scores) -> str:
-        times = self.times_noise(scores)
+    def _difference(self, model: str) -> str:
+        scores, times = getattr(self, model), self.noise_ratio(model)
         compared = "" if times is None else f", {format_number(times)} times camera noise"
         return f"{_mad(scores):.2f} ×10⁻³{compared}"
 
@@ -92,7 +105,8 @@ def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
     _test(modules, networks["noise"][1], islice(clips, count), device)
     scores = {name: _compute(module) for name, module in modules.items()}
     phase.network.to(phase.device)
-    return FitScores(**scores)
+    per_frame = {name: module.gather_per_frame() for name, module in modules.items()}
+    return FitScores(**scores, per_frame=per_frame)
 
 
 @full_float32()

@@ -23,8 +23,25 @@ from ptq4vm.pipeline.fit_scores import FitScores, score_fit
 from ptq4vm.pipeline.folder import FORMAT_VERSION, as_json
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.averages import without_seed
-from ptq4vm.reporting.results import FLOAT, fidelity_of, row_values, truth_metrics, write_scores
-from ptq4vm.reporting.run_folder import METRICS, NOISE, now, read_run, record_finish, record_start
+from ptq4vm.reporting.results import (
+    FLOAT,
+    Scores,
+    fidelity_of,
+    row_values,
+    truth_metrics,
+    write_scores,
+)
+from ptq4vm.reporting.row_files import write_sorted_json
+from ptq4vm.reporting.run_folder import (
+    FRAMES,
+    METRICS,
+    NOISE,
+    now,
+    read_run,
+    record_finish,
+    record_start,
+    write_roles,
+)
 
 _ROW = "fit"
 """Method of the row of a fit."""
@@ -61,7 +78,7 @@ class FitRecord(ReportingCallback):
 
     def results(self) -> dict[str, Any]:
         """Return folder and scores, for the original of a copy in another process."""
-        scores = None if self.scores is None else [s and row_values(s) for s in self.scores]
+        scores = self.scores and [row_values(s) if type(s) is Scores else s for s in self.scores]
         return {"folder": self.folder and str(self.folder), "scores": scores}
 
     def take_results(self, results: Mapping[str, Any]) -> None:
@@ -100,6 +117,9 @@ class FitRecord(ReportingCallback):
         for logger in trainer.loggers:
             logger.log_metrics(self.scores.logged(), step=trainer.global_step)
         write_scores(folder / NOISE, self.scores.noise, weights_checksum(pl_module.teacher))
+        per_frame = self.scores.per_frame
+        write_sorted_json((folder / NOISE).with_suffix(FRAMES), per_frame["noise"])
+        write_sorted_json(folder / f"{_ROW}{FRAMES}", per_frame["result"])
         values = {f"val/{name}": value for name, value in self.scores.result.logged()}
         values |= {f"val/float/{name}": x for name, x in self.scores.float_model.logged()}
         end_fit_record(folder, pl_module, pl_module.matting_data, trainer, values)
@@ -155,6 +175,8 @@ def begin_fit_record(
         "finished": None,
     }
     record_start(folder, as_json(facts), began)
+    if data is not None:
+        write_roles(folder, data.root, data.roles())
 
 
 def _describe_start(phase: PTQPhase) -> str | None:

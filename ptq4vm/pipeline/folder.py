@@ -136,7 +136,7 @@ def _with_values(
             data_values[path.removeprefix("data.")] = value
         else:
             settings = with_value(settings, path, value)
-    return settings, type(data)(**{**data.hparams, "source": data.sources, **data_values})
+    return settings, data._with_settings(**data_values)
 
 
 def choose_folder(

@@ -1,5 +1,6 @@
 """Scores of exported models on held-out clips, matted as `ptq4vm matte` does it."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
@@ -12,11 +13,13 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.sources import Progress
+from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.scoring import add_noise
-from ptq4vm.reporting.tables import ratio
+from ptq4vm.reporting.camera_noise import fog_without_people, noise_ratio
 from ptq4vm.reporting.verdict import JudgedClip, write_verdict
+from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import MattingClip
 from ptq4vm.video import Frame
 
@@ -40,11 +43,12 @@ def judge_models(
     """
     takes_any_clip = teacher.working_multiple is not None and teacher.mask is None
     chunks: EvaluationChunks = data.unscaled_clips() if takes_any_clip else data.evaluation_set
-    clips = chunks.by_clip()
+    if takes_any_clip:
+        chunks.find_people(make_teacher(teacher))
+    clips = chunks.clips()
     judged: dict[str, list[JudgedClip]] = {name: [] for name in files}
-    for done, indices in enumerate(clips, 1):
-        parts = (chunks[index] for index in indices)
-        for name, clip in _judge_clip(parts, files, float_file, teacher).items():
+    for done, frames in enumerate(clips, 1):
+        for name, clip in _judge_clip(chunks.parts(frames), files, float_file, teacher).items():
             judged[name].append(clip)
         if progress is not None:
             progress(done, len(clips), "scoring the exported models")
@@ -62,8 +66,8 @@ def _judge_clip(
         return open_model(file).open(size, "auto", "alpha")
 
     reference = None
-    noise = _Errors()
-    models = {name: _Errors() for name in files}
+    noise = ClipErrors()
+    models = {name: ClipErrors() for name in files}
     for part in parts:
         size = part.src.shape[-2], part.src.shape[-1]
         noisy_part = part._replace(src=add_noise(part.src[None], part.start)[0])
@@ -74,35 +78,41 @@ def _judge_clip(
             noise.update(opened(float_file, size), noisy_frame, target)
             for name, errors in models.items():
                 errors.update(opened(files[name], size), frame, target)
-    return {
-        name: JudgedClip(
+    judged = {}
+    for name, errors in models.items():
+        curves = {part.name: errors.curves}, {part.name: noise.curves}
+        judged[name] = JudgedClip(
             name=part.name,
-            frames=errors.frames,
+            frames=len(errors.curves[FLOAT_ALPHA]),
             size=size,
-            difference=ratio(errors.difference, noise.difference),
-            flicker=ratio(errors.flicker, noise.flicker),
+            difference=noise_ratio(*curves),
+            flicker=noise_ratio(*curves, "dtssd_to_float"),
+            fog=fog_without_people(*curves).get(part.name),
         )
-        for name, errors in models.items()
-    }
+    return judged
 
 
-class _Errors:
-    """Sums of one model's MAD and dtSSD over the frames of a clip, in grey levels."""
+class ClipErrors:
+    """One model's MAD and dtSSD to the float model in each frame of a clip."""
 
     def __init__(self) -> None:
-        self.frames = 0
-        self.difference = self.flicker = 0.0
+        self.curves: dict[str, list[float]] = defaultdict(list)
         self._state = None
         self._last_error: np.ndarray | None = None
 
     def update(self, matte: MatteFunction, frame: Frame, target: Frame) -> None:
         """Matte the next frame, and compare its alpha with the target."""
         _, alpha, self._state = matte(frame, self._state)
+        self.compare(alpha, target)
+
+    def compare(self, alpha: Frame, target: Frame) -> None:
+        """Compare the next alpha, (H, W) uint8, with that of the float model."""
         error = alpha.astype(np.int16) - target
-        self.frames += 1
-        self.difference += cv2.norm(error, cv2.NORM_L1)
+        self.curves[FLOAT_ALPHA].append(cv2.norm(target, cv2.NORM_L1) / 255 / error.size)
+        self.curves["mad_to_float"].append(1e3 * cv2.norm(error, cv2.NORM_L1) / 255 / error.size)
         if self._last_error is not None:
-            self.flicker += cv2.norm(error - self._last_error, cv2.NORM_L2)
+            change = cv2.norm(error - self._last_error, cv2.NORM_L2)
+            self.curves["dtssd_to_float"].append(1e2 * change / 255 / error.size**0.5)
         self._last_error = error
 
 

@@ -108,6 +108,8 @@ def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
     settings = run.settings["data"]
     height, width = settings["size"]
     options = {name: settings[name] for name in ("evaluation", "eval_clips", "eval_frames")}
+    if any("videos" in source for source in settings["sources"] if isinstance(source, dict)):
+        options["source"] = _scored_source(settings["sources"])  # for its held-out folders
     if settings.get("score_held_out"):
         options |= {name: settings[name] for name in ("held_out", "score_held_out")}
         options["source"] = _scored_source(settings["sources"])

@@ -46,7 +46,18 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, truth_metrics, write_scores
 from ptq4vm.reporting.row_files import read_usage, write_sorted_json
-from ptq4vm.reporting.run_folder import FRAMES, NOISE, SHEET, USAGE, now, read_record, record_start
+from ptq4vm.reporting.run_folder import (
+    FRAMES,
+    HELD_OUT_FRAMES,
+    NOISE,
+    SHEET,
+    USAGE,
+    now,
+    read_record,
+    record_start,
+    with_noise_ratios,
+    write_roles,
+)
 from ptq4vm.settings.quantize import QuantizeSettings
 
 
@@ -133,6 +144,7 @@ class Run:
         """Build the calibration set, with mattes of the float model and optical flow."""
         for line in self.data.describe(needs_many_people):
             self.progress.announce(line)
+        distributed.run_on_main(write_roles, self.folder, self.data.root, self.data.roles())
         self.progress.say("building the calibration set")
         with self.on_device(teacher):
             sees, flow = make_teacher(teacher), create_flow("dis")
@@ -324,6 +336,7 @@ class Run:
             method=path.stem,
             plan=plan,
         )
+        row = distributed.ask_main(with_noise_ratios, row, path, self.folder / NOISE)
         self.log_row(row)
         return row
 
@@ -344,15 +357,15 @@ class Run:
         self.progress.say(title)
         module = kind(network, self.scoring, choose_protocol(*self._size))
         metrics = self._test(path.parent, module, datamodule=self.data)
-        per_frame = {}
-        for clips_of_process in distributed.gather(module.per_frame):
-            per_frame.update(clips_of_process)
+        per_frame = module.gather_per_frame()
         distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)
 
         held_out = None
         held_out_clips = self.data.held_out_dataloader()
         if held_out_clips is not None:
             held_out = fidelity_of(self._test(path.parent, module, dataloaders=held_out_clips))
+            per_frame = module.gather_per_frame()
+            distributed.run_on_main(write_sorted_json, path.with_suffix(HELD_OUT_FRAMES), per_frame)
         scores = Scores(truth_metrics(metrics), fidelity_of(metrics), held_out)
         distributed.run_on_main(write_scores, path, scores, checksum)
         return distributed.ask_main(read_scores, path, checksum)

@@ -52,6 +52,8 @@ class Tracking:
         """Log the scores of a row."""
         group = f"{row.plan.lower()}/{row.method}" if row.plan else row.method
         scores = dict(scores_of(row).logged())
+        if row.noise_ratio is not None:
+            scores["noise_ratio"] = row.noise_ratio
         for logger in self.loggers:
             logger.log_metrics({f"{group}/{name}": value for name, value in scores.items()})
         if row.method == FLOAT:

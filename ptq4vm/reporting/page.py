@@ -16,6 +16,7 @@ from torch import Tensor
 
 from ptq4vm.deploy import TARGETS
 from ptq4vm.files import atomic_write
+from ptq4vm.reporting.camera_noise import Curves, noise_ratio
 from ptq4vm.reporting.charts import block_charts, curves, layer_charts, loss_chart
 from ptq4vm.reporting.layers import Layer, Signal
 from ptq4vm.reporting.pictures import ERROR_MAX, Strip
@@ -159,7 +160,7 @@ def _compare_with_noise(run: RunFolder, row: ResultRow) -> str:
     noise_clips = values_by_frame(run.folder / NOISE)
     parts = []
     for name, (metric, frames) in _PARTS.items():
-        times = ratio(_mean(clips, metric, frames), _mean(noise_clips, metric, frames))
+        times = noise_ratio(clips, noise_clips, metric, frames)
         if times is not None:
             parts.append(f"{format_number(times)} times {name}")
     if not parts:
@@ -181,13 +182,11 @@ _PARTS = {
 """Metrics and frames that stand apart in the comparison with noise."""
 
 
-def _mean(
-    clips: Mapping[str, Mapping[str, Sequence[float]]], metric: str, frames: slice = slice(None)
-) -> float | None:
-    """Return a metric's mean over some frames of each clip, None if no clip has them."""
+def _mean(clips: Curves, metric: str) -> float | None:
+    """Return a metric's mean over all frames, None if no clip has it."""
     values: list[float] = []
     for metrics in clips.values():
-        values += metrics.get(metric, ())[frames]
+        values += metrics.get(metric, ())
     return sum(values) / len(values) if values else None
 
 

@@ -87,6 +87,10 @@ class ResultRow(NamedTuple):
     """Key of the method, which names the row's files; :data:`FLOAT` for the float network."""
     plan: str = ""
     """Entry of the run's ``bits`` that the row belongs to; empty for the float network."""
+    noise_ratio: float | None = None
+    """Difference in multiples of camera noise. Not stored: it follows from the values by frame."""
+    held_out_noise_ratio: float | None = None
+    """The same on held-out people."""
 
 
 def fidelity_of(metrics: Mapping[str, float]) -> Fidelity | None:
@@ -137,6 +141,7 @@ def row_values(row: ResultRow | Scores) -> dict[str, Any]:
     return {
         name: value._asdict() if isinstance(value, Cost | Fidelity) else value
         for name, value in row._asdict().items()
+        if not name.endswith("noise_ratio")
     }
 
 

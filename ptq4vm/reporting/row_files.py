@@ -11,7 +11,8 @@ from ptq4vm.earlier.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import parse_number, read_json, write_json
 from ptq4vm.reporting.results import FLOAT, is_timing, read_speeds
-from ptq4vm.reporting.run_folder import FRAMES, METRICS, SPEED, USAGE, RunFolder, _read
+from ptq4vm.reporting.run_folder import METRICS, SPEED, USAGE, RunFolder, _read
+from ptq4vm.reporting.run_folder import values_by_frame as values_by_frame
 
 if TYPE_CHECKING:  # run folders are listed without torch
     from ptq4vm.deploy import Speed
@@ -65,16 +66,6 @@ def write_sorted_json(path: Path, value: Any) -> None:
 def read_usage(path: Path) -> dict[str, float]:
     """Read minutes and memory of a row's fit; empty if unknown. ``path`` is any of its files."""
     return _read(path.with_suffix(USAGE), dict[str, float], "minutes and memory")  # type: ignore[no-any-return]
-
-
-def values_by_frame(path: Path) -> dict[str, dict[str, list[float]]]:
-    """Read the per-frame values of a row, {clip: {metric: values}}; empty if they aren't stored.
-
-    Args:
-        path: path of the row's files, with any suffix or none.
-    """
-    form = dict[str, dict[str, list[float]]]
-    return _read(path.with_suffix(FRAMES), form, "numbers by clip and metric")  # type: ignore[no-any-return]
 
 
 def read_losses(row: RowFiles) -> Losses | None:

@@ -7,10 +7,12 @@
 * ``float.json``, ``BITS/ROW.json``: scores of a network
 * ``noise.json``: scores of the float network on frames with camera noise
 * ``BITS/ROW.frames.json``: its MAD and dtSSD by frame, ``{clip: {metric: [...]}}``
+* ``BITS/ROW.held_out.frames.json``: the same for held-out people on held-out backgrounds
 * ``BITS/ROW.usage.json``: minutes and memory of its fit
 * ``BITS/ROW/config.yaml``, ``BITS/ROW/run.json``: configuration and record of its fit
 * ``BITS/ROW/version_N/metrics.csv``: Lightning's log of the N-th start of its fit
 * ``BITS/verdict.json``: scores of the exported model, by clip
+* ``data.csv``: the role of each file of the data
 * ``calibration.jpg``: first frames of the calibration set
 * ``sensitivity.json``, ``auto/sensitivity.json``: errors of layers quantized alone
 * any other ``.json`` with timings by ``ptq4vm benchmark --json``
@@ -18,12 +20,13 @@
 
 from __future__ import annotations
 
+import csv
 import platform
 import sys
 import sysconfig
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -35,8 +38,9 @@ from ptq4vm import __version__
 from ptq4vm.digests import digest_file
 from ptq4vm.earlier.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import read_json, validate, write_json
+from ptq4vm.files import atomic_write, read_json, validate, write_json
 from ptq4vm.processes import run_program
+from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
 from ptq4vm.terminal import format_command
 
@@ -47,6 +51,8 @@ LOG = "log.txt"
 NOISE = "noise.json"
 FRAMES = ".frames.json"
 USAGE = ".usage.json"
+HELD_OUT_FRAMES = ".held_out.frames.json"
+ROLES = "data.csv"
 SHEET = "calibration.jpg"
 SPEED = "speed.json"
 GPU = "gpu"
@@ -183,7 +189,7 @@ class RunFolder:
 
     def row_path(self, row: ResultRow) -> Path:
         """Return the path of a row's files without suffix, which is also the folder of its fit."""
-        return self.folder / row.plan.lower() / row.method
+        return self.folder / ("" if self.is_fit else row.plan.lower()) / row.method
 
 
 def read_run(folder: Path) -> RunFolder:
@@ -207,7 +213,46 @@ def read_run(folder: Path) -> RunFolder:
         raise PTQ4VMError(f"{folder / SETTINGS} is damaged: it has {problem}. Quantize again.")
     table = read_rows(folder / METRICS, settings) if (folder / METRICS).is_file() else ()
     noise = read_scores(folder / NOISE) if (folder / NOISE).is_file() else None
-    return RunFolder(folder, settings, read_record(folder), table, noise)
+    run = RunFolder(folder, settings, read_record(folder), table, noise)
+    rows = [with_noise_ratios(row, run.row_path(row), folder / NOISE) for row in table]
+    return replace(run, rows=tuple(rows))
+
+
+def with_noise_ratios(row: ResultRow, path: Path, noise: Path) -> ResultRow:
+    """Return a row with its difference in multiples of camera noise, from the files of both."""
+    if not row.plan.isidentifier() or not row.method.isidentifier():  # the float model
+        return row
+    scored, held_out = (
+        noise_ratio(values_by_frame(path, suffix), values_by_frame(noise, suffix))
+        for suffix in (FRAMES, HELD_OUT_FRAMES)
+    )
+    return row._replace(noise_ratio=scored, held_out_noise_ratio=held_out)
+
+
+def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, list[float]]]:
+    """Read the per-frame values of a row, {clip: {metric: values}}; empty if they aren't stored.
+
+    Args:
+        path: path of the row's files, with any suffix or none.
+        suffix: suffix of the file to read.
+    """
+    form = dict[str, dict[str, list[float]]]
+    return _read(path.with_suffix(suffix), form, "numbers by clip and metric")  # type: ignore[no-any-return]
+
+
+def write_roles(folder: Path, root: Path, roles: Mapping[Path, tuple[str, str]]) -> None:
+    """Write the role of each file below the data's root; nothing for data without files."""
+    if not roles:
+        return
+    with (
+        atomic_write(folder / ROLES) as part,
+        part.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file,
+    ):
+        table = csv.writer(file)
+        table.writerow(["file", "role", "reason"])
+        for path, role in sorted(roles.items()):
+            name = path.relative_to(root) if root in path.parents else path
+            table.writerow([name.as_posix(), *role])
 
 
 def is_run(folder: Path) -> bool:

@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.matting.description import is_exported, read_description
+from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, values_by_frame
-from ptq4vm.reporting.run_folder import GPU, RunFolder
+from ptq4vm.reporting.run_folder import GPU, NOISE, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
-from ptq4vm.reporting.verdict import mean_ratio, read_verdict, worst_clip
+from ptq4vm.reporting.verdict import read_verdict, worst_clip
 from ptq4vm.terminal import format_command
 from ptq4vm.video.folders import is_video
 
@@ -38,6 +39,7 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
             *_speed_on_gpu(quantized, speeds.get(GPU)),
             _file_size(run, row, quantized, float_model),
             _difference(run, row),
+            *_fog(run, row),
         ]
     return summary
 
@@ -93,7 +95,7 @@ def _file_size(
 
 def _difference(run: RunFolder, row: ResultRow) -> Fact:
     """Compare the exported model with camera noise; without one, the checkpoint."""
-    clips = read_verdict(run.folder / row.plan.lower())
+    clips = [clip for clip in read_verdict(run.folder / row.plan.lower()) if clip.fog is None]
     times = mean_ratio(clip.difference for clip in clips)
     mad = row.fidelity and row.fidelity.mad
     if times is not None:
@@ -104,7 +106,7 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
         scored = f"exported model, {_count(frames, len(clips))}"
         names = [clip.name for clip in clips]
     else:
-        times = ratio(mad, run.noise and run.noise.fidelity and run.noise.fidelity.mad)
+        times = row.noise_ratio
         of_worst = ""
         scored = f"checkpoint at its working size, {count_scored(run, row)}"
         names = list(values_by_frame(run.row_path(row)))
@@ -118,6 +120,21 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
     compared = "less than" if times < 1 else "more than"
     detail = f"{format_number(times)} times its effect on alpha{of_worst}; {scored}"
     return Fact("difference", f"{compared} camera noise", detail)
+
+
+def _fog(run: RunFolder, row: ResultRow) -> list[Fact]:
+    """Say how much alpha the model has in clips without people; nothing without such clips."""
+    clips = read_verdict(run.folder / row.plan.lower())
+    fog = {clip.name: clip.fog for clip in clips if clip.fog is not None}
+    if not clips:
+        fog = fog_without_people(
+            values_by_frame(run.row_path(row)), values_by_frame(run.folder / NOISE)
+        )
+    if not fog:
+        return []
+    name = max(fog, key=lambda name: fog[name])
+    detail = f"in {name}; clips without a person don't count in the difference"
+    return [Fact("fog", f"{format_number(fog[name] / 10)} % of alpha", detail)]
 
 
 def count_scored(run: RunFolder, row: ResultRow) -> str:

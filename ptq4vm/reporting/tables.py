@@ -111,11 +111,9 @@ def beside_noise(rows: Sequence[ResultRow], noise: Scores | None) -> str:
     Returns:
         A sentence; empty if no distance is known, or noise changes nothing.
     """
-    noise_mad = noise and noise.fidelity and noise.fidelity.mad
-    final = {row.plan: row.fidelity for row in rows if row.method != FLOAT}
+    final = {row.plan: row.noise_ratio for row in rows if row.method != FLOAT and noise}
     times = []
-    for plan, fidelity in final.items():
-        factor = ratio(fidelity and fidelity.mad, noise_mad)
+    for plan, factor in final.items():
         if factor is not None:
             suffix = f" ({plan})" if len(final) > 1 else ""
             times.append(f"{format_number(factor)} times{suffix}")
@@ -142,11 +140,13 @@ def table_cells(rows: Sequence[ResultRow], noise: Scores | None = None) -> Cells
     float_row = _float_row(rows)
     columns: dict[str, list[str]] = {}
 
-    def add_column(heading: str, values: Iterable[float | None], base: float | None) -> None:
-        """Add a column, in which all rows but the float network's show their ratio to ``base``."""
+    def add_column(
+        heading: str, values: Iterable[float | None], ratios: Iterable[float | None]
+    ) -> None:
+        """Add a column, in which all rows but the float network's show a ratio too."""
         cells = [
-            _with_ratio(value, None if row is float_row else base)
-            for row, value in zip(rows, values, strict=True)
+            _with_ratio(value, None if row is float_row else times)
+            for row, value, times in zip(rows, values, ratios, strict=True)
         ]
         if set(cells) != {NOTHING}:
             columns[heading] = cells
@@ -156,16 +156,19 @@ def table_cells(rows: Sequence[ResultRow], noise: Scores | None = None) -> Cells
         metrics |= dict.fromkeys(row.metrics)
     for name in metrics:
         base = float_row.metrics.get(name) if float_row and name in _WITH_RATIO else None
-        add_column(HEADINGS.get(name, name), [row.metrics.get(name) for row in rows], base)
+        numbers = [row.metrics.get(name) for row in rows]
+        add_column(HEADINGS.get(name, name), numbers, [ratio(number, base) for number in numbers])
 
-    noise_mad = {
-        "MAD to float": noise and noise.fidelity and noise.fidelity.mad,
-        "held-out MAD to float": noise and noise.held_out and noise.held_out.mad,
+    to_noise = {
+        "MAD to float": [row.noise_ratio for row in rows],
+        "held-out MAD to float": [row.held_out_noise_ratio for row in rows],
     }
     for heading, get_number in _NUMBERS:
-        base = noise_mad.get(heading)
         numbers = [get_number(row) for row in rows]
-        add_column(f"{heading}, ×noise" if base else heading, numbers, base)
+        if noise and any(to_noise.get(heading, ())):
+            add_column(f"{heading}, ×noise", numbers, to_noise[heading])
+        else:
+            add_column(heading, numbers, [None] * len(rows))
 
     body = []
     for index, row in enumerate(rows):
@@ -220,9 +223,8 @@ def _float_row(rows: Sequence[ResultRow]) -> ResultRow | None:
     return float_rows[0] if float_rows else None
 
 
-def _with_ratio(value: float | None, base: float | None) -> str:
+def _with_ratio(value: float | None, times: float | None) -> str:
     """Format a number, with its ratio to another in brackets where there is one."""
-    times = ratio(value, base)
     return format_number(value) + ("" if times is None else f" (×{times:.2f})")
 
 

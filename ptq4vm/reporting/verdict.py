@@ -1,9 +1,8 @@
 """How far an exported model is from the float model, clip by clip: ``BITS/verdict.json``."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from statistics import geometric_mean
 
 from typing_extensions import TypedDict
 
@@ -22,21 +21,11 @@ class JudgedClip:
     size: tuple[int, int]
     """Height and width at which it was matted."""
     difference: float | None
-    """MAD in multiples of camera noise; None if noise has no effect, as without people."""
+    """MAD in multiples of camera noise; None without people, or if noise has no effect."""
     flicker: float | None
     """dtSSD in multiples of camera noise; None also for a single frame."""
-
-
-def mean_ratio(ratios: Iterable[float | None]) -> float | None:
-    """Return the geometric mean of the known ratios; None if there are none.
-
-    The effect of noise differs a hundredfold between clips. In a ratio of sums, one clip on which
-    the float model wavers would hide all others.
-    """
-    known = [ratio for ratio in ratios if ratio is not None]
-    if not known:
-        return None
-    return geometric_mean([ratio for ratio in known if ratio > 0]) if any(known) else 0.0
+    fog: float | None = None
+    """In a clip without people: MAD to the float model, ×10³."""
 
 
 def worst_clip(clips: Sequence[JudgedClip]) -> JudgedClip:

@@ -15,3 +15,7 @@ Both are defined in "Robust High-Resolution Video Matting with Temporal Guidance
 """
 SuiteName = Literal["rvm_lr", "rvm_hr"]
 """Data sets of RVM's paper, at low or high resolution."""
+FLOAT_ALPHA = "float_alpha"
+"""Name of the float model's mean alpha among the values of each frame."""
+LEAST_ALPHA = 2e-4
+"""Mean alpha of frames with people in them; one of 20 x 20 pixels in 1920 x 1080."""

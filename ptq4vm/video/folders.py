@@ -27,7 +27,7 @@ _SYSTEM_NAMES = (
     "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot",  # Synology, QNAP
 )  # fmt: skip
 """Names, in lower case, of what systems keep in folders: thumbnails, metadata, deleted files."""
-_PROXIES = ("m4root/sub", "xdroot/sub", "contents/proxy", "contents/audio")
+PROXIES = ("m4root/sub", "xdroot/sub", "contents/proxy", "contents/audio")
 """Folders in which cameras of Sony and Panasonic keep small copies and the sound of videos."""
 _LAYERS = {"train", "com"}
 """Folders of data sets whose images are layers, not clips."""
@@ -199,7 +199,7 @@ def _warn_of(unreadable: OSError) -> None:
 
 
 def _is_searched(folder: Path) -> bool:
-    is_copy = f"{folder.parent.name}/{folder.name}".lower() in _PROXIES
+    is_copy = f"{folder.parent.name}/{folder.name}".lower() in PROXIES
     is_loop = folder.is_symlink() and folder.parent.resolve().is_relative_to(folder.resolve())
     return not (is_copy or is_loop or is_system_name(folder.name))
 

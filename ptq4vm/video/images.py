@@ -43,7 +43,7 @@ _TIFF_WIDTH, _TIFF_HEIGHT = 256, 257
 """Tags of TIFF."""
 _COMPARED = 5
 """Number of pairs of neighbouring images by which photographs are recognised."""
-_UNSUPPORTED = (".avif", ".jxl", ".heic", ".heif")
+UNSUPPORTED = (".avif", ".jxl", ".heic", ".heif")
 
 
 def read_image(path: Path, max_pixels: int = MAX_PIXELS) -> Frame:
@@ -181,7 +181,7 @@ def holds_image(path: Path) -> bool:
 
 def require_supported(path: Path) -> None:
     """Raise a PTQ4VMError if a path's suffix is a known but unsupported image format."""
-    if path.suffix.lower() in _UNSUPPORTED:
+    if path.suffix.lower() in UNSUPPORTED:
         raise SourceError(
             f"{path.suffix} images can't be read ({path}). Convert the image to .png, for example.",
             path,

@@ -1,5 +1,7 @@
 """Tiny data sets in the supported layouts, and stand-ins for the teacher and optical flow."""
 
+import hashlib
+
 import cv2
 import numpy as np
 import torch
@@ -56,9 +58,17 @@ def write_all(path, frames):
 
 
 def write_video(path, frames=8):
-    """Write frames of grey that becomes lighter."""
+    """Write frames of grey that becomes lighter. Videos of other paths are no copies of it."""
     shape = (HEIGHT, WIDTH, 3)
-    return write_all(path, [np.full(shape, (20 * t + 10) % 256, np.uint8) for t in range(frames)])
+    write_all(path, [np.full(shape, (20 * t + 10) % 256, np.uint8) for t in range(frames)])
+    return sign(path) if path.suffix else path
+
+
+def sign(path):
+    """Append a file's name to it, where no decoder looks."""
+    with path.open("ab") as file:
+        file.write(b"JUNK\x10\0\0\0" + hashlib.md5(bytes(path)).digest())
+    return path
 
 
 def write_shots(path, *lengths):
@@ -71,7 +81,7 @@ def write_shots(path, *lengths):
 
 def write_foregrounds(root, clips=("0000", "0001"), frames=6):
     for number, clip in enumerate(clips):
-        colors = [picture(100 * number + t) for t in range(frames)]
+        colors = [picture(1000 + 100 * number + t) for t in range(frames)]
         alphas = [alpha(t) for t in range(frames)]
         write_all(root / "train" / "fgr" / clip, colors)
         write_all(root / "train" / "pha" / clip, alphas)

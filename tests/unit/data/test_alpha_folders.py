@@ -39,11 +39,11 @@ PORTRAITS = {
 }  # fmt: skip
 
 
-def write_portraits(root, layers, count=6):
+def write_portraits(root, layers, count=6, seed=0):
     """Write pictures, their alpha, and others of the same names."""
     for number in range(count):
         people, mattes, *others = (name.replace("{}", str(number)) for name in layers)
-        write(root / people, picture(number))
+        write(root / people, picture(seed + number))
         for name in (mattes, *others):
             write(root / name, alpha(number))
 
@@ -107,7 +107,7 @@ def test_validation_pictures_are_scored_only(tmp_path):
     write_portraits(tmp_path / "train", ("blurred_image/{}.jpg", "mask/{}.png"))
     for part, pictures in (("P3M-500-P", "blurred_image"), ("P3M-500-NP", "original_image")):
         layers = (f"{pictures}/{{}}.jpg", "mask/{}.png", "trimap/{}.png")
-        write_portraits(tmp_path / "validation" / part, layers, 1)
+        write_portraits(tmp_path / "validation" / part, layers, 1, seed=10)
     data = module(tmp_path, tmp_path / "cache")
     data.setup("fit")
     assert {clip.name for clip in data.val_dataloader()} == {
@@ -127,8 +127,7 @@ def test_labels_that_are_no_pictures_make_no_alpha(tmp_path):
     write_video(tmp_path / "images" / "a.avi")
     (tmp_path / "labels").mkdir()
     (tmp_path / "labels" / "a.txt").write_text("0 0.5 0.5 1 1")
-    with pytest.warns(UserWarning, match="labels"):
-        assert discover(tmp_path) == DataFolders(videos="images")
+    assert discover(tmp_path) == DataFolders(videos="images")
 
 
 def test_a_portrait_moves_with_its_alpha(tmp_path):

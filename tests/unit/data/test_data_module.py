@@ -599,7 +599,7 @@ MISTAKES = [
     ({"source": [COMPOSITES, "videos"]}, "source .* Builtin, Composites"),
     ({"source": []}, "source .* Builtin, Composites"),
     ({"source": [Auto(), VIDEOS]}, "Auto .* other sources"),
-    ({"source": Composites("no", "bg")}, "no.train.fgr .* foregrounds"),
+    ({"source": Composites("no", "bg")}, "no .* foregrounds"),
     ({"evaluation": "no"}, "no .* evaluation sets"),
     ({"seq_length": 7}, "seq_length = 7 .* 6, in clip train/000"),
     ({"source": VIDEOS, "seq_length": 9}, "seq_length = 9 .* 8, in clip vid/a.avi"),

@@ -41,7 +41,7 @@ def test_composites_are_made_in_code_values(trees):
     clip = source.read(0, 1, 4)
     bgr = source.read_layers(0, 1, 4).bgr
     foreground = source.names[0].split("/")[1].split("+")[0]
-    first = 100 * int(foreground)
+    first = 1000 + 100 * int(foreground)
     expected_fgr = [to_unit(picture(first + t)) for t in (1, 2, 3)]
     expected_pha = [to_unit(alpha(t)) for t in (1, 2, 3)]
     torch.testing.assert_close(clip.fgr, torch.stack(expected_fgr))
@@ -244,12 +244,12 @@ COMPOSITES = Composites("fg", "bg")
 TREE = EvaluationTree("ev")
 VIDEOS = Videos("vid")
 MISTAKES = [
-    (Composites("no", "bg"), {}, "no.train.fgr .* foregrounds"),
-    (Composites("fg", "no"), {}, "no.train .* backgrounds"),
+    (Composites("no", "bg"), {}, "no .* foregrounds"),
+    (Composites("fg", "no"), {}, "no .* backgrounds"),
     (COMPOSITES, {"bg/train/*": None}, "backgrounds .*bg.* none"),
     (COMPOSITES, {"fg/train/fgr/*": None}, "foregrounds .*fg.* none"),
     (COMPOSITES, {"fg/train/pha/0001/0003.png": None}, "0001 .* 6 in .* 5 in .*0003.png and"),
-    (COMPOSITES, {"fg/train/pha/0001/*": None}, "0001 .*pha.0001"),
+    (COMPOSITES, {"fg/train/pha/0001/*": None}, "0001 .* pha .*fgr.0001"),
     (COMPOSITES, {"fg/train/pha/0001/0000.png": "7.png"}, "0001 .*pha.0001.*0000.png"),
     (
         COMPOSITES, {"fg/train/pha/*/*": alpha(0, 20, 20)},
@@ -270,7 +270,7 @@ MISTAKES = [
     (Videos("no"), {}, "no .* videos"),
     (VIDEOS, {"vid/*": None}, "videos .*vid.* none"),
     (VIDEOS, {"vid/a.avi": b"no picture"}, r"decode .*a\.avi"),
-    (VIDEOS, {"vid/a.avi": b""}, r"decode .*a\.avi"),
+    (VIDEOS, {"vid/a.avi": b""}, r"a\.avi: empty"),
 ]  # fmt: skip
 
 

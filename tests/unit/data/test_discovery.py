@@ -106,8 +106,7 @@ def test_photographs_in_a_folder_of_videos_are_no_clip(tmp_path):
     write_videos(tmp_path, 1)
     write_images(tmp_path / "photographs", 48, 64)
     write_images(tmp_path / "frames", 48, 48)
-    with pytest.warns(UserWarning, match=r"photographs"):
-        names = Videos(".").open(DataSettings(tmp_path)).listed
+    names = Videos(".").open(DataSettings(tmp_path)).listed
     assert names == ["clip [0].mkv", "frames"]
 
 
@@ -151,11 +150,10 @@ def test_images_of_a_folder_are_opened_once(tmp_path):
     assert list_clips(tmp_path) == clips == [tmp_path / "frames"]
 
 
-def test_images_beside_a_folder_of_videos_are_left_out(tmp_path):
+def test_frames_beside_a_folder_of_videos_are_used(tmp_path):
     write_videos(tmp_path / "videos", 1)
-    write_images(tmp_path / "photographs", 48, 48)
-    with pytest.warns(UserWarning, match=r"photographs"):
-        assert discover(tmp_path) == DataFolders("videos")
+    write_images(tmp_path / "frames", 48, 48)
+    assert discover(tmp_path) == DataFolders(".")
 
 
 def test_one_video_is_calibrated_on_and_built_in_clips_are_scored(tmp_path):

@@ -5,7 +5,7 @@ from itertools import accumulate
 
 import pytest
 from counting import count_reading
-from layouts import write_backgrounds, write_evaluation, write_shots, write_video
+from layouts import sign, write_backgrounds, write_evaluation, write_shots, write_video
 
 from ptq4vm.data import Auto, CutOuts, DataSettings, VideoMattingDataModule, Videos
 
@@ -45,7 +45,7 @@ def test_cuts_are_found_from_a_few_frames_before(film):
 def write_copies(folder, count):
     first = write_video(folder / "000.avi", frames=6)
     for number in range(1, count):
-        shutil.copy(first, folder / f"{number:03d}.avi")
+        sign(shutil.copy(first, folder / f"{number:03d}.avi"))
 
 
 def test_only_clips_that_are_drawn_or_scored_are_opened(tmp_path, monkeypatch):

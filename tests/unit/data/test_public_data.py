@@ -5,8 +5,10 @@ import hashlib
 import os
 import re
 import signal
+import warnings
 from collections import Counter
 from pathlib import Path
+from urllib.error import HTTPError, URLError
 
 import av
 import cv2
@@ -15,7 +17,7 @@ import pytest
 from forked import Forked
 from layouts import write_video
 
-from ptq4vm import cli
+from ptq4vm import cli, downloads
 from ptq4vm.cli import public_data
 from ptq4vm.data import VideoMattingDataModule, fetch_public_data, public
 from ptq4vm.data.inputs import discover
@@ -64,7 +66,7 @@ def footage(tmp_path_factory):
         cv2.imwrite(str(folder / name), np.full((300, 400, 3), 200, np.uint8))
     with (root / "list.tsv").open("w", newline="") as table:
         lines = csv.writer(table, delimiter="\t")
-        lines.writerow(public.PublicFile._fields)
+        lines.writerow(public.PublicFile._fields[:9])  # the other columns are optional
         for name, use in USES.items():
             content = (folder / name).read_bytes()
             place = ("some/project", "0123abc", f"{folder.name}/{name}")
@@ -111,7 +113,7 @@ def test_the_data_has_the_layouts_that_recipes_read(footage, tmp_path):
     layout = discover(folder)
     assert layout.videos == "."
     data = VideoMattingDataModule(folder, seq_length=2, cache_dir=tmp_path / "cache")
-    assert data.describe() == ["data        calibrating on 2 alpha clips, 2 videos, 1 photograph"]
+    assert data.describe()[0] == "data        calibrating on 2 alpha clips, 2 videos, 1 photograph"
     assert data.unscaled_clips().source.names == ["held_out/three.avi"]
     assert layout.foregrounds == "videomatte240k_layout"
     assert (layout.backgrounds, layout.evaluation) == ("backgrounds", "evaluation")
@@ -207,7 +209,7 @@ def test_a_folder_with_something_else_is_left_alone(footage, tmp_path):
 def test_a_folder_of_an_earlier_version_stays_as_it_is(footage, tmp_path):
     lines = (footage / "list.tsv").read_text().splitlines(keepends=True)
     fetch(footage, tmp_path, "".join(lines[-3:]), "")
-    with pytest.warns(UserWarning, match="without the public people"):
+    with pytest.warns(UserWarning, match="earlier version"):
         assert fetch(footage, tmp_path) == []
     assert not (tmp_path / "data/people").exists()
 
@@ -220,7 +222,7 @@ def test_public_people_join_the_clips_of_a_user(footage, tmp_path, monkeypatch):
     settings = {"num_sequences": 8, "seq_length": 2, "cache_dir": tmp_path / "cache"}
     own = VideoMattingDataModule(tmp_path / "clips", **settings)
     both = VideoMattingDataModule(tmp_path / "clips", public_people=True, **settings)
-    assert both.describe() == ["data        calibrating on 3 videos, 1 photograph"]
+    assert both.describe()[0] == "data        calibrating on 3 videos, 1 photograph"
     assert both.evaluation_set.source.names == ["clips/c.avi"]
     assert both.contract()["content"] != own.contract()["content"]
     fetched = {path.name for path in (tmp_path / "cache/footage").iterdir()}
@@ -234,3 +236,54 @@ def test_every_listed_file_has_a_name_a_checksum_and_a_licence():
     for file in files:
         assert re.fullmatch("[0-9a-f]{64}", file.sha256)
         assert file.licence.partition(",")[0] in public._LICENCES
+
+
+def fail_for(monkeypatch, name, errors):
+    """Let the requests for a file raise these errors, one each."""
+    urlopen = downloads.urlopen
+
+    def failing(url, **options):
+        if name in url and errors:
+            raise errors.pop()
+        return urlopen(url, **options)
+
+    monkeypatch.setattr(downloads, "urlopen", failing)
+    monkeypatch.setattr(downloads.time, "sleep", lambda seconds: None)
+
+
+def test_a_file_that_is_gone_is_left_out_and_later_jobs_say_so(footage, tmp_path, monkeypatch):
+    fail_for(monkeypatch, "two.avi", [HTTPError("", 404, "Not Found", {}, None)])
+    with pytest.warns(UserWarning, match=r"two\.avi is gone"):
+        fetch(footage, tmp_path)
+    data = VideoMattingDataModule(tmp_path / "data", seq_length=2, cache_dir=tmp_path / "cache")
+    with pytest.warns(UserWarning, match="incomplete"):
+        assert "1 video," in data.describe()[0]
+
+
+def test_a_server_without_any_file_is_an_error(footage, tmp_path, monkeypatch):
+    fail_for(monkeypatch, "", [HTTPError("", 404, "Not Found", {}, None)] * len(USES))
+    with pytest.warns(UserWarning, match="gone"), pytest.raises(PTQ4VMError, match="none of"):
+        fetch(footage, tmp_path)
+    assert not (tmp_path / "data").exists()
+
+
+def test_a_reset_during_the_handshake_is_tried_again(footage, tmp_path, monkeypatch):
+    fail_for(monkeypatch, "two.avi", [URLError(ConnectionResetError())] * 2)
+    fetch(footage, tmp_path)
+    assert (tmp_path / "data/people/two.avi").is_file()
+
+
+def test_a_long_wait_is_told_at_once(footage, tmp_path, monkeypatch):
+    fail_for(monkeypatch, "two.avi", [HTTPError("", 429, "Busy", {"Retry-After": "1800"}, None)])
+    with pytest.raises(PTQ4VMError, match="wait 30 min"):
+        fetch(footage, tmp_path)
+
+
+def test_the_working_directory_is_filled_and_causes_no_warning(footage, tmp_path, monkeypatch):
+    (tmp_path / "data").mkdir()
+    monkeypatch.chdir(tmp_path / "data")
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        fetch(footage, tmp_path)
+        data = VideoMattingDataModule(Path(), seq_length=2, cache_dir=tmp_path / "cache")
+        assert len(data.describe()) == 2
+        assert len(list(data.val_dataloader())) == 2

@@ -2,11 +2,15 @@
 
 import json
 import shutil
+from contextlib import suppress
 
 import pytest
+import torch
+import yaml
 from jobs import make_data, write_clips
 
-from ptq4vm.data import EvaluationTree
+from ptq4vm.cli import main
+from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.pipeline import QuantizeSettings
 from ptq4vm.pipeline.folder import as_begun, describe_run
 from ptq4vm.pipeline.recipe import open_recipe
@@ -87,3 +91,34 @@ def test_a_run_keeps_its_framing_for_clips_that_have_moved_but_not_for_others(tm
     for frame in (tmp_path / "there/judged/set/two/com").iterdir():
         shutil.copy(frame, tmp_path / "there/clips/set/one/com")
     assert as_begun(tmp_path, True, settings, data_of("there"))[1].hparams["framing"] is None
+
+
+def test_a_datamodule_with_its_own_constructor_resumes(tmp_path):
+    class MyData(VideoMattingDataModule):
+        def __init__(self):
+            super().__init__(num_sequences=3)
+
+    settings, data = QuantizeSettings(), MyData()
+    stored = described(settings, VideoMattingDataModule(num_sequences=3, framing="center"))
+    (tmp_path / "settings.json").write_text(json.dumps(stored))
+    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
+        _, resumed = as_begun(tmp_path, True, settings, data)
+    assert isinstance(resumed, MyData)
+    assert described(settings, resumed) == stored != described(settings, data)
+
+
+@pytest.mark.parametrize(("saved", "framing"), [({}, None), ({"framing": None}, "whole")])
+def test_the_datamodule_of_a_checkpoint_keeps_its_framing(tmp_path, saved, framing):
+    content = {"datamodule_hyper_parameters": saved, "pytorch-lightning_version": "2.6.0"}
+    torch.save(content, tmp_path / "last.ckpt")
+    data = VideoMattingDataModule.load_from_checkpoint(tmp_path / "last.ckpt")
+    assert data.settings().get("framing") == framing  # center is stored as none
+
+
+@pytest.mark.slow
+def test_an_appended_source_joins_the_built_in_clips(capsys):
+    line = "fit --config fit/biq.yaml --data.source+ Videos --data.root clips --print_config"
+    with suppress(SystemExit):
+        main(line.split())
+    sources = yaml.safe_load(capsys.readouterr().out)["data"]["source"]
+    assert [source["class_path"].rpartition(".")[2] for source in sources] == ["Builtin", "Videos"]

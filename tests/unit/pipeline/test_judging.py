@@ -10,7 +10,8 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.phases.scoring import add_noise
 from ptq4vm.pipeline.judging import judge_models
-from ptq4vm.reporting.verdict import JudgedClip, mean_ratio, read_verdict, worst_clip
+from ptq4vm.reporting.camera_noise import mean_ratio
+from ptq4vm.reporting.verdict import JudgedClip, read_verdict, worst_clip
 
 
 @pytest.mark.slow
@@ -18,7 +19,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
     frames = np.random.default_rng(0).integers(0, 256, (8, 40, 32, 3), np.uint8) // 8 + 100
     for name in ("a", "b"):
         (tmp_path / "clips" / name).mkdir(parents=True)
-        for number, frame in enumerate(frames):
+        for number, frame in enumerate(frames + (name == "a")):
             cv2.imwrite(str(tmp_path / "clips" / name / f"{number}.png"), frame[..., ::-1])
     torch.manual_seed(0)
     teacher, other = tiny.TinyMatting().eval(), tiny.TinyMatting().eval()

@@ -13,6 +13,7 @@ from ptq4vm.reporting import Fidelity, write_speeds
 from ptq4vm.reporting.page import write_page
 from ptq4vm.reporting.results import Scores, write_scores
 from ptq4vm.reporting.run_folder import read_run
+from ptq4vm.reporting.verdict import JudgedClip, write_verdict
 from ptq4vm.video import open_frames
 
 
@@ -73,7 +74,7 @@ def test_distances_to_float_stand_beside_that_by_camera_noise(tmp_path):
     write_frames(run / "noise", 3.5)
     html = unescape(page(run, bits=["W8A8"]))
     for text in (
-        "0.50 times its effect",
+        f"{(7 + (FRAMES - 1) / 2) / (3.5 + (FRAMES - 1) / 2):.2f} times its effect",
         "2.00 times in first frames",
         "1.54 times in flicker",
         "50% of",
@@ -145,6 +146,7 @@ def test_a_row_of_another_run_is_refused(tmp_path):
 def test_the_report_begins_with_speed_size_and_difference(tmp_path):
     run = write_run(tmp_path / "run", bits=("W8A8",))
     write_scores(run / "noise.json", Scores({}, Fidelity(4.0, 1.0), None), "0123456789abcdef")
+    write_frames(run / "noise", 14.0)
     speeds = [
         Speed("run/w32a32/model.onnx", "", "openvino", "", 3.8, 300.0, 300.0, 1000 / 300, 99.0),
         Speed("run/w8a8/model.onnx", "", "openvino", "", 3.8, 200.0, 200.0, 1000 / 200, 99.0),
@@ -170,3 +172,12 @@ def test_each_clip_has_a_video_of_all_models_side_by_side(tmp_path):
     assert source.min() < 50 < 200 < source.max()
     assert float_alpha.min() > 240
     assert max(first.max(), second.max()) < 15
+
+
+def test_fog_in_a_clip_without_people_is_reported_and_does_not_count(tmp_path):
+    run = write_run(tmp_path / "run", bits=("W8A8",))
+    room = JudgedClip("room.mp4", 9, (4, 4), None, None, fog=25.0)
+    write_verdict(run / "w8a8", [JudgedClip("anna.mp4", 9, (4, 4), 1.35, 1.0), room])
+    html = page(run, bits=["W8A8"])
+    for text in ("1.35 times its effect", "9 frames of 1 clip", "2.50 % of alpha", "in room.mp4"):
+        assert text in html

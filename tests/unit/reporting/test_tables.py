@@ -42,16 +42,17 @@ def test_markdown_table():
 
 
 def test_distances_to_float_stand_beside_those_by_camera_noise():
-    rows = [FLOAT._replace(fidelity=Fidelity(0.0, 0.0)), LOW._replace(plan="W4A4")]
+    rows = [FLOAT._replace(fidelity=Fidelity(0.0, 0.0)), LOW._replace(plan="W4A4", noise_ratio=0.5)]
     noise = Scores({}, Fidelity(0.0246, 0.25), None)
     headings, _, float_row, low, _, sentence = markdown_table(rows, noise).splitlines()
     assert headings.endswith("| MAD to float, ×noise | dtSSD to float |")
     assert float_row.endswith("| 0.00 | 0.00 |")
     assert low.endswith("| 0.012 (×0.50) | 0.50 |")
     assert "0.50 times" in sentence
-    rows += [LOW._replace(plan="W8A8", fidelity=Fidelity(0.246, 0.5))]
+    rows += [LOW._replace(plan="W8A8", fidelity=Fidelity(0.246, 0.5), noise_ratio=10.0)]
     text = " ".join(render(rows, 80, noise=noise).split())
     assert "0.50 times (W4A4) and 10.00 times (W8A8) as much as camera noise" in text
+    rows = [row._replace(noise_ratio=None) for row in rows]
     for unknown in (None, Scores({}, None, None), Scores({}, Fidelity(0.0, 0.0), None)):
         assert markdown_table(rows, unknown) == markdown_table(rows)
 
