@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from ptq4vm import distributed
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.models.rvm_layers import DeepGuidedFilter
 
 _SEQUENCES = 24
@@ -26,9 +27,10 @@ def measure_refiner(network: MattingModel, frames: Iterable[Tensor]) -> list[lis
         frames: this process's frames, (3, H, W) each; only the first few are used.
 
     Returns:
-        The largest magnitudes, a list for each layer; None if the network has no learned refiner.
+        The largest magnitudes, a list for each layer; None except for RVM with its learned refiner.
     """
-    refiner = getattr(network, "refiner", None)
+    # The names of the values, here and in the export, are RVM's.
+    refiner = network.refiner if isinstance(network, RobustVideoMatting) else None
     if not isinstance(refiner, DeepGuidedFilter):
         return None
     layers = [layer for layer in refiner.conv if isinstance(layer, nn.Conv2d)]

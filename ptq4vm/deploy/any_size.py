@@ -28,7 +28,14 @@ from ptq4vm.deploy.onnx import (
     state_strides,
 )
 from ptq4vm.deploy.operators import fit_options
-from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, ParityError, measure_parity
+from ptq4vm.deploy.parity import (
+    INVISIBLE,
+    TOLERANCE,
+    WAVERING,
+    ParityError,
+    measure_parity,
+    require_calibrated_alpha,
+)
 from ptq4vm.deploy.rvm_tail import with_fast_tail
 from ptq4vm.deploy.simplify import drop_unread, share_weights
 from ptq4vm.deploy.targets import misfits
@@ -105,9 +112,7 @@ def export_any_size(
         onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
         add_checksum(model)
         onnx.save(model, temporary)
-        _compare(
-            with_fast_tail(network, options.graph_target), ExportedNetwork(temporary), tolerance
-        )
+        _compare(network, ExportedNetwork(temporary), options.graph_target, tolerance)
     return Path(path)
 
 
@@ -179,7 +184,9 @@ def _trace(
     return layout
 
 
-def _compare(network: MattingModel, exported: ExportedNetwork, tolerance: float) -> None:
+def _compare(
+    calibrated: MattingModel, exported: ExportedNetwork, target: str, tolerance: float
+) -> None:
     """Compare the alpha of an exported model with PyTorch's, on two frames of each of some sizes.
 
     One frame comes without a recurrent state, one with it. All others are computed by the same
@@ -188,12 +195,17 @@ def _compare(network: MattingModel, exported: ExportedNetwork, tolerance: float)
     Raises:
         ParityError: they differ by more than ``tolerance``.
     """
-    network = copy(network)  # whose ratio is set
+    calibrated = copy(calibrated)  # whose ratio is set
+    network = with_fast_tail(calibrated, target)  # as it was written
     for height, width, ratio in _COMPARED:
         if exported.fixed_ratio is None:
             network.downsample_ratio = exported.downsample_ratio = ratio
+            calibrated.downsample_ratio = ratio
         size = exported.size or (height, width)
         frames = with_any_mask(network, _moving_portrait(*size))
+        if network is not calibrated:
+            with calibrated.evaluating():
+                require_calibrated_alpha(calibrated, exported, frames, tolerance)
         with network.evaluating(), cached_weights(quantized_layers(network).values()):
             difference = measure_parity(network, exported, frames).mean
             if difference <= tolerance:

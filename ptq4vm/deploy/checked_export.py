@@ -21,7 +21,15 @@ from ptq4vm.deploy.exported import ExportedNetwork, may_saturate
 from ptq4vm.deploy.litert import export_litert
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.deploy.operators import describe_float_operations
-from ptq4vm.deploy.parity import INVISIBLE, TOLERANCE, WAVERING, Parity, ParityError, measure_parity
+from ptq4vm.deploy.parity import (
+    INVISIBLE,
+    TOLERANCE,
+    WAVERING,
+    Parity,
+    ParityError,
+    measure_parity,
+    require_calibrated_alpha,
+)
 from ptq4vm.deploy.program import export_program
 from ptq4vm.deploy.rvm_tail import with_fast_tail
 from ptq4vm.deploy.stateful import StatefulModel, weights_path
@@ -71,7 +79,8 @@ def export(
 
     The file is kept only if the mean absolute difference of alpha is within ``tolerance``, or not
     above twice that which invisible noise on the frames makes in PyTorch: some clips make a network
-    waver by itself.
+    waver by itself. If the export rewrites the last layers of RVM, the file is compared with both
+    the rewritten and the calibrated network.
 
     Args:
         network: float or quantized network.
@@ -122,13 +131,18 @@ def export(
             if progress is not None:
                 progress(done, len(src), f"comparing with {exported.runtime}")
 
-        network = with_fast_tail(network, options.graph_target)  # as it was written
+        calibrated = network
+        network = with_fast_tail(calibrated, options.graph_target)  # as it was written
         with cached_weights(quantized_layers(network).values()):
             parity = measure_parity(network, checked, src, report, exported.state_scale)
         if not parity.mean <= tolerance:
             by_noise = measure_parity(network, network, src, report, noise=INVISIBLE).mean
             if not parity.mean <= WAVERING * by_noise:
                 raise ParityError(_difference(exported, parity, by_noise, tolerance))
+        if network is not calibrated:
+            require_calibrated_alpha(
+                calibrated, checked, src[::10], tolerance, exported.state_scale
+            )
         if options.target == "aimet":
             split_encodings(temporary, Path(path))
         size_mb = temporary.stat().st_size / 1e6

@@ -9,7 +9,7 @@ from torch import Tensor
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.devices import full_float32
 from ptq4vm.quantizers.fake_quantize import fake_quantize
-from ptq4vm.types import FrameModel
+from ptq4vm.types import CAMERA_NOISE, FrameModel
 
 TOLERANCE = 5e-4
 """Largest mean |Δα| between PyTorch and a runtime."""
@@ -105,3 +105,37 @@ def measure_parity(
         highest=float(highest[worst]),
         share=float(visible[worst]) / len(src),
     )
+
+
+def require_calibrated_alpha(
+    calibrated: FrameModel,
+    exported: FrameModel,
+    src: Tensor,
+    tolerance: float,
+    state_scale: float | None = None,
+) -> None:
+    """Compare an exported model whose last layers were rewritten with the calibrated model.
+
+    Rewritten layers round in other places. So the difference may exceed ``tolerance`` by twice the
+    effect of camera noise, which changes the roundings of the calibrated model too.
+
+    Args:
+        calibrated: network before the rewrite.
+        exported: exported model.
+        src: frames (T, 3, H, W), RGB in [0, 1]. A few are enough: those layers have no state.
+        tolerance: mean |Δα| that is always accepted.
+        state_scale: as for :func:`measure_parity`.
+
+    Raises:
+        ParityError: alpha differs by more.
+    """
+    difference = measure_parity(calibrated, exported, src, state_scale=state_scale).mean
+    if difference <= tolerance:
+        return
+    by_noise = measure_parity(calibrated, calibrated, src, noise=CAMERA_NOISE / 255).mean
+    if not difference <= tolerance + WAVERING * by_noise:
+        raise ParityError(
+            f"The exported alpha differs from the calibrated model's by {difference:.2g} on "
+            f"average, while camera noise changes it by {by_noise:.2g}. Nothing was written. "
+            "Calibrate on more varied clips, or raise --tolerance."
+        )

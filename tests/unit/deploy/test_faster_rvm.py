@@ -5,17 +5,20 @@ from copy import deepcopy
 import numpy as np
 import onnx
 import pytest
+import tiny
 import torch
 
 from ptq4vm import QConfig, load_model
 from ptq4vm.calibration.refiner import measure_refiner
-from ptq4vm.deploy import ExportedNetwork
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, rvm_tail
 from ptq4vm.deploy.any_size import _moving_portrait, export_any_size
 from ptq4vm.deploy.idle_channels import _choose_channels
 from ptq4vm.deploy.integer import IntegerLayer
 from ptq4vm.deploy.onnx import exportable
+from ptq4vm.deploy.parity import ParityError
 from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers, save_quantized
 from ptq4vm.matting import open_model
+from ptq4vm.models.rvm_layers import DeepGuidedFilter
 from ptq4vm.phases.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.phases.reconstruction import find_ranges
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair
@@ -102,6 +105,23 @@ def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, 
     expected = exported.unroll(frame[None, None] / 255).pha[0, 0, 0].numpy() * 255
     _, alpha, _ = opened(frame.permute(1, 2, 0).numpy(), None)
     assert np.abs(alpha - expected).mean() < 0.1
+
+
+@pytest.mark.slow
+def test_an_export_notices_a_wrong_rewrite(for_openvino, tmp_path, monkeypatch):
+    halved = (torch.tensor(rvm_tail._UPSAMPLING) / 2).tolist()
+    monkeypatch.setattr(rvm_tail, "_UPSAMPLING", halved)
+    with pytest.raises(ParityError, match="calibrated model"):
+        export_any_size(for_openvino, tmp_path / "any.onnx", "openvino")
+    with pytest.raises(ParityError, match="calibrated model"):
+        export(for_openvino, 64, 96, tmp_path / "one.onnx", ExportOptions("openvino"))
+    assert not list(tmp_path.iterdir())
+
+
+def test_another_network_with_the_refiner_of_rvm_gets_no_ranges():
+    network = tiny.TinyMatting().eval()
+    network.refiner = DeepGuidedFilter()
+    assert measure_refiner(network, FRAMES) is None
 
 
 @pytest.mark.parametrize("seed", range(5))
