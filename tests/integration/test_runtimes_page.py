@@ -11,14 +11,14 @@ import torch
 from networks import calibrated
 from skimage.data import astronaut
 
-from ptq4vm import QConfig
-from ptq4vm.deploy import ExportOptions, export, export_onnx, export_program
+from ptq4vm import QConfig, load_model
+from ptq4vm.deploy import ExportOptions, export, export_onnx, export_program, find_target
 from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.video import open_writer
 
 PAGE = (Path(__file__).parents[2] / "docs" / "runtimes.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-ANY_SIZE, OPENVINO, ONNX_RUNTIME, EXECUTORCH, AIMET, QONNX = PROGRAMS
+ANY_SIZE, OPENVINO, ONNX_RUNTIME, TENSORRT, EXECUTORCH, AIMET, QONNX = PROGRAMS
 HEIGHT, WIDTH = 96, 160
 
 
@@ -74,6 +74,40 @@ def test_a_model_for_one_frame_size(network, clip):
     program = re.sub(r" +fgr, pha.*", running, program)
     program = program.replace("import openvino", "import onnxruntime")
     np.testing.assert_allclose(run(program)["pha"][0, 0], expected, atol=0.05)
+
+
+@pytest.fixture
+def _tensorrt(tmp_path, monkeypatch):
+    pytest.importorskip("tensorrt_rtx", reason="needs the extra compilers")
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.usefixtures("_tensorrt")
+@pytest.mark.parametrize("is_quantized", [False, True], ids=["float", "W8A8"])
+@pytest.mark.parametrize("is_open", [False, True], ids=["one size", "every size"])
+def test_tensorrt_builds_an_engine_of_rvm(is_quantized, is_open):
+    torch.manual_seed(0)
+    rvm = load_model("rvm_mobilenetv3")
+    rvm.downsample_ratio = 0.5  # with the refiner
+    if is_quantized:
+        qconfig = find_target("tensorrt").fit(QConfig("W8A8", range_method="minmax"))
+        rvm = calibrated(rvm, qconfig, (HEIGHT, WIDTH))
+    if is_open:
+        export_any_size(rvm, Path("model.onnx"), "tensorrt")
+    else:
+        export_onnx(rvm, HEIGHT, WIDTH, Path("model.onnx"), ExportOptions("tensorrt"))
+    values = run(TENSORRT)
+    assert values["config"].num_optimization_profiles == is_open
+    assert any(layer.type.name == "QUANTIZE" for layer in values["network"]) == is_quantized
+    assert Path("model.engine").stat().st_size > 3e6  # RVM has 3.7 million weights
+
+
+@pytest.mark.usefixtures("_tensorrt")
+def test_tensorrt_refuses_a_model_for_openvino(network):
+    quantized = calibrated(network, find_target("openvino").fit(QConfig()), (HEIGHT, WIDTH))
+    export_onnx(quantized, HEIGHT, WIDTH, Path("model.onnx"), ExportOptions("openvino"))
+    with pytest.raises(RuntimeError, match=r"(?i)zero.?point|uint8"):
+        run(TENSORRT)
 
 
 @pytest.mark.slow  # importing ExecuTorch takes ten seconds
