@@ -76,11 +76,13 @@ class _CLI(LightningCLI):
         """Parse the settings, with those of the recipe as defaults."""
         words = [word for word in args if not word.startswith("--print_config")]
         given = parser.parse_args(words, defaults=False)[self.command]
-        super().parse_arguments(parser, [self.command, *recipe_words(given), *args[1:]])
+        root = given.get("trainer.default_root_dir") or "."
+        self.resumed = find_resumed(root, given.get("ckpt_path"))
+        recipe = recipe_words(given, self.resumed)
+        super().parse_arguments(parser, [self.command, *recipe, *args[1:]])
         settings = self.config[self.command]
         join_seeds(settings, given)
         require_effect(settings)
-        self.resumed = find_resumed(settings.trainer.default_root_dir or ".", settings.ckpt_path)
         keep_start(settings.model.init_args, self.resumed)
         files = [f"--config={name}" for name in configurations_in(words)]
         options = [word for word in words if not word.startswith("--config")]
@@ -175,7 +177,11 @@ def run_lightning(args: list[str]) -> None:
             VideoMattingDataModule,
             subclass_mode_model=True,
             seed_everything_default=0,
-            trainer_defaults={"num_sanity_val_steps": 0, "devices": 1},
+            trainer_defaults={
+                "num_sanity_val_steps": 0,
+                "devices": 1,
+                "enable_model_summary": False,
+            },
             save_config_callback=LoggedConfig,
             save_config_kwargs={"save_to_log_dir": False},
             parser_class=_Parser,

@@ -8,9 +8,11 @@ from jsonargparse import Namespace
 
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
+from ptq4vm.phases.checkpoints import WholeCheckpoints
 from ptq4vm.phases.starts import bits_of_start, latest_checkpoint
-from ptq4vm.pipeline.fit_recipe import Phase, phase_defaults, recipe_arguments
+from ptq4vm.pipeline.fit_recipe import Phase, phase_defaults, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import open_recipe
+from ptq4vm.recipes import find_configuration, read_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.quantize import AUTO
@@ -23,11 +25,12 @@ _PHASES: dict[type, Phase] = {
 }
 
 
-def recipe_words(given: Namespace) -> list[str]:
+def recipe_words(given: Namespace, resumed: str | None = None) -> list[str]:
     """Return the settings of the ``recipe`` as a configuration, which precedes the user's own.
 
     Args:
         given: the user's settings, without defaults.
+        resumed: Lightning checkpoint that the command resumes from.
 
     Raises:
         PTQ4VMError: There is no such recipe, a fit can't run it, or it has no model to start from.
@@ -48,8 +51,12 @@ def recipe_words(given: Namespace) -> list[str]:
         bits = bits_of_start(latest_checkpoint(given.model.init_args.checkpoint))
     if given.recipe == "auto":
         arguments = phase_defaults("auto", phase, bits)
-        if "target" in arguments and _is_for_another_runtime(stated, arguments["target"]):
+        target = arguments.get("target")
+        # Version 0.2 always took the target, and its fits resume with it.
+        if target and _is_for_another_runtime(stated, target) and _target_of(resumed) != target:
             del arguments["target"]
+    elif resumed is not None and _has_several_rows(given.recipe, phase):
+        arguments = _without_rows(given.recipe, phase)
     else:
         arguments = _named_recipe(given.recipe, phase, stated, bits)
     model = {"class_path": given.model.class_path, "init_args": arguments}
@@ -63,16 +70,46 @@ def _is_for_another_runtime(stated: dict[str, Any], target: str) -> bool:
     return is_symmetric or placement not in find_target(target).placements
 
 
+def _target_of(resumed: str | None) -> str | None:
+    """Return the target with which a resumed fit began."""
+    if resumed is None:
+        return None
+    return WholeCheckpoints().load_checkpoint(resumed).get("hyper_parameters", {}).get("target")
+
+
+def _has_several_rows(name: str, phase: Phase) -> bool:
+    return phase != "slim" and len(rows_of(open_recipe(name).settings, phase)) > 1
+
+
+def _without_rows(name: str, phase: Phase) -> dict[str, Any]:
+    """Return the arguments that version 0.2 took from a recipe, so that its fits resume."""
+    warnings.warn(
+        f"This fit runs the general settings of the recipe {name}, and none of its rows.",
+        stacklevel=1,
+    )
+    settings = read_recipe(find_configuration(name))
+    arguments = dict(settings.get(phase, {}))
+    if phase == "block_reconstruction":
+        arguments |= {key: settings[key] for key in ("qconfig", "target") if key in settings}
+    return arguments
+
+
 def _named_recipe(name: str, phase: Phase, stated: dict[str, Any], bits: str) -> dict[str, Any]:
     """Return the arguments of a recipe that the user has named, and say what the fit keeps."""
     recipe = open_recipe(name)
     arguments = recipe_arguments(recipe, name, phase)
     planned = recipe.settings.bits
+    if phase == "slim" and not recipe.settings.slim_steps:
+        warnings.warn(
+            f"The recipe {name} has no slim decoder. For tuned settings, use --recipe fast.",
+            stacklevel=1,
+        )
     if phase == "block_reconstruction":
         if recipe.settings.slim_steps and stated.get("slim") is None:
-            raise PTQ4VMError(
-                f"The recipe {name} begins with a slim decoder. Run fit/slim.yaml first, and add "
-                "--model.slim runs/slim."
+            warnings.warn(
+                f"The recipe {name} begins with a slim decoder, but this fit keeps the full one. "
+                "For a slim model, run fit/slim.yaml first, and add --model.slim runs/slim.",
+                stacklevel=1,
             )
         if "qconfig.bits" not in stated and len(planned) == 1 and AUTO not in planned:
             bits = arguments["qconfig"]["bits"] = planned[0]

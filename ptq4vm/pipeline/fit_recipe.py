@@ -22,7 +22,7 @@ def phase_defaults(recipe: str, phase: Phase, bits: str) -> dict[str, Any]:
         bits: bits of the model, such as ``W4A8``.
 
     Raises:
-        PTQ4VMError: There is no such recipe, it is invalid, or it doesn't have one such phase.
+        PTQ4VMError: There is no such recipe, it is invalid, or it has several rows for the phase.
     """
     name = choose_recipe(phase, bits) if recipe == "auto" else recipe
     return recipe_arguments(open_recipe(name), name, phase)
@@ -36,8 +36,6 @@ def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
     if settings.scoring != QuantizeSettings.scoring:
         arguments["scoring"] = settings.scoring
     if phase == "slim":
-        if not settings.slim_steps:
-            raise PTQ4VMError(f"The recipe {name} has no slim decoder. Use --recipe fast.")
         return arguments | _changed(asdict(settings.slim), asdict(QuantizeSettings.slim))
     method = _method_of(settings, name, phase)
     options = settings.options(method)
@@ -50,20 +48,24 @@ def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
     return arguments
 
 
-def _method_of(settings: QuantizeSettings, name: str, phase: Phase) -> Method:
-    """Return the recipe's row for a phase; without one, a row that changes none of its settings."""
-    is_global = phase == "gac"
-    rows = {
+def rows_of(settings: QuantizeSettings, phase: Phase) -> dict[str, Method]:
+    """Return the rows of a recipe that run block reconstruction, or GAC."""
+    return {
         key: row
         for key, row in (settings.rows or {}).items()
-        if row.checkpoint is None and (row.start is not None) == is_global
+        if row.checkpoint is None and (row.start is not None) == (phase == "gac")
     }
+
+
+def _method_of(settings: QuantizeSettings, name: str, phase: Phase) -> Method:
+    """Return the recipe's row for a phase; without one, a row that changes none of its settings."""
+    rows = rows_of(settings, phase)
     if len(rows) > 1:
         raise PTQ4VMError(
             f"The recipe {name} compares several methods ({', '.join(rows)}), and a fit runs one. "
             "Run it with `ptq4vm quantize --config`, or leave one row for this phase."
         )
-    return next(iter(rows.values()), Method(name, start="biq" if is_global else None))
+    return next(iter(rows.values()), Method(name, start="biq" if phase == "gac" else None))
 
 
 def _changed(values: Mapping[str, Any], usual: Mapping[str, Any]) -> dict[str, Any]:

@@ -84,7 +84,8 @@ def test_a_recipe_runs_as_stated_in_quantize_and_in_fits(path, printed, capsys):
             assert "several methods" in refused(capsys, line)
             continue
         if model == BIQ and stated.get("slim_steps"):
-            assert "--model.slim" in refused(capsys, line)
+            with pytest.warns(UserWarning, match=r"--model\.slim"):
+                assert printed(line)["model"]["init_args"]["slim"] is None
             slim = printed(f"fit --model SlimModule --recipe {path}")["model"]["init_args"]
             assert_among(below(stated, "slim"), slim)
             line += " --model.slim runs/slim"
@@ -133,7 +134,26 @@ def test_a_recipe_of_the_users_gives_its_network_and_weights(printed, capsys):
     assert (arguments["network"], arguments["weights"]) == ("tiny", "tiny.pth")
     Path("mine.yaml").write_text("base: w4a8\nblock_reconstrction: {drop_prob: 0.2}\n")
     assert "block_reconstrction" in refused(capsys, "fit --config fit/biq.yaml --recipe mine.yaml")
-    assert "no slim decoder" in refused(capsys, "fit --config fit/slim.yaml --recipe w8a8")
+
+
+def test_a_slim_fit_says_that_its_recipe_has_no_slim_decoder(printed):
+    with pytest.warns(UserWarning, match="no slim decoder"):
+        printed("fit --config fit/slim.yaml --recipe w8a8")
+
+
+@pytest.mark.parametrize(("option", "earlier_meaning"), [
+    ("--model.qconfig.activation_grid symmetric", "--model.target openvino"),
+    ("--recipe compare/methods.yaml", "--recipe quick"),
+])  # fmt: skip
+def test_a_fit_of_version_0_2_resumes_by_its_command(option, earlier_meaning, cache, tmp_path):
+    line = f"fit --config fit/biq.yaml {TINY} {option} --trainer.default_root_dir {tmp_path}"
+    data = flags("data.", **SMALL, cache_dir=cache, steps_per_epoch=1)
+    keep_all = ["--trainer.callbacks.save_top_k=-1", "--trainer.callbacks.filename={epoch}"]
+    assert execute(f"{line} {earlier_meaning}", *data, *keep_all) == 0
+    (first_block,) = tmp_path.rglob("epoch=0.ckpt")
+    assert execute(line, *data, "--ckpt_path", first_block) == 0
+    whole, resumed = tmp_path.rglob("quantized.safetensors")
+    assert whole.read_bytes() == resumed.read_bytes()
 
 
 @pytest.mark.parametrize(("command", "name"), [("fit", "fit/biq"), ("quantize", "paper/base")])
