@@ -21,7 +21,7 @@ from ptq4vm.terminal import text_column
 if TYPE_CHECKING:  # commands that only matte don't import PyTorch
     import torch
 
-_EVERY = 25.0
+LINE_SECONDS = 25.0
 """Seconds between lines without a terminal: at least one per half minute."""
 
 
@@ -34,7 +34,7 @@ class SteadyProgress(Progress):
         options: as for :class:`rich.progress.Progress`.
     """
 
-    def __init__(self, *columns: Any, every: float = _EVERY, **options: Any) -> None:
+    def __init__(self, *columns: Any, every: float = LINE_SECONDS, **options: Any) -> None:
         super().__init__(*columns, **options)
         self._every = every
         self._stopped = threading.Event()

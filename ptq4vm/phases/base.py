@@ -35,9 +35,10 @@ from ptq4vm.phases.checkpoints import (
 )
 from ptq4vm.phases.contract import plain, trainer_contract
 from ptq4vm.phases.finishing import FinishingModule
+from ptq4vm.phases.progress_lines import ProgressLines
 from ptq4vm.phases.stops import LastValidation, RefuseUnfinished
 from ptq4vm.phases.taught import TaughtModule
-from ptq4vm.phases.trainer_checks import check_callbacks, check_trainer, is_trial, max_epochs
+from ptq4vm.phases.trainer_checks import check_callbacks, check_trainer, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
 from ptq4vm.settings.phases import FlowSettings
@@ -165,10 +166,11 @@ class PTQPhase(TaughtModule, FinishingModule):
 
     def configure_callbacks(self) -> list[L.Callback]:
         """Return the callbacks that let a fit end with scores, and only when its work is done."""
+        self._limit_threads_of_fork()  # the first hook that Lightning calls there
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # before their own setup
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
-        return [*super().configure_callbacks(), LastValidation(), unfinished]
+        return [*super().configure_callbacks(), LastValidation(), unfinished, ProgressLines()]
 
     def check(
         self,
@@ -205,6 +207,7 @@ class PTQPhase(TaughtModule, FinishingModule):
 
     def setup(self, stage: str) -> None:
         """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
+        self._limit_threads_of_fork()  # a subclass may replace configure_callbacks
         if stage == "fit" and self._is_finished and self.epochs is not None:
             raise PTQ4VMError(
                 f"This {type(self).__name__} is fitted already. Create a new one to fit again."
@@ -293,15 +296,9 @@ class PTQPhase(TaughtModule, FinishingModule):
             )
         return max(1, int(steps))
 
-    def writes(self, trainer: L.Trainer) -> bool:
-        """Return whether a fit ends with a quantized checkpoint."""
-        return self.output is not None and not is_trial(trainer)
-
     def _save(self, origin: dict[str, Any]) -> None:
         """Fold what was learned, and write the quantized checkpoint from rank 0."""
-        self._fold()
-        if self.writes(self.trainer):
-            distributed.run_on_main(save_quantized, self.network, self.qconfig, self.output, origin)
+        self._finish(save_quantized, self.network, self.qconfig, self.output, origin)
 
     def contract(
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str

@@ -4,19 +4,22 @@ With ``ddp_notebook`` and ``ddp_spawn``, Lightning fits copies of the module and
 and brings back only a state dictionary. The results of the copies travel in it.
 """
 
-import copy
 import multiprocessing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 from weakref import WeakValueDictionary
 
 import lightning.pytorch as L
+import torch
 
+from ptq4vm import distributed
 from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.checkpoints import RESULTS
+from ptq4vm.phases.snapshot import snapshot
+from ptq4vm.phases.trainer_checks import is_trial
 
 _ORIGINALS: WeakValueDictionary[str, "ReportingCallback"] = WeakValueDictionary()
 """Callbacks that were created in this process, by the token that their copies share."""
@@ -53,10 +56,36 @@ class FinishingModule(L.LightningModule):
     def _is_finished(self) -> bool:
         return bool(self._unfolded)
 
-    def _fold(self) -> None:
-        """Put every weight on its grid, in place, and keep the network as the fit had it."""
-        self._unfolded = [copy.deepcopy(self.network).cpu()]
-        fold_learned_(self.network)
+    @property
+    def _is_copy(self) -> bool:
+        return multiprocessing.current_process().name != self._process
+
+    def _limit_threads_of_fork(self) -> None:
+        """Use one thread in a forked copy: it would wait forever for its parent's threads."""
+        if not self._is_copy:
+            return
+        launcher = self.trainer.strategy.launcher
+        if launcher is not None and launcher.is_interactive_compatible:
+            torch.set_num_threads(1)
+
+    def writes(self, trainer: L.Trainer) -> bool:
+        """Return whether a fit ends with a quantized checkpoint."""
+        return self.output is not None and not is_trial(trainer)
+
+    def _finish(self, save: Callable[..., object] | None = None, *arguments: Any) -> None:
+        """Put every weight on its grid, in place, and keep the network as the fit had it.
+
+        Args:
+            save: writes the model, in rank 0. It is called even if the network can't be copied.
+            arguments: its arguments.
+        """
+        try:
+            unfolded = snapshot(self.network)
+        finally:
+            fold_learned_(self.network)
+            if save is not None and self.writes(self.trainer):
+                distributed.run_on_main(save, *arguments)
+        self._unfolded = [unfolded.cpu()]
 
     def _unfold(self) -> None:
         """Go back to the network as the fit had it, which has the tensors of its checkpoints."""
@@ -78,8 +107,7 @@ class FinishingModule(L.LightningModule):
     def state_dict(self, *args: Any, **kwargs: Any) -> Any:
         """Return the tensors; in a copy that has finished its fit, all results too."""
         state = super().state_dict(*args, **kwargs)
-        is_copy = multiprocessing.current_process().name != self._process
-        if self._is_finished and is_copy and self.trainer.world_size > 1:
+        if self._is_finished and self._is_copy and self.trainer.strategy.launcher is not None:
             callbacks: list[L.Callback] = self.trainer.callbacks  # type: ignore[attr-defined]
             reporting = [each for each in callbacks if isinstance(each, ReportingCallback)]
             state[RESULTS] = {
@@ -99,7 +127,7 @@ class FinishingModule(L.LightningModule):
         loaded = super().load_state_dict(results["state"])
         self.network.refiner_ranges = results["refiner_ranges"]
         self.output = results["output"] and Path(results["output"])
-        self._fold()
+        self._finish()
         for token in results["callbacks"].keys() & _ORIGINALS.keys():
             _ORIGINALS[token].take_results(results["callbacks"][token])
         return loaded

@@ -1,5 +1,6 @@
 """GAC and OFA as a Lightning fit; ``global_calibration.py`` has the method."""
 
+import warnings
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
@@ -110,6 +111,9 @@ class GACModule(PTQPhase):
         **settings: Any,
     ) -> None:
         options = GACSettings(**settings)
+        if options.flow == "raft" and options.flow_weight == 0:
+            message = "flow is raft, but flow_weight 0 turns OFA off. For OFA, set it to 0.05."
+            warnings.warn(message, stacklevel=1)
         checkpoint = latest_checkpoint(checkpoint)
         network, qconfig = load_start(checkpoint)
         self._start = weights_checksum(network)

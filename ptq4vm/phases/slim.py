@@ -193,6 +193,4 @@ class SlimModule(PTQPhase):
 
     def on_fit_end(self) -> None:
         """Write the slim model."""
-        self._fold()
-        if self.writes(self.trainer):
-            distributed.run_on_main(save_slim, self.network, self.output)
+        self._finish(save_slim, self.network, self.output)

@@ -1,6 +1,7 @@
 """A phase after its fit, in one process and in several; subclasses and DataLoaders of users."""
 
 import shutil
+import threading
 from pathlib import Path
 
 import lightning.fabric.connector
@@ -21,6 +22,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.pipeline import FitRecord
+from ptq4vm.quantizers import AdaRound
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -163,6 +165,51 @@ def test_a_subclass_may_have_bits_data_and_a_batch_size(data):
     assert record.scores is not None
     logged = yaml.safe_load(Path(trainer.logger.log_dir, "hparams.yaml").read_text())
     assert (logged["batch_size"], logged["data"]["batch_size"]) == (7, 1)
+
+
+class KeepingRounding(AdaRound):
+    def penalty(self, beta):
+        self.last_penalty = super().penalty(beta)
+        return self.last_penalty
+
+
+def test_a_rounding_may_keep_a_tensor(data):
+    phase = make_biq(rounding=f"{__name__}.KeepingRounding")
+    trainer, _ = fit(phase, data)
+    trainer.save_checkpoint("after.ckpt")
+    assert weights_checksum(load_model("after.ckpt")) == weights_checksum(load_model(phase.output))
+
+
+class KeepingGAC(GACModule):
+    def keep(self, layer, inputs, output):
+        self.kept = output
+        layer.kept = {"outputs": [output]}
+
+    def losses(self, *arguments):
+        return {**super().losses(*arguments), "kept": self.kept.square().mean()}
+
+
+def test_a_hook_may_keep_a_tensor_in_one_fit_after_another(start, data):
+    phase = KeepingGAC(start)
+    phase.network.head.register_forward_hook(phase.keep)
+    for name in ("first", "second"):
+        phase.output = Path(f"{name}.safetensors")
+        L.Trainer(**QUIET, max_epochs=1).fit(phase, data)
+        assert weights_checksum(load_model(phase.output)) == weights_checksum(phase.network)
+
+
+def test_a_network_that_cannot_be_copied_is_written_before_the_error(start, data):
+    phase = GACModule(start, output=Path("model.safetensors"))
+    phase.network.lock = threading.Lock()
+    with pytest.raises(TypeError, match="lock"):
+        L.Trainer(**QUIET, max_epochs=1).fit(phase, data)
+    assert weights_checksum(load_model(phase.output)) == weights_checksum(phase.network)
+
+
+def test_gac_warns_of_raft_without_a_flow_term(start, monkeypatch):
+    monkeypatch.setattr("ptq4vm.phases.base.create_flow", lambda *_: None)
+    with pytest.warns(UserWarning, match="flow_weight 0"):
+        GACModule(start, flow="raft", flow_weights=Path("raft.pth"), flow_weight=0.0)
 
 
 def test_contract_takes_keywords(start):

@@ -1,0 +1,108 @@
+"""Progress of a fit in a log file, where Lightning's bar shows nothing until the end."""
+
+import math
+import threading
+from datetime import timedelta
+from time import monotonic
+from typing import Any
+
+import lightning.pytorch as L
+from lightning.pytorch.callbacks import RichProgressBar
+from torch import Tensor
+
+from ptq4vm.phases.trainer_checks import max_epochs
+from ptq4vm.progress import LINE_SECONDS
+from ptq4vm.terminal import plain_console
+
+
+class ProgressLines(L.Callback):
+    """Lines with block or epoch, loss and time left, if the progress bar has no terminal.
+
+    A thread prints them, so that they continue during a long step or validation.
+    """
+
+    def __init__(self) -> None:
+        self._printer: tuple[threading.Thread, threading.Event] | None = None
+        self._place = "preparing the fit"
+        self._loss: Tensor | None = None
+        self._start: tuple[float, float] | None = None
+        """Time of the first step, and the share of the fit that was done before it."""
+        self._left: timedelta | None = None
+
+    def on_fit_start(self, trainer: L.Trainer, *_: Any) -> None:
+        """Start printing."""
+        console = plain_console()
+        has_bar = isinstance(trainer.progress_bar_callback, RichProgressBar)
+        if has_bar and trainer.is_global_zero and not (console.is_terminal or console.is_jupyter):
+            stopped = threading.Event()
+            thread = threading.Thread(target=self._print_lines, args=(stopped,), daemon=True)
+            self._printer = (thread, stopped)
+            thread.start()
+
+    def on_train_epoch_start(self, trainer: L.Trainer, phase: Any) -> None:  # noqa: D102
+        self._place = f"{_describe_epoch(trainer, phase)}, preparing"
+        self._loss = None
+
+    def on_train_batch_start(self, trainer: L.Trainer, phase: Any, batch: Any, index: int) -> None:  # noqa: D102
+        if self._start is None:
+            self._start = (monotonic(), _share_done(trainer, index))
+
+    def on_train_batch_end(  # noqa: D102
+        self, trainer: L.Trainer, phase: Any, outputs: Any, batch: Any, index: int
+    ) -> None:
+        if self._printer is None or self._start is None:
+            return
+        step = _count(index + 1, trainer.num_training_batches)
+        self._place = f"{_describe_epoch(trainer, phase)}, step {step}"
+        # Kept as a tensor, since reading it waits for the GPU.
+        self._loss = outputs.get("loss") if isinstance(outputs, dict) else None
+        if self._loss is not None and trainer.accumulate_grad_batches > 1:
+            self._loss = self._loss * trainer.accumulate_grad_batches  # Lightning has divided it
+        start_time, start_share = self._start
+        share = _share_done(trainer, index + 1)
+        if share > start_share:
+            seconds = (monotonic() - start_time) * (1 - share) / (share - start_share)
+            self._left = timedelta(seconds=round(seconds))
+
+    def on_validation_start(self, trainer: L.Trainer, phase: Any) -> None:  # noqa: D102
+        self._place = f"{_describe_epoch(trainer, phase)}, validating"
+
+    def on_train_end(self, *_: Any) -> None:  # noqa: D102
+        self._place = "finishing the fit"
+        self._loss = self._left = None
+
+    def teardown(self, *_: Any, **__: Any) -> None:
+        """Stop printing."""
+        if self._printer is not None:
+            thread, stopped = self._printer
+            stopped.set()
+            thread.join()
+            self._printer = None
+
+    on_exception = teardown
+
+    def _print_lines(self, stopped: threading.Event) -> None:
+        console = plain_console()
+        while not stopped.wait(LINE_SECONDS):
+            line, loss, left = self._place, self._loss, self._left
+            if loss is not None:
+                line += f", loss {float(loss):.4g}"
+            if left:
+                line += f", about {left} left"
+            console.print(line, soft_wrap=True)
+
+
+def _describe_epoch(trainer: L.Trainer, phase: Any) -> str:
+    return f"{phase.epoch_is} {_count(trainer.current_epoch + 1, max_epochs(trainer))}"
+
+
+def _count(number: int, total: float) -> str:
+    """Return a text such as ``3/24``. For an unknown total, Lightning has -1 or infinity."""
+    return f"{number}/{total}" if 0 < total < math.inf else str(number)
+
+
+def _share_done(trainer: L.Trainer, batches: int) -> float:
+    """Return the share of the fit that is done after this many batches of the current epoch."""
+    epochs = trainer.current_epoch + batches / trainer.num_training_batches
+    # A limit that isn't set is -1, so the other one decides.
+    return max(epochs / max_epochs(trainer), trainer.global_step / trainer.max_steps)

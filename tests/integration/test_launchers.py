@@ -1,0 +1,54 @@
+"""Each way to start processes, in a new interpreter without the thread limits of conftest.py."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import tiny
+from jobs import SMALL, flags, write_clips
+from lightning.fabric.plugins.environments.lightning import find_free_network_port
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="forks are safe on Linux alone")
+SCRIPT = Path(__file__).with_name("threaded_fit.py")
+
+
+@pytest.fixture(autouse=True)
+def _default_threads(tmp_path, monkeypatch):
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    monkeypatch.delenv("OPENBLAS_NUM_THREADS")
+    monkeypatch.setenv("PYTHONPATH", str(SCRIPT.parents[1]), prepend=os.pathsep)
+    monkeypatch.chdir(tmp_path)
+    write_clips(tmp_path)
+
+
+def run_python(*words):
+    with subprocess.Popen([sys.executable, *words], start_new_session=True) as process:
+        try:
+            return process.wait(timeout=300)
+        finally:
+            if process.poll() is None:  # it hangs, and so do the processes that it started
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("words", ["ddp_notebook 1 2", "ddp_spawn 1", "ddp 2"])
+def test_a_fit_ends_with_its_results(words):
+    assert run_python(SCRIPT, *words.split()) == 0
+
+
+def test_a_fit_under_torchrun_ends_with_its_results():
+    options = flags(nproc_per_node=2, master_addr="127.0.0.1", master_port=find_free_network_port())
+    assert run_python("-m", "torch.distributed.run", *options, SCRIPT, "ddp", "2") == 0
+
+
+def test_quantize_forks_its_processes():
+    program = "import sys, jobs, tiny, torch; torch.set_num_threads(4); "
+    program += "sys.exit(jobs.program_without_report(*sys.argv))"
+    weights = tiny.save_weights(Path("tiny.safetensors"))
+    job = flags(network="tiny", weights=weights, recipe="w8a8", block_steps=1, output="run")
+    job += flags("data.", **SMALL, source="Builtin", cache_dir="cache")
+    assert run_python("-c", program, "quantize", "--trainer.accelerator=cpu", *job) == 0
+    assert json.loads(Path("run/run.json").read_text())["trainer"]["devices"] == 2
