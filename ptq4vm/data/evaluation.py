@@ -35,6 +35,7 @@ from ptq4vm.video.cuts import CutDetector
 HELD_OUT_CLIPS, HELD_OUT_FRAMES = 8, 24
 Scenes = tuple[CutOuts, list[SequencePlace], int]
 """Source, locations and length of the sequences of held-out people."""
+_UNSCALED_CHUNK = 6
 _PROBES = 32
 """Frames of a video that are searched for people if its beginning has none."""
 _LEVELS = 65535
@@ -66,7 +67,7 @@ def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "Evaluation
     is_named = settings.held_out and settings.folders("videos")
     source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
     frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
-    return EvaluationChunks(source, 1, settings.eval_clips, frames)
+    return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
 
 
 def _open_named(settings: DataSettings) -> Videos:
@@ -173,7 +174,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         for clip, _, length in self.clips() if isinstance(self.source, Videos) else ():
             count = self.source.num_frames(clip)
             later = range(length, count, count // _PROBES + 1)
-            for frame in (0, length // 2, *later) if later else ():
+            for frame in (0, length // 2, *later) if later and clip not in self.skipped else ():
                 src = self.source.read(clip, frame, frame + 1).src
                 src = cover_crop_clip(src, working_size(*src.shape[-2:]))
                 if show_people([(teacher.finder or teacher).forward(src[None]).pha]):
@@ -245,9 +246,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         if (chunk.clip, chunk.start) != self._next:
             self._is_cut = CutDetector()
         self._next = (chunk.clip, chunk.stop)
-        # A cut in the background of a composite is none for the person.
-        shown = clip.src if clip.fgr is None else clip.fgr
-        frames = (shown * 255).round().to(torch.uint8).permute(0, 2, 3, 1).numpy()
+        frames = (clip.src * 255).round().to(torch.uint8).permute(0, 2, 3, 1).numpy()
         for number, frame in enumerate(frames, chunk.start):
             if self._is_cut(frame) and (chunk.clip, number) not in self._cuts:
                 self._cuts.add((chunk.clip, number))
@@ -380,7 +379,7 @@ def draw_held_out_scenes(
     held_out = replace(
         settings, scored=True, size=size, enlarge=1.0, seed=0, num_sequences=HELD_OUT_CLIPS
     )
-    return draw_held_out(scenes.open(held_out), progress)
+    return draw_held_out(scenes.open(replace(held_out, settle=0)), progress)
 
 
 def build_held_out(

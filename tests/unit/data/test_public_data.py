@@ -287,3 +287,11 @@ def test_the_working_directory_is_filled_and_causes_no_warning(footage, tmp_path
         data = VideoMattingDataModule(Path(), seq_length=2, cache_dir=tmp_path / "cache")
         assert len(data.describe()) == 2
         assert len(list(data.val_dataloader())) == 2
+
+
+def test_no_evaluation_clip_spans_a_cut_of_the_dancers_video():
+    files = public._read_list(public.LIST)
+    starts = [int(file.starts) for file in files if file.use in ("static", "motion")]
+    assert len(starts) == 6
+    for cut in (1438, 1625):  # found by the cut detector
+        assert not any(start < cut < start + 50 for start in starts)

@@ -2,9 +2,9 @@
 
 import os
 import random
+import re
 import shutil
 import sys
-import warnings
 from collections import Counter
 from pathlib import Path
 
@@ -119,7 +119,7 @@ def test_random_trees(tmp_path):
         assert {assigned[path][0] for path in scored if path in present} <= {"held out"}
         assert {path.read_bytes() for path in used}.isdisjoint(scored.values())
     assert len(refusals) < 10
-    assert all("several folders" in text or "to calibrate on" in text for text in refusals)
+    assert [text for text in refusals if not re.search("several folders|to calibrate", text)] == []
 
 
 def test_backgrounds_are_no_people(root):
@@ -243,14 +243,6 @@ def test_large_frames_are_read_one_at_a_time_and_within_limits(root, monkeypatch
     monkeypatch.setattr(files, "_MOST_PIXELS", 16 * 24)
     assert next(chunks.parts(video)).src.shape == (1, 3, 16, 24)
     assert len(converted) == 1
-
-
-def test_a_cut_in_the_background_of_a_composite_causes_no_warning(root):
-    write_all(root / "set/clip/com", [*shot(0, 6), *shot(7, 6)])
-    write_all(root / "set/clip/fgr", shot(1, 12))
-    write_all(root / "set/clip/pha", [alpha(0)] * 12)
-    with warnings.catch_warnings(action="error", category=UserWarning):
-        assert len(open_clips(root, {}).evaluation_set[0].src) == 12
 
 
 def test_each_folder_is_read_once(root, monkeypatch):
