@@ -54,3 +54,11 @@ class LastValidation(L.Callback):
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if is_last_epoch and trainer.check_val_every_n_epoch is not None:
             trainer.check_val_every_n_epoch = 1
+
+    def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: BaseException) -> None:
+        """Write the model if only this validation has failed, as it does on a damaged clip."""
+        is_last = trainer.current_epoch + 1 == trainer.max_epochs and trainer.is_last_batch
+        has_failed = trainer.validating and isinstance(exception, Exception)
+        # Other processes may be waiting for scores, and can't join in writing.
+        if pl_module.is_fitting and is_last and has_failed and trainer.world_size == 1:
+            pl_module.on_fit_end()
