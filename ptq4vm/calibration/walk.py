@@ -85,13 +85,16 @@ class BlockWalk:
         # Its own targets are given, so that no teacher is run.
         return cls(store, network, network, {block.name: layers}, batch_size=1)
 
-    def read_clips(self, clips: Iterable[CalibrationClip]) -> None:
-        """Store the frames of the clips, and the recurrent states before them."""
+    def read_clips(self, clips: Iterable[CalibrationClip], edges: bool = False) -> None:
+        """Store the frames of the clips, the states before them, and the ``edges`` of mattes."""
         teacher = self.networks["float"]
         for number, clip in enumerate(clips):
             sequence = slice(number, number + 1)
             for side in self.networks:
                 self.store.write(f"{side}/src", sequence, clip.src[None])
+            if edges:
+                is_soft = (clip.teacher_pha > 0.02) & (clip.teacher_pha < 0.98)
+                self.store.write("edges", sequence, is_soft.any(0, keepdim=True).float())
             states = tuple(state[None] for state in clip.first_state)
             states = restart_state(teacher, teacher.relearned, states, clip.src[None])
             for state_number, state in enumerate(states):

@@ -6,9 +6,10 @@ from typing import Any
 
 from jsonargparse import Namespace
 
+from ptq4vm.earlier.recipe_values import W8A8_METHOD_CHANGED_IN_0_4
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
-from ptq4vm.phases.checkpoints import WholeCheckpoints
+from ptq4vm.phases.checkpoints import CONTRACT, WholeCheckpoints
 from ptq4vm.phases.starts import bits_of_start, latest_checkpoint
 from ptq4vm.pipeline.fit_recipe import Phase, phase_defaults, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import open_recipe
@@ -59,6 +60,11 @@ def recipe_words(given: Namespace, resumed: str | None = None) -> list[str]:
         arguments = _without_rows(given.recipe, phase)
     else:
         arguments = _named_recipe(given.recipe, phase, stated, bits)
+    if resumed is not None and arguments.get("rounding") == "solved":
+        begun = WholeCheckpoints().load_checkpoint(resumed).get(CONTRACT, {})
+        for name, (earlier, _) in W8A8_METHOD_CHANGED_IN_0_4.items():
+            if begun.get(name) == earlier:
+                arguments[name] = earlier
     model = {"class_path": given.model.class_path, "init_args": arguments}
     return [f"--config={json.dumps({'model': model})}"]
 

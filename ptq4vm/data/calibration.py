@@ -21,7 +21,7 @@ from ptq4vm.data.masks import add_mask
 from ptq4vm.data.people import show_people
 from ptq4vm.data.sources import DataSettings, LayeredSource, Progress, compose, derive_seed
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
-from ptq4vm.data.transforms import CameraAugmentation, ClipAugmentation, cut_or_shrink
+from ptq4vm.data.transforms import CameraAugmentation, ClipAugmentation, color_light, cut_or_shrink
 from ptq4vm.data.workers import worker_options
 from ptq4vm.digests import short_hash
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
@@ -73,6 +73,8 @@ def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) 
         sequence = augmentation.clip(source.read(clip, start, stop), seed)
     if settings.enlarge > 1 and settings.size is not None:
         sequence = cut_or_shrink(sequence, settings.size, seed, keeps_heads=is_whole)
+    if augmentation:
+        sequence = color_light(sequence, settings.colored_light, derive_seed(seed + 1, 0))
     if not settings.labels:
         sequence = sequence._replace(pha=None, fgr=None, flow=None)
     return sequence

@@ -19,7 +19,7 @@ from ptq4vm.data.files import (
     require_folder,
 )
 from ptq4vm.data.inventory import WITH_ALPHA, Entry, list_backgrounds
-from ptq4vm.data.roles import for_calibration, list_held_out, without_copies
+from ptq4vm.data.roles import for_calibration
 from ptq4vm.data.sources import ClipSource, DataSettings, LayeredSource, Layers
 from ptq4vm.data.videos import Videos
 from ptq4vm.errors import PTQ4VMError
@@ -54,7 +54,7 @@ class BackgroundClips:
         settings: DataSettings | None = None,
     ) -> None:
         found = [] if root is None else _list_backgrounds(root, settings or DataSettings(root))
-        clips = {clip.name: list(clip.files) for clip in found if not clip.held_out}
+        clips = {clip.name: list(clip.files) for clip in found}
         if clips or root is None:  # a folder without images is an error all the same
             clips |= {photograph.name: [photograph] for photograph in photographs}
         place = "the photographs" if root is None else f"{root}, laid out as {LAYOUT}"
@@ -86,7 +86,7 @@ def _list_backgrounds(root: Path, settings: DataSettings) -> list[Entry]:
     require_folder(root, "backgrounds", f"{LAYOUT}, or set backgrounds to null")
     entries = list_backgrounds(settings.inventory.folder(root))
     backgrounds = [entry for entry in entries if entry.kind == "background"]
-    return without_copies(backgrounds, list_held_out(settings))
+    return backgrounds and for_calibration(backgrounds, settings)
 
 
 def pair_evenly(people: int, backgrounds: int, seed: int) -> list[tuple[int, int]]:
@@ -122,6 +122,7 @@ class PeopleSource(LayeredSource):
     """Source of the people, once opened."""
     warmup: int = 0
     """Number of frames that :meth:`cut_out` needs before the first one."""
+    _settle = 0
     _teacher: Teacher | None = None
 
     @abstractmethod
@@ -142,7 +143,7 @@ class PeopleSource(LayeredSource):
         return BackgroundClips(root, names, held_out, stills, settings)
 
     def look(self, settings: DataSettings) -> None:  # noqa: D102
-        self.people = self.open_people(settings)
+        self.people, self._settle = self.open_people(settings), settings.settle
         backgrounds = self.open_backgrounds(settings)
         self.listed = [*self.people.listed, *backgrounds.listed]
         self.entries = [*self.people.entries, *backgrounds.entries]
@@ -177,7 +178,7 @@ class PeopleSource(LayeredSource):
         """Return frames [start, stop) of a person, the alpha and a background of their size."""
         self.check_range(index, start, stop)
         clip, stage = self._pairs[index]
-        warmup = min(start, self.warmup)
+        warmup = min(start, self.warmup, self._settle or self.warmup)
         fgr, pha = self.cut_out(self.people.read(clip, start - warmup, stop))
         height, width = fgr.shape[-2:]
         bgr = self._stages.read(stage, start, stop, (height, width))

@@ -65,7 +65,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
             height and width (keeping the scale of people), half downscaled (keeping the scene).
         settle: Frames over which the float network runs before half of the calibration sequences,
             which so begin with a settled recurrent state; the others begin with zeros. The frames
-            are the sequence's own, played to and fro.
+            are the sequence's own, played to and fro. From 1 to 5, it also limits the frames
+            before a person is cut out.
         augment: Flip, move, scale and recolor each calibration sequence at random.
         seed: Seed of the choice of sequences and their augmentation, and of their order unless
             ``seed_everything`` is given.
@@ -83,6 +84,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
             repeats runs up to version 0.2: it crops frames, mirrors their edges in augmentation,
             leaves out photographs, has other built-in backgrounds and gives all sources equal
             shares. By default ``whole``, except to resume such a run.
+        colored_light: Share of the sequences that ``augment`` shows in light of a random color, so
+            that ranges cover saturated scenes.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -120,6 +123,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         cache_dir: Path | None = None,
         public_people: bool = False,
         framing: Framing | None = None,
+        colored_light: float = 0.0,
     ) -> None:
         arguments = dict(locals())
         check_numbers(arguments)
@@ -150,6 +154,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             cache_dir=cache,
             framing=framing or "whole",
             public_people=public_people,
+            colored_light=colored_light,
         )
         require_choices(settings, framing=Framing)
         self.save_hyperparameters(plain_arguments(arguments, settings))
@@ -381,7 +386,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     def unscaled_clips(self) -> scored.EvaluationChunks:
         """Return the held-out videos at their own size; without any, the evaluation clips."""
-        return scored.open_unscaled(self._made.settings, self.evaluation_set.source)
+        self._made.unscaled.source.prepare()
+        return self._made.unscaled
 
     def _loader(self, clips: Any) -> DataLoader[MattingClip]:
         return scored.evaluation_loader(clips, clips.by_clip(), self.num_workers)

@@ -54,6 +54,11 @@ class SharedResults:
         return source
 
     @cached_property
+    def unscaled(self) -> scored.EvaluationChunks:
+        """The held-out videos at their own size; without any, the evaluation clips."""
+        return scored.open_unscaled(self.settings, self.evaluation_source)
+
+    @cached_property
     def roles(self) -> Roles:
         """Role of each file in the root; if the sources are named, in their folders."""
         folders = self.settings.folders(*FOLDERS) if any(s.entries for s in self.sources) else []

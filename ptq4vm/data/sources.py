@@ -83,6 +83,7 @@ class DataSettings:
     """Open the clips to score, including held-out ones, instead of those to calibrate on."""
     framing: Framing = "whole"
     public_people: bool = False
+    colored_light: float = 0.0
     _inventory: Inventory | None = field(default=None, compare=False, repr=False)
 
     @property
@@ -150,8 +151,9 @@ class DataSettings:
         names = ("labels", "num_sequences", "seq_length", "size", "enlarge", "settle", "augment")
         sources = [source.plain() for source in self.sources]
         values = {"sources": sources, **{name: getattr(self, name) for name in (*names, "seed")}}
-        public_people = {"public_people": True} if self.public_people else {}
-        return values | self.framing_key() | public_people
+        # Only if set, so that runs without these settings count as the same.
+        optional = {"public_people": self.public_people, "colored_light": self.colored_light}
+        return values | self.framing_key() | {name: x for name, x in optional.items() if x}
 
     def framing_key(self) -> dict[str, str]:
         """Return the framing for stored settings and cache keys; those without it mean center."""
@@ -172,7 +174,7 @@ class DataSettings:
 LEAST = {
     "num_sequences": 1, "seq_length": 1, "batch_size": 1, "steps_per_epoch": 1, "eval_chunk": 1,
     "eval_clips": 1, "eval_frames": 1, "enlarge": 1, "num_workers": 0, "seed": 0, "settle": 0,
-    "height": 16, "width": 16,
+    "height": 16, "width": 16, "colored_light": 0,
 }  # fmt: skip
 """Lowest allowed value of each number."""
 

@@ -164,6 +164,16 @@ def _apply(sequential: augmentation.VideoSequential, frames: Tensor) -> Tensor:
     return sequential(frames[None].contiguous())[0].clamp(0, 1)
 
 
+def color_light(clip: MattingClip, share: float, seed: int) -> MattingClip:
+    """Show a clip in light of a random color, with the probability ``share``."""
+    drawn = torch.rand(4, 1, 1, generator=torch.Generator().manual_seed(seed))
+    if drawn[0] >= share:
+        return clip
+    gains = 1.2 * drawn[1:] / drawn[1:].max()
+    fgr = None if clip.fgr is None else (clip.fgr * gains).clamp(0, 1)
+    return clip._replace(src=(clip.src * gains).clamp(0, 1), fgr=fgr)
+
+
 def cut_or_shrink(
     clip: MattingClip, size: tuple[int, int], seed: int, keeps_heads: bool = False
 ) -> MattingClip:

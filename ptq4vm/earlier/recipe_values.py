@@ -4,6 +4,22 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
+W8A8_METHOD_CHANGED_IN_0_4 = {"rounding": ("codes", "solved"), "affine_lr": (1e-3, 0.0)}
+_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
+    *((f"block_reconstruction.{name}", pair) for name, pair in W8A8_METHOD_CHANGED_IN_0_4.items()),
+    ("block_steps", (300, 8)),
+    ("data.num_sequences", (192, 64)),
+    ("data.seq_length", (3, 2)),
+    ("data.settle", (12, 3)),
+    ("data.colored_light", (None, 0.3)),
+    ("data.eval_frames", (None, 12)),
+    ("data.eval_frames", (60, 12)),  # as Auto has completed it
+    ("data.eval_frames", (12, 4)),  # quick
+    # Of the recipe demo:
+    ("block_steps", (20, 8)),
+    ("data.num_sequences", (8, 16)),
+    ("data.seq_length", (4, 2)),
+]
 _FAST_CHANGED_IN_0_3: dict[str, tuple[Any, Any]] = {
     "slim_steps": (1500, 1000),
     "slim_batch_size": (4, 8),
@@ -53,12 +69,14 @@ def earlier_values(
     changes = [*_CHANGED_IN_0_2.items()] if version.startswith("0.1.") else []
     if version.startswith(("0.0.", "0.1.", "0.2.")) and "slim" in stored:
         changes += _FAST_CHANGED_IN_0_3.items()
+    if version.startswith(("0.0.", "0.1.", "0.2.", "0.3.")):
+        changes += _CHANGED_IN_0_4
     values = {}
     for path, (earlier, present) in changes:
         is_stated = any(f"{path}.".startswith(f"{name}.") for name in stated)
         is_changed = (_value_at(stored, path), _value_at(today, path)) == (earlier, present)
         if is_changed and not is_stated:
-            values[path] = earlier
+            values[path] = 0.0 if path == "data.colored_light" else earlier  # 0 isn't stored
     return values
 
 

@@ -1,6 +1,7 @@
 """BIQ, GAC and OFA: the method in plain PyTorch, next to the LightningModules that run it.
 
 * BIQ: ``reconstruction.py`` has the equation and the loss, ``block_reconstruction.py`` the fit.
+  ``solver.py`` gives it a start, by ``layer_samples.py`` and ``least_squares.py``.
 * GAC and OFA: ``global_calibration.py`` has the equation and the loss, ``gac.py`` the fit.
 * The slim decoder, before both: ``slimming.py`` has the method, ``slim.py`` the fit.
 

@@ -232,7 +232,7 @@ class BlockReconstructionModule(PTQPhase):
             batch_size=self.calibration.batch_size,
             float_sequences=None if self.learns else _SCORED_SEQUENCES,
         )
-        self._walk.read_clips(clips[index] for index in share)
+        self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)
 
     def on_train_epoch_start(self) -> None:
         """Run both networks up to the block, and find the ranges of its activations."""
@@ -283,7 +283,8 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_fit_end(self) -> None:
         """Put every weight on its grid and write the quantized checkpoint."""
-        self._save({"phase": "block_reconstruction"})
+        solved = {"solved": True} if self.settings.solves else {}
+        self._save({"phase": "block_reconstruction", **solved})
 
     def teardown(self, stage: str) -> None:
         """Free the store of activations."""

@@ -38,7 +38,7 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.phases.plain_clips import with_targets
-from ptq4vm.phases.starts import latest_checkpoint, load_start, with_start
+from ptq4vm.phases.starts import is_solved, latest_checkpoint, load_start, with_start
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
@@ -117,6 +117,7 @@ class GACModule(PTQPhase):
         checkpoint = latest_checkpoint(checkpoint)
         network, qconfig = load_start(checkpoint)
         self._start = weights_checksum(network)
+        self._is_solved = is_solved(checkpoint)
         if isinstance(weights, MattingModel):
             teacher, source = float_network(weights), None
         else:
@@ -143,6 +144,7 @@ class GACModule(PTQPhase):
             per_channel=options.affine == "per_channel",
             learn_codes=options.weight_lr > 0,
             scale_bias=options.scale_bias,
+            solved=self._is_solved,
         )
 
     @classmethod
@@ -251,4 +253,5 @@ class GACModule(PTQPhase):
                 if isinstance(callback, WeightAveraging):
                     callback.on_train_end(self.trainer, self)
         origin = {"flow": self.settings.flow_weight, "start": self._start}
-        self._save({"phase": "gac", **origin})
+        solved = {"solved": True} if self._is_solved else {}
+        self._save({"phase": "gac", **origin, **solved})

@@ -34,6 +34,7 @@ def begin_global_calibration(
     per_channel: bool,
     learn_codes: bool,
     scale_bias: bool = False,
+    solved: bool = False,
 ) -> None:
     """Add γ and β to every quantized layer, in place; all learned parameters require gradients.
 
@@ -43,6 +44,7 @@ def begin_global_calibration(
         per_channel: one γ and β for each output channel, or for each layer.
         learn_codes: learn the weights' codes too.
         scale_bias: γ scales the bias too.
+        solved: the codes make up for each other's errors, so none leans towards its float weight.
     """
     slim = slim_layers(network, teacher)
     for name, layer in quantized_layers(network).items():
@@ -53,7 +55,7 @@ def begin_global_calibration(
             quantizer.offset.requires_grad_(quantizer.spec.grid == "affine")
         if learn_codes:
             floats = teacher.get_parameter(f"{name}.weight")
-            scaled = None if name in slim else layer.scaled_like(floats)
+            scaled = None if solved or name in slim else layer.scaled_like(floats)
             layer.weight_quantizer.start_latent(layer.weight, scaled)
 
 

@@ -26,6 +26,10 @@ _VALUES, _LEAST_FRAMES, _MOST_FRAMES = 2**19, 4, 128
 _OUTPUTS = 64
 """Output channels of a layer that are compared, about: each costs a search for its range."""
 _LEAST_REACH = 1e-3
+_SOLVED_REACH, _SOLVED_POOLED_REACH = 1 / 32, 1 / 4
+"""Least reach before solving, which sees few frames: a channel that is quiet in them may not be."""
+_SOLVED_ERROR = 0.3
+"""Share of the error of nearest rounding that solved weights are taken to keep."""
 _ABOVE_ZERO = torch.finfo(torch.float32).tiny
 """Reach of an input that is constant."""
 _LEAST_SCALE = 2.0**-10
@@ -47,6 +51,7 @@ def choose_input_scales(
     layers: Sequence[QuantizedLayer],
     run: Callable[[], object],
     share: Callable[[Any], Any] = lambda work: work,
+    solved: bool = False,
 ) -> list[InputScale | None]:
     """Return a scale and shift for the input channels of each layer; None where none is worth it.
 
@@ -66,11 +71,15 @@ def choose_input_scales(
         layers: of one block, their weights float.
         run: runs the block over all sequences.
         share: returns those of the layers that are looked at, by default all.
+        solved: the weights will be solved, not rounded to nearest.
     """
     assigned_layers = share(layers)
     with disable_quantization(layers), _observing_inputs(assigned_layers) as inputs:
         run()
-    return [_choose(layer, inputs[layer]) if layer in inputs else None for layer in assigned_layers]
+    return [
+        _choose(layer, inputs[layer], solved) if layer in inputs else None
+        for layer in assigned_layers
+    ]
 
 
 def set_input_scales(layers: Sequence[QuantizedLayer], scales: Sequence[InputScale | None]) -> None:
@@ -134,7 +143,9 @@ def _observing_inputs(
         yield inputs
 
 
-def _choose(layer: QuantizedLayer, inputs: _ObservedInputs) -> InputScale | None:
+def _choose(
+    layer: QuantizedLayer, inputs: _ObservedInputs, solved: bool = False
+) -> InputScale | None:
     x = torch.cat(inputs.frames)
     low, high = inputs.low, inputs.high
     padded = isinstance(layer, QuantizedConv2d) and any(layer.geometry.padding)
@@ -153,7 +164,10 @@ def _choose(layer: QuantizedLayer, inputs: _ObservedInputs) -> InputScale | None
 
     @cache
     def reach(shift: Tensor) -> Tensor:
-        return _relative_reach(low, high, shift)
+        reaches = _relative_reach(low, high, shift)
+        if not solved:
+            return reaches
+        return reaches.clamp(min=_SOLVED_POOLED_REACH if x[0, 0].numel() == 1 else _SOLVED_REACH)
 
     def scale_by_reach(shift: Tensor, exponent: float) -> InputScale:
         return InputScale(reach(shift).pow(exponent).clamp(min=_LEAST_SCALE), shift)
@@ -161,9 +175,11 @@ def _choose(layer: QuantizedLayer, inputs: _ObservedInputs) -> InputScale | None
     def measure_errors(candidates: list[InputScale]) -> list[float]:
         """Return the squared error of the layer's output for each candidate."""
         weights = [weight * layer.for_weight(candidate.scale) for candidate in candidates]
-        weights = _round_weights(weights, layer.weight_quantizer.spec)
+        rounded = _round_weights(weights, layer.weight_quantizer.spec)
+        if solved:
+            rounded = [a.lerp(b, _SOLVED_ERROR) for a, b in zip(weights, rounded, strict=True)]
         errors = []
-        for candidate, rounded_weight in zip(candidates, weights, strict=True):
+        for candidate, rounded_weight in zip(candidates, rounded, strict=True):
             rounded_x = _round_input(x, candidate, layer.activation_spec)
             output = layer.multiply(rounded_x, rounded_weight, bias=None)
             errors.append(float(F.mse_loss(output, float_output(candidate.shift))))

@@ -24,6 +24,7 @@ from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
+from ptq4vm.phases.solver import BlockSolver
 from ptq4vm.quantizers import (
     NearestRounding,
     Observer,
@@ -93,18 +94,22 @@ class BlockReconstruction:
         self.layers = walk.layers[block.name]
 
     def begin(self) -> Tensor:
-        """Scale the inputs and find the activation ranges; return the loss of nearest rounding."""
+        """Scale inputs, find ranges and solve weights; return the loss of nearest rounding."""
         if self.settings.scale_inputs:
             # By size, so that each process gets as many large layers as the others.
             layers = sorted(self.layers, key=lambda layer: layer.weight.numel())
-            process_scales = self.gather(choose_input_scales(layers, self._run_each, self.share))
+            own = choose_input_scales(layers, self._run_each, self.share, self.settings.solves)
+            process_scales = self.gather(own)
             # The processes have taken the layers in turn.
             scales = list(chain.from_iterable(zip_longest(*process_scales)))
             set_input_scales(layers, scales[: len(layers)])
         find_ranges(self.layers, self._run_each, self._choose_together)
         # The baseline that learning has to beat.
         with temporary_rounding(self.layers, NearestRounding):
-            return self._score()
+            nearest_loss = self._score()
+        if self.settings.solves:
+            BlockSolver(self.block, self.walk, self.gather).solve()
+        return nearest_loss
 
     def losses(self, index: Tensor | slice, progress: float) -> StepLosses:
         """Return the losses of a step.

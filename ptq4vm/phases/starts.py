@@ -58,6 +58,14 @@ def bits_of_start(path: Path) -> str:
     return str(read_header(path)["qconfig"]["bits"])
 
 
+def is_solved(path: Path) -> bool:
+    """Return whether the weights of what :func:`load_start` loads come from the solver."""
+    if path.suffix != ".ckpt":
+        return bool((read_header(path)["made"] or {}).get("solved"))
+    settings = WholeCheckpoints().load_checkpoint(path).get(CONTRACT, {})
+    return settings.get("rounding") == "solved" and settings["learn_rounding"]
+
+
 def with_start(fit: Any, start: Path | None) -> Any:
     """Return a Lightning checkpoint of global calibration that names a start which exists.
 

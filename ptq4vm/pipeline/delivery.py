@@ -32,7 +32,7 @@ from ptq4vm.reporting import write_speeds
 from ptq4vm.reporting.run_folder import GPU, SPEED
 
 _HD = (720, 1280)
-_ROUNDS = 20
+_ROUNDS = 10
 """Timed frames per model."""
 _WARM_UP = 5
 """Frames on a GPU before the timed ones, in which it chooses its kernels."""

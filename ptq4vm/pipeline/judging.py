@@ -1,8 +1,8 @@
 """Scores of exported models on held-out clips, matted as `ptq4vm matte` does it."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from functools import cache
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from pathlib import Path
 
 import cv2
@@ -46,9 +46,15 @@ def judge_models(
     if takes_any_clip:
         chunks.find_people(make_teacher(teacher))
     clips = chunks.clips()
+
+    @lru_cache(len(files) + 1)  # neighbouring clips often have one size
+    def opened(file: Path, size: tuple[int, int]) -> MatteFunction:
+        return open_model(file).open(size, "auto", "alpha")
+
     judged: dict[str, list[JudgedClip]] = {name: [] for name in files}
     for done, frames in enumerate(clips, 1):
-        for name, clip in _judge_clip(chunks.parts(frames), files, float_file, teacher).items():
+        parts = chunks.parts(frames)
+        for name, clip in _judge_clip(parts, files, float_file, teacher, opened).items():
             judged[name].append(clip)
         if progress is not None:
             progress(done, len(clips), "scoring the exported models")
@@ -57,22 +63,21 @@ def judge_models(
 
 
 def _judge_clip(
-    parts: Iterable[MattingClip], files: Mapping[str, Path], float_file: Path, teacher: MattingModel
+    parts: Iterable[MattingClip],
+    files: Mapping[str, Path],
+    float_file: Path,
+    teacher: MattingModel,
+    opened: Callable[[Path, tuple[int, int]], MatteFunction],
 ) -> dict[str, JudgedClip]:
     """Matte the chunks of one clip with all models."""
-
-    @cache
-    def opened(file: Path, size: tuple[int, int]) -> MatteFunction:
-        return open_model(file).open(size, "auto", "alpha")
-
     reference = None
     noise = ClipErrors()
     models = {name: ClipErrors() for name in files}
     for part in parts:
         size = part.src.shape[-2], part.src.shape[-1]
         noisy_part = part._replace(src=add_noise(part.src[None], part.start)[0])
-        frames = _to_bytes(frames_for(teacher, part))
-        noisy_frames = _to_bytes(frames_for(teacher, noisy_part))
+        frames = to_bytes(frames_for(teacher, part))
+        noisy_frames = to_bytes(frames_for(teacher, noisy_part))
         for frame, noisy_frame in zip(frames, noisy_frames, strict=True):
             _, target, reference = opened(float_file, size)(frame, reference)
             noise.update(opened(float_file, size), noisy_frame, target)
@@ -116,6 +121,6 @@ class ClipErrors:
         self._last_error = error
 
 
-def _to_bytes(src: Tensor) -> Frame:
+def to_bytes(src: Tensor) -> Frame:
     """Return frames, (T, C, H, W) in [0, 1], as (T, H, W, C) uint8."""
     return (src * 255).round().byte().permute(0, 2, 3, 1).contiguous().numpy()

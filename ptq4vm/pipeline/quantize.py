@@ -185,6 +185,7 @@ def quantize(
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
             distributed.run_on_main(copy_whole, path, folder / FINAL_CHECKPOINT)
+            run.progress.announce(f"ready       {folder / FINAL_CHECKPOINT}")
         result = describe_result(run.folder, list(plans), rows, noise, models={})
 
         # The first process writes the results; the others end, and free their GPUs.

@@ -1,6 +1,7 @@
 """Report of a run: frames, layer signals and runtimes of its networks."""
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +9,7 @@ import torch
 
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
+from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
 from ptq4vm.deploy import TARGETS, as_network, is_exported
 from ptq4vm.deploy.targets import misfits
@@ -22,6 +24,7 @@ from ptq4vm.reporting import draw_strips
 from ptq4vm.reporting.layers import describe_layers, learned_blocks, measure_signal
 from ptq4vm.reporting.page import REPORT, Inside, PlayedClip, write_page
 from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
+from ptq4vm.reporting.verdict import read_verdict
 from ptq4vm.types import FrameModel, MattingClip
 
 _PLAYED = 24
@@ -109,7 +112,8 @@ def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
     height, width = settings["size"]
     options = {name: settings[name] for name in ("evaluation", "eval_clips", "eval_frames")}
     if any("videos" in source for source in settings["sources"] if isinstance(source, dict)):
-        options["source"] = _scored_source(settings["sources"])  # for its held-out folders
+        options["source"] = _scored_source(settings["sources"])  # for its held-out videos
+        options["held_out"] = settings.get("held_out")
     if settings.get("score_held_out"):
         options |= {name: settings[name] for name in ("held_out", "score_held_out")}
         options["source"] = _scored_source(settings["sources"])
@@ -175,7 +179,7 @@ def play_clips(
     networks: Mapping[str, MattingModel],
     count: int = 4,
 ) -> list[PlayedClip]:
-    """Matte the beginnings of evaluation clips with all models.
+    """Matte the beginnings of the clips that judged the last model, the worst first.
 
     Args:
         data: datamodule with evaluation clips.
@@ -186,10 +190,16 @@ def play_clips(
     """
     float_model = _open_exported(folder, "W32A32", teacher)
     models = {bits: _open_exported(folder, bits, network) for bits, network in networks.items()}
-    numbers = list(dict.fromkeys(chunk.clip for chunk in data.evaluation_set.chunks))
+    verdict = read_verdict(folder / list(networks)[-1].lower())
+    differences = {clip.name: clip.difference or 0.0 for clip in verdict}
+    chunks = data.evaluation_set
+    if differences.keys() - set(chunks.source.names):  # which are those with true alpha
+        chunks = _held_out_at_working_size(data, teacher)
+    numbers = [clip.clip for clip in chunks.clips()]
+    numbers.sort(key=lambda number: -differences.get(chunks.source.names[number], 0.0))
     played = []
     for number in numbers[:count]:
-        clip = _beginning(data, number)
+        clip = _beginning(chunks, number)
         frames = frames_for(teacher, clip)
         float_alpha = clip.float_pha
         if float_alpha is None:
@@ -199,9 +209,19 @@ def play_clips(
     return played
 
 
-def _beginning(data: VideoMattingDataModule, number: int) -> MattingClip:
+def _held_out_at_working_size(
+    data: VideoMattingDataModule, teacher: MattingModel
+) -> EvaluationChunks:
+    chunks = copy(data.unscaled_clips())
+    chunks.find_people(make_teacher(teacher))
+    if isinstance(chunks.source, Videos):
+        chunks.source = copy(chunks.source)
+        chunks.source.own_sizes = True
+    return chunks
+
+
+def _beginning(chunks: EvaluationChunks, number: int) -> MattingClip:
     """Return the first frames of an evaluation clip, joined from its chunks."""
-    chunks = data.evaluation_set
     parts = [
         chunks[index]
         for index, chunk in enumerate(chunks.chunks)

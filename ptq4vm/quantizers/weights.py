@@ -193,7 +193,11 @@ class LearnedCodes(Rounding):
         return hardtanh(codes, grid.quant_min, grid.quant_max)
 
 
-ROUNDINGS: dict[RoundingName, type[Rounding]] = {"adaround": AdaRound, "codes": LearnedCodes}
+ROUNDINGS: dict[RoundingName, type[Rounding]] = {
+    "adaround": AdaRound,
+    "codes": LearnedCodes,
+    "solved": LearnedCodes,
+}
 """What block reconstruction can learn, by the name in its settings."""
 
 
@@ -267,6 +271,10 @@ class WeightQuantizer(nn.Module):
         fresh = WeightQuantizer(weight, self.spec)
         self.scale.copy_(fresh.scale)
         self.zero_point.copy_(fresh.zero_point)
+        self.restart_rounding_(weight)
+
+    def restart_rounding_(self, weight: Tensor) -> None:
+        """Let the rounding begin at a new weight, on the same grid."""
         if self.rounding.state_dict():
             arguments = self.rounding.init_args
             fresh_rounding = self.rounding.from_float(weight, self.grid, **arguments)

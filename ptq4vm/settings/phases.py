@@ -11,7 +11,7 @@ from ptq4vm.settings.choices import Choice, require_choice
 from ptq4vm.settings.qconfig import QConfig
 
 FlowName = Literal["dis", "raft"]
-RoundingName = Literal["adaround", "codes"]
+RoundingName = Literal["adaround", "codes", "solved"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,8 +46,8 @@ class ReconstructionSettings:
 
     Methods are settings: rounding to nearest (``learn_rounding`` and ``learn_scales`` false),
     AdaRound, BRECQ (``drop_prob`` 0) and QDrop. :data:`ptq4vm.settings.published.METHODS` has the
-    published ones exactly. The recipes have a method of their own: ``rounding: codes`` with an
-    ``affine_lr``, see :class:`~ptq4vm.quantizers.LearnedCodes`.
+    published ones exactly. The recipes have methods of their own: ``rounding: solved``, or
+    ``codes`` with an ``affine_lr``, see :class:`~ptq4vm.quantizers.LearnedCodes`.
 
     Args:
         scale_inputs: scale the input channels of convolutions where that lowers the error of their
@@ -58,7 +58,8 @@ class ReconstructionSettings:
             quantizer inside it.
         rounding: ``adaround`` learns a V for each weight, pushed to round up or down by a
             regularizer; ``codes`` learns the codes straight through their rounding, each within a
-            step of the float weight's; or the path of a class of yours, see
+            step of the float weight's; ``solved`` first solves each layer by least squares, and
+            learns the codes from there; or the path of a class of yours, see
             :class:`~ptq4vm.quantizers.Rounding`.
         rounding_lr: Adam's learning rate for the roundings' V; or for the codes, in steps of their
             grids, with cosine decay within each block.
@@ -104,11 +105,16 @@ class ReconstructionSettings:
         """False for rounding to nearest."""
         return self.learn_rounding or self.learn_scales
 
+    @property
+    def solves(self) -> bool:
+        """True if each block starts from solved weights."""
+        return self.learn_rounding and self.rounding == "solved"
+
     def _warn_of_idle(self) -> None:
         """Warn of settings that change nothing beside the others."""
         if not self.learns:
             return  # a baseline that shares the settings of others
-        penalized = self.learn_rounding and self.rounding != "codes"
+        penalized = self.learn_rounding and self.rounding not in ("codes", "solved")
         for name, applies, requirement in (
             ("rounding_weight", penalized, "a learned rounding with a penalty, as adaround"),
             ("warmup", penalized, "a learned rounding with a penalty, as adaround"),

@@ -3,7 +3,7 @@ import torch
 from layouts import alpha, picture, to_unit
 
 from ptq4vm.data import ClipAugmentation, Layers
-from ptq4vm.data.transforms import cut_or_shrink
+from ptq4vm.data.transforms import color_light, cut_or_shrink
 from ptq4vm.types import MattingClip
 
 FRAMES = 4
@@ -128,3 +128,12 @@ def test_few_backgrounds_give_many(layers):
     error = (changed - enlarged).abs().mean()
     error_if_mirrored = (changed - enlarged.flip(-1)).abs().mean()
     assert min(error, error_if_mirrored) < 0.03 < (changed - background).abs().mean()
+
+
+def test_colored_light_tints_a_share_of_the_clips_and_all_their_frames_alike():
+    grey = torch.full((2, 3, 4, 4), 0.5)
+    clips = [color_light(MattingClip(grey, grey[:, :1], grey), 0.3, seed) for seed in range(200)]
+    tinted = [clip for clip in clips if not torch.equal(clip.src, grey)]
+    assert 45 < len(tinted) < 75
+    assert {int(clip.src[0, :, 0, 0].argmax()) for clip in tinted} == {0, 1, 2}
+    assert all(torch.equal(clip.src[0], clip.fgr[1]) for clip in tinted)

@@ -34,9 +34,9 @@ def described(settings, data):
     return describe_run("rvm_mobilenetv3", "official", 1.0, settings, data)
 
 
-def begin(folder, version):
+def begin(folder, version, earlier=EARLIER):
     """Write what a run of the earlier recipe leaves at its start; return its settings."""
-    (folder / "earlier.yaml").write_text(EARLIER)
+    (folder / "earlier.yaml").write_text(earlier)
     recipe = open_recipe(str(folder / "earlier.yaml"), "builtin")
     stored = described(recipe.settings, recipe.data)
     (folder / "settings.json").write_text(json.dumps(stored))
@@ -122,3 +122,24 @@ def test_an_appended_source_joins_the_built_in_clips(capsys):
         main(line.split())
     sources = yaml.safe_load(capsys.readouterr().out)["data"]["source"]
     assert [source["class_path"].rpartition(".")[2] for source in sources] == ["Builtin", "Videos"]
+
+
+@pytest.mark.parametrize(
+    ("recipe", "steps", "data"),
+    [
+        ("w8a8", 300, "num_sequences: 192, seq_length: 3, eval_frames: null"),
+        ("quick", 8, "seq_length: 3, eval_frames: 12"),
+        ("demo", 20, "num_sequences: 8, seq_length: 4"),
+    ],
+)
+def test_a_run_without_the_solver_resumes_without_it(tmp_path, recipe, steps, data):
+    earlier = f"""
+base: {recipe}
+block_steps: {steps}
+block_reconstruction: {{rounding: codes, affine_lr: 1.0e-3}}
+data: {{settle: 12, colored_light: 0.0, {data}}}
+"""
+    stored = begin(tmp_path, "0.3.0", earlier)
+    today = open_recipe(recipe, "builtin")
+    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
+        assert described(*as_begun(tmp_path, True, today.settings, today.data)) == stored

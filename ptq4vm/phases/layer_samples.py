@@ -1,0 +1,80 @@
+"""Samples of a quantized layer: the inputs that it multiplies to compute some of its outputs."""
+
+import torch
+from torch import Generator, Tensor
+from torch.nn import functional
+
+from ptq4vm.quantizers import QuantizedConv2d, QuantizedLayer
+
+_EDGE_WEIGHT = 30
+"""How much likelier a pixel on the edge of the matte is drawn than another."""
+
+
+def draw_places(
+    layer: QuantizedLayer, output: Tensor, count: int, edges: Tensor | None, generator: Generator
+) -> Tensor:
+    """Draw pixels of a convolution's output, or rows of a linear layer's; all if there are few.
+
+    Args:
+        layer: the layer.
+        output: its output in one call.
+        count: number of places.
+        edges: 1 on the edges of the mattes of these frames, (N, 1, H, W); None draws evenly.
+        generator: on the CPU, so that every device draws the same.
+
+    Returns:
+        Frame, row and column, (3, count); of a linear layer the row, (1, count).
+    """
+    total = output.numel() // len(layer.weight)
+    is_map = isinstance(layer, QuantizedConv2d)
+    if total <= count:
+        index = torch.arange(total)
+    elif edges is None or not is_map or len(edges) != len(output):
+        index = torch.randint(total, (count,), generator=generator)
+    else:
+        near = functional.adaptive_max_pool2d(edges, output.shape[2:]).flatten().cpu()
+        limits = (1 + _EDGE_WEIGHT * near.long()).cumsum(0)
+        drawn = torch.randint(int(limits[-1]), (count,), generator=generator)
+        index = torch.searchsorted(limits, drawn, right=True)
+    if not is_map:
+        return index[None].to(output.device)
+    height, width = output.shape[2:]
+    places = [index // (height * width), index // width % height, index % width]
+    return torch.stack(places).to(output.device)
+
+
+def sample_inputs(layer: QuantizedLayer, x: Tensor, places: Tensor) -> Tensor:
+    """Return shifted, scaled and quantized inputs at some places, (groups, places, inputs)."""
+    if isinstance(layer, QuantizedConv2d):
+        x, groups = _patches(layer, x, places), layer.geometry.groups
+    else:
+        x, groups = x.reshape(-1, x.shape[-1])[places[0]], 1
+    if layer.shifts_input:
+        x = x - layer.input_shift  # type: ignore[operator]
+    if layer.scales_input:
+        x = x * layer.input_scale.reciprocal()  # type: ignore[union-attr]
+    if layer.input_quantizer is not None:
+        x = layer.input_quantizer(x)
+    return x.unflatten(1, (groups, -1)).transpose(0, 1).contiguous().flatten(2)
+
+
+def sample_outputs(layer: QuantizedLayer, inputs: Tensor) -> Tensor:
+    """Return the outputs of the unrounded weight for such inputs, (groups, places, outputs)."""
+    groups, _, width = inputs.shape
+    weight = layer.weight.reshape(groups, -1, width)
+    return torch.baddbmm(layer.bias.view(groups, 1, -1), inputs, weight.mT)
+
+
+def _patches(layer: QuantizedConv2d, x: Tensor, places: Tensor) -> Tensor:
+    """Return what the kernel covers at each place, (places, C, kh, kw)."""
+    stride, padding, dilation, _ = layer.geometry
+    height, width = x.shape[2:]
+    frame, row, column = places[..., None, None]
+    kernel_rows, kernel_columns = (torch.arange(n, device=x.device) for n in layer.weight.shape[2:])
+    rows = row * stride[0] - padding[0] + kernel_rows[:, None] * dilation[0]
+    columns = column * stride[1] - padding[1] + kernel_columns * dilation[1]
+    # Padding the whole input would copy far more than is read.
+    is_inside = (rows >= 0) & (rows < height) & (columns >= 0) & (columns < width)
+    index = ((frame * height + rows) * width + columns) * is_inside
+    pixels = x.permute(0, 2, 3, 1).flatten(0, 2).index_select(0, index.flatten())
+    return pixels.unflatten(0, index.shape).mul_(is_inside[..., None]).permute(0, 3, 1, 2)

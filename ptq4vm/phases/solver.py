@@ -1,0 +1,189 @@
+"""Solved weights: each layer of a block in closed form, after the layers before it.
+
+1. Ridge regression from the layer's quantized input to the float layer's output corrects the float
+   weights. This repairs errors of earlier layers too (as in Qronos, arXiv 2505.11695).
+2. The weights are rounded with feedback, see :mod:`ptq4vm.phases.least_squares`.
+3. The bias takes the mean error.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any, NamedTuple
+
+import torch
+from torch import Generator, Tensor
+from torch.utils._pytree import tree_map_only
+
+from ptq4vm.calibration.walk import BlockWalk, Side
+from ptq4vm.models.base import Block
+from ptq4vm.phases.layer_samples import draw_places, sample_inputs, sample_outputs
+from ptq4vm.phases.least_squares import (
+    Moments,
+    add_moments,
+    damped,
+    fit_correction,
+    measure_moments,
+    round_with_feedback,
+)
+from ptq4vm.quantizers import QuantizedLayer, disable_quantization, temporary_rounding
+from ptq4vm.quantizers.functional import quantize_tensor
+from ptq4vm.quantizers.saturation import fit_pairs
+from ptq4vm.quantizers.weights import NoRounding
+
+MOST_INPUTS = 4608
+"""Layers with more inputs to an output are rounded to nearest: moments grow with their square."""
+_SAMPLES_AN_INPUT, _FEWEST_SAMPLES, _MOST_SAMPLES = 100, 4000, 16000
+"""Samples of a layer, by all processes together; at least one of each frame."""
+_BATCH_VALUES, _BATCH_SEQUENCES = 2**19, 16
+"""Most input values, and most sequences, that a block is run on at once."""
+_RIDGE, _DAMPING = 1e-3, 1e-4
+"""Least damping of the regression and of the rounding, as shares of the mean variance."""
+_ROOM_FOR_PAIRS = 1.02
+"""Widens a safe weight range, since feedback moves codes by a few steps."""
+_ROOM_FOR_POOLED = 1.3
+"""Widens 8-bit grids of pooled features: with one value a frame, new scenes exceed their range."""
+
+
+class _Call(NamedTuple):
+    """Places in one call of a layer, and the float layer's outputs there."""
+
+    places: Tensor
+    targets: Tensor
+
+
+class _Sampled(Exception):
+    """Ends a block after the last call of the layer that is being solved."""
+
+
+class BlockSolver:
+    """Solves the layers of a block whose activation ranges are set.
+
+    Args:
+        block: of the quantized network; its layers are changed in place.
+        walk: has reached the block.
+        gather: returns what each process has; they add up the moments of their sequences.
+    """
+
+    def __init__(self, block: Block, walk: BlockWalk, gather: Callable[[Any], list[Any]]) -> None:
+        self.block, self.walk, self.gather = block, walk, gather
+        self.layers = walk.layers[block.name]
+        inputs = walk.inputs(block, "quantized", slice(1))
+        count = walk.store.num_sequences
+        size = min(max(1, _BATCH_VALUES // sum(x.numel() for x in inputs)), _BATCH_SEQUENCES)
+        self.batches = [slice(start, min(start + size, count)) for start in range(0, count, size)]
+        self.length = inputs[0].shape[1]
+        self.frames = sum(gather(count)) * self.length
+        self.calls: dict[QuantizedLayer, dict[int, list[_Call]]] = {}
+        """By layer, in the order in which they run, and by the first sequence of the batch."""
+
+    @torch.no_grad()
+    def solve(self) -> None:
+        """Put the solved weights on their grids, and let their roundings start there."""
+        with disable_quantization(self.layers):
+            for batch in self.batches:
+                self._sample_targets(batch)
+        # Solved weights need no rounding, and float ones stand in for those to come.
+        with temporary_rounding(self.layers, NoRounding):
+            for layer in self.calls:
+                self._solve_layer(layer)
+        for layer in self.calls:
+            layer.weight_quantizer.restart_rounding_(layer.weight)
+
+    def _run(self, side: Side, batch: slice) -> None:
+        self.walk.run(self.block, "quantized", self.walk.inputs(self.block, side, batch), batch)
+
+    def _sample_targets(self, batch: slice) -> None:
+        generator = Generator().manual_seed(batch.start)
+        # A recurrent block calls its layers once for each frame.
+        length = self.length if self.block.state is None else 1
+        frames = (batch.stop - batch.start) * length
+        edges = self._edges(batch, length)
+
+        def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...], output: Tensor) -> None:
+            samples = _SAMPLES_AN_INPUT * layer.weight[0].numel()
+            samples = min(max(samples, _FEWEST_SAMPLES), _MOST_SAMPLES)
+            count = math.ceil(samples / self.frames) * frames
+            places = draw_places(layer, output, count, edges, generator)
+            targets = sample_outputs(layer, sample_inputs(layer, arguments[0], places))
+            calls = self.calls.setdefault(layer, defaultdict(list))
+            calls[batch.start].append(_Call(places, targets))
+
+        with ExitStack() as hooks:
+            for layer in self.layers:
+                hooks.enter_context(layer.register_forward_hook(keep))
+            has_floats = f"float/{self.block.inputs[0]}" in self.walk.store
+            self._run("float" if has_floats else "quantized", batch)
+
+    def _edges(self, batch: slice, length: int) -> Tensor | None:
+        """Return the matte's edges in the last fifth of the blocks, whose errors show there."""
+        names = list(self.walk.blocks["quantized"])
+        if "edges" not in self.walk.store or names.index(self.block.name) < 0.8 * len(names):
+            return None
+        return self.walk.store.read("edges", batch).repeat_interleave(length, 0)
+
+    def _solve_layer(self, layer: QuantizedLayer) -> None:
+        quantizer = layer.weight_quantizer
+        if layer.weight[0].numel() > MOST_INPUTS:
+            _set_codes(layer, quantize_tensor(layer.weight, *quantizer.grid))
+            return
+        samples = sum(call.places.shape[1] for call in self.calls[layer][0])
+        is_pooled = samples == self.batches[0].stop * self.length and self.frames < _FEWEST_SAMPLES
+        if is_pooled and layer.activation_spec.bits >= 8:
+            for grid in layer.activation_quantizers:
+                grid.log_scale.add_(math.log(_ROOM_FOR_POOLED))
+        own = add_moments(self._measure(layer, batch) for batch in self.batches)
+        solve_layer_(layer, add_moments(self.gather(own)))
+        # Processes on different machines may round otherwise, but must keep one model.
+        solved = [layer.weight, layer.bias, quantizer.scale, quantizer.zero_point]
+        for tensor, of_first in zip(solved, self.gather([x.data for x in solved])[0], strict=True):
+            tensor.copy_(of_first)
+
+    def _measure(self, layer: QuantizedLayer, batch: slice) -> Moments:
+        calls = self.calls[layer][batch.start]
+        inputs: list[Tensor] = []
+
+        def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...]) -> None:
+            inputs.append(sample_inputs(layer, arguments[0], calls[len(inputs)].places))
+            if len(inputs) == len(calls):
+                raise _Sampled
+
+        with layer.register_forward_pre_hook(keep), suppress(_Sampled):
+            self._run("quantized", batch)
+        x = torch.cat(inputs, 1)
+        targets = torch.cat([call.targets for call in calls], 1)
+        return measure_moments(x, targets - sample_outputs(layer, x))
+
+
+@torch.no_grad()
+def solve_layer_(layer: QuantizedLayer, moments: Moments) -> None:
+    """Set weight, weight grid and bias of a layer from its moments, in place.
+
+    The fewer samples there are for each input, the closer the result stays to the float weight,
+    rounded to nearest. Constant inputs keep theirs.
+    """
+    # On the CPU: rounding takes some tiny operations for each input, and not every GPU has float64.
+    moments = tree_map_only(Tensor, Tensor.cpu, moments)
+    groups, inputs, _ = moments.xx.shape
+    scarcity = inputs / moments.samples
+    floats = layer.weight.reshape(groups, -1, inputs).to("cpu", copy=True)
+    weight = floats + fit_correction(moments, _RIDGE + scarcity)
+
+    quantizer, device = layer.weight_quantizer, layer.weight.device
+    quantizer.restart_(weight.reshape(layer.weight.shape).to(device))
+    if quantizer.spec.fits_pairs:
+        quantizer.scale *= _ROOM_FOR_PAIRS
+    grid = tree_map_only(Tensor, Tensor.cpu, quantizer.grid)
+    codes = round_with_feedback(weight, damped(moments.xx, _DAMPING + scarcity / 10), grid)
+    _set_codes(layer, codes.reshape(layer.weight.shape))
+
+    change = layer.weight.reshape(groups, -1, inputs).cpu() - floats
+    layer.bias.add_((moments.mean_e - moments.mean_x @ change.mT).flatten().to(device))
+
+
+def _set_codes(layer: QuantizedLayer, codes: Tensor) -> None:
+    quantizer = layer.weight_quantizer
+    if quantizer.spec.fits_pairs:
+        codes = fit_pairs(codes)
+    layer.weight.copy_((codes.to(layer.weight.device) - quantizer.zero_point) * quantizer.scale)

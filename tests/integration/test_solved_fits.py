@@ -1,0 +1,70 @@
+"""Fits that start from solved weights: in two processes, on a pretended GPU, and before GAC."""
+
+import lightning.pytorch as L
+import pytest
+import tiny
+import torch
+from forked import Forked, ranks
+from jobs import QUIET, make_data
+from lightning.pytorch.callbacks import LambdaCallback
+from pretend_device import pretend_gpus
+
+from ptq4vm.graph import load_model, quantized_layers
+from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.quantizers import QConfig
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+
+def fit(folder, name, trainer):
+    """Solve on so few pixels that all of them are samples, in any number of processes."""
+    phase = BlockReconstructionModule(
+        "tiny", str(folder / "tiny.safetensors"), qconfig=QConfig("W4A8", range_method="minmax"),
+        output=folder / f"{name}.safetensors", rounding="solved", learn_scales=False,
+    )  # fmt: skip
+    data = make_data(folder / "cache", num_sequences=3, height=16, width=32, steps_per_epoch=1)
+    L.Trainer(**QUIET | trainer, default_root_dir=folder).fit(phase, datamodule=data)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("solved")
+    tiny.save_weights(folder / "tiny.safetensors")
+    fit(folder, "one", {})
+    return folder
+
+
+def assert_same_first_layer(folder, name):
+    """Later layers differ as soon as one code does."""
+    one, other = (load_model(folder / f"{x}.safetensors").encoder[0] for x in ("one", name))
+    torch.testing.assert_close(other.weight, one.weight)
+    torch.testing.assert_close(other.bias, one.bias)
+
+
+def test_two_processes_add_up_their_sums(folder):
+    both = Forked(ranks, 2, fit, folder, "two", {"devices": 2}, folder=folder)
+    _, errors = both.communicate()
+    assert both.returncode == 0, errors
+    assert_same_first_layer(folder, "two")
+
+
+def test_a_gpu_solves_alike(folder):
+    with pretend_gpus():
+        fit(folder, "gpu", {"accelerator": "gpu"})
+    assert_same_first_layer(folder, "gpu")
+
+
+def test_global_calibration_starts_at_the_solved_codes(folder):
+    phase = GACModule(folder / "one.safetensors", weight_lr=1e-3)
+    for layer in quantized_layers(phase.network).values():
+        latent = layer.weight_quantizer.rounding.latent
+        torch.testing.assert_close(latent, latent.round(), atol=1e-4, rtol=0)
+
+
+def test_the_model_is_written_if_the_last_validation_fails(folder):
+    failing = LambdaCallback(on_validation_batch_start=lambda *_: 1 / 0)
+    trainer = {"limit_val_batches": 1, "num_sanity_val_steps": 0, "check_val_every_n_epoch": 99}
+    with pytest.raises(ZeroDivisionError):
+        fit(folder, "failed", trainer | {"callbacks": [failing]})
+    written, unbroken = (load_model(folder / f"{name}.safetensors") for name in ("failed", "one"))
+    torch.testing.assert_close(written.state_dict(), unbroken.state_dict())
