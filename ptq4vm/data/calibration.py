@@ -18,12 +18,12 @@ from ptq4vm import distributed
 from ptq4vm.data.drawing import SequencePlace
 from ptq4vm.data.files import cover_crop_clip, fitted_size, ping_pong
 from ptq4vm.data.masks import add_mask
-from ptq4vm.data.people import show_people
 from ptq4vm.data.sources import DataSettings, LayeredSource, Progress, compose, derive_seed
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
 from ptq4vm.data.transforms import CameraAugmentation, ClipAugmentation, color_light, cut_or_shrink
 from ptq4vm.data.workers import worker_options
 from ptq4vm.digests import short_hash
+from ptq4vm.settings.scoring import LEAST_ALPHA
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 
 _NEEDED = ("src", "teacher_pha", "flow", "visible")
@@ -242,7 +242,7 @@ class CalibrationSet(Dataset[CalibrationClip]):
 
     def look_for_people(self) -> None:
         """Warn if the float network finds nobody in any sequence."""
-        if not show_people(self[number].teacher_pha for number in range(len(self))):
+        if all(self[number].teacher_pha.mean() < LEAST_ALPHA for number in range(len(self))):
             warnings.warn(
                 "The float model finds no person in the calibration clips. Calibrate on clips with "
                 "people, or the quantized model may miss them",

@@ -22,13 +22,14 @@ from ptq4vm.data.files import cover_crop_clip
 from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, in_held_out_folders
 from ptq4vm.data.inventory import WITH_ALPHA
 from ptq4vm.data.masks import frames_for
-from ptq4vm.data.people import require_people, show_people
+from ptq4vm.data.people import require_people
 from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Progress
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.data.trees import EvaluationTree
 from ptq4vm.data.videos import Videos, working_size
 from ptq4vm.data.workers import worker_options
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.scoring import LEAST_ALPHA, has_person
 from ptq4vm.types import FlowEstimator, MattingClip, Teacher
 from ptq4vm.video.cuts import CutDetector
 
@@ -38,6 +39,8 @@ Scenes = tuple[CutOuts, list[SequencePlace], int]
 _UNSCALED_CHUNK = 6
 _PROBES = 32
 """Frames of a video that are searched for people if its beginning has none."""
+_CLEAR_ALPHA = 10 * LEAST_ALPHA
+"""Mean alpha at which a single frame shows somebody."""
 _LEVELS = 65535
 """Alpha is stored in 16 bits; the step is about 1 % of the smallest differences of interest."""
 
@@ -177,7 +180,7 @@ class EvaluationChunks(Dataset[MattingClip]):
             for frame in (0, length // 2, *later) if later and clip not in self.skipped else ():
                 src = self.source.read(clip, frame, frame + 1).src
                 src = cover_crop_clip(src, working_size(*src.shape[-2:]))
-                if show_people([(teacher.finder or teacher).forward(src[None]).pha]):
+                if (teacher.finder or teacher).forward(src[None]).pha.mean() > _CLEAR_ALPHA:
                     self.skipped[clip] = min(frame, count - length) if frame in later else 0
                     break
         return self.skipped
@@ -237,7 +240,8 @@ class EvaluationChunks(Dataset[MattingClip]):
         """
         empty = []
         for indices in distributed.share(self.by_clip()):
-            if not show_people(self._stored(index)["pha"] for index in indices):
+            means = [self._stored(index)["pha"].mean((1, 2, 3)) for index in indices]
+            if not has_person(torch.cat(means).tolist()):
                 empty.append(self.source.names[self.chunks[indices[0]].clip])
         all_empty = list(chain.from_iterable(distributed.gather(empty)))
         require_people(all_empty, len(self.by_clip()))

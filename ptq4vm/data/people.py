@@ -4,12 +4,9 @@ import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from torch import Tensor
-
 from ptq4vm.data.files import join_names
 from ptq4vm.data.sources import ClipSource
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.settings.scoring import LEAST_ALPHA
 
 _FEW_CLIPS = 30
 """Fewer clips seldom show enough people for a slim decoder or for 4-bit activations."""
@@ -34,11 +31,6 @@ def describe_sources(sources: Iterable[ClipSource], needs_many: bool) -> list[st
             "people."
         )
     return lines
-
-
-def show_people(alphas: Iterable[Tensor]) -> bool:
-    """Return whether there are people by the float network's alpha, in parts of a clip."""
-    return any(float(pha.mean()) >= LEAST_ALPHA for pha in alphas)
 
 
 def require_people(empty: Sequence[str], count: int) -> None:

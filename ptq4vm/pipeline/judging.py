@@ -123,4 +123,4 @@ class ClipErrors:
 
 def to_bytes(src: Tensor) -> Frame:
     """Return frames, (T, C, H, W) in [0, 1], as (T, H, W, C) uint8."""
-    return (src * 255).round().byte().permute(0, 2, 3, 1).contiguous().numpy()
+    return (src * 255).round_().byte().permute(0, 2, 3, 1).contiguous().numpy()

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, geometric_mean
 
-from ptq4vm.settings.scoring import FLOAT_ALPHA, LEAST_ALPHA
+from ptq4vm.settings.scoring import FLOAT_ALPHA, has_person
 
 Curves = Mapping[str, Mapping[str, Sequence[float]]]
 """Values of each frame, by clip and metric."""
@@ -39,7 +39,7 @@ def fog_without_people(errors: Curves, noise: Curves) -> dict[str, float]:
 
 def shows_person(by_noise: Mapping[str, Sequence[float]]) -> bool:
     """Return whether the float model finds somebody; True in runs that haven't stored its alpha."""
-    return max(by_noise.get(FLOAT_ALPHA, [1.0])) >= LEAST_ALPHA
+    return has_person(by_noise.get(FLOAT_ALPHA, [1.0]))
 
 
 def mean_ratio(ratios: Iterable[float | None]) -> float | None:

@@ -14,7 +14,7 @@ ERRORS = {
 NOISE = {
     "easy": {"mad_to_float": [0.5, 0.5], "float_alpha": [0.0, 0.3]},
     "hard": {"mad_to_float": [100.0, 100.0], "float_alpha": [0.2, 0.2]},
-    "room": {"mad_to_float": [900.0, 900.0], "float_alpha": [1e-5, 0.0]},
+    "room": {"mad_to_float": [900.0, 900.0], "float_alpha": [3e-4, 1e-5, 0.0, 0.0, 0.0]},
 }
 
 
