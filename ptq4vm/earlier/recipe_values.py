@@ -8,7 +8,7 @@ W8A8_METHOD_CHANGED_IN_0_4 = {"rounding": ("codes", "solved"), "affine_lr": (1e-
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     *((f"block_reconstruction.{name}", pair) for name, pair in W8A8_METHOD_CHANGED_IN_0_4.items()),
     ("block_steps", (300, 8)),
-    ("data.num_sequences", (192, 64)),
+    ("data.num_sequences", (192, 48)),
     ("data.seq_length", (3, 2)),
     ("data.settle", (12, 3)),
     ("data.colored_light", (None, 0.3)),

@@ -7,17 +7,20 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+import torch
 from torch import Tensor
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.sources import Progress
+from ptq4vm.data.videos import working_size
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.scoring import add_noise
 from ptq4vm.reporting.camera_noise import fog_without_people, noise_ratio
+from ptq4vm.reporting.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
 from ptq4vm.reporting.verdict import JudgedClip, write_verdict
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import MattingClip
@@ -30,7 +33,7 @@ def judge_models(
     teacher: MattingModel,
     data: VideoMattingDataModule,
     progress: Progress | None = None,
-) -> None:
+) -> list[PlayedClip]:
     """Compare exported models with the exported float model, and write each verdict next to it.
 
     Args:
@@ -40,6 +43,9 @@ def judge_models(
             evaluation clips, which have masks and fit into memory.
         data: datamodule with the held-out clips.
         progress: called after each clip.
+
+    Returns:
+        The last model's worst clips for the report, except those with true alpha.
     """
     takes_any_clip = teacher.working_multiple is not None and teacher.mask is None
     chunks: EvaluationChunks = data.unscaled_clips() if takes_any_clip else data.evaluation_set
@@ -52,14 +58,19 @@ def judge_models(
         return open_model(file).open(size, "auto", "alpha")
 
     judged: dict[str, list[JudgedClip]] = {name: [] for name in files}
+    worst: list[tuple[float, PlayedClip]] = []
     for done, frames in enumerate(clips, 1):
-        parts = chunks.parts(frames)
-        for name, clip in _judge_clip(parts, files, float_file, teacher, opened).items():
+        scores, played = _judge_clip(chunks.parts(frames), files, float_file, teacher, opened)
+        for name, clip in scores.items():
             judged[name].append(clip)
+        if played is not None:
+            worst.append((clip.difference or 0.0, played))
+            worst = sorted(worst, key=lambda pair: -pair[0])[:PLAYED_CLIPS]
         if progress is not None:
             progress(done, len(clips), "scoring the exported models")
     for name, file in files.items():
         write_verdict(file.parent, judged[name])
+    return [played for _, played in worst]
 
 
 def _judge_clip(
@@ -68,11 +79,12 @@ def _judge_clip(
     float_file: Path,
     teacher: MattingModel,
     opened: Callable[[Path, tuple[int, int]], MatteFunction],
-) -> dict[str, JudgedClip]:
+) -> tuple[dict[str, JudgedClip], PlayedClip | None]:
     """Matte the chunks of one clip with all models."""
     reference = None
     noise = ClipErrors()
     models = {name: ClipErrors() for name in files}
+    pictures: list[list[Tensor]] = []
     for part in parts:
         size = part.src.shape[-2], part.src.shape[-1]
         noisy_part = part._replace(src=add_noise(part.src[None], part.start)[0])
@@ -81,8 +93,11 @@ def _judge_clip(
         for frame, noisy_frame in zip(frames, noisy_frames, strict=True):
             _, target, reference = opened(float_file, size)(frame, reference)
             noise.update(opened(float_file, size), noisy_frame, target)
+            images = [frame[..., :3], target]
             for name, errors in models.items():
-                errors.update(opened(files[name], size), frame, target)
+                images.append(errors.update(opened(files[name], size), frame, target))
+            if part.pha is None and len(pictures) < PLAYED_FRAMES:
+                pictures.append([_shrink(image) for image in images])
     judged = {}
     for name, errors in models.items():
         curves = {part.name: errors.curves}, {part.name: noise.curves}
@@ -94,7 +109,18 @@ def _judge_clip(
             flicker=noise_ratio(*curves, "dtssd_to_float"),
             fog=fog_without_people(*curves).get(part.name),
         )
-    return judged
+    if not pictures:
+        return judged, None
+    src, float_alpha, *alphas = map(torch.stack, zip(*pictures, strict=True))
+    quantized = dict(zip(files, alphas, strict=True))
+    return judged, PlayedClip(part.name, src, None, float_alpha, quantized)
+
+
+def _shrink(image: Frame) -> Tensor:
+    """Return a frame or an alpha at the working size, (C, h, w) in [0, 1]."""
+    height, width = working_size(*image.shape[:2])
+    small = cv2.resize(image, (width, height), interpolation=cv2.INTER_AREA)
+    return torch.from_numpy(small).view(height, width, -1).permute(2, 0, 1) / 255
 
 
 class ClipErrors:
@@ -105,10 +131,11 @@ class ClipErrors:
         self._state = None
         self._last_error: np.ndarray | None = None
 
-    def update(self, matte: MatteFunction, frame: Frame, target: Frame) -> None:
-        """Matte the next frame, and compare its alpha with the target."""
+    def update(self, matte: MatteFunction, frame: Frame, target: Frame) -> Frame:
+        """Matte the next frame, compare its alpha with the target, and return that alpha."""
         _, alpha, self._state = matte(frame, self._state)
         self.compare(alpha, target)
+        return alpha
 
     def compare(self, alpha: Frame, target: Frame) -> None:
         """Compare the next alpha, (H, W) uint8, with that of the float model."""

@@ -198,6 +198,7 @@ def quantize(
 
         # Export the models, and measure their speed.
         networks = load_networks(run.folder, list(plans))
+        played = []
         failure: Exception | None = None
         if export:
             run.progress.say("exporting the models and measuring their speed")
@@ -213,7 +214,8 @@ def quantize(
                         bar,
                         for_other_programs=size is not None,
                     )
-                    judge_models(models, run.folder / "w32a32" / MODEL_FILE, teacher, data, bar)
+                    float_file = run.folder / "w32a32" / MODEL_FILE
+                    played = judge_models(models, float_file, teacher, data, bar)
                 result = replace(result, models=models)
             except Exception as error:  # also any that a user's network raises
                 failure = error
@@ -223,7 +225,7 @@ def quantize(
 
         # Write the report.
         run.progress.say("writing the report")
-        write_report(result, data, teacher, networks)
+        write_report(result, data, teacher, networks, played)
         run.end(result)
         if failure is not None and size is not None:
             run.progress.announce(f"all but the export is finished: {result.report}")

@@ -22,13 +22,18 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.result import QuantizeResult
 from ptq4vm.reporting import draw_strips
 from ptq4vm.reporting.layers import describe_layers, learned_blocks, measure_signal
-from ptq4vm.reporting.page import REPORT, Inside, PlayedClip, write_page
+from ptq4vm.reporting.page import (
+    PLAYED_CLIPS,
+    PLAYED_FRAMES,
+    REPORT,
+    Inside,
+    PlayedClip,
+    write_page,
+)
 from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
 from ptq4vm.reporting.verdict import read_verdict
 from ptq4vm.types import FrameModel, MattingClip
 
-_PLAYED = 24
-"""Maximum frames of a clip that are matted."""
 _MEASURED = 4
 """Frames on which the layers' signals are compared."""
 
@@ -73,6 +78,7 @@ def write_report(
     data: VideoMattingDataModule,
     teacher: MattingModel,
     networks: dict[str, MattingModel],
+    clips: Sequence[PlayedClip] = (),
 ) -> None:
     """Write report and pictures of a run that has its clips and models in memory.
 
@@ -81,11 +87,12 @@ def write_report(
         data: datamodule with the evaluation clips.
         teacher: float model.
         networks: final quantized models by bits.
+        clips: clips that are matted already; by default those of :func:`play_clips`.
 
     Raises:
         PTQ4VMError: A file in the run folder is damaged, or the report can't be written.
     """
-    clips = play_clips(data, result.folder, teacher, networks)
+    clips = clips or play_clips(data, result.folder, teacher, networks)
     *_, last_bits = networks
     strips = [clip.strip(clip.shown_frames[0], last_bits) for clip in clips]
     draw_strips(strips, result.pictures)
@@ -177,7 +184,7 @@ def play_clips(
     folder: Path,
     teacher: MattingModel,
     networks: Mapping[str, MattingModel],
-    count: int = 4,
+    count: int = PLAYED_CLIPS,
 ) -> list[PlayedClip]:
     """Matte the beginnings of the clips that judged the last model, the worst first.
 
@@ -225,11 +232,11 @@ def _beginning(chunks: EvaluationChunks, number: int) -> MattingClip:
     parts = [
         chunks[index]
         for index, chunk in enumerate(chunks.chunks)
-        if chunk.clip == number and chunk.start < _PLAYED
+        if chunk.clip == number and chunk.start < PLAYED_FRAMES
     ]
 
     def join(frames: list[Any]) -> Any:
-        return None if frames[0] is None else torch.cat(frames)[:_PLAYED]
+        return None if frames[0] is None else torch.cat(frames)[:PLAYED_FRAMES]
 
     return MattingClip(
         src=join([part.src for part in parts]),

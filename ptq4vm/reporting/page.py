@@ -33,6 +33,8 @@ REPORT = "report.html"
 _LONGEST_SIDE = 640
 _VIDEO_RATE = 10
 """Frames per second of the videos, slow enough to see flicker."""
+PLAYED_CLIPS, PLAYED_FRAMES = 4, 24
+"""Most clips that a report shows, and most frames of each."""
 SETTLED = 12
 """Frames after which the recurrent state has settled."""
 

@@ -29,7 +29,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
     data = VideoMattingDataModule(tmp_path / "clips", cache_dir=tmp_path / "cache")
     data.setup("test")
     data.evaluation_set.source.own_sizes = False
-    judge_models({"other": files[1]}, files[0], teacher, data)
+    (played,) = judge_models({"other": files[1]}, files[0], teacher, data)
 
     src = torch.from_numpy(frames).permute(0, 3, 1, 2)[None] / 255
     with torch.no_grad():
@@ -42,6 +42,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
 
     (clip,) = read_verdict(tmp_path / "other")
     assert (clip.name, clip.frames, clip.size) == ("clips/b", 8, (40, 32))
+    assert played.quantized["other"].mean() == pytest.approx(alpha.mean() / 255, abs=0.005)
     expected = (errors(alpha) / errors(noisy)).tolist()
     assert [clip.difference, clip.flicker] == pytest.approx(expected, rel=0.01)
 
