@@ -19,7 +19,7 @@ from ptq4vm.data.calibration import CalibrationSet, build_sequences
 from ptq4vm.data.composites import CutOuts, Foregrounds, ScoredPeople
 from ptq4vm.data.drawing import SequencePlace, draw_sequences
 from ptq4vm.data.files import cover_crop_clip
-from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, in_held_out_folders
+from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, in_held_out_folders, names_videos
 from ptq4vm.data.inventory import WITH_ALPHA
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.people import require_people
@@ -48,7 +48,7 @@ _LEVELS = 65535
 def open_evaluation(settings: DataSettings) -> ClipSource:
     """Return the source of evaluation clips; raise a PTQ4VMError if files are missing."""
     settings = replace(settings, scored=True, enlarge=1.0)
-    if settings.score_held_out and not settings.folders("videos"):
+    if settings.score_held_out and settings.folders("foregrounds") and not names_videos(settings):
         names = settings.held_out or ["*"]  # all in folders such as test
         return ScoredPeople(settings.folder("foregrounds")).open(replace(settings, held_out=names))
     if settings.score_held_out:
@@ -67,7 +67,7 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
 
 def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks":
     """Return the held-out videos at their own size; without any, the evaluation clips."""
-    is_named = settings.held_out and settings.folders("videos")
+    is_named = names_videos(settings) or (settings.score_held_out and type(evaluation) is Videos)
     source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
     frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
     return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)

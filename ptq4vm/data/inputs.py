@@ -28,7 +28,7 @@ HELD_OUT_PEOPLE = 100
 SCORED_VIDEOS = 8
 """Default number of held-out videos that are scored."""
 _MOST_SCORED = 16
-"""Default number of clips that are scored of a held-out folder with many photographs."""
+"""Default number of clips that are scored of large folders, other than videos in ``held_out``."""
 
 
 @dataclass(frozen=True)
@@ -144,8 +144,8 @@ class Auto(SourceSettings):
     """All layouts that are found in the root: videos, foregrounds, backgrounds, evaluation.
 
     Without an evaluation tree, the clips in folders such as ``held_out`` are scored. Without those,
-    every fifth video is held out; with fewer than two videos, every fifth photograph; without
-    either, every fifth person with alpha. With one clip alone, the built-in clips are scored.
+    every fifth video is held out; with fewer than two videos, every fifth photograph; with few
+    of both, every fifth person with alpha. With one clip alone, the built-in clips are scored.
 
     Args:
         videos: Folder of the videos and photographs; by default all in the root.
@@ -190,12 +190,14 @@ def _choose_scored(settings: DataSettings, folders: DataFolders) -> DataSettings
     """Return the settings with the clips to score, for data without an evaluation tree."""
     scored = replace(settings, eval_frames=settings.eval_frames or HELD_OUT_VIDEO_FRAMES)
     if not settings.held_out and (clips := in_held_out_folders(settings)):
-        limit = _MOST_SCORED if sum(c.kind == "photograph" for c in clips) > _MOST_SCORED else None
+        others = len(clips) - len(settings.entries(HELD_OUT_FOLDER, "video"))
+        limit = _MOST_SCORED if others > _MOST_SCORED else None
         return replace(scored, evaluation=HELD_OUT_FOLDER, eval_clips=settings.eval_clips or limit)
     if not settings.held_out and settings.entries(HELD_OUT_FOLDER, *WITH_ALPHA):
         return replace(scored, evaluation=HELD_OUT_FOLDER)
-    if folders.videos is not None:
-        clips = list_videos(settings, folders.videos)
+    clips = [] if folders.videos is None else list_videos(settings, folders.videos)
+    are_stray = len(clips) < HELD_OUT_SHARE and sum(clip.kind == "video" for clip in clips) < 2
+    if folders.foregrounds is None or not are_stray:
         held_out = settings.held_out or _hold_out(clips, _every_fifth_video(clips))
         count = len(matching([clip.name for clip in clips], held_out))
     else:
@@ -234,6 +236,12 @@ def _hold_out(clips: Sequence[Entry], names: Sequence[str]) -> list[str]:
         if without_copies(clips, [clip for clip in clips if clip.name in named]):
             return patterns
     return []
+
+
+def names_videos(settings: DataSettings) -> bool:
+    """Return whether the patterns of ``held_out`` name videos or photographs of the sources."""
+    clips = [clip for name in settings.folders("videos") for clip in list_videos(settings, name)]
+    return bool(matching([clip.name for clip in clips], settings.held_out))
 
 
 def in_held_out_folders(settings: DataSettings) -> list[Entry]:

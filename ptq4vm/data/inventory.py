@@ -95,8 +95,9 @@ def _is_test(part: Path) -> bool:
 
 def _held_out_folders(folder: Folder) -> set[Path]:
     paths = set()
+    has_train = "train" in map(str.lower, folder.folders)
     for name, below in folder.folders.items():
-        if _is_held_out(name) or (name in SCORED and "train" in folder.folders):
+        if _is_held_out(name) or (has_train and name.lower() in SCORED):
             paths |= {part.path for part in below.walk()}
         else:
             paths |= _held_out_folders(below)

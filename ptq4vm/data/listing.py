@@ -40,6 +40,8 @@ class Folder:
             self.skipped[path] = why
         elif entry.is_dir():
             self.folders[path.name] = Folder(path)
+        elif not entry.is_file():
+            self.skipped[path] = "broken link, or no regular file"
         elif is_image(path):
             self.images.append(path)
         elif is_video(path) and entry.stat().st_size:

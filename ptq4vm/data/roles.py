@@ -77,7 +77,7 @@ def assign_roles(
     for entry in entries:
         why = "no source reads it" if entry.path in others else "copy of a held-out clip"
         assign(entry, "skipped", entry.note if entry.kind == "skipped" else why)
-    for clip in held_out:
+    for clip in held_out + [clip for clip in clips if clip.held_out]:
         assign(clip, "held out")
     for source in sources:
         for clip in source.entries:

@@ -118,24 +118,20 @@ def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
     settings = run.settings["data"]
     height, width = settings["size"]
     options = {name: settings[name] for name in ("evaluation", "eval_clips", "eval_frames")}
-    if any("videos" in source for source in settings["sources"] if isinstance(source, dict)):
-        options["source"] = _scored_source(settings["sources"])  # for its held-out videos
-        options["held_out"] = settings.get("held_out")
-    if settings.get("score_held_out"):
-        options |= {name: settings[name] for name in ("held_out", "score_held_out")}
-        options["source"] = _scored_source(settings["sources"])
+    if sources := _sources_of_people(settings["sources"]):
+        options |= {name: settings.get(name) for name in ("held_out", "score_held_out")}
+        options["source"] = sources
     options = {"source": Builtin(), "framing": settings.get("framing", "center"), **options}
     return VideoMattingDataModule(
         root=Path(settings["root"]), height=height, width=width, **options
     )
 
 
-def _scored_source(sources: Sequence[Mapping[str, Any]]) -> Videos | Composites:
-    """Return the source whose held-out clips are scored: videos, or else people with alpha."""
-    for source in sources:
-        if "videos" in source:
-            return Videos(source["videos"])
-    return Composites(next(source["foregrounds"] for source in sources if "foregrounds" in source))
+def _sources_of_people(sources: Sequence[Any]) -> list[Videos | Composites]:
+    """Return sources of the folders in which a run's held-out clips lie."""
+    described = [source for source in sources if isinstance(source, Mapping)]
+    videos = [Videos(source["videos"]) for source in described if "videos" in source]
+    return [*videos[:1], *(Composites(x["foregrounds"]) for x in described if "foregrounds" in x)]
 
 
 def look_inside(

@@ -197,6 +197,16 @@ def test_an_odd_file_is_named_and_changes_nothing(root, name):
     assert name in data.describe()[-1]
 
 
+@pytest.mark.parametrize("last_part", ["train", "valid"])
+def test_a_stray_picture_does_not_replace_the_scored_people(root, last_part):
+    portraits(root / "train", [0, 1])
+    portraits(root / last_part, [2])
+    album(root, [9])
+    data = make_data(root)
+    assert roles(data)[f"{last_part}/fgr/IMG_0002.jpg"] == "held out"
+    assert data.unscaled_clips().source.names == [f"{last_part}/IMG_0002"]
+
+
 def test_an_edited_copy_makes_no_video_of_an_album(root):
     album(root, range(1, 7))
     write(root / "IMG_0000.jpg", picture(1, 130, 140) // 20 * 19)

@@ -68,6 +68,7 @@ def test_camera_noise_is_two_grey_levels_and_the_same_in_any_chunks():
     mad_to_float = 1e3 * np.abs(change).mean((1, 2))
     dtssd_to_float = 1e2 * np.sqrt((np.diff(change, axis=0) ** 2).mean((1, 2)))
     assert scores[0]["a"] == {
+        "float_alpha": pytest.approx(frames.mean((1, 2, 3)) / 255, rel=1e-4),
         "mad_to_float": pytest.approx(mad_to_float, rel=1e-4),
         "dtssd_to_float": pytest.approx([0, *dtssd_to_float], rel=1e-4),
     }

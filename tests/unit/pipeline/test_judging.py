@@ -42,7 +42,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
 
     (clip,) = read_verdict(tmp_path / "other")
     assert (clip.name, clip.frames, clip.size) == ("clips/b", 8, (40, 32))
-    assert played.quantized["other"].mean() == pytest.approx(alpha.mean() / 255, abs=0.005)
+    assert abs(played.quantized["other"].mean() - alpha.mean() / 255) < 0.005
     expected = (errors(alpha) / errors(noisy)).tolist()
     assert [clip.difference, clip.flicker] == pytest.approx(expected, rel=0.01)
 
