@@ -193,7 +193,10 @@ def test_a_second_run_does_nothing_again(small, go, monkeypatch):
     for name in ("run.json", "log.txt", "report.html", "noise.json", "w4a8/biq.frames.json"):
         (small.folder / name).unlink()  # older versions did not write these
     again = go(small.folder)
-    assert (again.rows, again.noise) == (small.rows, small.noise)
+    # Times camera noise follows from the values by frame.
+    rows = [row._replace(noise_ratio=None) if row.method == "biq" else row for row in small.rows]
+    assert (again.rows, again.noise) == (rows, small.noise)
+    assert again.rows[-1].noise_ratio > 0
     assert again.report.is_file()
     assert len(json.loads((small.folder / "run.json").read_text())["starts"]) == 1
 

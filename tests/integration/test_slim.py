@@ -155,7 +155,9 @@ def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, m
     assert re.search(r"\| fast \| 36 \| [\d.]+ \([\d.]+–[\d.]+\) \|", table)
     assert (tmp_path / "images" / "speed_and_error.png").is_file()
     ramp = torch.arange(3).view(3, 1, 1).expand(3, 2, 2).numpy()
-    assert benchmark.errors(3 * ramp, ramp) == (2, 2)
+    errors = benchmark.errors((3 * ramp).astype("uint8"), ramp.astype("uint8"))
+    assert errors["mad_to_float"] == pytest.approx([0, 2e3 / 255, 4e3 / 255])
+    assert errors["dtssd_to_float"] == pytest.approx([2e2 / 255] * 2)
 
 
 def test_commands_take_a_slim_model_or_say_how_to_quantize_it(fitted, tmp_path, capsys):

@@ -28,6 +28,7 @@ from ptq4vm.cli.evaluate_job import open_clips
 from ptq4vm.data import Auto, DataSettings, VideoMattingDataModule, Videos, files, videos
 from ptq4vm.data.inventory import Inventory
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.reporting.run_folder import write_roles
 
 
 @pytest.fixture
@@ -128,6 +129,19 @@ def test_backgrounds_are_no_people(root):
     with pytest.warns(UserWarning, match="only one clip"):
         found = roles_by_folder(make_data(root))
     assert found == {("", "calibration"), ("backgrounds", "background")}
+
+
+def test_the_roles_are_written_as_a_table(root, tmp_path):
+    for name in ("anna.avi", "held_out/zoë, 2.avi"):
+        write_video(root / name)
+    (root / "empty.mp4").touch()
+    write_roles(tmp_path, root, make_data(root).roles())
+    assert (tmp_path / "data.csv").read_text(encoding="utf-8").splitlines() == [
+        "file,role,reason",
+        "anna.avi,calibration,",
+        "empty.mp4,skipped,empty",
+        '"held_out/zoë, 2.avi",held out,',
+    ]
 
 
 def test_the_training_layout_of_rvm(root):
