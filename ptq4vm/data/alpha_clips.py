@@ -42,9 +42,9 @@ class AlphaVideos(ClipSource):
     def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
         self.names = [clip.name for clip in clips]
         self.size, self.framing = settings.drawn_size, settings.framing
-        self._people = Videos().take(root, clips, settings)
+        self._people = Videos().use_entries(root, clips, settings)
         mattes = [clip._replace(path=clip.alpha[0]) for clip in clips]
-        self._alpha = Videos().take(root, mattes, settings)
+        self._alpha = Videos().use_entries(root, mattes, settings)
 
     claims_are_within = Videos.claims_are_within
 

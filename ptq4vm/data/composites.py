@@ -61,7 +61,7 @@ class BackgroundClips:
         self.listed = list(clips)
         self.names = choose(clips, names, held_out, "backgrounds", place)
         used = set(self.names)
-        self.entries = [clip._replace(held_out=clip.name not in used) for clip in found]
+        self.used_entries = [clip._replace(held_out=clip.name not in used) for clip in found]
         self.root = root or Path()
         self._clips = clips
 
@@ -146,7 +146,7 @@ class PeopleSource(LayeredSource):
         self.people, self._settle = self.open_people(settings), settings.settle
         backgrounds = self.open_backgrounds(settings)
         self.listed = [*self.people.listed, *backgrounds.listed]
-        self.entries = [*self.people.entries, *backgrounds.entries]
+        self.used_entries = [*self.people.used_entries, *backgrounds.used_entries]
         self.pair(self.people.names, backgrounds, settings.seed)
 
     def pair(self, people: Sequence[str], stages: BackgroundClips, seed: int) -> None:
@@ -218,9 +218,9 @@ class Foregrounds(ClipSource):
         clips = {clip.name: clip for clip in people}
         place = f"{self.root}, laid out as {FOREGROUND_LAYOUT}"
         chosen = [clips[name] for name in choose(clips, *settings.names, "foregrounds", place)]
-        self.entries = chosen if settings.scored else for_calibration(chosen, settings)
-        self.names = [clip.name for clip in self.entries]
-        self._places = open_clips(self.root, self.entries, settings, self.as_taken)
+        self.used_entries = chosen if settings.scored else for_calibration(chosen, settings)
+        self.names = [clip.name for clip in self.used_entries]
+        self._places = open_clips(self.root, self.used_entries, settings, self.as_taken)
         self.claims_are_within = max(source.claims_are_within for source, _ in self._places)
 
     def contents(self) -> dict[object, str]:  # noqa: D102

@@ -79,7 +79,7 @@ def _open_named(settings: DataSettings) -> Videos:
 
 def _open_folders(settings: DataSettings) -> Videos | None:
     clips = in_held_out_folders(settings)
-    return Videos().take(settings.root / HELD_OUT_FOLDER, clips, settings) if clips else None
+    return Videos().use_entries(settings.root / HELD_OUT_FOLDER, clips, settings) if clips else None
 
 
 def _at_working_size(videos: Videos, settings: DataSettings) -> Videos:
@@ -167,7 +167,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         source = self.source
         if isinstance(source, Videos) and not source.own_sizes and source.size is None:
             for number, src in enumerate(source.stream(*self._in_source(clip))):
-                yield MattingClip(src, name=source.entries[clip.clip].name, start=number)
+                yield MattingClip(src, name=source.used_entries[clip.clip].name, start=number)
         else:
             yield from (self[i] for i, chunk in enumerate(self.chunks) if chunk.clip == clip.clip)
 

@@ -80,7 +80,7 @@ def assign_roles(
     for clip in held_out + [clip for clip in clips if clip.held_out]:
         assign(clip, "held out")
     for source in sources:
-        for clip in source.entries:
+        for clip in source.used_entries:
             role = "background" if clip.kind == "background" else "calibration"
             assign(clip, "held out" if clip.held_out else role)
     return roles

@@ -50,7 +50,7 @@ class SharedResults:
     def evaluation_source(self) -> ClipSource:
         """Clips that are scored."""
         source = scored.open_evaluation(self.settings)
-        warn_if_incomplete(clip.path for clip in source.entries)
+        warn_if_incomplete(clip.path for clip in source.used_entries)
         return source
 
     @cached_property
@@ -61,7 +61,9 @@ class SharedResults:
     @cached_property
     def roles(self) -> Roles:
         """Role of each file in the root; if the sources are named, in their folders."""
-        folders = self.settings.folders(*FOLDERS) if any(s.entries for s in self.sources) else []
+        folders = (
+            self.settings.folders(*FOLDERS) if any(s.used_entries for s in self.sources) else []
+        )
         if isinstance(self.unresolved.sources[0], Auto) and folders != [".."]:
             folders = ["."]
         return assign_roles(self.settings, folders, self.sources)
@@ -74,7 +76,7 @@ class SharedResults:
         require_matches(settings.held_out, list(listed))
         if settings.public_people:
             sources += open_public_people(settings)
-        warn_if_incomplete(clip.path for source in sources for clip in source.entries)
+        warn_if_incomplete(clip.path for source in sources for clip in source.used_entries)
         self.places = draw_from_all(
             sources, settings.num_sequences, settings.seq_length, settings.seed, progress
         )

@@ -209,7 +209,7 @@ class ClipSource(SourceSettings):
     """`<set>/<clip>` of each clip, once opened."""
     listed: Sequence[str] = ()
     """Names to which the patterns of ``held_out`` apply, once opened; also those held out."""
-    entries: Sequence[Entry] = ()
+    used_entries: Sequence[Entry] = ()
     """What it has taken from the inventory, once opened."""
     size: tuple[int, int] | None = None
     """Height and width that :meth:`fit` gives to frames; None keeps the file size."""

@@ -146,10 +146,12 @@ class EvaluationTree(ImageClips):
                 f"{EVALUATION_LAYOUT}, got {', '.join(map(str, roots)) or 'none'}. Name one."
             )
         self.root = roots[0]
-        self.entries = [clip for clip in clips if settings.scored or not clip.held_out]
-        self.names = [clip.path.parent.relative_to(self.root).as_posix() for clip in self.entries]
+        self.used_entries = [clip for clip in clips if settings.scored or not clip.held_out]
+        self.names = [
+            clip.path.parent.relative_to(self.root).as_posix() for clip in self.used_entries
+        ]
         self.layers = []
-        for name, clip in zip(self.names, self.entries, strict=True):
+        for name, clip in zip(self.names, self.used_entries, strict=True):
             layers: dict[str, list[Any]] = {"com": list(clip.frames)}
             for file in clip.alpha if settings.labels else ():
                 layers.setdefault(file.parent.name, []).append(file)

@@ -149,11 +149,11 @@ class Videos(ClipSource):
             chosen = for_calibration(chosen, unless_named)
         elif list(patterns) == ["*"]:  # real motion says more about a model
             chosen = [clip for clip in chosen if clip.kind == "video" or clip.held_out] or chosen
-        self.take(self.root, chosen, settings)
+        self.use_entries(self.root, chosen, settings)
 
-    def take(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> Self:
+    def use_entries(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> Self:
         """Use these clips, whose files are named relative to ``root``."""
-        self.root, self.entries, self.cache = root, clips, settings.cache_dir
+        self.root, self.used_entries, self.cache = root, clips, settings.cache_dir
         self.names = [clip.name for clip in clips]  # type: ignore[assignment]  # no longer patterns
         self.own_sizes = False  # True for the working size of each clip in place of ``size``
         self.kept_size: tuple[int, int] | None = None  # clips of this size aren't resized
@@ -166,11 +166,11 @@ class Videos(ClipSource):
         return self
 
     def contents(self) -> dict[object, str]:  # noqa: D102
-        return {clip.path: clip.kind for clip in self.entries}
+        return {clip.path: clip.kind for clip in self.used_entries}
 
     def _clip(self, index: int) -> list[Path] | VideoReader:
         """Return the frames of a folder or the reader of a video, opened when it is first used."""
-        clip = self.entries[index]
+        clip = self.used_entries[index]
         if clip.frames or clip.kind == "photograph":
             return list(clip.frames) or [clip.path] * self._moved_frames
         if index not in self._readers:
@@ -199,7 +199,7 @@ class Videos(ClipSource):
 
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
         """Return the cuts in (start, stop); of a long clip, little more than that is read."""
-        if self.entries[index].kind == "photograph":
+        if self.used_entries[index].kind == "photograph":
             return ()
         if self.num_frames(index) <= self._long:
             first, end = 0, self.num_frames(index)
@@ -222,7 +222,7 @@ class Videos(ClipSource):
     def read(self, index: int, start: int, stop: int) -> MattingClip:
         """Return frames [start, stop) of a clip."""
         src = torch.cat([self._resize(frame) for frame in self.stream(index, start, stop)])
-        return MattingClip(src, name=self.entries[index].name, start=start)
+        return MattingClip(src, name=self.used_entries[index].name, start=start)
 
     def stream(self, index: int, start: int, stop: int) -> Iterator[Tensor]:
         """Yield frames [start, stop) of a clip one at a time, (1, 3, H, W), before resizing."""
@@ -230,7 +230,7 @@ class Videos(ClipSource):
         clip = self._clip(index)
         if isinstance(clip, VideoReader):
             return _decode(clip, start, stop)
-        if self.entries[index].kind != "photograph":
+        if self.used_entries[index].kind != "photograph":
             return (to_floats(frame).contiguous() for frame in self._frames(index, start, stop))
         longest = _WORKING_SIDE if self.own_sizes and not self.kept_size else _PHOTOGRAPH_SIDE
         return film_photograph(clip[0], range(start, stop), self.size, index, longest)

@@ -347,3 +347,24 @@ def _without_names(today: Any, *args: Any, names: Any = None, **kwargs: Any) -> 
 def _without_program(today: Any, *args: Any, program: Any = None, **kwargs: Any) -> Any:
     """Ignore the exported program, of which the graph was made."""
     return today(*args[:4], **kwargs)
+
+
+def _take_videos(self: Any, names: list[str], paths: list[Path], settings: Any) -> None:
+    """Use these clips, by these names."""
+    clips = []
+    for name, path in zip(names, paths, strict=True):
+        frames = todays("video.images").list_frames(path)
+        kind = "photograph" if todays("video.folders").is_image(path) and not frames else "video"
+        clips.append(todays("data.inventory").Entry(kind, path, frames, name))
+    self.use_entries(getattr(self, "root", settings.root), clips, settings)
+
+
+def _find_root(root: Path) -> Path:
+    """Return the folder that holds the sets: `root`, also if it is one, or its only subfolder."""
+    data = todays("data")
+    found = data.EvaluationTree(str(root)).open(data.DataSettings(labels=False)).root
+    return root if found == root.parent else Path(found)
+
+
+accept("data.videos.Videos", take=_take_videos)
+accept("data.trees.EvaluationTree", find_root=staticmethod(_find_root))

@@ -90,7 +90,7 @@ def contents(source):
     paths = set()
     for clip in range(len(source)):
         paths |= {path for _, path in source.files(clip, 0, source.num_frames(clip))}
-    mattes = {path for clip in source.entries for path in clip.alpha}
+    mattes = {path for clip in source.used_entries for path in clip.alpha}
     return {path: path.read_bytes() for path in paths - mattes}
 
 
