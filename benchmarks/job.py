@@ -32,7 +32,7 @@ PARTS = {
 }
 """Parts of a job, by the first of these texts in a line that it prints."""
 FRAMES, SHORT = 60, (4, 12)
-"""Frames of each clip that are scored here, and by the recipes."""
+"""Frames of each clip that are scored, and beginnings that are scored alone too."""
 
 
 def main() -> None:
