@@ -38,7 +38,7 @@ class FitScores(NamedTuple):
         return noise_ratio(self.per_frame.get(model, {}), self.per_frame.get("noise", {}))
 
     def times_noise(self, scores: Scores) -> float | None:
-        """Return the ratio of a model's mean difference to that of noise; hard clips count most."""
+        """Divide a model's mean difference by the mean effect of noise; hard clips count most."""
         return ratio(_mad(scores), _mad(self.noise))
 
     def logged(self) -> dict[str, float]:

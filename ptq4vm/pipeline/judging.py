@@ -9,6 +9,7 @@ import cv2
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.evaluation import EvaluationChunks
@@ -45,7 +46,7 @@ def judge_models(
         progress: called after each clip.
 
     Returns:
-        The last model's worst clips for the report, except those with true alpha.
+        The last model's worst clips for the report, except clips with true alpha.
     """
     takes_any_clip = teacher.working_multiple is not None and teacher.mask is None
     chunks: EvaluationChunks = data.unscaled_clips() if takes_any_clip else data.evaluation_set
@@ -64,13 +65,15 @@ def judge_models(
         for name, clip in scores.items():
             judged[name].append(clip)
         if played is not None:
-            worst.append((clip.difference or 0.0, played))
+            *_, last_score = scores.values()
+            worst.append((last_score.difference or 0.0, played))
             worst = sorted(worst, key=lambda pair: -pair[0])[:PLAYED_CLIPS]
         if progress is not None:
             progress(done, len(clips), "scoring the exported models")
     for name, file in files.items():
         write_verdict(file.parent, judged[name])
-    return [played for _, played in worst]
+    opened.cache_clear()
+    return [tree_map_only(Tensor, lambda codes: codes / 255, played) for _, played in worst]
 
 
 def _judge_clip(
@@ -80,7 +83,7 @@ def _judge_clip(
     teacher: MattingModel,
     opened: Callable[[Path, tuple[int, int]], MatteFunction],
 ) -> tuple[dict[str, JudgedClip], PlayedClip | None]:
-    """Matte the chunks of one clip with all models."""
+    """Matte the chunks of one clip with all models; its pictures are uint8, to save memory."""
     reference = None
     noise = ClipErrors()
     models = {name: ClipErrors() for name in files}
@@ -117,10 +120,10 @@ def _judge_clip(
 
 
 def _shrink(image: Frame) -> Tensor:
-    """Return a frame or an alpha at the working size, (C, h, w) in [0, 1]."""
+    """Return a frame or an alpha at the working size, (C, h, w) uint8."""
     height, width = working_size(*image.shape[:2])
     small = cv2.resize(image, (width, height), interpolation=cv2.INTER_AREA)
-    return torch.from_numpy(small).view(height, width, -1).permute(2, 0, 1) / 255
+    return torch.from_numpy(small).view(height, width, -1).permute(2, 0, 1)
 
 
 class ClipErrors:

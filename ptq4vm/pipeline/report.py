@@ -87,7 +87,7 @@ def write_report(
         data: datamodule with the evaluation clips.
         teacher: float model.
         networks: final quantized models by bits.
-        clips: clips that are matted already; by default those of :func:`play_clips`.
+        clips: clips that are matted already; by default :func:`play_clips` mattes some.
 
     Raises:
         PTQ4VMError: A file in the run folder is damaged, or the report can't be written.
@@ -196,7 +196,7 @@ def play_clips(
     verdict = read_verdict(folder / list(networks)[-1].lower())
     differences = {clip.name: clip.difference or 0.0 for clip in verdict}
     chunks = data.evaluation_set
-    if differences.keys() - set(chunks.source.names):  # which are those with true alpha
+    if differences.keys() - set(chunks.source.names):  # the evaluation set has other clips
         chunks = _held_out_at_working_size(data, teacher)
     numbers = [clip.clip for clip in chunks.clips()]
     numbers.sort(key=lambda number: -differences.get(chunks.source.names[number], 0.0))
