@@ -3,7 +3,7 @@
 A part begins with an empty recurrent state, so its first frames are matted by the part before too.
 The table has alpha's distance to that of the film matted in one go, after so many frames of a part,
 as a multiple of that by camera noise; and the largest jump, in grey levels of 8x8 pixels, that is
-added by a hard joint after 32 frames, and by a fade from the 17th to the 32nd. Short clips are
+added by a hard seam after 32 frames, and by a fade from the 17th to the 32nd. Short clips are
 played to and fro.
 
     python benchmarks/joints.py VIDEO...
@@ -95,7 +95,7 @@ def alpha_of(network: FrameModel, frames: list[Frame]) -> Tensor:
 
 
 def largest_jump(difference: Tensor, share: Tensor) -> float:
-    """Return the largest change that a joint adds from frame to frame.
+    """Return the largest change that a seam adds from frame to frame.
 
     Args:
         difference: Alpha of the later part less that of the whole film, (T, 1, H, W).

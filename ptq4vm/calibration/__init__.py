@@ -1,4 +1,4 @@
-"""What calibration starts from: the float teacher, and the layers that need more bits.
+"""Measurements before calibration: sensitive layers, their bits, and the refiner's ranges.
 
 ``walk.py`` brings activations from block to block, for layer sensitivity here and for BIQ in
 :mod:`ptq4vm.phases`.

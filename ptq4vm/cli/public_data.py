@@ -12,8 +12,8 @@ def run_data(folder: str) -> None:
     """Download public clips, 62 MB, and compose data for calibration and evaluation from them.
 
     The folder gets videos and photographs of people, a man with alpha in VideoMatte240K's layout,
-    backgrounds, evaluation clips, other people in held_out to judge by, and CREDITS.md, which names
-    their sources and licences. A file that is no longer online is left out with a warning.
+    backgrounds, evaluation clips, held-out clips of other people, and CREDITS.md, which names
+    their sources and licences. A file that was taken down is left out with a warning.
 
     Args:
         folder: new folder to write; data that it has already is left as it is
