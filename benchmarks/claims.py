@@ -1,4 +1,4 @@
-"""The claims of arXiv 2506.10840, measured: the first tables of docs/results.md.
+"""The claims of arXiv 2506.10840, measured: the study of the paper in docs/results.md.
 
 A study is a file of lightning_configs/compare/, run with several seeds. `ablation` gets one more
 weight of OFA, and `motion` is OFA on longer windows of faster videos, from the ablation's BIQ. Rows
@@ -50,7 +50,7 @@ AGAINST = {
     "eight_bits": {"published": "qdrop", "no_ofa": "qdrop", "no_truth": "qdrop"},
 }  # fmt: skip
 """By study: for each row, the row that it is compared with."""
-HEADINGS = ("MAD", "dtSSD", "others: difference", "others: flicker")
+HEADINGS = ("MAD", "dtSSD", "held-out difference", "held-out flicker")
 
 Scores = list[float]
 """Of one model, as in ``HEADINGS``."""
