@@ -50,7 +50,7 @@ def draw_sequences(
             if start is not None:
                 drawn.append(SequencePlace(source, clip, start))
                 if progress is not None:
-                    progress(len(drawn), count, "sampling sequences")
+                    progress(len(drawn), count, "drawing sequences")
         longest = max(shots, key=lambda clip: shots[clip])
         if shots[longest] < length:
             raise ClipsTooShort(source, longest, shots[longest], length)

@@ -288,7 +288,7 @@ def test_a_fit_is_tracked_by_weights_and_biases_offline(fit_with, tmp_path):
 def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys):
     fit_with("tensorboard.yaml")
     output = capsys.readouterr().out
-    assert "sampling sequences" in output
+    assert "drawing sequences" in output
     assert "calibration sequences" in output
     (folder,) = (tmp_path / "runs" / "tensorboard").iterdir()
     events = EventAccumulator(str(folder)).Reload().Tags()

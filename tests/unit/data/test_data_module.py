@@ -141,7 +141,7 @@ def test_a_sequence_at_a_time_whatever_their_number(make):
     assert flow_calls == [(3, 3, HEIGHT, WIDTH)] * 9
     assert sorted(reports, key=lambda report: report[2]) == [
         *((i, 9, "calibration sequences") for i in range(1, 10)),
-        *((i, 9, "sampling sequences") for i in range(1, 10)),
+        *((i, 9, "drawing sequences") for i in range(1, 10)),
         *((i, 9, "looking for calibration sequences") for i in range(9)),
     ]
 

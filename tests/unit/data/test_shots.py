@@ -174,7 +174,7 @@ def test_held_out_people_are_drawn_within_shots(tmp_path):
     module.add_references(make_teacher()[0], make_flow()[0], progress)
     assert [clip.src.shape[1] for clip in module.held_out_dataloader()] == [9] * 8
     assert list(tasks) == [
-        "sampling sequences", "looking for calibration sequences", "calibration sequences",
+        "drawing sequences", "looking for calibration sequences", "calibration sequences",
         "reading held-out clips", "matting evaluation clips with the float model",
         "looking for held-out people", "held-out people",
     ]  # fmt: skip
