@@ -63,12 +63,15 @@ class FitScores(NamedTuple):
         if self.start is None:
             return lines
         lines.append(f"before this fit  {self._difference('start')}")
+        mad_change = ratio(_mad(self.result), _mad(self.start))
         change = ratio(self.noise_ratio("result"), self.noise_ratio("start"))
-        change = change or ratio(_mad(self.result), _mad(self.start))  # if noise has no effect
+        change = change or mad_change  # if noise has no effect
         if change is not None and change > 1:
             lines.append(f"The model got worse: {change - 1:.1%} further from float than before.")
         elif change is not None:
             lines.append(f"The model is {1 - change:.1%} closer to float than before.")
+        if change and mad_change and (change > 1) != (mad_change > 1):
+            lines.append(f"But MAD, in which hard clips count most, changed {mad_change - 1:+.1%}.")
         return lines
 
     def _difference(self, model: str) -> str:
