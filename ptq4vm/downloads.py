@@ -1,6 +1,5 @@
 """Downloads into the cache, verified by checksum."""
 
-import hashlib
 import math
 import tempfile
 import time
@@ -12,6 +11,7 @@ from ssl import SSLCertVerificationError, SSLEOFError
 from urllib.error import HTTPError, URLError
 from urllib.request import urlopen
 
+from ptq4vm.digests import sha256_of
 from ptq4vm.errors import PTQ4VMError
 
 _CONNECT_SECONDS = 10
@@ -208,9 +208,3 @@ def _check_sum(fresh: Path, sha256: str) -> None:
             f"expected sha256 {sha256}, got {got} ({fresh.stat().st_size} bytes): another file, or "
             "a login page"
         )
-
-
-def sha256_of(path: Path) -> str:
-    """Return the SHA-256 of a file in hexadecimal digits."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()

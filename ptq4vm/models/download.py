@@ -7,15 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ptq4vm.downloads import (
-    Attempt,
-    Report,
-    SourceError,
-    UntrustedError,
-    fetch_file,
-    from_url,
-    sha256_of,
-)
+from ptq4vm.digests import sha256_of
+from ptq4vm.downloads import Attempt, Report, SourceError, UntrustedError, fetch_file, from_url
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
 from ptq4vm.processes import python_program, run_program
