@@ -172,3 +172,21 @@ def newest_checkpoint(folder: str | Path, name: str | Path | None) -> Path | Non
         saved = Path(folder).rglob("last*.ckpt")
         return max(saved, key=lambda path: path.stat().st_mtime, default=None)
     return Path(name) if name is not None and Path(name).is_file() else None
+
+
+def end_global_calibration(network: Any) -> None:
+    """Write ptq4vm.graph.loading.fold_learned_(network)."""
+    todays("graph.loading").fold_learned_(network)
+
+
+def measure_noise(
+    network: Any, data: Any, scoring: str = "float", accelerator: str = "auto"
+) -> Any:
+    """Write read_scores(ptq4vm.pipeline.evaluation.cache_noise(...))."""
+    path = todays("pipeline.evaluation").cache_noise(network, data, scoring, accelerator)
+    return todays("reporting.results").read_scores(path)
+
+
+def published_qconfig(bits: str) -> Any:
+    """Write a QConfig with the values in lightning_configs/paper/base.yaml."""
+    return todays("quantizers").QConfig(bits, **todays("settings.published")._PAPER["qconfig"])

@@ -20,7 +20,9 @@ _CAME_FROM = {
         "data.builtin:cut_out_portrait data.files:files_fingerprint data.storage:is_whole "
         "earlier.stored:numbered "
         "graph:float_twin_ graph.convert:float_twin_ models.module_network:as_traced "
-        "phases.base:make_float_network"
+        "phases.base:make_float_network calibration.global_calibration:end_global_calibration "
+        "phases.global_calibration:end_global_calibration pipeline.evaluation:measure_noise "
+        "settings.published:published_qconfig"
     ),
     "earlier.opening": (
         "deploy:MatteFrame,Way,composite_over,find_fastest,matte,open_network,write_mattes "

@@ -16,7 +16,6 @@ from torch import Generator, Tensor
 
 from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
-from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
 from ptq4vm.quantizers import clamp_ste
@@ -57,11 +56,6 @@ def begin_global_calibration(
             floats = teacher.get_parameter(f"{name}.weight")
             scaled = None if solved or name in slim else layer.scaled_like(floats)
             layer.weight_quantizer.start_latent(layer.weight, scaled)
-
-
-def end_global_calibration(network: MattingModel) -> None:
-    """Fix the weights and fold γ and β into weight scales and biases, in place."""
-    fold_learned_(network)
 
 
 def draw_window(clips: CalibrationClip, length: int | None, seed: int) -> CalibrationClip:

@@ -16,7 +16,7 @@ from ptq4vm.phases import MattingModule
 from ptq4vm.phases.scoring import NoisyFrames
 from ptq4vm.phases.trainer_checks import usable_options
 from ptq4vm.quiet import quiet_lightning
-from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, write_scores
+from ptq4vm.reporting.results import Scores, fidelity_of, write_scores
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 from ptq4vm.types import FrameModel
@@ -67,33 +67,15 @@ def evaluate(
     return _test(MattingModule(network, scoring, protocol), data, _trainer(accelerator, callbacks))
 
 
-def measure_noise(
-    network: MattingModel,
-    data: VideoMattingDataModule,
-    scoring: Scoring = "float",
-    accelerator: str = "auto",
-) -> Scores:
-    """Measure how far camera noise moves the float network's alpha on a datamodule's clips.
-
-    The result is kept in the datamodule's cache.
-
-    Args:
-        network: Float network.
-        data: Evaluation clips with its alpha, see :meth:`VideoMattingDataModule.add_references`.
-        scoring: As for :func:`evaluate`.
-        accelerator: Lightning's accelerator.
-
-    Raises:
-        PTQ4VMError: The cache can't be written.
-    """
-    return read_scores(cache_noise(network, data, scoring, accelerator))
-
-
 @quiet_lightning()
 def cache_noise(
     network: MattingModel, data: VideoMattingDataModule, scoring: Scoring, accelerator: str
 ) -> Path:
-    """Return the file of :func:`measure_noise`, which has the values by frame next to it."""
+    """Measure how far camera noise moves the float network's alpha, unless the cache has it.
+
+    Returns:
+        The file of the scores, which has the values by frame next to it.
+    """
     clips = data.content()["evaluation"]
     about = {"network": teacher_key(network), "clips": clips, "scoring": scoring}
     about["framing"] = data.settings().get("framing")

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from ptq4vm.recipes import read_settings, recipes_folder
 from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings
-from ptq4vm.settings.qconfig import QConfig
 
 _PAPER = read_settings(recipes_folder().parent / "paper" / "base.yaml")
 _QDROP = BlockReconstructionSettings(**_PAPER["block_reconstruction"], drop_prob=0.5)
@@ -23,8 +22,3 @@ METHODS: dict[str, BlockReconstructionSettings | GACSettings] = {
 BRECQ is as in the comparison of arXiv 2506.10840: it learns roundings and scales together. BRECQ's
 own code learns the scales after all roundings.
 """
-
-
-def published_qconfig(bits: str) -> QConfig:
-    """Return the quantizers of arXiv 2506.10840, on which it compares these methods."""
-    return QConfig(bits, **_PAPER["qconfig"])

@@ -19,6 +19,7 @@ from ptq4vm import distributed, evaluate
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportOptions, backends, export
 from ptq4vm.deploy.benchmark import _Plan, _serve
+from ptq4vm.earlier.functions import measure_noise
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import SequenceStore, load_model, quantize_network, quantized_layers
 from ptq4vm.matting import matte, open_model
@@ -26,7 +27,6 @@ from ptq4vm.models import from_module, weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import BlockReconstructionModule, GACModule, MattingModule
 from ptq4vm.pipeline import Method
-from ptq4vm.pipeline.evaluation import measure_noise
 from ptq4vm.quantizers import QConfig, observers
 from ptq4vm.reporting import measured
 from ptq4vm.types import FlowEstimator

@@ -16,16 +16,14 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from ptq4vm import QConfig, VideoMattingDataModule
 from ptq4vm.calibration import make_teacher
+from ptq4vm.earlier.functions import measure_noise
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.pipeline import FitRecord, evaluate
-from ptq4vm.pipeline.evaluation import measure_noise
-from ptq4vm.pipeline.fit_scores import FitScores
-from ptq4vm.reporting import Fidelity, read_run
-from ptq4vm.reporting.results import Scores
+from ptq4vm.reporting import read_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -136,12 +134,6 @@ def test_scores_are_those_of_the_written_model(cache):
         logged = record.scores.logged()
         assert logged["result/times_noise"] == pytest.approx(expected / noise, rel=5e-2)
     assert second.scores.start == first.scores.result
-
-
-def test_a_worse_model_is_called_worse():
-    zero, one, two = (Scores({}, Fidelity(mad, 0.0), None) for mad in (0.0, 1.0, 2.0))
-    assert "worse: 100.0%" in FitScores(zero, one, result=two, start=one).lines()[-1]
-    assert "50.0% closer" in FitScores(zero, one, result=one, start=two).lines()[-1]
 
 
 @pytest.mark.parametrize("interval", ["step", "epoch"])

@@ -7,11 +7,11 @@ from small_network import make_batch, make_network
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantize_network, quantized_layers
+from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.phases.global_calibration import (
     GlobalLossSettings,
     begin_global_calibration,
     draw_window,
-    end_global_calibration,
     global_loss,
 )
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
@@ -102,7 +102,7 @@ def test_a_plain_loop_lowers_the_loss():
         adam.zero_grad()
         loss.backward()
         adam.step()
-    end_global_calibration(network)
+    fold_learned_(network)
     with torch.no_grad():
         after = global_loss(network, teacher, batch, AGAINST_TEACHER).item()
     assert after < 0.9 * losses[0], losses

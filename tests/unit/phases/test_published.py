@@ -2,10 +2,11 @@
 
 from pathlib import Path
 
+from ptq4vm.earlier.functions import published_qconfig
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.quantizers import QConfig
 from ptq4vm.recipes import read_recipe
-from ptq4vm.settings.published import METHODS, published_qconfig
+from ptq4vm.settings.published import METHODS
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 

@@ -19,3 +19,9 @@ def test_a_gain_in_both_means_is_told_once():
 
 def test_a_gain_does_not_hide_that_the_plain_mean_rose():
     assert "+20.0%" in last_line((1, 11))
+
+
+def test_a_worse_model_is_called_worse():
+    zero, one, two = (Scores({}, Fidelity(mad, 0.0), None) for mad in (0.0, 1.0, 2.0))
+    assert "worse: 100.0%" in FitScores(zero, one, result=two, start=one).lines()[-1]
+    assert "50.0% closer" in FitScores(zero, one, result=one, start=two).lines()[-1]
