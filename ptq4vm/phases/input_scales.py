@@ -1,13 +1,15 @@
 """Scales and shifts of input channels, chosen by the error of each layer's output."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
 from functools import cache
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from ptq4vm.quantizers import (
@@ -18,7 +20,8 @@ from ptq4vm.quantizers import (
     WeightQuantizer,
     disable_quantization,
 )
-from ptq4vm.quantizers.functional import dequantize_tensor, quantize_tensor
+from ptq4vm.quantizers.functional import choose_qparams, dequantize_tensor, quantize_tensor
+from ptq4vm.quantizers.observers import find_range
 
 EXPONENTS = (0.0, 0.25, 0.5, 0.75, 1.0)
 _VALUES, _LEAST_FRAMES, _MOST_FRAMES = 2**19, 4, 128
@@ -28,6 +31,10 @@ _OUTPUTS = 64
 _LEAST_REACH = 1e-3
 _SOLVED_REACH, _SOLVED_POOLED_REACH = 1 / 32, 1 / 4
 """Least reach before solving, which sees few frames: a channel that is quiet in them may not be."""
+_FEW_BITS, _RANGE_EXPONENT = 4, 0.9
+"""With so few bits, inputs of solved layers are scaled by this power of each channel's range."""
+_RANGE_SAMPLES, _LEAST_RANGE = 4096, 1 / 64
+"""Samples of a channel, about, and its least range relative to the largest."""
 _SOLVED_ERROR = 0.3
 """Share of the error of nearest rounding that solved weights are taken to keep."""
 _ABOVE_ZERO = torch.finfo(torch.float32).tiny
@@ -65,7 +72,7 @@ def choose_input_scales(
     that are often exactly 0, as the recurrent state before the first frame, keep 0 on the grid.
 
     Exponent and shift with the least squared error of the layer's output are chosen, weights
-    rounded to nearest.
+    rounded to nearest. Before solving with 4-bit activations, a rule replaces this search.
 
     Args:
         layers: of one block, their weights float.
@@ -74,12 +81,24 @@ def choose_input_scales(
         solved: the weights will be solved, not rounded to nearest.
     """
     assigned_layers = share(layers)
-    with disable_quantization(layers), _observing_inputs(assigned_layers) as inputs:
+    scalable = [layer for layer in assigned_layers if layer.input_scale is not None]
+    inputs: dict[QuantizedLayer, _ObservedInputs] = defaultdict(_ObservedInputs)
+    observers: dict[QuantizedLayer, Observer] = {}
+
+    def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...]) -> None:
+        if solved and layer.activation_spec.bits <= _FEW_BITS:
+            spec = replace(layer.activation_spec, granularity="per_channel")
+            observers.setdefault(layer, Observer(spec)).observe(arguments[0])
+        else:
+            inputs[layer].add(arguments[0])
+
+    with disable_quantization(layers), ExitStack() as hooks:
+        for layer in scalable:
+            hooks.enter_context(layer.register_forward_pre_hook(keep))
         run()
-    return [
-        _choose(layer, inputs[layer], solved) if layer in inputs else None
-        for layer in assigned_layers
-    ]
+    scales = {layer: _choose(layer, observed, solved) for layer, observed in inputs.items()}
+    scales |= {layer: _scale_by_range(observer) for layer, observer in observers.items()}
+    return [scales.get(layer) for layer in assigned_layers]
 
 
 def set_input_scales(layers: Sequence[QuantizedLayer], scales: Sequence[InputScale | None]) -> None:
@@ -126,21 +145,17 @@ class _ObservedInputs:
             self._every *= 2
 
 
-@contextmanager
-def _observing_inputs(
-    layers: Sequence[QuantizedLayer],
-) -> Iterator[dict[nn.Module, _ObservedInputs]]:
-    """Collect the inputs of layers that can be scaled."""
-    inputs: dict[nn.Module, _ObservedInputs] = {}
-
-    def keep(layer: nn.Module, arguments: tuple[Tensor, ...]) -> None:
-        inputs.setdefault(layer, _ObservedInputs()).add(arguments[0])
-
-    with ExitStack() as hooks:
-        for layer in layers:
-            if layer.input_scale is not None:
-                hooks.enter_context(layer.register_forward_pre_hook(keep))
-        yield inputs
+def _scale_by_range(observer: Observer) -> InputScale:
+    """Return what puts each channel's own best grid nearly onto a common one."""
+    # Without the exact extremes: among so few samples, they would widen every range.
+    samples, spec = torch.cat(observer.samples, 1), observer.spec
+    low, high = find_range(samples[:, :: samples.shape[1] // _RANGE_SAMPLES | 1], spec)
+    steps, zero_points = choose_qparams(low, high, spec.quant_min, spec.quant_max, spec.grid)
+    scale = (steps / steps.max()).clamp(min=_LEAST_RANGE) ** _RANGE_EXPONENT
+    common_steps = scale * steps.max()
+    # By whole steps, which keeps 0 close to the grid.
+    shift = -(zero_points * steps / common_steps).round() * common_steps
+    return InputScale(scale.view(-1, 1, 1), shift.view(-1, 1, 1))
 
 
 def _choose(

@@ -95,20 +95,22 @@ class BlockReconstruction:
 
     def begin(self) -> Tensor:
         """Scale inputs, find ranges and solve weights; return the loss of nearest rounding."""
+        solver = BlockSolver(self.block, self.walk, self.gather) if self.settings.solves else None
+        run_each = self._run_each if solver is None else solver.run_each
         if self.settings.scale_inputs:
             # By size, so that each process gets as many large layers as the others.
             layers = sorted(self.layers, key=lambda layer: layer.weight.numel())
-            own = choose_input_scales(layers, self._run_each, self.share, self.settings.solves)
+            own = choose_input_scales(layers, run_each, self.share, self.settings.solves)
             process_scales = self.gather(own)
             # The processes have taken the layers in turn.
             scales = list(chain.from_iterable(zip_longest(*process_scales)))
             set_input_scales(layers, scales[: len(layers)])
-        find_ranges(self.layers, self._run_each, self._choose_together)
+        find_ranges(self.layers, run_each, self._choose_together)
         # The baseline that learning has to beat.
         with temporary_rounding(self.layers, NearestRounding):
             nearest_loss = self._score()
-        if self.settings.solves:
-            BlockSolver(self.block, self.walk, self.gather).solve()
+        if solver is not None:
+            solver.solve()
         return nearest_loss
 
     def losses(self, index: Tensor | slice, progress: float) -> StepLosses:

@@ -36,14 +36,22 @@ MOST_INPUTS = 4608
 """Layers with more inputs to an output are rounded to nearest: moments grow with their square."""
 _SAMPLES_AN_INPUT, _FEWEST_SAMPLES, _MOST_SAMPLES = 100, 4000, 16000
 """Samples of a layer, by all processes together; at least one of each frame."""
+_SAMPLES_A_SEQUENCE = 100
+"""Raises their number in a large calibration set."""
 _BATCH_VALUES, _BATCH_SEQUENCES = 2**19, 16
 """Most input values, and most sequences, that a block is run on at once."""
+_MANY_SEQUENCES = 32
+"""Of so many sequences, a block without a state reads one frame each: the others add little."""
+_ENOUGH_PIXELS = 2**20
+"""Output pixels of a block, beyond which it reads no more than ``_MANY_SEQUENCES``."""
+_RELATED_PIXELS = 48
+"""Pixels of a feature map that count as one observation in the regression."""
 _RIDGE, _DAMPING = 1e-3, 1e-4
 """Least damping of the regression and of the rounding, as shares of the mean variance."""
 _ROOM_FOR_PAIRS = 1.02
 """Widens a safe weight range, since feedback moves codes by a few steps."""
-_ROOM_FOR_POOLED = 1.3
-"""Widens 8-bit grids of pooled features: with one value a frame, new scenes exceed their range."""
+_FEW_OBSERVATIONS, _ROOM_FOR_MAPS, _ROOM_FOR_POOLED = 300, 1.5, 2.0
+"""Widens 8-bit grids that were found on so few observations: new scenes exceed their range."""
 
 
 class _Call(NamedTuple):
@@ -51,6 +59,8 @@ class _Call(NamedTuple):
 
     places: Tensor
     targets: Tensor
+    pixels: int
+    """Places of one frame that could be drawn."""
 
 
 class _Sampled(Exception):
@@ -70,11 +80,18 @@ class BlockSolver:
         self.block, self.walk, self.gather = block, walk, gather
         self.layers = walk.layers[block.name]
         inputs = walk.inputs(block, "quantized", slice(1))
-        count = walk.store.num_sequences
-        size = min(max(1, _BATCH_VALUES // sum(x.numel() for x in inputs)), _BATCH_SEQUENCES)
+        stored = sum(gather(walk.store.num_sequences))
+        reads_one_frame = block.state is None and stored >= _MANY_SEQUENCES
+        self.length = 1 if reads_one_frame else inputs[0].shape[1]
+        pixels = self.length * walk.targets(block, slice(1))[0].shape[3:].numel()
+        wanted = min(stored, max(_MANY_SEQUENCES, _ENOUGH_PIXELS // pixels))
+        self.count = count = math.ceil(walk.store.num_sequences * wanted / stored)
+        """Sequences that this process reads."""
+        self.sequences = sum(gather(count))
+        self.frames = self.sequences * self.length
+        values = self.length * sum(x[0, 0].numel() for x in inputs)
+        size = min(max(1, _BATCH_VALUES // values), _BATCH_SEQUENCES)
         self.batches = [slice(start, min(start + size, count)) for start in range(0, count, size)]
-        self.length = inputs[0].shape[1]
-        self.frames = sum(gather(count)) * self.length
         self.calls: dict[QuantizedLayer, dict[int, list[_Call]]] = {}
         """By layer, in the order in which they run, and by the first sequence of the batch."""
 
@@ -91,8 +108,19 @@ class BlockSolver:
         for layer in self.calls:
             layer.weight_quantizer.restart_rounding_(layer.weight)
 
+    def run_each(self) -> None:
+        """Run the block on the frames that are solved for, one sequence at a time."""
+        for number in range(self.count):
+            self._run("quantized", slice(number, number + 1))
+
     def _run(self, side: Side, batch: slice) -> None:
-        self.walk.run(self.block, "quantized", self.walk.inputs(self.block, side, batch), batch)
+        inputs = self.walk.inputs(self.block, side, batch)
+        time = inputs[0].shape[1]
+        if self.length < time:
+            # Not always the first frame, which may have a mask, or lack a state.
+            frame = batch.start * time // self.count
+            inputs = [x[:, frame : frame + 1] for x in inputs]
+        self.walk.run(self.block, "quantized", inputs, batch)
 
     def _sample_targets(self, batch: slice) -> None:
         generator = Generator().manual_seed(batch.start)
@@ -104,11 +132,13 @@ class BlockSolver:
         def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...], output: Tensor) -> None:
             samples = _SAMPLES_AN_INPUT * layer.weight[0].numel()
             samples = min(max(samples, _FEWEST_SAMPLES), _MOST_SAMPLES)
+            samples = max(samples, _SAMPLES_A_SEQUENCE * self.sequences)
             count = math.ceil(samples / self.frames) * frames
             places = draw_places(layer, output, count, edges, generator)
             targets = sample_outputs(layer, sample_inputs(layer, arguments[0], places))
             calls = self.calls.setdefault(layer, defaultdict(list))
-            calls[batch.start].append(_Call(places, targets))
+            pixels = output.numel() // len(layer.weight) // frames
+            calls[batch.start].append(_Call(places, targets, pixels))
 
         with ExitStack() as hooks:
             for layer in self.layers:
@@ -128,13 +158,12 @@ class BlockSolver:
         if layer.weight[0].numel() > MOST_INPUTS:
             _set_codes(layer, quantize_tensor(layer.weight, *quantizer.grid))
             return
-        samples = sum(call.places.shape[1] for call in self.calls[layer][0])
-        is_pooled = samples == self.batches[0].stop * self.length and self.frames < _FEWEST_SAMPLES
-        if is_pooled and layer.activation_spec.bits >= 8:
-            for grid in layer.activation_quantizers:
-                grid.log_scale.add_(math.log(_ROOM_FOR_POOLED))
+        pixels = max(call.pixels for call in self.calls[layer][0])
+        observations = self.sequences * max(1, pixels / _RELATED_PIXELS)
+        if observations < _FEW_OBSERVATIONS and layer.activation_spec.bits >= 8:
+            _widen_grids(layer, is_pooled=pixels == 1)
         own = add_moments(self._measure(layer, batch) for batch in self.batches)
-        solve_layer_(layer, add_moments(self.gather(own)))
+        solve_layer_(layer, add_moments(self.gather(own)), observations)
         # Processes on different machines may round otherwise, but must keep one model.
         solved = [layer.weight, layer.bias, quantizer.scale, quantizer.zero_point]
         for tensor, of_first in zip(solved, self.gather([x.data for x in solved])[0], strict=True):
@@ -157,18 +186,19 @@ class BlockSolver:
 
 
 @torch.no_grad()
-def solve_layer_(layer: QuantizedLayer, moments: Moments) -> None:
+def solve_layer_(layer: QuantizedLayer, moments: Moments, observations: float = math.inf) -> None:
     """Set weight, weight grid and bias of a layer from its moments, in place.
 
     The fewer samples there are for each input, the closer the result stays to the float weight,
-    rounded to nearest. Constant inputs keep theirs.
+    rounded to nearest. Constant inputs keep theirs. The regression counts only the independent
+    ``observations`` among the samples, or it would learn the calibration scenes by heart.
     """
     # On the CPU: rounding takes some tiny operations for each input, and not every GPU has float64.
     moments = tree_map_only(Tensor, Tensor.cpu, moments)
     groups, inputs, _ = moments.xx.shape
     scarcity = inputs / moments.samples
     floats = layer.weight.reshape(groups, -1, inputs).to("cpu", copy=True)
-    weight = floats + fit_correction(moments, _RIDGE + scarcity)
+    weight = floats + fit_correction(moments, _RIDGE + max(scarcity, inputs / observations))
 
     quantizer, device = layer.weight_quantizer, layer.weight.device
     quantizer.restart_(weight.reshape(layer.weight.shape).to(device))
@@ -180,6 +210,13 @@ def solve_layer_(layer: QuantizedLayer, moments: Moments) -> None:
 
     change = layer.weight.reshape(groups, -1, inputs).cpu() - floats
     layer.bias.add_((moments.mean_e - moments.mean_x @ change.mT).flatten().to(device))
+
+
+def _widen_grids(layer: QuantizedLayer, *, is_pooled: bool) -> None:
+    # Where maps are rounded as outputs too, coarser steps cost as much as the room gains.
+    if is_pooled or layer.output_quantizer is None:
+        for grid in layer.activation_quantizers:
+            grid.log_scale.add_(math.log(_ROOM_FOR_POOLED if is_pooled else _ROOM_FOR_MAPS))
 
 
 def _set_codes(layer: QuantizedLayer, codes: Tensor) -> None:

@@ -238,3 +238,15 @@ def test_a_layer_that_is_scaled_twice_computes_the_same():
             scale = torch.full_like(layer.input_scale, factor)
             set_input_scales([layer], [(scale, scale / 8)])
             torch.testing.assert_close(layer(x), target)
+
+
+def test_before_solving_at_four_bits_each_channel_gets_nearly_the_same_range():
+    layer = make_layer(bits=4)
+    x = make_input(torch.tensor([40.0, 20, 10, 5, 2, 0])).repeat(8, 1, 1, 1)
+    x[:, 0].abs_()
+    ((scale, shift),) = choose_input_scales([layer], lambda: layer(x), solved=True)
+    scaled = (x - shift) / scale
+    low, high = scaled[:, :5].amin((0, 2, 3)), scaled[:, :5].amax((0, 2, 3))
+    assert low.abs().max() < 0.15 * high.max()
+    assert high.min() > 0.7 * high.max()
+    assert not scaled[:, 5].any(), "a constant channel"

@@ -146,3 +146,39 @@ def test_wide_layers_and_baselines_are_rounded_to_nearest(monkeypatch):
     monkeypatch.setattr(solver, "MOST_INPUTS", 100)
     report, _ = reconstruct(QConfig("W4A8"))
     assert report.hard == pytest.approx(report.nearest)
+
+
+@torch.no_grad()
+def test_the_regression_moves_half_way_with_as_many_observations_as_inputs():
+    x = torch.randn(20000, 9)
+    layer = calibrated("linear", x)
+    floats = layer.weight.clone()
+    solver.solve_layer_(layer, measure_moments(x[None], x[None] @ floats.T), observations=9)
+    torch.testing.assert_close(layer.weight, 1.5 * floats, atol=0.02, rtol=0)
+
+
+def solve_first_block(src):
+    """Return the range of the first layer's input grid."""
+    teacher = tiny.TinyMatting().eval()
+    network = quantize_network(teacher, QConfig(range_method="minmax"))
+    with torch.no_grad():
+        targets = run_block(teacher.blocks()[0], [src])
+    settings = ReconstructionSettings(rounding="solved")
+    reconstruct_block(partition(network)[0], network, [src], targets, settings, steps=0)
+    return network.encoder[0].input_quantizer.scale.item() * 255
+
+
+@pytest.mark.parametrize(("sequences", "room"), [(2, 1.5), (30, 1)])
+def test_grids_from_few_scenes_leave_room(sequences, room):
+    reach = solve_first_block(torch.rand(sequences, 1, 3, 64, 64))
+    assert reach == pytest.approx(room, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("sequence", "frame", "is_read"), [(0, 0, True), (0, 1, False), (31, 1, True), (39, 1, False)]
+)
+def test_of_many_large_sequences_only_some_frames_are_read(monkeypatch, sequence, frame, is_read):
+    monkeypatch.setattr(solver, "_ENOUGH_PIXELS", 1)
+    src = torch.rand(40, 2, 3, 64, 64)
+    src[sequence, frame] *= 10
+    assert solve_first_block(src) == pytest.approx(10 if is_read else 1, rel=0.01)
