@@ -143,19 +143,20 @@ def table(
     rows: Mapping[str, Mapping[str, Any]],
     against: Mapping[str, str],
 ) -> str:
-    """Return each row's scores, with their change in percent and its confidence interval."""
+    """Return each row's scores, each with the confidence interval of its change in percent."""
     body = []
     for name, row in rows.items():
         cells = [row["title"]]
         for column in range(len(HEADINGS)):
             scores = [seed[name][column] for seed in seeds]
-            cell = f"{geometric_mean(scores):.2f}"
+            interval = ""
             if name in against:
                 change = paired_change(scores, [seed[against[name]][column] for seed in seeds])
-                cell += f": {change}"
-            cells.append(cell)
+                interval = f"{100 * change.low:+z.0f} to {100 * change.high:+z.0f}"
+            cells += [f"{geometric_mean(scores):.2f}", interval]
         body.append(cells)
-    return markdown(["method", *HEADINGS], body)
+    headings = [text for heading in HEADINGS for text in (heading, "change, %")]
+    return markdown(["method", *headings], body)
 
 
 if __name__ == "__main__":

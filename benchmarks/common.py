@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import yaml
@@ -86,6 +87,13 @@ def quantize_all(configs: Mapping[Path, dict[str, Any]]) -> list[Path]:
 def to_and_fro(frames: Sequence[Frame], count: int) -> list[Frame]:
     """Return so many frames of a short clip: 0 1 2 3 2 1 0 1 ..."""
     return [*islice(cycle([*frames, *frames[-2:0:-1]]), count)]
+
+
+def seed_cells(seeds: Sequence[Sequence[float]], column: int) -> list[str]:
+    """Return the means of the seeds' values, and last the range of one column if there is one."""
+    columns = list(zip(*seeds, strict=True))
+    spread = f"{min(columns[column]):.2f}–{max(columns[column]):.2f}" if len(seeds) > 1 else ""
+    return [*(f"{fmean(values):.2f}" for values in columns), spread]
 
 
 def markdown(headings: Sequence[str], body: Sequence[Sequence[str]], names: int = 1) -> str:

@@ -1,13 +1,15 @@
 """The whole job of `quantize`: its CPU time by part, and its exported model on the held-out clips.
 
 With --recipes, each is run with one thread and an empty cache, by this version and by the one in
---against. With --score, the exported models of finished runs matte the same frames of each clip.
+--against. --nncf times NNCF on RVM's own file, which neither scores nor reports.
+With --score, the exported models of finished runs matte the same frames of each clip.
 """
 
 import os
 import subprocess
 import sys
 import tempfile
+import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from pathlib import Path
@@ -44,6 +46,7 @@ def main() -> None:
     parser.add_argument("--against", type=Path, help="checkout of another version")
     parser.add_argument("--output", type=Path, default=Path("runs/job"), help="folder of the runs")
     parser.add_argument("--score", type=Path, nargs="*", default=[], help="run folders to score")
+    parser.add_argument("--nncf", action="store_true", help="time NNCF; needs the extra peers")
     args = parser.parse_args()
     versions = {"": Path(__file__).parents[1]} | ({"other_": args.against} if args.against else {})
     for recipe in args.recipes:
@@ -51,6 +54,8 @@ def main() -> None:
             for prefix, checkout in versions.items():
                 options = ["--recipe", recipe, "--data", args.root.resolve(), "--data.seed", seed]
                 time_job(checkout, options, args.output.resolve() / f"{prefix}{recipe}_{seed}")
+    if args.nncf:
+        time_nncf(args.root)
     if args.score:
         score(args.score, args.root)
 
@@ -78,12 +83,23 @@ def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> Non
     CONSOLE.print(f"{output.name}: {total} ({parts})", soft_wrap=True)
 
 
+def time_nncf(root: Path) -> None:
+    """Print the CPU seconds in which NNCF reads frames, quantizes and compiles the model."""
+    from official_file import through_nncf
+    from speed_and_error import SIDES, SIZE, calibration_clips
+
+    start = time.process_time()
+    through_nncf(SIDES[0] / max(SIZE), calibration_clips(root))
+    CONSOLE.print(f"NNCF: {time.process_time() - start:.0f} s")
+
+
 def score(runs: Sequence[Path], root: Path) -> None:
-    """Print the errors of each run's W8A8 model, in multiples of camera noise."""
+    """Print the errors of each run's W8A8 model, in multiples of camera noise, and its time."""
     chunks = VideoMattingDataModule(root, eval_frames=FRAMES).unscaled_clips()
     files = {run.name: run / "w8a8/model.onnx" for run in runs}
     files["noise"] = runs[0] / "w32a32/model.onnx"
     curves: dict[str, dict[str, dict[str, list[float]]]] = defaultdict(dict)
+    seconds = dict.fromkeys(files, 0.0)
     for clip in chunks.clips():
         height, width = next(chunks.parts(clip)).src.shape[-2:]
         errors = {name: ClipErrors() for name in files}
@@ -97,7 +113,9 @@ def score(runs: Sequence[Path], root: Path) -> None:
             (noisy,) = to_bytes(add_noise(part.src[None], part.start)[0])
             _, target, state = models["noise"](frame, state)
             for name, model in models.items():
+                start = time.process_time()
                 errors[name].update(model, noisy if name == "noise" else frame, target)
+                seconds[name] += time.process_time() - start
                 curves[name][part.name] = errors[name].curves
     noise = curves.pop("noise")
     body = []
@@ -105,9 +123,10 @@ def score(runs: Sequence[Path], root: Path) -> None:
         ratios = [noise_ratio(own, noise), noise_ratio(own, noise, "dtssd_to_float")]
         ratios.append(max(noise_ratio(own, {clip: noise[clip]}) or 0 for clip in noise))
         ratios += [noise_ratio(own, noise, frames=slice(count)) for count in SHORT]
+        ratios.append(seconds[name] / seconds["noise"])
         body.append([name, *(f"{measured(ratio):.3f}" for ratio in ratios)])
     headings = ["run", "difference", "flicker", "worst clip", *(f"{n} frames" for n in SHORT)]
-    CONSOLE.print(markdown(headings, body), soft_wrap=True)
+    CONSOLE.print(markdown([*headings, "time to float"], body), soft_wrap=True)
 
 
 if __name__ == "__main__":

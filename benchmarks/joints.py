@@ -38,7 +38,7 @@ AGES = (4, 8, 16, 32, 64)
 """Frames after which a part is compared with the whole film."""
 OVERLAP = 32
 SHARES = {
-    "hard joint": torch.arange(OVERLAP + 1) // OVERLAP,
+    "hard seam": torch.arange(OVERLAP + 1) // OVERLAP,
     "fade": (torch.arange(OVERLAP + 1) - 15).clamp(0) / 17,
 }
 """Share of the later part in each frame, up to the first that is its own."""

@@ -17,11 +17,10 @@ A killed benchmark continues with the same command. Each run's log is beside its
 """
 
 from argparse import Namespace
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import lightning.pytorch as L
@@ -34,6 +33,7 @@ from common import (
     quantize,
     quantize_all,
     runs_at_a_time,
+    seed_cells,
 )
 
 from ptq4vm import load_model
@@ -80,6 +80,10 @@ METHODS: dict[str, dict[str, Any]] = {
     },
     "brecq": {"title": "BRECQ", "options": {**QDROP, "drop_prob": 0.0}},
     "qdrop": {"title": "QDrop", "options": QDROP},
+    "solver": {
+        "title": "solver alone",
+        "options": {**QDROP, "rounding": "solved", "rounding_lr": 0.0, "learn_scales": False},
+    },
 }
 """Rows of the known methods."""
 TOOLS = {"minmax": "ONNX Runtime, min-max", "nncf": "NNCF"}
@@ -92,6 +96,7 @@ MEASURES = {
     "flicker": ("dtssd_to_float", slice(1, None)),
 }
 """Columns of the tables: metrics, and the frames of each video that they are of."""
+SPREAD = "settled, by seed"
 
 
 def main() -> None:
@@ -139,8 +144,8 @@ def compare_methods(args: Namespace) -> dict[str, str]:
         for run in runs_of_width:
             for title, values in run.result().items():
                 rows.setdefault(title, []).append(values)
-        body = [[title, *map(spread, zip(*row, strict=True))] for title, row in rows.items()]
-        tables[width] = markdown(["method", *MEASURES], body)
+        body = [[title, *seed_cells(row, 1)] for title, row in rows.items()]
+        tables[width] = markdown(["method", *MEASURES, SPREAD], body)
     return tables
 
 
@@ -193,11 +198,8 @@ def compare_recipes(args: Namespace) -> str:
     headings = ["recipe", *MEASURES]
     if others:
         headings += [f"others: {measure}" for measure in MEASURES]
-    headings.append("MB")
-    body = [
-        [f"`{recipe}`", *map(spread, zip(*values, strict=True))]
-        for recipe, values in values_by_recipe.items()
-    ]
+    headings += ["MB", SPREAD]
+    body = [[f"`{recipe}`", *seed_cells(values, 1)] for recipe, values in values_by_recipe.items()]
     return markdown(headings, body)
 
 
@@ -252,12 +254,6 @@ def distances(row: Path, run: Path) -> list[float]:
     """Return a row's distances to the float network, as multiples of those by camera noise."""
     errors, noise = values_by_frame(row), values_by_frame(run / "noise")
     return [measured(noise_ratio(errors, noise, *measure)) for measure in MEASURES.values()]
-
-
-def spread(values: Sequence[float]) -> str:
-    """Return the mean of some values, and their range."""
-    low, high = min(values), max(values)
-    return f"{fmean(values):.2f}" + (f" ({low:.2f}–{high:.2f})" if low < high else "")
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ import numpy as np
 import official_file
 import peers
 import torch
-from common import make_parser, markdown, measured, publish
+from common import make_parser, markdown, measured, publish, seed_cells
 from matplotlib.figure import Figure
 
 from ptq4vm.deploy import ExportOptions, TargetName, export_onnx
@@ -83,9 +83,9 @@ def main() -> None:
     seeds = defaultdict(list)
     for model, point in points.items():
         seeds[model.name, model.side].append(point)
-    body = [[name, str(side), *_cells(group)] for (name, side), group in seeds.items()]
+    body = [[name, str(side), *seed_cells(group, 1)] for (name, side), group in seeds.items()]
     headings = ["model", "working size", "times as fast", "difference", "worst clip"]
-    headings += ["flicker", "MAD"]
+    headings += ["flicker", "MAD", "difference by seed"]
     publish("results.md", {"speed_and_error": markdown(headings, body)})
     means = {key: Point(*np.mean(group, 0)) for key, group in seeds.items()}
     draw(means, common.DOCUMENTS / "images" / "speed_and_error.png")
@@ -93,9 +93,7 @@ def main() -> None:
 
 def open_models(args: Namespace, folder: Path) -> dict[Model, MatteFunction]:
     """Open all models, the float one first. Smaller working sizes are of the first seed alone."""
-    paths = find_clips(args.root / "people", photographs=False)[0]
-    chosen = paths[:: max(1, len(paths) // _CALIBRATION_CLIPS)]
-    clips = [read(path, _CALIBRATION_FRAMES) for path in chosen]
+    clips = calibration_clips(args.root)
     files: dict[Model, Path | str] = {Model("float", SIDES[0]): "rvm_mobilenetv3"}
     files |= {Model(title, SIDES[0]): path for title, path in quantize_peers(clips, folder)}
     for name in ("w8a8", "fast"):
@@ -112,6 +110,13 @@ def open_models(args: Namespace, folder: Path) -> dict[Model, MatteFunction]:
         through_nncf = official_file.through_nncf(ratio, clips)
         functions[Model("RVM's file through NNCF", SIDES[0])] = through_nncf
     return functions
+
+
+def calibration_clips(root: Path) -> list[Frame]:
+    """Return the clips on which the other tools calibrate."""
+    paths = find_clips(root / "people", photographs=False)[0]
+    chosen = paths[:: max(1, len(paths) // _CALIBRATION_CLIPS)]
+    return [read(path, _CALIBRATION_FRAMES) for path in chosen]
 
 
 def quantize_peers(clips: list[Frame], folder: Path) -> Iterator[tuple[str, Path]]:
@@ -209,12 +214,6 @@ def _as_tensor(frames: Frame) -> torch.Tensor:
 def _with_noise(frames: Frame) -> Frame:
     noisy = add_noise(_as_tensor(frames)[None], 0)[0]
     return (noisy * 255).round().byte().permute(0, 2, 3, 1).contiguous().numpy()
-
-
-def _cells(seeds: list[Point]) -> Iterator[str]:
-    for values in zip(*seeds, strict=True):
-        spread = f" ({min(values):.2f}–{max(values):.2f})" if len(values) > 1 else ""
-        yield f"{np.mean(values):.2f}{spread}"
 
 
 def draw(points: dict[tuple[str, int], Point], path: Path) -> None:

@@ -50,10 +50,10 @@ def test_rows_are_compared_within_each_seed(script, document, tmp_path, monkeypa
     rows = {
         line.split(" | ")[0][2:]: line.split(" | ")[1:] for line in text.read_text().split("\n")
     }
-    assert rows["BIQ"][::2] == ["4.00", "8.00"], "√(2 · 8), to float and to noise"
+    assert rows["BIQ"][::4] == ["4.00", "8.00"], "√(2 · 8), to float and to noise"
     # √(0.5 · 0.8) is 0.632, and Student's t of two seeds 12.7.
-    assert rows["BIQ + GAC"][0] == "2.53: -37 (-97 to +1153)"
-    assert rows["BIQ + GAC + OFA"][0] == "2.53: +0 (+0 to +0)", "against GAC alone"
+    assert rows["BIQ + GAC"][:2] == ["2.53", "-97 to +1153"]
+    assert rows["BIQ + GAC + OFA"][:2] == ["2.53", "+0 to +0"], "against GAC alone"
     start = configs["motion-1"]["rows"]["biq"]["checkpoint"]
     assert start == str(tmp_path / "runs" / "ablation-1" / "w4a4" / "biq.safetensors")
 

@@ -53,7 +53,9 @@ def test_known_methods_are_what_their_papers_describe(results):
     assert learned["adaround"] == ("layer", True, False, 0.0)
     assert learned["brecq"] == ("block", True, True, 0.0)
     assert learned["qdrop"] == ("block", True, True, 0.5)
-    for name in learned:
+    solver = options.pop("solver")
+    assert (solver.solves, solver.rounding_lr, solver.learn_scales) == (True, 0, False)
+    for name in options:
         method = options[name]
         assert (method.rounding, method.scale_inputs, method.affine_lr) == ("adaround", False, 0)
 
@@ -99,10 +101,10 @@ def test_recipes_replace_the_table_of_the_document(script, document, tmp_path, r
     published = text.read_text()
     assert published == (
         "Before.\n\n<!-- table recipes -->\n\n"
-        "| recipe | first frame | settled frames | flicker | MB |\n"
-        "| --- | ---: | ---: | ---: | ---: |\n"
-        "| `w8a8` | 1.41 | 1.41 | 1.00 | 4.00 |\n"
-        "| `w4a4` | 1.57 (1.41–1.73) | 1.57 (1.41–1.73) | 1.00 | 4.00 |\n\n"
+        "| recipe | first frame | settled frames | flicker | MB | settled, by seed |\n"
+        "| --- | ---: | ---: | ---: | ---: | ---: |\n"
+        "| `w8a8` | 1.41 | 1.41 | 1.00 | 4.00 |  |\n"
+        "| `w4a4` | 1.57 | 1.57 | 1.00 | 4.00 | 1.41–1.73 |\n\n"
         "<!-- end recipes -->\n\nAfter.\n"
     ), "√(2 · 2 seed / 4)"
     script("results", f"{line} w4a4 --seed 2 --scale 1/50").main()
@@ -134,10 +136,10 @@ def test_methods_are_compared_on_equal_terms(script, document, tmp_path, runs):
     method_data = [config["data"] for config in methods]
     assert all(config["data"] in method_data for config in tools)
     table = text.read_text()
-    assert "| method | first frame | settled frames | flicker |\n" in table
+    assert "| method | first frame | settled frames | flicker | settled, by seed |\n" in table
     for title in ("round to nearest", "QDrop", "NNCF"):
         assert f"| {title} | 2.00 | 2.00 | 1.00 |" in table
-    assert "| ours | 1.57 (1.41–1.73) | 1.57 (1.41–1.73) | 1.00 |" in table
+    assert "| ours | 1.57 | 1.57 | 1.00 | 1.41–1.73 |" in table
 
 
 def test_a_table_that_no_document_has_is_printed_only(results, document, capsys):
