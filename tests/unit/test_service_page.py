@@ -73,7 +73,7 @@ def test_the_example_mattes_and_tells_errors_apart(service, make_video, make_fra
 def test_models_are_opened_for_frames_of_a_size(service, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = {}
-    exec(EXAMPLES[2], names)
+    exec(EXAMPLES[1], names)
     frame = np.zeros((48, 64, 3), np.uint8)
     _, alpha, state = names["open_model"](frame.shape[:2])(frame, None)
     assert alpha.shape == (48, 64)
