@@ -14,6 +14,7 @@ _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("data.colored_light", (None, 0.3)),
     ("data.eval_frames", (None, 12)),
     ("data.eval_frames", (60, 12)),  # as Auto has completed it
+    ("block_steps", (60, 8)),  # of the recipe fast
     # Of the recipe demo:
     ("block_steps", (20, 8)),
     ("data.num_sequences", (8, 16)),

@@ -127,9 +127,10 @@ def test_an_appended_source_joins_the_built_in_clips(capsys):
 @pytest.mark.parametrize(
     ("recipe", "steps", "data"),
     [
-        ("w8a8", 300, "num_sequences: 192, seq_length: 3, eval_frames: null"),
-        ("quick", 8, "seq_length: 3, eval_frames: 12"),
-        ("demo", 20, "num_sequences: 8, seq_length: 4"),
+        ("w8a8", 300, "settle: 12, num_sequences: 192, seq_length: 3, eval_frames: null"),
+        ("quick", 8, "settle: 12, seq_length: 3, eval_frames: 12"),
+        ("demo", 20, "settle: 12, num_sequences: 8, seq_length: 4"),
+        ("fast", 60, "eval_frames: null"),
     ],
 )
 def test_a_run_without_the_solver_resumes_without_it(tmp_path, recipe, steps, data):
@@ -137,7 +138,7 @@ def test_a_run_without_the_solver_resumes_without_it(tmp_path, recipe, steps, da
 base: {recipe}
 block_steps: {steps}
 block_reconstruction: {{rounding: codes, affine_lr: 1.0e-3}}
-data: {{settle: 12, colored_light: 0.0, {data}}}
+data: {{colored_light: 0.0, {data}}}
 """
     stored = begin(tmp_path, "0.3.0", earlier)
     today = open_recipe(recipe, "builtin")
