@@ -36,8 +36,8 @@ MOST_INPUTS = 4608
 """Layers with more inputs to an output are rounded to nearest: moments grow with their square."""
 _SAMPLES_AN_INPUT, _FEWEST_SAMPLES, _MOST_SAMPLES = 100, 4000, 16000
 """Samples of a layer, by all processes together; at least one of each frame."""
-_SAMPLES_A_SEQUENCE = 100
-"""Raises their number in a large calibration set."""
+_SAMPLES_A_SEQUENCE, _SAMPLE_LIMIT = 100, 32000
+"""Raises their number in a large calibration set, up to a limit that bounds memory."""
 _BATCH_VALUES, _BATCH_SEQUENCES = 2**19, 16
 """Most input values, and most sequences, that a block is run on at once."""
 _MANY_SEQUENCES = 32
@@ -109,7 +109,7 @@ class BlockSolver:
             layer.weight_quantizer.restart_rounding_(layer.weight)
 
     def run_each(self) -> None:
-        """Run the block on the frames that are solved for, one sequence at a time."""
+        """Run the block on as many frames as solving reads, one sequence at a time."""
         for number in range(self.count):
             self._run("quantized", slice(number, number + 1))
 
@@ -132,7 +132,7 @@ class BlockSolver:
         def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...], output: Tensor) -> None:
             samples = _SAMPLES_AN_INPUT * layer.weight[0].numel()
             samples = min(max(samples, _FEWEST_SAMPLES), _MOST_SAMPLES)
-            samples = max(samples, _SAMPLES_A_SEQUENCE * self.sequences)
+            samples = min(max(samples, _SAMPLES_A_SEQUENCE * self.sequences), _SAMPLE_LIMIT)
             count = math.ceil(samples / self.frames) * frames
             places = draw_places(layer, output, count, edges, generator)
             targets = sample_outputs(layer, sample_inputs(layer, arguments[0], places))
