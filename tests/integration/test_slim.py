@@ -152,7 +152,7 @@ def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, m
     table = page.read_text()
     assert "| float | 36 | 1.00 | 0.00 | 0.00 | 0.00 | 1.00 |" in table
     assert "| RVM's file in ONNX Runtime | 36 |" in table
-    assert re.search(r"\| fast \| 36 \| .* \| [\d.]+–[\d.]+ \|", table)
+    assert re.search(r"\| fast \| 36 \| ([\d.]+ \| ){5}[\d.]+–[\d.]+ \|", table)
     assert (tmp_path / "images" / "speed_and_error.png").is_file()
     ramp = torch.arange(3).view(3, 1, 1).expand(3, 2, 2).numpy()
     errors = benchmark.errors((3 * ramp).astype("uint8"), ramp.astype("uint8"))
