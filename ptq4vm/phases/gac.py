@@ -4,6 +4,7 @@ import warnings
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
+from random import Random
 from typing import Any, Self
 
 import lightning.pytorch as L
@@ -39,6 +40,7 @@ from ptq4vm.phases.optimizers import (
 )
 from ptq4vm.phases.plain_clips import with_targets
 from ptq4vm.phases.starts import is_solved, latest_checkpoint, load_start, with_start
+from ptq4vm.phases.varied_clips import vary_clips
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
@@ -207,6 +209,9 @@ class GACModule(PTQPhase):
         process_seed = derive_seed(self.seed, distributed.rank())
         step_seed = derive_seed(process_seed, self.global_step)
         window = draw_window(batch, self.settings.window, step_seed)
+        random = Random(step_seed)
+        if self.settings.vary and random.random() < self.settings.vary:
+            window = vary_clips(window, self._targets, random)
         relearned = self.network.relearned
         first_state = restart_state(self.network, relearned, window.first_state, window.src)
         float_state = restart_state(self.teacher, relearned, window.first_state, window.src)

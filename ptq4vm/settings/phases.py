@@ -221,6 +221,8 @@ class GACSettings(GlobalLossSettings, FlowSettings):
         average: decay of an exponential moving average, over the steps, of all that is learned; the
             result is the average. 0 keeps the last step. Codes that oscillate between two values
             come to rest at the more frequent one.
+        vary: share of the steps whose clips are zoomed, mirrored and recolored at random; by
+            default none. Such clips show errors that block reconstruction has not seen.
     """
 
     affine: Literal["per_channel", "per_layer"] = "per_channel"
@@ -231,6 +233,7 @@ class GACSettings(GlobalLossSettings, FlowSettings):
     max_grad_norm: float = 1.0
     window: int | None = None
     average: float = 0.0
+    vary: float | None = None
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
@@ -241,6 +244,8 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             )
         if not 0 <= self.average < 1:
             raise PTQ4VMError(f"Expected average within [0, 1), got {self.average}. Correct it.")
+        if self.vary is not None and not 0 <= self.vary <= 1:
+            raise PTQ4VMError(f"Expected vary within [0, 1], got {self.vary}. Correct it.")
 
 
 def require_truth(settings: GACSettings, data: Any) -> None:

@@ -61,6 +61,21 @@ def test_global_calibration_starts_at_the_solved_codes(folder):
         torch.testing.assert_close(latent, latent.round(), atol=1e-4, rtol=0)
 
 
+def test_global_calibration_varies_its_share_of_the_steps_on_a_gpu(folder):
+    is_stored = []
+
+    class Watching(GACModule):
+        def losses(self, values, states, batch):
+            is_stored.append(torch.equal(batch.src[0].cpu(), data.calibration_set[0].src))
+            return super().losses(values, states, batch)
+
+    data = make_data(folder / "cache", num_sequences=1, height=16, width=32, steps_per_epoch=16)
+    trainer = QUIET | {"accelerator": "gpu", "max_epochs": 1, "default_root_dir": folder}
+    with pretend_gpus():
+        L.Trainer(**trainer).fit(Watching(folder / "one.safetensors", vary=0.75), datamodule=data)
+    assert 0 < sum(is_stored) < 8
+
+
 def test_the_model_is_written_if_the_last_validation_fails(folder):
     failing = LambdaCallback(on_validation_batch_start=lambda *_: 1 / 0)
     trainer = {"limit_val_batches": 1, "num_sanity_val_steps": 0, "check_val_every_n_epoch": 99}

@@ -1,0 +1,47 @@
+"""Varied clips keep frames, targets and optical flow in step."""
+
+from random import Random
+
+import pytest
+import torch
+from small_network import make_batch, make_network
+
+from ptq4vm.calibration import make_teacher
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.flow import warp
+from ptq4vm.phases import GACSettings
+from ptq4vm.phases.varied_clips import vary_clips
+from ptq4vm.types import MattingOutput, Teacher
+
+MASK_AS_ALPHA = Teacher(lambda src, state: MattingOutput(src[:, :, :3], src[:, :, 3:], ()), "mask")
+
+
+@pytest.mark.parametrize("time", [1, 3])
+def test_the_targets_are_the_float_networks_on_the_new_frames(time):
+    network = make_network()
+    clips = make_batch(network, time=time)
+    settled = clips._replace(first_state=(clips.teacher_state[0][:, -1],), fgr=clips.src)
+    varied = vary_clips(settled, make_teacher(network, network.name), Random(0))
+    assert (varied.src - clips.src).abs().mean() > 0.05
+    assert torch.equal(varied.fgr, varied.src)
+    expected = network.unroll(varied.src, varied.first_state)
+    torch.testing.assert_close(varied.teacher_pha, expected.pha)
+    torch.testing.assert_close(varied.teacher_state[0][:, -1], expected.state[0])
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_true_alpha_flow_and_mask_follow_the_frames(seed):
+    clips = make_batch(make_network(), batch=1, time=2, size=(24, 32))
+    ramp = (torch.arange(34) + 3 * torch.arange(25)[:, None]) / 110
+    pha = torch.stack([ramp[:-1, :-2], ramp[1:, 2:]])[None, :, None]
+    flow = clips.flow + torch.tensor([2, 1]).view(2, 1, 1)
+    clips = clips._replace(src=torch.cat([clips.src, pha], 2), pha=pha, flow=flow)
+    varied = vary_clips(clips, MASK_AS_ALPHA, Random(seed))
+    torch.testing.assert_close(varied.teacher_pha, varied.pha)
+    error = warp(varied.pha[:, 0], varied.flow[:, 0]) - varied.pha[:, 1]
+    assert error[..., 5:-5, 5:-5].abs().max() < 1e-5
+
+
+def test_a_share_above_one_is_refused():
+    with pytest.raises(PTQ4VMError, match="vary within"):
+        GACSettings(vary=1.5)
