@@ -33,7 +33,7 @@ PARTS = {
     "writing the report": "report",
 }
 """Parts of a job, by the first of these texts in a line that it prints."""
-FRAMES, SHORT = 60, (4, 12)
+FRAMES, SHORT = 60, (6, 8)
 """Frames of each clip that are scored, and beginnings that are scored alone too."""
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from jsonargparse import Namespace
 
-from ptq4vm.earlier.recipe_values import W8A8_METHOD_CHANGED_IN_0_4
+from ptq4vm.earlier.recipe_values import earlier_arguments
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.phases.checkpoints import CONTRACT, WholeCheckpoints
@@ -60,11 +60,9 @@ def recipe_words(given: Namespace, resumed: str | None = None) -> list[str]:
         arguments = _without_rows(given.recipe, phase)
     else:
         arguments = _named_recipe(given.recipe, phase, stated, bits)
-    if resumed is not None and arguments.get("rounding") == "solved":
+    if resumed is not None and (arguments.get("rounding") == "solved" or "vary" in arguments):
         begun = WholeCheckpoints().load_checkpoint(resumed).get(CONTRACT, {})
-        for name, (earlier, _) in W8A8_METHOD_CHANGED_IN_0_4.items():
-            if begun.get(name) == earlier:
-                arguments[name] = earlier
+        arguments |= earlier_arguments(phase, begun, arguments)
     model = {"class_path": given.model.class_path, "init_args": arguments}
     return [f"--config={json.dumps({'model': model})}"]
 

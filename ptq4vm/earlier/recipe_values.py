@@ -4,17 +4,31 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-W8A8_METHOD_CHANGED_IN_0_4 = {"rounding": ("codes", "solved"), "affine_lr": (1e-3, 0.0)}
+METHODS_CHANGED_IN_0_4: dict[str, tuple[Any, Any]] = {
+    "block_reconstruction.rounding": ("codes", "solved"),
+    "block_reconstruction.affine_lr": (1e-3, 0.0),
+    # Of the recipe w4a4:
+    "gac.vary": (None, 0.75),
+    "gac.lr": (1e-3, 2e-3),
+    "gac.weight_lr": (1e-3, 0.0),
+    "gac.scale_bias": (False, True),
+    "gac.max_grad_norm": (1.0, 0.01),
+    "gac.feature_weight": (10.0, 3.0),
+}
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
-    *((f"block_reconstruction.{name}", pair) for name, pair in W8A8_METHOD_CHANGED_IN_0_4.items()),
+    *METHODS_CHANGED_IN_0_4.items(),
     ("block_steps", (300, 8)),
     ("data.num_sequences", (192, 48)),
     ("data.seq_length", (3, 2)),
     ("data.settle", (12, 3)),
     ("data.colored_light", (None, 0.3)),
-    ("data.eval_frames", (None, 12)),
-    ("data.eval_frames", (60, 12)),  # as Auto has completed it
+    ("data.eval_frames", (None, 8)),
+    ("data.eval_frames", (60, 8)),  # as Auto has completed it
+    ("data.eval_frames", (12, 6)),  # of the recipe quick
     ("block_steps", (60, 8)),  # of the recipe fast
+    # Of the recipe w4a4:
+    ("block_steps", (300, 100)),
+    ("data.num_sequences", (384, 192)),
     # Of the recipe demo:
     ("block_steps", (20, 8)),
     ("data.num_sequences", (8, 16)),
@@ -25,7 +39,7 @@ _FAST_CHANGED_IN_0_3: dict[str, tuple[Any, Any]] = {
     "slim_batch_size": (4, 8),
     "slim.crop": (96, 32),
     "slim.lead_in": (16, 12),
-    "data.eval_frames": (12, None),
+    "data.eval_frames": (12, 8),
 }
 """The earlier and the present value, by the path of the setting."""
 SLIM_FIT_CHANGED_IN_0_3 = {
@@ -39,14 +53,11 @@ _CHANGED_IN_0_2: dict[str, tuple[Any, Any]] = {
     "rows.ofa.title": ("BIQ + GAC + OFA", "BIQ + GAC"),
     "gac.flow_weight": (0.05, 0.0),
     # Of the recipe w4a4:
-    "block_steps": (100, 300),
     "block_reconstruction.drop_prob": (0.5, 0.0),
     "block_reconstruction.scale_lr": (1e-3, 1e-2),
     "block_reconstruction.affine_lr": (1e-3, 5e-3),
     "gac_epochs": (5, 3),
-    "gac.lr": (2e-3, 1e-3),
-    "gac.feature_weight": (1.0, 10.0),
-    "data.num_sequences": (192, 384),
+    "gac.feature_weight": (1.0, 3.0),
 }
 
 
@@ -78,6 +89,19 @@ def earlier_values(
         if is_changed and not is_stated:
             values[path] = 0.0 if path == "data.colored_light" else earlier  # 0 isn't stored
     return values
+
+
+def earlier_arguments(
+    phase: str, contract: Mapping[str, Any], today: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments in which a fit's contract differs only by the age of its recipe."""
+    arguments = {}
+    for path, (earlier, present) in METHODS_CHANGED_IN_0_4.items():
+        group, name = path.split(".")
+        # A recipe leaves out the arguments that have their usual values.
+        if (group, contract.get(name), today.get(name, present)) == (phase, earlier, present):
+            arguments[name] = earlier
+    return arguments
 
 
 def _value_at(settings: Any, path: str) -> Any:

@@ -11,7 +11,9 @@ from jobs import make_data, write_clips
 
 from ptq4vm.cli import main
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
+from ptq4vm.earlier.recipe_values import earlier_arguments
 from ptq4vm.pipeline import QuantizeSettings
+from ptq4vm.pipeline.fit_recipe import phase_defaults
 from ptq4vm.pipeline.folder import as_begun, describe_run
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.recipes import find_recipe
@@ -23,10 +25,21 @@ rows:
   biq: {title: BIQ}
   ofa: {title: BIQ + GAC + OFA, start: biq}
 block_steps: 100
-block_reconstruction: {drop_prob: 0.5, scale_lr: 1.0e-3, affine_lr: 1.0e-3}
+block_reconstruction: {rounding: codes, drop_prob: 0.5, scale_lr: 1.0e-3, affine_lr: 1.0e-3}
 gac_epochs: 5
-gac: {lr: 2.0e-3, feature_weight: 1.0, flow_weight: 0.05}
+gac: {lr: 2.0e-3, feature_weight: 1.0, flow_weight: 0.05,
+  vary: null, weight_lr: 1.0e-3, scale_bias: false, max_grad_norm: 1.0}
 data: {num_sequences: 192, framing: center}
+"""
+W4A4_OF_0_3 = """
+base: base.yaml
+bits: [W4A4]
+qconfig: {weight_grid: affine}
+block_steps: 300
+block_reconstruction: {drop_prob: 0.0, scale_lr: 1.0e-2, affine_lr: 5.0e-3}
+gac_epochs: 3
+gac: {lr: 1.0e-3, feature_weight: 10.0}
+data: {num_sequences: 384}
 """
 
 
@@ -46,13 +59,23 @@ def begin(folder, version, earlier=EARLIER):
 
 
 @pytest.mark.parametrize("numbered", [False, True])
-def test_the_same_command_gets_the_settings_of_the_start(tmp_path, numbered):
-    stored = begin(tmp_path, "0.1.0")
+@pytest.mark.parametrize(("version", "earlier"), [("0.1.0", EARLIER), ("0.3.0", W4A4_OF_0_3)])
+def test_the_same_command_gets_the_settings_of_the_start(tmp_path, numbered, version, earlier):
+    stored = begin(tmp_path, version, earlier)
     today = open_recipe("w4a4", "builtin")
     assert described(today.settings, today.data) != stored
     with pytest.warns(UserWarning, match="keeps the earlier recipe"):
         settings, data = as_begun(tmp_path, numbered, today.settings, today.data)
     assert described(settings, data) == stored
+
+
+@pytest.mark.parametrize("phase", ["block_reconstruction", "gac"])
+def test_a_fit_gets_the_method_of_its_start(tmp_path, phase):
+    contract = begin(tmp_path, "0.3.0", W4A4_OF_0_3)[phase]
+    present = vars(getattr(open_recipe("w4a4").settings, phase))
+    today = phase_defaults("auto", phase, "W4A4")
+    assert present | earlier_arguments(phase, contract, today) == contract != present
+    assert earlier_arguments(phase, present, today) == {}
 
 
 @pytest.mark.parametrize(("version", "recipe"), [("0.2.0", "w4a4"), ("0.1.0", "w6a6")])
@@ -130,6 +153,7 @@ def test_an_appended_source_joins_the_built_in_clips(capsys):
         ("w8a8", 300, "settle: 12, num_sequences: 192, seq_length: 3, eval_frames: null"),
         ("quick", 8, "settle: 12, seq_length: 3, eval_frames: 12"),
         ("demo", 20, "settle: 12, num_sequences: 8, seq_length: 4"),
+        ("w4a8", 300, "settle: 12, seq_length: 3, eval_frames: null"),
         ("fast", 60, "eval_frames: null"),
     ],
 )
