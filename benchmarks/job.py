@@ -1,7 +1,7 @@
 """The whole job of `quantize`: its CPU time by part, and its exported model on the held-out clips.
 
 With --recipes, each is run with one thread and an empty cache, by this version and by the one in
---against. --nncf times NNCF on RVM's own file, which neither scores nor reports.
+--against. --nncf times NNCF on our float export, which neither scores nor reports.
 With --score, the exported models of finished runs matte the same frames of each clip.
 """
 
@@ -84,12 +84,12 @@ def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> Non
 
 
 def time_nncf(root: Path) -> None:
-    """Print the CPU seconds in which NNCF reads frames, quantizes and compiles the model."""
-    from official_file import through_nncf
-    from speed_and_error import SIDES, SIZE, calibration_clips
+    """Print the CPU seconds of reading frames, exporting, and quantizing with NNCF."""
+    from speed_and_error import calibration_clips, quantize_peers
 
     start = time.process_time()
-    through_nncf(SIDES[0] / max(SIZE), calibration_clips(root))
+    with tempfile.TemporaryDirectory() as folder:
+        next(quantize_peers(calibration_clips(root), Path(folder), ["nncf"]))
     CONSOLE.print(f"NNCF: {time.process_time() - start:.0f} s")
 
 

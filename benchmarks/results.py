@@ -49,7 +49,7 @@ from ptq4vm.reporting.results import read_rows
 from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 
-RECIPES = {"quick": 3, "w8a8": 1, "w8a8_onnxruntime": 1, "w4a8": 1, "w4a4_mixed": 1, "w4a4": 3}
+RECIPES = {"quick": 3, "w8a8": 3, "w8a8_onnxruntime": 1, "w4a8": 1, "w4a4_mixed": 1, "w4a4": 3}
 """Number of seeds by recipe."""
 WIDTHS = ("w8a8", "w4a8")
 """Recipes whose bits and grids the methods share; each has a table."""

@@ -16,7 +16,7 @@ It needs the extra `peers`. On a CPU with VNNI, ONEDNN_MAX_CPU_ISA=AVX2 turns th
 import time
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -95,7 +95,7 @@ def open_models(args: Namespace, folder: Path) -> dict[Model, MatteFunction]:
     """Open all models, the float one first. Smaller working sizes are of the first seed alone."""
     clips = calibration_clips(args.root)
     files: dict[Model, Path | str] = {Model("float", SIDES[0]): "rvm_mobilenetv3"}
-    files |= {Model(title, SIDES[0]): path for title, path in quantize_peers(clips, folder)}
+    files |= {Model(title, SIDES[0]): path for title, path in quantize_peers(clips, folder, PEERS)}
     for name in ("w8a8", "fast"):
         runs = getattr(args, name)
         files |= {Model(name, SIDES[0], seed): run for seed, run in enumerate(runs)}
@@ -119,7 +119,9 @@ def calibration_clips(root: Path) -> list[Frame]:
     return [read(path, _CALIBRATION_FRAMES) for path in chosen]
 
 
-def quantize_peers(clips: list[Frame], folder: Path) -> Iterator[tuple[str, Path]]:
+def quantize_peers(
+    clips: list[Frame], folder: Path, names: Iterable[str]
+) -> Iterator[tuple[str, Path]]:
     """Quantize the float model with the other tools, exported for this frame size, alpha alone."""
     network = load_model("rvm_mobilenetv3")
     network.downsample_ratio = SIDES[0] / max(SIZE)
@@ -129,8 +131,8 @@ def quantize_peers(clips: list[Frame], folder: Path) -> Iterator[tuple[str, Path
         options = ExportOptions(target, outputs="alpha")
         graphs[peer] = export_onnx(network, *SIZE, folder / f"{target}.onnx", options)
     feeds = list(peers.make_feeds(graphs["minmax"], network, map(_as_tensor, clips), settled=True))
-    for peer, title in PEERS.items():
-        yield title, peers.quantize(peer, graphs[peer], feeds)
+    for peer in names:
+        yield PEERS[peer], peers.quantize(peer, graphs[peer], feeds)
 
 
 def measure(functions: dict[Model, MatteFunction], args: Namespace) -> dict[Model, Point]:
