@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-METHODS_CHANGED_IN_0_4: dict[str, tuple[Any, Any]] = {
+_METHODS_CHANGED_IN_0_4: dict[str, tuple[Any, Any]] = {
     "block_reconstruction.rounding": ("codes", "solved"),
     "block_reconstruction.affine_lr": (1e-3, 0.0),
     # Of the recipe w4a4:
@@ -16,7 +16,7 @@ METHODS_CHANGED_IN_0_4: dict[str, tuple[Any, Any]] = {
     "gac.feature_weight": (10.0, 3.0),
 }
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
-    *METHODS_CHANGED_IN_0_4.items(),
+    *_METHODS_CHANGED_IN_0_4.items(),
     ("block_steps", (300, 8)),
     ("data.num_sequences", (192, 48)),
     ("data.seq_length", (3, 2)),
@@ -96,7 +96,7 @@ def earlier_arguments(
 ) -> dict[str, Any]:
     """Return the arguments in which a fit's contract differs only by the age of its recipe."""
     arguments = {}
-    for path, (earlier, present) in METHODS_CHANGED_IN_0_4.items():
+    for path, (earlier, present) in _METHODS_CHANGED_IN_0_4.items():
         group, name = path.split(".")
         # A recipe leaves out the arguments that have their usual values.
         if (group, contract.get(name), today.get(name, present)) == (phase, earlier, present):
