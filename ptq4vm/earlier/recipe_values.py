@@ -4,19 +4,26 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-_METHODS_CHANGED_IN_0_4: dict[str, tuple[Any, Any]] = {
-    "block_reconstruction.rounding": ("codes", "solved"),
-    "block_reconstruction.affine_lr": (1e-3, 0.0),
-    # Of the recipe w4a4:
-    "gac.vary": (None, 0.75),
-    "gac.lr": (1e-3, 2e-3),
-    "gac.weight_lr": (1e-3, 0.0),
-    "gac.scale_bias": (False, True),
-    "gac.max_grad_norm": (1.0, 0.01),
-    "gac.feature_weight": (10.0, 3.0),
-}
+_METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
+    ("block_reconstruction.rounding", ("codes", "solved")),
+    ("block_reconstruction.affine_lr", (1e-3, 0.0)),
+    # Of the recipe w4a4, and of those that build on it:
+    ("block_reconstruction.drop_prob", (0.5, 0.0)),
+    ("block_reconstruction.scale_lr", (1e-3, 1e-2)),
+    ("block_reconstruction.affine_lr", (1e-3, 5e-3)),
+    ("gac.fixed_blocks", (None, 0.3)),
+    ("gac.vary", (None, 0.5)),
+    ("gac.lr", (1e-3, 2e-3)),
+    ("gac.weight_lr", (1e-3, 0.0)),
+    ("gac.weight_lr", (5e-4, 0.0)),
+    ("gac.scale_bias", (False, True)),
+    ("gac.max_grad_norm", (1.0, 0.01)),
+    ("gac.mse_weight", (5.0, 0.0)),
+    ("gac.edge_weight", (None, 2.0)),
+    ("gac.feature_weight", (10.0, 1.0)),
+]
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
-    *_METHODS_CHANGED_IN_0_4.items(),
+    *_METHODS_CHANGED_IN_0_4,
     ("block_steps", (300, 8)),
     ("data.num_sequences", (192, 48)),
     ("data.seq_length", (3, 2)),
@@ -52,12 +59,7 @@ SLIM_FIT_CHANGED_IN_0_3 = {
 _CHANGED_IN_0_2: dict[str, tuple[Any, Any]] = {
     "rows.ofa.title": ("BIQ + GAC + OFA", "BIQ + GAC"),
     "gac.flow_weight": (0.05, 0.0),
-    # Of the recipe w4a4:
-    "block_reconstruction.drop_prob": (0.5, 0.0),
-    "block_reconstruction.scale_lr": (1e-3, 1e-2),
-    "block_reconstruction.affine_lr": (1e-3, 5e-3),
-    "gac_epochs": (5, 3),
-    "gac.feature_weight": (1.0, 3.0),
+    "gac_epochs": (5, 3),  # of the recipe w4a4
 }
 
 
@@ -96,7 +98,7 @@ def earlier_arguments(
 ) -> dict[str, Any]:
     """Return the arguments in which a fit's contract differs only by the age of its recipe."""
     arguments = {}
-    for path, (earlier, present) in _METHODS_CHANGED_IN_0_4.items():
+    for path, (earlier, present) in _METHODS_CHANGED_IN_0_4:
         group, name = path.split(".")
         # A recipe leaves out the arguments that have their usual values.
         if (group, contract.get(name), today.get(name, present)) == (phase, earlier, present):

@@ -137,7 +137,7 @@ class GACModule(PTQPhase):
         self.save_settings(checkpoint=checkpoint.resolve(), weights=origin["weights"])
         self.checkpoint = checkpoint
         """The file that the fit starts from."""
-        terms = [name for name in TERMS if getattr(options, f"{name}_weight") > 0]
+        terms = [name for name in TERMS if getattr(options, f"{name}_weight")]
         self.logged = ("gac/loss", *(f"gac/{name}" for name in terms))
         self._trains = False
         begin_global_calibration(
@@ -147,6 +147,7 @@ class GACModule(PTQPhase):
             learn_codes=options.weight_lr > 0,
             scale_bias=options.scale_bias,
             solved=self._is_solved,
+            fixed_blocks=options.fixed_blocks or 0.0,
         )
 
     @classmethod

@@ -14,15 +14,15 @@ from collections.abc import Mapping
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm.graph import quantized_layers, run_blocks
+from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
+from ptq4vm.phases.losses import alpha_loss, edge_loss, feature_loss, sum_terms, temporal_loss
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
 
-TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence")
+TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence", "edge")
 """Names of the terms of the loss. Each has a weight, such as ``flow_weight``."""
 
 
@@ -34,8 +34,9 @@ def begin_global_calibration(
     learn_codes: bool,
     scale_bias: bool = False,
     solved: bool = False,
+    fixed_blocks: float = 0.0,
 ) -> None:
-    """Add γ and β to every quantized layer, in place; all learned parameters require gradients.
+    """Add γ and β to the quantized layers, in place; all learned parameters require gradients.
 
     Args:
         network: quantized, its weights fixed.
@@ -44,9 +45,13 @@ def begin_global_calibration(
         learn_codes: learn the weights' codes too.
         scale_bias: γ scales the bias too.
         solved: the codes make up for each other's errors, so none leans towards its float weight.
+        fixed_blocks: share of the blocks, from the first on, whose layers are left as they are.
     """
     slim = slim_layers(network, teacher)
+    fixed = _first_layers(network, fixed_blocks)
     for name, layer in quantized_layers(network).items():
+        if name in fixed:
+            continue
         layer.start_affine(per_channel=per_channel, scale_bias=scale_bias)
         # A loaded checkpoint is frozen throughout.
         for quantizer in layer.activation_quantizers:
@@ -56,6 +61,12 @@ def begin_global_calibration(
             floats = teacher.get_parameter(f"{name}.weight")
             scaled = None if solved or name in slim else layer.scaled_like(floats)
             layer.weight_quantizer.start_latent(layer.weight, scaled)
+
+
+def _first_layers(network: MattingModel, share: float) -> set[str]:
+    """Return the names of the quantized layers in the first share of the blocks that have any."""
+    blocks = [names for block in network.blocks() if (names := block_layers(network, block))]
+    return {name for names in blocks[: int(share * len(blocks))] for name in names}
 
 
 def draw_window(clips: CalibrationClip, length: int | None, seed: int) -> CalibrationClip:
@@ -170,6 +181,8 @@ def loss_terms(
     if settings.teacher_weight > 0:
         error = alpha_loss(pha, targets["pha"], settings.l1_weight, settings.mse_weight)
         terms["teacher"] = settings.teacher_weight * error
+    if settings.edge_weight:
+        terms["edge"] = settings.edge_weight * edge_loss(pha, targets["pha"])
     if settings.fgr_weight > 0:
         error = (values["fgr"] - targets["fgr"]).abs().mean()
         terms["fgr"] = settings.fgr_weight * error

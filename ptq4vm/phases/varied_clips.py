@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from ptq4vm.types import CalibrationClip, Teacher
 
-_ZOOM, _GAMMA = 1.5, 1.6
+_ZOOM, _GAMMA = 2.5, 1.6
 """Largest factors."""
 _SATURATION, _BRIGHTNESS, _TINT = (0.3, 1.5), (0.5, 1.1), (0.65, 1.0)
 """Ranges of factors."""

@@ -9,6 +9,7 @@ from jobs import QUIET, make_data
 from lightning.pytorch.callbacks import LambdaCallback
 from pretend_device import pretend_gpus
 
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantized_layers
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.quantizers import QConfig
@@ -74,6 +75,27 @@ def test_global_calibration_varies_its_share_of_the_steps_on_a_gpu(folder):
     with pretend_gpus():
         L.Trainer(**trainer).fit(Watching(folder / "one.safetensors", vary=0.75), datamodule=data)
     assert 0 < sum(is_stored) < 8
+
+
+@pytest.mark.parametrize("weight_lr", [0.0, 0.1])
+def test_global_calibration_leaves_its_fixed_blocks_as_they_are(folder, weight_lr):
+    start, end = folder / "one.safetensors", folder / f"fixed-{weight_lr}.safetensors"
+    phase = GACModule(start, output=end, fixed_blocks=0.5, edge_weight=1.0, weight_lr=weight_lr)
+    data = make_data(folder / "cache", num_sequences=1, height=16, width=32, steps_per_epoch=2)
+    trainer = L.Trainer(**QUIET | {"max_epochs": 1, "default_root_dir": folder})
+    trainer.fit(phase, datamodule=data)
+    trainer.save_checkpoint(folder / "fixed.ckpt")
+    assert "gac/edge" in trainer.callback_metrics
+    first, *_, last = quantized_layers(load_model(start)).values()
+    for path in (end, folder / "fixed.ckpt"):
+        kept, *_, learned = quantized_layers(load_model(path)).values()
+        torch.testing.assert_close(kept.state_dict(), first.state_dict())
+        assert not torch.equal(learned.bias, last.bias)
+
+
+def test_global_calibration_needs_a_block_that_learns(folder):
+    with pytest.raises(PTQ4VMError, match="fixed_blocks within"):
+        GACModule(folder / "one.safetensors", fixed_blocks=1.0)
 
 
 def test_the_model_is_written_if_the_last_validation_fails(folder):

@@ -28,7 +28,8 @@ block_steps: 100
 block_reconstruction: {rounding: codes, drop_prob: 0.5, scale_lr: 1.0e-3, affine_lr: 1.0e-3}
 gac_epochs: 5
 gac: {lr: 2.0e-3, feature_weight: 1.0, flow_weight: 0.05,
-  vary: null, weight_lr: 1.0e-3, scale_bias: false, max_grad_norm: 1.0}
+  vary: null, weight_lr: 1.0e-3, scale_bias: false, max_grad_norm: 1.0,
+  fixed_blocks: null, mse_weight: 5.0, edge_weight: null}
 data: {num_sequences: 192, framing: center}
 """
 W4A4_OF_0_3 = """
@@ -40,6 +41,29 @@ block_reconstruction: {drop_prob: 0.0, scale_lr: 1.0e-2, affine_lr: 5.0e-3}
 gac_epochs: 3
 gac: {lr: 1.0e-3, feature_weight: 10.0}
 data: {num_sequences: 384}
+"""
+W6A6_OF_0_3 = """
+base: base.yaml
+bits: [W6A6]
+gac_epochs: 3
+gac: {lr: 1.0e-3, weight_lr: 5.0e-4}
+"""
+W4A4_MIXED_OF_0_3 = """
+base: base.yaml
+bits: [auto]
+qconfig: {weight_grid: affine}
+gac_epochs: 1
+"""
+FULL_OF_0_3 = """
+base: base.yaml
+bits: [W8A8, W4A8, W4A4]
+qconfig: {weight_grid: affine}
+block_steps: 200
+block_batch_size: 4
+block_reconstruction: {rounding_lr: 0.02}
+gac_epochs: 18
+gac_batch_size: 2
+data: {num_sequences: 320, height: 288, width: 512}
 """
 
 
@@ -59,10 +83,21 @@ def begin(folder, version, earlier=EARLIER):
 
 
 @pytest.mark.parametrize("numbered", [False, True])
-@pytest.mark.parametrize(("version", "earlier"), [("0.1.0", EARLIER), ("0.3.0", W4A4_OF_0_3)])
-def test_the_same_command_gets_the_settings_of_the_start(tmp_path, numbered, version, earlier):
+@pytest.mark.parametrize(
+    ("recipe", "version", "earlier"),
+    [
+        ("w4a4", "0.1.0", EARLIER),
+        ("w4a4", "0.3.0", W4A4_OF_0_3),
+        ("w6a6", "0.3.0", W6A6_OF_0_3),
+        ("w4a4_mixed", "0.3.0", W4A4_MIXED_OF_0_3),
+        ("full", "0.3.0", FULL_OF_0_3),
+    ],
+)
+def test_the_same_command_gets_the_settings_of_the_start(
+    tmp_path, numbered, recipe, version, earlier
+):
     stored = begin(tmp_path, version, earlier)
-    today = open_recipe("w4a4", "builtin")
+    today = open_recipe(recipe, "builtin")
     assert described(today.settings, today.data) != stored
     with pytest.warns(UserWarning, match="keeps the earlier recipe"):
         settings, data = as_begun(tmp_path, numbered, today.settings, today.data)
@@ -70,12 +105,13 @@ def test_the_same_command_gets_the_settings_of_the_start(tmp_path, numbered, ver
 
 
 @pytest.mark.parametrize("phase", ["block_reconstruction", "gac"])
-def test_a_fit_gets_the_method_of_its_start(tmp_path, phase):
-    contract = begin(tmp_path, "0.3.0", W4A4_OF_0_3)[phase]
-    present = vars(getattr(open_recipe("w4a4").settings, phase))
-    today = phase_defaults("auto", phase, "W4A4")
+@pytest.mark.parametrize(("bits", "earlier"), [("W4A4", W4A4_OF_0_3), ("W6A6", W6A6_OF_0_3)])
+def test_a_fit_gets_the_method_of_its_start(tmp_path, phase, bits, earlier):
+    contract = begin(tmp_path, "0.3.0", earlier)[phase]
+    present = vars(getattr(open_recipe(bits.lower()).settings, phase))
+    today = phase_defaults("auto", phase, bits)
     assert present | earlier_arguments(phase, contract, today) == contract != present
-    assert earlier_arguments(phase, present, today) == {}
+    assert present | earlier_arguments(phase, present, today) == present
 
 
 @pytest.mark.parametrize(("version", "recipe"), [("0.2.0", "w4a4"), ("0.1.0", "w6a6")])

@@ -39,7 +39,7 @@ def test_true_alpha_flow_and_mask_follow_the_frames(seed):
     varied = vary_clips(clips, MASK_AS_ALPHA, Random(seed))
     torch.testing.assert_close(varied.teacher_pha, varied.pha)
     error = warp(varied.pha[:, 0], varied.flow[:, 0]) - varied.pha[:, 1]
-    assert error[..., 5:-5, 5:-5].abs().max() < 1e-5
+    assert error[..., 7:-7, 7:-7].abs().max() < 1e-5  # further out, the flow leaves the frame
 
 
 def test_a_share_above_one_is_refused():
