@@ -19,7 +19,7 @@ _METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("gac.scale_bias", (False, True)),
     ("gac.max_grad_norm", (1.0, 0.01)),
     ("gac.mse_weight", (5.0, 0.0)),
-    ("gac.edge_weight", (None, 2.0)),
+    ("gac.outline_weight", (None, 2.0)),
     ("gac.feature_weight", (10.0, 1.0)),
 ]
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [

@@ -22,7 +22,7 @@ from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
 
-TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence", "edge")
+TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence", "outline")
 """Names of the terms of the loss. Each has a weight, such as ``flow_weight``."""
 
 
@@ -181,8 +181,8 @@ def loss_terms(
     if settings.teacher_weight > 0:
         error = alpha_loss(pha, targets["pha"], settings.l1_weight, settings.mse_weight)
         terms["teacher"] = settings.teacher_weight * error
-    if settings.edge_weight:
-        terms["edge"] = settings.edge_weight * edge_loss(pha, targets["pha"])
+    if settings.outline_weight:
+        terms["outline"] = settings.outline_weight * edge_loss(pha, targets["pha"])
     if settings.fgr_weight > 0:
         error = (values["fgr"] - targets["fgr"]).abs().mean()
         terms["fgr"] = settings.fgr_weight * error

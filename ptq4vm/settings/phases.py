@@ -173,8 +173,8 @@ class GlobalLossSettings:
         coherence_weight: weight of the squared error of alpha's change between frames, against the
             teacher's.
         flow_weight: λ of optical flow assistance; 0 turns it off.
-        edge_weight: weight of alpha's error around the teacher's edges; by default none. Without
-            it, a few hard clips with large wrong areas outweigh the edges of all others.
+        outline_weight: weight of alpha's error around the teacher's edges; by default none.
+            Without it, a few hard clips with large wrong areas outweigh the edges of all others.
 
     Raises:
         PTQ4VMError: a weight is negative, or neither ``truth_weight`` nor ``teacher_weight`` is
@@ -190,7 +190,7 @@ class GlobalLossSettings:
     feature_weight: float = 0.0
     coherence_weight: float = 0.0
     flow_weight: float = 0.05
-    edge_weight: float | None = field(default=None, kw_only=True)
+    outline_weight: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.truth_weight <= 0 and self.teacher_weight <= 0:
