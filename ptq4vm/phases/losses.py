@@ -87,7 +87,7 @@ def alpha_loss(pha: Tensor, target: Tensor, l1_weight: float, mse_weight: float)
     return l1_weight * error.abs().mean() + mse_weight * error.square().mean()
 
 
-def edge_loss(pha: Tensor, target: Tensor) -> Tensor:
+def outline_loss(pha: Tensor, target: Tensor) -> Tensor:
     """Compute the mean error of alpha, (B, T, 1, H, W), near the edges of the target.
 
     Small errors count as they are, large ones by their logarithm: they are mostly parts that the
