@@ -4,26 +4,37 @@ Block reconstruction has fitted the network to the calibration clips, so these h
 it makes in other scenes. A view that it hasn't seen shows them.
 """
 
+from collections.abc import Callable
 from random import Random
 
 import torch
-from torch import Tensor
+from torch import Generator, Tensor
 from torch.nn import functional
 
+from ptq4vm.phases.clutter import draw_clutter
 from ptq4vm.types import CalibrationClip, Teacher
 
-_ZOOM, _GAMMA = 2.5, 1.6
+_ZOOM, _GAMMA = 2.0, 1.4
 """Largest factors."""
-_SATURATION, _BRIGHTNESS, _TINT = (0.3, 1.5), (0.5, 1.1), (0.65, 1.0)
+_SATURATION, _BRIGHTNESS, _TINT = (0.5, 1.5), (0.7, 1.25), (0.85, 1.15)
 """Ranges of factors."""
+_OTHER_CLOTHES, _OTHER_PLACE = 0.3, 0.5
+"""Shares of the views."""
+_CLOTHES_RECTANGLES, _PLACE_RECTANGLES, _NOISE = 6, 100, 0.008
+"""Largest numbers, and largest σ."""
 
 
 def vary_clips(clips: CalibrationClip, teacher: Teacher, random: Random) -> CalibrationClip:
-    """Return clips, (B, T, C, H, W), closer, perhaps mirrored, and in other light.
+    """Return clips, (B, T, C, H, W), closer, in other light, perhaps in other clothes and places.
 
     True alpha and optical flow follow the frames. The teacher mattes them from an empty state.
     """
-    clips = _change_light(_move_camera(clips, random), random)
+    clips = _move_camera(clips, random)
+    if random.random() < _OTHER_CLOTHES:
+        clips = _change_clothes(clips, random)
+    if random.random() < _OTHER_PLACE:
+        clips = _change_place(clips, random)
+    clips = _add_noise(_change_light(clips, random), random)
     output = teacher.forward(clips.src, None)
     return clips._replace(
         teacher_pha=output.pha,
@@ -57,15 +68,51 @@ def _move_camera(clips: CalibrationClip, random: Random) -> CalibrationClip:
     )
 
 
+def _change_clothes(clips: CalibrationClip, random: Random) -> CalibrationClip:
+    """Paint over the frames below a random height: few people show few clothes."""
+    height, width = clips.src.shape[-2:]
+    pattern = draw_clutter(height, width, random.randint(0, _CLOTHES_RECTANGLES), random)
+    paint = (random.random() * pattern).to(clips.src, non_blocking=True)
+    brightness = random.uniform(0.3, 1.0)
+    rows = torch.linspace(0, 1, height, device=clips.src.device)[:, None]
+    below = torch.sigmoid(20 * (rows - random.uniform(0.4, 0.8)))
+    return _recolor(clips, lambda colors: colors.lerp(brightness * colors + paint, below))
+
+
+def _change_place(clips: CalibrationClip, random: Random) -> CalibrationClip:
+    """Replace the background: from a few, the network would learn to fog all others."""
+    height, width = clips.src.shape[-2:]
+    count = int(_PLACE_RECTANGLES * random.random() ** 2)
+    background = draw_clutter(height, width, count, random).to(clips.src, non_blocking=True)
+    placed = _recolor(clips, lambda colors: background.lerp(colors, clips.pha))
+    return placed._replace(fgr=clips.fgr)
+
+
 def _change_light(clips: CalibrationClip, random: Random) -> CalibrationClip:
     saturation = random.uniform(*_SATURATION)
     gamma = _GAMMA ** random.uniform(-1, 1)
     tint = torch.tensor([random.uniform(*_TINT) for _ in "rgb"]).view(3, 1, 1)
     gains = (random.uniform(*_BRIGHTNESS) * tint).to(clips.src, non_blocking=True)
 
-    def light(frames: Tensor) -> Tensor:
-        colors, mask = frames[:, :, :3], frames[:, :, 3:]
-        colors = torch.lerp(colors.mean(2, keepdim=True), colors, saturation).clamp(0, 1)
-        return torch.cat([(colors**gamma * gains).clamp(max=1), mask], 2)
+    def light(colors: Tensor) -> Tensor:
+        saturated = colors.mean(2, keepdim=True).lerp(colors, saturation).clamp(0, 1)
+        return saturated**gamma * gains
 
-    return clips._replace(src=light(clips.src), fgr=None if clips.fgr is None else light(clips.fgr))
+    return _recolor(clips, light)
+
+
+def _add_noise(clips: CalibrationClip, random: Random) -> CalibrationClip:
+    generator = Generator().manual_seed(random.getrandbits(32))
+    normal = torch.randn(clips.src[:, :, :3].shape, generator=generator)
+    noise = random.uniform(0, _NOISE) * normal.to(clips.src, non_blocking=True)
+    return _recolor(clips, lambda colors: colors + noise)
+
+
+def _recolor(clips: CalibrationClip, change: Callable[[Tensor], Tensor]) -> CalibrationClip:
+    """Change the colors, (B, T, 3, H, W), of frames and true foreground, but not a mask."""
+
+    def recolor(frames: Tensor) -> Tensor:
+        return torch.cat([change(frames[:, :, :3]).clamp(0, 1), frames[:, :, 3:]], 2)
+
+    fgr = None if clips.fgr is None else recolor(clips.fgr)
+    return clips._replace(src=recolor(clips.src), fgr=fgr)

@@ -20,10 +20,9 @@ MASK_AS_ALPHA = Teacher(lambda src, state: MattingOutput(src[:, :, :3], src[:, :
 def test_the_targets_are_the_float_networks_on_the_new_frames(time):
     network = make_network()
     clips = make_batch(network, time=time)
-    settled = clips._replace(first_state=(clips.teacher_state[0][:, -1],), fgr=clips.src)
+    settled = clips._replace(first_state=(clips.teacher_state[0][:, -1],))
     varied = vary_clips(settled, make_teacher(network, network.name), Random(0))
     assert (varied.src - clips.src).abs().mean() > 0.05
-    assert torch.equal(varied.fgr, varied.src)
     expected = network.unroll(varied.src, varied.first_state)
     torch.testing.assert_close(varied.teacher_pha, expected.pha)
     torch.testing.assert_close(varied.teacher_state[0][:, -1], expected.state[0])
@@ -40,6 +39,29 @@ def test_true_alpha_flow_and_mask_follow_the_frames(seed):
     torch.testing.assert_close(varied.teacher_pha, varied.pha)
     error = warp(varied.pha[:, 0], varied.flow[:, 0]) - varied.pha[:, 1]
     assert error[..., 7:-7, 7:-7].abs().max() < 1e-5  # further out, the flow leaves the frame
+
+
+def test_half_of_the_views_have_a_new_background_behind_the_true_foreground():
+    clips = make_batch(make_network(), batch=1, time=2, size=(24, 32))
+    pha = torch.zeros_like(clips.pha)
+    pha[..., :16] = 1
+    clips = clips._replace(src=torch.cat([clips.src, pha], 2), pha=pha, fgr=clips.src)
+    replaced = 0
+    for seed in range(20):
+        varied = vary_clips(clips, MASK_AS_ALPHA, Random(seed))
+        change = (varied.src[:, :, :3] - varied.fgr).abs()
+        assert (change * (varied.pha == 1)).max() < 1e-5
+        assert 0 <= varied.src.min() <= varied.src.max() <= 1
+        replaced += change.mean() > 0.01
+    assert 5 < replaced < 15
+
+
+def test_the_view_depends_on_its_seed_alone():
+    network = make_network()
+    clips, teacher = make_batch(network), make_teacher(network, network.name)
+    first, again, other = (vary_clips(clips, teacher, Random(seed)).src for seed in (0, 0, 1))
+    assert torch.equal(first, again)
+    assert not torch.equal(first, other)
 
 
 def test_a_share_above_one_is_refused():
