@@ -206,7 +206,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def _with_settings(self, **settings: Any) -> Self:
         """Return a copy with other settings; a subclass may have any constructor."""
         other = self._copy(**settings)
-        other._given = replace(self._given, **settings)
+        height, width = self.size
+        size = (settings.pop("height", height), settings.pop("width", width))
+        other._given = replace(self._given, size=size, **settings)
         other._made = SharedResults(other._given)
         return other
 

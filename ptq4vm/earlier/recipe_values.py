@@ -11,16 +11,20 @@ _METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("block_reconstruction.drop_prob", (0.5, 0.0)),
     ("block_reconstruction.scale_lr", (1e-3, 1e-2)),
     ("block_reconstruction.affine_lr", (1e-3, 5e-3)),
+    ("block_reconstruction.retrain_factor", (None, 40)),
     ("gac.fixed_blocks", (None, 0.3)),
-    ("gac.vary", (None, 0.5)),
-    ("gac.lr", (1e-3, 2e-3)),
+    ("gac.vary", (None, 1.0)),
+    ("gac.lr", (1e-3, 3e-3)),
+    ("gac.lr", (2e-3, 3e-3)),
+    ("gac.average", (0.98, 0.9)),
     ("gac.weight_lr", (1e-3, 0.0)),
     ("gac.weight_lr", (5e-4, 0.0)),
     ("gac.scale_bias", (False, True)),
     ("gac.max_grad_norm", (1.0, 0.01)),
     ("gac.mse_weight", (5.0, 0.0)),
     ("gac.outline_weight", (None, 2.0)),
-    ("gac.feature_weight", (10.0, 1.0)),
+    ("gac.feature_weight", (10.0, 3.0)),
+    ("gac.feature_weight", (1.0, 3.0)),
 ]
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     *_METHODS_CHANGED_IN_0_4,
@@ -35,7 +39,12 @@ _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("block_steps", (60, 8)),  # of the recipe fast
     # Of the recipe w4a4:
     ("block_steps", (300, 100)),
-    ("data.num_sequences", (384, 192)),
+    ("data.num_sequences", (384, 96)),
+    ("data.num_sequences", (192, 96)),
+    ("data.height", (144, 288)),
+    ("data.width", (256, 384)),
+    ("data.enlarge", (2, 1.5)),
+    ("data.colored_light", (None, 0.1)),
     # Of the recipe demo:
     ("block_steps", (20, 8)),
     ("data.num_sequences", (8, 16)),
@@ -84,6 +93,8 @@ def earlier_values(
         changes += _FAST_CHANGED_IN_0_3.items()
     if version.startswith(("0.0.", "0.1.", "0.2.", "0.3.")):
         changes += _CHANGED_IN_0_4
+    size = dict(zip(("height", "width"), stored["data"].get("size") or (), strict=False))
+    stored = {**stored, "data": stored["data"] | size}
     values = {}
     for path, (earlier, present) in changes:
         is_stated = any(f"{path}.".startswith(f"{name}.") for name in stated)

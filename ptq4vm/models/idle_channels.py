@@ -1,4 +1,4 @@
-"""Channels of MobileNetV3 that have no effect, and their removal.
+"""Channels of MobileNetV3 that have no effect, and their removal or reuse.
 
 Weight decay has set the weights of many channels inside the encoder's blocks to zero: in the
 published RVM, a quarter of those with the largest maps. A runtime computes them all the same.
@@ -29,9 +29,7 @@ def active_channels(block: nn.Sequential) -> list[int]:
 
     BatchNorm must be folded.
     """
-    _, _, *gates, projection = _convolutions(block)
-    readers = (*gates[:1], projection)
-    norms = torch.cat([reader.weight.flatten(1) for reader in readers]).norm(dim=0)
+    norms = _read_norms(block)
     active = max(1, int((norms > _ZERO).sum()))
     count = min(len(norms), active + -active % _VECTOR)
     return sorted(norms.topk(count).indices.tolist())
@@ -52,6 +50,40 @@ def keep_channels_(block: nn.Sequential, channels: Sequence[int]) -> None:
         if isinstance(norm, nn.BatchNorm2d):
             _keep(norm, channels)
             norm.num_features = len(channels)
+
+
+@torch.no_grad()
+def fill_idle_channels_(block: Any, x: Tensor) -> None:
+    """Let idle channels copy those whose rounding matters most, in place; the output is the same.
+
+    Retraining then gives the copies different grids, which together are finer.
+
+    Args:
+        block: layers of an expanding block, BatchNorm folded.
+        x: sample of its input, (B, C, h, w).
+    """
+    expansion, depthwise, *gates, projection = _convolutions(block)
+    expanded = block[0](x)
+    # Rounding errors grow with the variance of what is rounded: before the filter, and after it.
+    before = expanded.var((0, 2, 3)) * depthwise.weight.square().sum((1, 2, 3))
+    after = block[1](expanded).var((0, 2, 3))
+    errors = (before + after) * projection.weight.square().sum((0, 2, 3))
+    for idle in (_read_norms(block) <= _ZERO).nonzero().flatten().tolist():
+        copied = int(errors.argmax())
+        for convolution in (expansion, depthwise, *gates[1:]):
+            for parameter in convolution.parameters():
+                parameter[idle] = parameter[copied]
+        projection.weight[:, copied] /= 2
+        projection.weight[:, idle] = projection.weight[:, copied]
+        errors[copied] /= 4
+        errors[idle] = errors[copied]
+
+
+def _read_norms(block: nn.Module) -> Tensor:
+    """Return the norm of the weights that read each expanded channel."""
+    _, _, *gates, projection = _convolutions(block)
+    readers = (*gates[:1], projection)
+    return torch.cat([reader.weight.flatten(1) for reader in readers]).norm(dim=0)
 
 
 def _convolutions(block: nn.Module) -> list[nn.Conv2d]:

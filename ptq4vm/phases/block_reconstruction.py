@@ -4,6 +4,8 @@
 order in which Lightning calls them.
 """
 
+import math
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -28,11 +30,13 @@ from ptq4vm.phases.checkpoints import reached
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
 from ptq4vm.phases.reconstruction import (
     BlockReconstruction,
+    FinishedReconstruction,
     LayerReconstruction,
     compare_outputs,
     harden,
     prepare_layers,
 )
+from ptq4vm.phases.retraining import FIRST_BLOCKS, can_retrain, retrain_first_blocks
 from ptq4vm.phases.starts import latest_slim, load_slim_of
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
@@ -42,6 +46,8 @@ from ptq4vm.types import MattingClip, MattingOutput
 
 _SCORED_SEQUENCES = 2
 """Sequences of the logged losses of a block: enough for a log, and little work beside learning."""
+_RETRAINING_FRAMES = 128
+"""Most frames that the first blocks are retrained on, of all processes together."""
 
 
 class BlockReconstructionModule(PTQPhase):
@@ -127,6 +133,20 @@ class BlockReconstructionModule(PTQPhase):
         self._find_blocks()
         prepare_layers(quantized_layers(self.network).values(), options)
         self._walk: BlockWalk | None = None
+        self._retrained = self._choose_retrained()
+        """Names of the blocks that learn together before the first step, not in their epochs."""
+
+    def _choose_retrained(self) -> tuple[str, ...]:
+        if not self.settings.retrain_factor or not self.settings.learns:
+            return ()
+        if self.settings.solves and can_retrain(self.network):
+            return FIRST_BLOCKS
+        warnings.warn(
+            f"retrain_factor has no effect on this {self.model_bits} model. It needs RVM "
+            "MobileNetV3, rounding solved, and affine input grids of fewer than 8 bits.",
+            stacklevel=1,
+        )
+        return ()
 
     def _find_blocks(self) -> None:
         self.blocks = partition(self.network)
@@ -172,6 +192,8 @@ class BlockReconstructionModule(PTQPhase):
         """The reconstruction of the current epoch's block."""
         by_layer = self.settings.granularity == "layer"
         kind = LayerReconstruction if by_layer else self.reconstruction_class
+        if self.block.name in self._retrained:
+            kind = FinishedReconstruction
         return kind(
             self.block,
             self.walk,
@@ -237,6 +259,8 @@ class BlockReconstructionModule(PTQPhase):
     def on_train_epoch_start(self) -> None:
         """Run both networks up to the block, and find the ranges of its activations."""
         self.walk.reach(self.block)
+        if self._retrained and self.current_epoch == 0:
+            self._retrain()
         self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
 
     def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
@@ -344,6 +368,17 @@ class BlockReconstructionModule(PTQPhase):
         if self._walk is None:
             raise RuntimeError("activations are kept only during a fit")
         return self._walk
+
+    def _retrain(self) -> None:
+        sequences = slice(math.ceil(_RETRAINING_FRAMES / distributed.count()))
+        (clips,) = self.walk.inputs(self.block, "quantized", sequences)
+        frames = torch.cat(distributed.gather(clips[:, 0].clone())).to(self.device)
+        steps = int(self.trainer.num_training_batches) * (self.settings.retrain_factor or 0)
+        retrain_first_blocks(self.network, self.walk.networks["float"], frames, steps, self.seed)
+        # The steps are too small to share. Devices round differently, but must keep one model.
+        for name in self._retrained:
+            module = self.network.get_submodule(name)
+            module.load_state_dict(distributed.gather(module.state_dict())[0])
 
     def _layers(self, block: Block) -> list[QuantizedLayer]:
         return list(self.layers[block.name].values())

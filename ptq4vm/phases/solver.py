@@ -26,6 +26,7 @@ from ptq4vm.phases.least_squares import (
     fit_correction,
     measure_moments,
     round_with_feedback,
+    search_scales,
 )
 from ptq4vm.quantizers import QuantizedLayer, disable_quantization, temporary_rounding
 from ptq4vm.quantizers.functional import quantize_tensor
@@ -186,12 +187,15 @@ class BlockSolver:
 
 
 @torch.no_grad()
-def solve_layer_(layer: QuantizedLayer, moments: Moments, observations: float = math.inf) -> None:
+def solve_layer_(
+    layer: QuantizedLayer, moments: Moments, observations: float = math.inf, scales: int = 1
+) -> None:
     """Set weight, weight grid and bias of a layer from its moments, in place.
 
     The fewer samples there are for each input, the closer the result stays to the float weight,
     rounded to nearest. Constant inputs keep theirs. The regression counts only the independent
     ``observations`` among the samples, or it would learn the calibration scenes by heart.
+    Outputs that are free to choose their weight scale try so many ``scales``.
     """
     # On the CPU: rounding takes some tiny operations for each input, and not every GPU has float64.
     moments = tree_map_only(Tensor, Tensor.cpu, moments)
@@ -205,7 +209,11 @@ def solve_layer_(layer: QuantizedLayer, moments: Moments, observations: float = 
     if quantizer.spec.fits_pairs:
         quantizer.scale *= _ROOM_FOR_PAIRS
     grid = tree_map_only(Tensor, Tensor.cpu, quantizer.grid)
-    codes = round_with_feedback(weight, damped(moments.xx, _DAMPING + scarcity / 10), grid)
+    xx = damped(moments.xx, _DAMPING + scarcity / 10)
+    if scales > 1 and quantizer.spec.granularity == "per_channel" and not quantizer.spec.fits_pairs:
+        grid = grid._replace(scale=search_scales(weight, xx, grid, scales))
+        quantizer.scale.copy_(grid.scale)
+    codes = round_with_feedback(weight, xx, grid)
     _set_codes(layer, codes.reshape(layer.weight.shape))
 
     change = layer.weight.reshape(groups, -1, inputs).cpu() - floats

@@ -132,13 +132,21 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
     Args:
         granularity: reconstruct the outputs of blocks, or of every single layer as AdaRound does:
             all layers of a block side by side, each on its own input, no gradients between them.
+        retrain_factor: the first seven blocks of RVM MobileNetV3 learn new weights together, on
+            small crops, for this many times the steps of a block; by default they don't. It needs
+            ``rounding: solved``, and affine input grids of fewer than 8 bits.
     """
 
     granularity: Literal["block", "layer"] = "block"
+    retrain_factor: int | None = None
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
         ReconstructionSettings.__post_init__(self)
+        if self.retrain_factor is not None and self.retrain_factor < 0:
+            raise PTQ4VMError(
+                f"Expected retrain_factor of at least 0, got {self.retrain_factor}. Raise it."
+            )
 
     def require_placement(self, qconfig: QConfig) -> None:
         """Check that single layers can be reconstructed with a placement.
@@ -224,7 +232,7 @@ class GACSettings(GlobalLossSettings, FlowSettings):
         average: decay of an exponential moving average, over the steps, of all that is learned; the
             result is the average. 0 keeps the last step. Codes that oscillate between two values
             come to rest at the more frequent one.
-        vary: share of the steps whose clips are zoomed, mirrored and recolored at random; by
+        vary: share of the steps whose clips get a random zoom, light, clothes and background; by
             default none. Such clips show errors that block reconstruction has not seen.
         fixed_blocks: share of the blocks, from the first on, that learn nothing; by default none.
             At 4 bits, the least change there rounds plain areas to other codes, and the later

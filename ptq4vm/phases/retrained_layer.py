@@ -1,0 +1,113 @@
+"""A convolution that learns its float weight together with a grid for each input channel."""
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from ptq4vm import types
+from ptq4vm.quantizers import Observer, QuantizedLayer, QuantSpec
+
+_LEAST_INPUT_SPREAD = 1 / 30
+"""Least standard deviation of an input channel, as a share of its range."""
+_LEAST_OUTPUT_SPREAD = 0.05
+"""Least standard deviation of an output channel, relative to the mean of all."""
+
+
+class RetrainedConv2d(nn.Module):
+    """Convolution of a quantized input, whose parameters all suit one learning rate.
+
+    The weight applies to standardized inputs, and the bias counts in standard deviations of the
+    output. Grids stretch around the mean input.
+
+    Args:
+        conv: the float layer, with a bias; dense or depthwise.
+        spec: affine grid of its input.
+        x: sample of its input, (B, C, h, w), on the device where it will learn.
+    """
+
+    def __init__(self, conv: nn.Conv2d, spec: QuantSpec, x: Tensor) -> None:
+        super().__init__()
+        self.stride, self.dilation, self.groups = conv.stride, conv.dilation, conv.groups
+        self.padding, self.highest_code = int(conv.padding[0]), spec.quant_max
+        observer = Observer(replace(spec, granularity="per_channel"))
+        for frame in x.split(1):
+            observer.observe(frame)
+        step, zero_point = observer.calculate_qparams()
+        self.first_step = step.to(x).view(-1, 1, 1)
+        self.zero_point = zero_point.to(x).view(-1, 1, 1)
+
+        self.mean_input = x.mean((0, 2, 3)).view(-1, 1, 1)
+        least_spread = _LEAST_INPUT_SPREAD * self.highest_code * self.first_step
+        input_spread = self._for_weight(x.std((0, 2, 3)).view(-1, 1, 1).maximum(least_spread))
+        size = (conv.weight * input_spread).square().mean((1, 2, 3), keepdim=True).sqrt()
+        self.weight_unit = size.clamp(min=1e-6) / input_spread
+        self.mean_output = self._response(conv.weight, self.mean_input) + conv.get_parameter("bias")
+        output_spread = conv(x).std((0, 2, 3))
+        self.bias_unit = output_spread.maximum(_LEAST_OUTPUT_SPREAD * output_spread.mean())
+
+        self.weight = nn.Parameter((conv.weight / self.weight_unit).contiguous())
+        self.bias = nn.Parameter(torch.zeros_like(self.mean_output))
+        # A little different for each channel, or copies of a channel would learn the same.
+        stretches = torch.linspace(-0.05, 0.05, len(step))
+        self.log_stretch = nn.Parameter(stretches.to(x).view(-1, 1, 1))
+        self.offset = nn.Parameter(torch.zeros_like(self.first_step))
+
+    def forward(self, x: Tensor) -> Tensor:  # noqa: D102
+        step, zero_point = self._grid()
+        if self.padding:
+            x = functional.pad(x, [self.padding] * 4)
+        codes = _Round.apply(torch.addcmul(zero_point, x, step.reciprocal()), self.highest_code)
+        weight = self.weight * self.weight_unit
+        bias = self._output_for(weight, -zero_point * step)
+        weight = (weight * self._for_weight(step)).contiguous(memory_format=types.IMAGE_FORMAT)
+        return functional.conv2d(codes, weight, bias, self.stride, 0, self.dilation, self.groups)
+
+    @torch.no_grad()
+    def copy_to(self, layer: QuantizedLayer) -> None:
+        """Give a new quantized layer the weight, bias and input grids that were learned."""
+        step, zero_point = self._grid()
+        layer.weight.copy_(self.weight * self.weight_unit)
+        layer.bias.copy_(self._output_for(layer.weight, torch.zeros_like(step)))
+        (quantizer,) = layer.activation_quantizers
+        if layer.input_scale is None:
+            quantizer.set_qparams(step, zero_point)
+        else:
+            layer.scale_input_(step / step.max(), -zero_point * step)
+            quantizer.set_qparams(step.max(), step.new_zeros(()))
+
+    def _grid(self) -> tuple[Tensor, Tensor]:
+        """Return step and zero point, (C, 1, 1) each."""
+        step = self.first_step * self.log_stretch.exp()
+        if self.padding:  # 0 must stay on the grid
+            return step, self.zero_point
+        mean_code = self.mean_input / self.first_step + self.zero_point
+        return step, mean_code + self.offset * (self.highest_code / 4) - self.mean_input / step
+
+    def _output_for(self, weight: Tensor, constant: Tensor) -> Tensor:
+        """Return the output for an input that is the same in all pixels, (C, 1, 1)."""
+        change = self._response(weight, constant - self.mean_input)
+        return self.mean_output + self.bias * self.bias_unit + change
+
+    def _response(self, weight: Tensor, constant: Tensor) -> Tensor:
+        return (weight * self._for_weight(constant)).sum((1, 2, 3))
+
+    def _for_weight(self, channels: Tensor) -> Tensor:
+        return channels if self.groups == 1 else channels[:, None]
+
+
+class _Round(torch.autograd.Function):
+    """Rounds to codes from 0 to the highest; between them, the gradient passes straight through."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, highest: int) -> Tensor:
+        ctx.save_for_backward(x)
+        ctx.highest = highest
+        return x.round().clamp_(0, highest)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None]:  # type: ignore[override]
+        (x,) = ctx.saved_tensors
+        return torch.ops.aten.hardtanh_backward(grad, x, -0.5, ctx.highest + 0.5), None
