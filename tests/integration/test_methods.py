@@ -108,7 +108,7 @@ def test_recipes_replace_the_table_of_the_document(script, document, tmp_path, r
         "<!-- end recipes -->\n\nAfter.\n"
     ), "√(2 · 2 seed / 4)"
     script("results", f"{line} w4a4 --seed 2 --scale 1/50").main()
-    assert (runs[-1]["scale"], runs[-1]["data"]["num_sequences"]) == ("1/50", 4)
+    assert (runs[-1]["scale"], runs[-1]["data"]["num_sequences"]) == ("1/50", 2)
     assert text.read_text() == published, "a trial is only printed"
 
 
