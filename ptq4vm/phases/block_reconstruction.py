@@ -36,7 +36,7 @@ from ptq4vm.phases.reconstruction import (
     harden,
     prepare_layers,
 )
-from ptq4vm.phases.retraining import FIRST_BLOCKS, can_retrain, retrain_first_blocks
+from ptq4vm.phases.retrained_parts import RetrainedPart, choose_parts
 from ptq4vm.phases.starts import latest_slim, load_slim_of
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
@@ -46,8 +46,6 @@ from ptq4vm.types import MattingClip, MattingOutput
 
 _SCORED_SEQUENCES = 2
 """Sequences of the logged losses of a block: enough for a log, and little work beside learning."""
-_RETRAINING_FRAMES = 128
-"""Most frames that the first blocks are retrained on, of all processes together."""
 
 
 class BlockReconstructionModule(PTQPhase):
@@ -133,20 +131,16 @@ class BlockReconstructionModule(PTQPhase):
         self._find_blocks()
         prepare_layers(quantized_layers(self.network).values(), options)
         self._walk: BlockWalk | None = None
-        self._retrained = self._choose_retrained()
-        """Names of the blocks that learn together before the first step, not in their epochs."""
-
-    def _choose_retrained(self) -> tuple[str, ...]:
-        if not self.settings.retrain_factor or not self.settings.learns:
-            return ()
-        if self.settings.solves and can_retrain(self.network):
-            return FIRST_BLOCKS
-        warnings.warn(
-            f"retrain_factor has no effect on this {self.model_bits} model. It needs RVM "
-            "MobileNetV3, rounding solved, and affine input grids of fewer than 8 bits.",
-            stacklevel=1,
-        )
-        return ()
+        self._retrained = choose_parts(self.network, options)
+        has_own_loss = type(self).losses is not BlockReconstructionModule.losses
+        if self._retrained and (
+            has_own_loss or self.reconstruction_class is not BlockReconstruction
+        ):
+            warnings.warn(
+                "Your losses and reconstruction_class have no effect on the first and last blocks, "
+                "which are retrained. For all blocks, set retrain_factor to 0.",
+                stacklevel=1,
+            )
 
     def _find_blocks(self) -> None:
         self.blocks = partition(self.network)
@@ -192,7 +186,7 @@ class BlockReconstructionModule(PTQPhase):
         """The reconstruction of the current epoch's block."""
         by_layer = self.settings.granularity == "layer"
         kind = LayerReconstruction if by_layer else self.reconstruction_class
-        if self.block.name in self._retrained:
+        if any(self.block.name in part.blocks for part in self._retrained):
             kind = FinishedReconstruction
         return kind(
             self.block,
@@ -259,8 +253,9 @@ class BlockReconstructionModule(PTQPhase):
     def on_train_epoch_start(self) -> None:
         """Run both networks up to the block, and find the ranges of its activations."""
         self.walk.reach(self.block)
-        if self._retrained and self.current_epoch == 0:
-            self._retrain()
+        for part in self._retrained:
+            if self.block.name == part.blocks[0]:
+                self._retrain(part)
         self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
 
     def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
@@ -369,16 +364,16 @@ class BlockReconstructionModule(PTQPhase):
             raise RuntimeError("activations are kept only during a fit")
         return self._walk
 
-    def _retrain(self) -> None:
-        sequences = slice(math.ceil(_RETRAINING_FRAMES / distributed.count()))
-        (clips,) = self.walk.inputs(self.block, "quantized", sequences)
-        frames = torch.cat(distributed.gather(clips[:, 0].clone())).to(self.device)
-        steps = int(self.trainer.num_training_batches) * (self.settings.retrain_factor or 0)
-        retrain_first_blocks(self.network, self.walk.networks["float"], frames, steps, self.seed)
+    def _retrain(self, part: RetrainedPart) -> None:
+        steps = math.ceil(part.factor * self.trainer.num_training_batches)
+        for done, loss in enumerate(part.retrain(self.walk, steps, self.seed), start=1):
+            for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
+                if hasattr(callback, "on_retraining_step"):
+                    callback.on_retraining_step(self, done, steps, loss)
         # The steps are too small to share. Devices round differently, but must keep one model.
-        for name in self._retrained:
-            module = self.network.get_submodule(name)
-            module.load_state_dict(distributed.gather(module.state_dict())[0])
+        for name in part.blocks:
+            for layer in self.layers[name].values():
+                layer.load_state_dict(distributed.gather(layer.state_dict())[0])
 
     def _layers(self, block: Block) -> list[QuantizedLayer]:
         return list(self.layers[block.name].values())

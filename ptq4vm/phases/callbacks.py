@@ -93,6 +93,11 @@ def crop_work(crop: int, size: tuple[int, int]) -> float:
     return min(1.0, crop**2 / math.prod(size)) / 2
 
 
+def retraining_work(size: tuple[int, int]) -> float:
+    """Return the time of a step of retraining, relative to a frame of global calibration."""
+    return 10_000 / math.prod(size)  # in pixels, measured on a CPU
+
+
 class WorkProgress(L.Callback):
     """Progress in frames of global calibration, a unit that adds up over phases.
 
@@ -112,6 +117,9 @@ class WorkProgress(L.Callback):
 
     def _share(self, module: BlockReconstructionModule) -> float:
         return sum(self.shares.get(name, 0.0) for name in module.layers[module.block.name])
+
+    def on_retraining_step(self, phase: BlockReconstructionModule, *_: Any) -> None:  # noqa: D102
+        self.advance(retraining_work(phase.calibration.size))
 
     def on_train_batch_end(  # noqa: D102
         self,

@@ -5,7 +5,6 @@ from random import Random
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torchvision.transforms.functional import gaussian_blur
 
 _BLUR, _BLUR_KERNEL = (0.5, 1.5), 7
 """Range of the blur's σ, and side of its kernel, in pixels."""
@@ -19,6 +18,8 @@ def draw_clutter(height: int, width: int, count: int, random: Random) -> Tensor:
     Few make a plain wall, many a shelf: ever smaller shapes that hide each other have the
     statistics of photographs (the dead leaves model, arXiv 2106.05963).
     """
+    from torchvision.transforms.functional import gaussian_blur  # takes a second
+
     margin = _BLUR_KERNEL // 2
     rows, columns = height + 2 * margin, width + 2 * margin
     picture = _draw_color(random, saturation=random.random()).repeat(1, rows, columns)

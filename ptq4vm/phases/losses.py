@@ -87,17 +87,21 @@ def alpha_loss(pha: Tensor, target: Tensor, l1_weight: float, mse_weight: float)
     return l1_weight * error.abs().mean() + mse_weight * error.square().mean()
 
 
-def outline_loss(pha: Tensor, target: Tensor) -> Tensor:
-    """Compute the mean error of alpha, (B, T, 1, H, W), near the edges of the target.
+def damped_error(pha: Tensor, target: Tensor) -> Tensor:
+    """Compute the absolute error of each pixel's alpha.
 
     Small errors count as they are, large ones by their logarithm: they are mostly parts that the
     networks disagree about, which no better edge would repair.
     """
+    return _SMALL_ERROR * ((pha - target).abs() / _SMALL_ERROR).log1p()
+
+
+def outline_loss(pha: Tensor, target: Tensor) -> Tensor:
+    """Compute the mean :func:`damped_error` of alpha, (B, T, 1, H, W), near the target's edges."""
     frames = target.flatten(0, 1)
     extremes = max_pool2d(torch.cat([frames, -frames], 1), _EDGE_WINDOW, 1, _EDGE_WINDOW // 2)
     is_near = extremes.sum(1).view_as(target) > _EDGE_CONTRAST
-    error = _SMALL_ERROR * ((pha - target).abs() / _SMALL_ERROR).log1p()
-    return (error * is_near).sum() / (is_near.sum() + _LEAST_EDGE)
+    return (damped_error(pha, target) * is_near).sum() / (is_near.sum() + _LEAST_EDGE)
 
 
 def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> Tensor:

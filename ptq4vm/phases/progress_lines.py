@@ -43,6 +43,13 @@ class ProgressLines(L.Callback):
         self._place = f"{_describe_epoch(trainer, phase)}, preparing"
         self._loss = None
 
+    def on_retraining_step(self, phase: Any, done: int, steps: int, loss: Tensor) -> None:
+        """Report a step that Lightning's bar doesn't count."""
+        self._place = f"{_describe_epoch(phase.trainer, phase)}, retraining step {done}/{steps}"
+        self._loss = loss
+        if done == 1 and phase.trainer.progress_bar_callback is not None:
+            phase.print(f"Retraining the blocks from {phase.block.name} on, for {steps} steps")
+
     def on_train_batch_start(self, trainer: L.Trainer, phase: Any, batch: Any, index: int) -> None:  # noqa: D102
         if self._start is None:
             self._start = (monotonic(), _share_done(trainer, index))

@@ -10,7 +10,8 @@ from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.graph import TracedLayer
 from ptq4vm.phases import GACSettings
-from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work
+from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work, retraining_work
+from ptq4vm.phases.retrained_parts import wanted_parts
 from ptq4vm.progress import SteadyProgress
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings
@@ -32,21 +33,24 @@ def time_shares(layers: Sequence[TracedLayer]) -> dict[str, float]:
     return {layer.name: (2 * layer.macs / macs + layer.values / values) / 3 for layer in layers}
 
 
-def work_of_methods(settings: QuantizeSettings, sequences: int) -> dict[str, float]:
-    """Return the work of each method per frame of the calibration set, by name."""
+def work_of_methods(settings: QuantizeSettings, data: VideoMattingDataModule) -> dict[str, float]:
+    """Return the work of each method, by name."""
+    frames = data.num_sequences * data.seq_length
     work_by_method = {}
     for name, method in settings.methods.items():
         options = settings.options(method)
         if method.checkpoint is not None:
             work = 0.0
         elif isinstance(options, GACSettings):
-            work = float(settings.scaled(settings.gac_epochs))
+            work = frames * settings.scaled(settings.gac_epochs)
         elif options.learns:
             batch_size = settings.scaled(settings.block_batch_size)
             steps = settings.scaled(settings.block_steps)
-            work = BLOCKWISE_WORK * (1 + steps * batch_size / sequences)
+            work = BLOCKWISE_WORK * (frames + steps * batch_size * data.seq_length)
+            for part in wanted_parts(options):
+                work += part.factor * steps * retraining_work(data.size)
         else:
-            work = BLOCKWISE_WORK
+            work = BLOCKWISE_WORK * frames
         work_by_method[name] = work
     return work_by_method
 

@@ -172,9 +172,7 @@ class Run:
             exported: height and width for which the models will be exported; None for no export.
         """
         self._shares = time_shares(trace(teacher, example_frame(teacher)))
-        frames = self.data.num_sequences * self.data.seq_length
-        work_per_frame = work_of_methods(settings, self.data.num_sequences)
-        self._fit_work = {method: frames * work for method, work in work_per_frame.items()}
+        self._fit_work = work_of_methods(settings, self.data)
         self._slim_work = slim_work(settings, self.data)
         num_bits = len(settings.bits)
         fits = self._slim_work + num_bits * sum(self._fit_work.values())

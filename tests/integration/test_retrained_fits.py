@@ -1,4 +1,4 @@
-"""Fits that retrain RVM's first blocks; most later layers stay float, to save time."""
+"""Fits that retrain RVM's first and last blocks; the others stay float, to save time."""
 
 from dataclasses import replace
 
@@ -9,14 +9,17 @@ from forked import Forked, ranks
 from jobs import QUIET, make_data
 from lightning.pytorch.callbacks import ModelCheckpoint
 from pretend_device import pretend_gpus
-from skimage.data import chelsea
+from safetensors.torch import load_file, save_file
+from skimage.data import astronaut, chelsea
 
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases.callbacks import WorkProgress
 from ptq4vm.quantizers import QConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("official_weights")]
-FLOAT = ("refiner", "aspp", "decoder", *(f"backbone.features.{index}" for index in range(7, 17)))
+DEEP = [f"backbone.features.{index}" for index in range(7, 17)]
+FLOAT = (*DEEP, "aspp", "decoder.decode4", "decoder.decode3", "decoder.decode2", "refiner")
 QCONFIG = QConfig("W4A4", weight_grid="affine", ignored_modules=FLOAT)
 
 
@@ -35,7 +38,8 @@ def fit(folder, cache, trainer, resumed=None, **changes):
 
 def fit_and_save(folder, cache):
     network = fit(folder, cache, {"devices": 2})
-    torch.save(network.state_dict(), folder / f"{torch.distributed.get_rank()}.pt")
+    tensors = {name: x.contiguous() for name, x in network.state_dict().items()}
+    save_file(tensors, folder / f"{torch.distributed.get_rank()}.safetensors")
 
 
 def test_retrained_blocks_are_closer_to_float_than_solved_ones(tmp_path, cache):
@@ -51,10 +55,37 @@ def test_retrained_blocks_are_closer_to_float_than_solved_ones(tmp_path, cache):
     assert (retrained - target).square().mean() < 0.9 * (solved - target).square().mean()
 
 
+def test_retrained_last_blocks_give_a_closer_matte_than_solved_ones(tmp_path, cache):
+    src = torch.from_numpy(astronaut()[::2, ::2]).permute(2, 0, 1).expand(1, 4, -1, -1, -1) / 255
+    target = load_model("rvm_mobilenetv3").unroll(src).pha
+    # With a float block among them, the first blocks are solved in both fits.
+    qconfig = replace(QCONFIG, ignored_modules=("backbone.features.6", *FLOAT))
+    networks = (fit(tmp_path, cache, {}, qconfig=qconfig, retrain_factor=n) for n in (0, 400))
+    solved, retrained = ((network.unroll(src).pha - target).abs().mean() for network in networks)
+    assert retrained < 0.9 * solved
+
+
+def test_retraining_shows_its_progress(tmp_path, cache, capsys):
+    work = []
+    trainer = {"callbacks": [WorkProgress(work.append, shares={})], "enable_progress_bar": True}
+    fit(tmp_path, cache, trainer, retrain_factor=4)
+    assert sum(amount > 0 for amount in work) == 8 + 2
+    assert "from decode1 on, for 2 steps" in capsys.readouterr().out
+
+
+def test_an_own_loss_gets_a_warning():
+    class Absolute(BlockReconstructionModule):
+        def losses(self, outputs, targets):
+            return {"rec": (outputs[0] - targets[0]).abs().mean()}
+
+    with pytest.warns(UserWarning, match="set retrain_factor to 0"):
+        Absolute(qconfig=QCONFIG, rounding="solved", scale_inputs=True, retrain_factor=1)
+
+
 def test_a_resumed_fit_ends_with_the_same_model(tmp_path, cache):
     saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
     unbroken = fit(tmp_path, cache, {"enable_checkpointing": True, "callbacks": [saving]})
-    for step in (1, 4):
+    for step in (1, 4, 14, 15):  # the last blocks are retrained after step 14
         resumed = fit(tmp_path, cache, {}, tmp_path / f"step={step}.ckpt")
         torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict(), atol=0, rtol=0)
 
@@ -63,7 +94,7 @@ def test_two_processes_keep_one_model(tmp_path, cache):
     both = Forked(ranks, 2, fit_and_save, tmp_path, cache, folder=tmp_path)
     _, errors = both.communicate()
     assert both.returncode == 0, errors
-    first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in (0, 1))
+    first, second = (load_file(tmp_path / f"{rank}.safetensors") for rank in (0, 1))
     torch.testing.assert_close(first, second, atol=0, rtol=0)
 
 
@@ -81,7 +112,13 @@ def test_a_gpu_retrains_on_downsampled_frames(tmp_path, cache):
         {"rounding": "codes"},
         {"qconfig": replace(QCONFIG, bits="W4A8")},
         {"qconfig": replace(QCONFIG, activation_grid="symmetric")},
-        {"qconfig": replace(QCONFIG, ignored_modules=(*FLOAT, "backbone.features.3"))},
+        {
+            "qconfig": replace(
+                QCONFIG, ignored_modules=(*FLOAT, "backbone.features.3", "project_mat")
+            )
+        },
+        {"scale_inputs": False},
+        {"learn_scales": False},
     ],
 )
 def test_a_model_that_is_not_retrained_gets_a_warning(changes):
