@@ -14,8 +14,7 @@ _METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("block_reconstruction.retrain_factor", (None, 40)),
     ("gac.fixed_blocks", (None, 0.3)),
     ("gac.vary", (None, 1.0)),
-    ("gac.lr", (1e-3, 3e-3)),
-    ("gac.lr", (2e-3, 3e-3)),
+    ("gac.lr", (2e-3, 1e-3)),
     ("gac.average", (0.98, 0.9)),
     ("gac.weight_lr", (1e-3, 0.0)),
     ("gac.weight_lr", (5e-4, 0.0)),
@@ -23,8 +22,8 @@ _METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("gac.max_grad_norm", (1.0, 0.01)),
     ("gac.mse_weight", (5.0, 0.0)),
     ("gac.outline_weight", (None, 2.0)),
-    ("gac.feature_weight", (10.0, 3.0)),
-    ("gac.feature_weight", (1.0, 3.0)),
+    ("gac.feature_weight", (10.0, 6.0)),
+    ("gac.feature_weight", (1.0, 6.0)),
 ]
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     *_METHODS_CHANGED_IN_0_4,
@@ -39,6 +38,7 @@ _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("block_steps", (60, 8)),  # of the recipe fast
     # Of the recipe w4a4:
     ("block_steps", (300, 100)),
+    ("gac_epochs", (3, 2)),
     ("data.num_sequences", (384, 96)),
     ("data.num_sequences", (192, 96)),
     ("data.height", (144, 288)),
@@ -68,7 +68,7 @@ SLIM_FIT_CHANGED_IN_0_3 = {
 _CHANGED_IN_0_2: dict[str, tuple[Any, Any]] = {
     "rows.ofa.title": ("BIQ + GAC + OFA", "BIQ + GAC"),
     "gac.flow_weight": (0.05, 0.0),
-    "gac_epochs": (5, 3),  # of the recipe w4a4
+    "gac_epochs": (5, 2),  # of the recipe w4a4
 }
 
 

@@ -1,7 +1,8 @@
 """New views of calibration clips, for the steps of global calibration.
 
 Block reconstruction has fitted the network to the calibration clips, so these hide the errors that
-it makes in other scenes. A view that it hasn't seen shows them.
+it makes in other scenes. A view that it hasn't seen shows them. The views stay close to real
+footage: from made-up clothes and backgrounds, the network learns to drop hands.
 """
 
 from collections.abc import Callable
@@ -11,29 +12,22 @@ import torch
 from torch import Generator, Tensor
 from torch.nn import functional
 
-from ptq4vm.phases.clutter import draw_clutter
 from ptq4vm.types import CalibrationClip, Teacher
 
-_ZOOM, _GAMMA = 2.0, 1.4
+_ZOOM, _GAMMA = 1.3, 1.4
 """Largest factors."""
 _SATURATION, _BRIGHTNESS, _TINT = (0.5, 1.5), (0.7, 1.25), (0.85, 1.15)
 """Ranges of factors."""
-_OTHER_CLOTHES, _OTHER_PLACE = 0.3, 0.5
-"""Shares of the views."""
-_CLOTHES_RECTANGLES, _PLACE_RECTANGLES, _NOISE = 6, 100, 0.008
-"""Largest numbers, and largest σ."""
+_NOISE = 0.008
+"""Largest σ."""
 
 
 def vary_clips(clips: CalibrationClip, teacher: Teacher, random: Random) -> CalibrationClip:
-    """Return clips, (B, T, C, H, W), closer, in other light, perhaps in other clothes and places.
+    """Return clips, (B, T, C, H, W), a little closer, perhaps mirrored, and in other light.
 
     True alpha and optical flow follow the frames. The teacher mattes them from an empty state.
     """
     clips = _move_camera(clips, random)
-    if random.random() < _OTHER_CLOTHES:
-        clips = _change_clothes(clips, random)
-    if random.random() < _OTHER_PLACE:
-        clips = _change_place(clips, random)
     clips = _add_noise(_change_light(clips, random), random)
     output = teacher.forward(clips.src, None)
     return clips._replace(
@@ -66,26 +60,6 @@ def _move_camera(clips: CalibrationClip, random: Random) -> CalibrationClip:
         flow=flow,
         visible=move(clips.visible),
     )
-
-
-def _change_clothes(clips: CalibrationClip, random: Random) -> CalibrationClip:
-    """Paint over the frames below a random height: few people show few clothes."""
-    height, width = clips.src.shape[-2:]
-    pattern = draw_clutter(height, width, random.randint(0, _CLOTHES_RECTANGLES), random)
-    paint = (random.random() * pattern).to(clips.src, non_blocking=True)
-    brightness = random.uniform(0.3, 1.0)
-    rows = torch.linspace(0, 1, height, device=clips.src.device)[:, None]
-    below = torch.sigmoid(20 * (rows - random.uniform(0.4, 0.8)))
-    return _recolor(clips, lambda colors: colors.lerp(brightness * colors + paint, below))
-
-
-def _change_place(clips: CalibrationClip, random: Random) -> CalibrationClip:
-    """Replace the background: from a few, the network would learn to fog all others."""
-    height, width = clips.src.shape[-2:]
-    count = int(_PLACE_RECTANGLES * random.random() ** 2)
-    background = draw_clutter(height, width, count, random).to(clips.src, non_blocking=True)
-    placed = _recolor(clips, lambda colors: background.lerp(colors, clips.pha))
-    return placed._replace(fgr=clips.fgr)
 
 
 def _change_light(clips: CalibrationClip, random: Random) -> CalibrationClip:

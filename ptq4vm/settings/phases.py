@@ -233,8 +233,8 @@ class GACSettings(GlobalLossSettings, FlowSettings):
         average: decay of an exponential moving average, over the steps, of all that is learned; the
             result is the average. 0 keeps the last step. Codes that oscillate between two values
             come to rest at the more frequent one.
-        vary: share of the steps whose clips get a random zoom, light, clothes and background; by
-            default none. Such clips show errors that block reconstruction has not seen.
+        vary: share of the steps whose clips get a random zoom, light and noise; by default none.
+            Such clips show errors that block reconstruction has not seen.
         fixed_blocks: share of the blocks, from the first on, that learn nothing; by default none.
             At 4 bits, the least change there rounds plain areas to other codes, and the later
             blocks lose what they were fitted to.

@@ -41,19 +41,11 @@ def test_true_alpha_flow_and_mask_follow_the_frames(seed):
     assert error[..., 7:-7, 7:-7].abs().max() < 1e-5  # further out, the flow leaves the frame
 
 
-def test_half_of_the_views_have_a_new_background_behind_the_true_foreground():
-    clips = make_batch(make_network(), batch=1, time=2, size=(24, 32))
-    pha = torch.zeros_like(clips.pha)
-    pha[..., :16] = 1
-    clips = clips._replace(src=torch.cat([clips.src, pha], 2), pha=pha, fgr=clips.src)
-    replaced = 0
-    for seed in range(20):
-        varied = vary_clips(clips, MASK_AS_ALPHA, Random(seed))
-        change = (varied.src[:, :, :3] - varied.fgr).abs()
-        assert (change * (varied.pha == 1)).max() < 1e-5
-        assert 0 <= varied.src.min() <= varied.src.max() <= 1
-        replaced += change.mean() > 0.01
-    assert 5 < replaced < 15
+def test_the_true_foreground_gets_the_light_of_the_frames():
+    clips = make_batch(make_network())
+    varied = vary_clips(clips._replace(fgr=clips.src), MASK_AS_ALPHA, Random(0))
+    torch.testing.assert_close(varied.fgr, varied.src)
+    assert 0 <= varied.src.min() <= varied.src.max() <= 1
 
 
 def test_the_view_depends_on_its_seed_alone():
