@@ -137,8 +137,8 @@ class BlockReconstructionModule(PTQPhase):
             has_own_loss or self.reconstruction_class is not BlockReconstruction
         ):
             warnings.warn(
-                "Your losses and reconstruction_class have no effect on the first and last blocks, "
-                "which are retrained. For all blocks, set retrain_factor to 0.",
+                "Your losses and reconstruction_class have no effect on retrained blocks, which "
+                "most are. To apply them to all blocks, set retrain_factor to 0.",
                 stacklevel=1,
             )
 

@@ -43,6 +43,8 @@ class Muon(torch.optim.Optimizer):
 
 def orthogonalize(matrix: Tensor) -> Tensor:
     """Return the matrix with its singular values near 1; those near 0 stay small."""
+    if len(matrix) > matrix.shape[1]:  # the same result from a smaller square
+        return orthogonalize(matrix.T).T.contiguous()
     linear, cubic, quintic = _QUINTIC
     x = matrix / (matrix.norm() + 1e-12)
     for _ in range(_ITERATIONS):

@@ -23,7 +23,7 @@ class RetrainedConv2d(nn.Module):
     output. Grids stretch around the mean input.
 
     Args:
-        conv: the float layer, with a bias; dense or depthwise.
+        conv: the float layer, dense or depthwise.
         spec: affine grid of its input.
         x: sample of its input, (B, C, h, w), on the device where it will learn.
     """
@@ -32,6 +32,7 @@ class RetrainedConv2d(nn.Module):
         super().__init__()
         self.stride, self.dilation, self.groups = conv.stride, conv.dilation, conv.groups
         self.padding, self.highest_code = int(conv.padding[0]), spec.quant_max
+        self.is_gate = x[0, 0].numel() == 1
         observer = Observer(replace(spec, granularity="per_channel"))
         for frame in x.split(1):
             observer.observe(frame)
@@ -44,7 +45,9 @@ class RetrainedConv2d(nn.Module):
         input_spread = self._for_weight(x.std((0, 2, 3)).view(-1, 1, 1).maximum(least_spread))
         size = (conv.weight * input_spread).square().mean((1, 2, 3), keepdim=True).sqrt()
         self.weight_unit = size.clamp(min=1e-6) / input_spread
-        self.mean_output = self._response(conv.weight, self.mean_input) + conv.get_parameter("bias")
+        self.mean_output = self._response(conv.weight, self.mean_input)
+        if conv.bias is not None:
+            self.mean_output += conv.bias
         output_spread = conv(x).std((0, 2, 3))
         self.bias_unit = output_spread.maximum(_LEAST_OUTPUT_SPREAD * output_spread.mean())
 

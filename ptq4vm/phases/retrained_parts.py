@@ -9,6 +9,7 @@ from torch import Tensor
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.retraining import can_retrain
+from ptq4vm.phases.retraining_deep import DEEP_BLOCKS, retrain_deep_blocks
 from ptq4vm.phases.retraining_first import FIRST_BLOCKS, retrain_first_blocks
 from ptq4vm.phases.retraining_last import LAST_BLOCKS, retrain_last_blocks
 from ptq4vm.settings.phases import BlockReconstructionSettings
@@ -30,6 +31,7 @@ def wanted_parts(settings: BlockReconstructionSettings) -> list[RetrainedPart]:
         return []
     return [
         RetrainedPart(FIRST_BLOCKS, retrain_first_blocks, settings.retrain_factor),
+        RetrainedPart(DEEP_BLOCKS, retrain_deep_blocks, settings.retrain_factor / 10),
         RetrainedPart(LAST_BLOCKS, retrain_last_blocks, settings.retrain_factor / 4),
     ]
 

@@ -3,13 +3,15 @@
 The blocks with the largest maps have few channels, and take differences of neighboring pixels. At
 4 bits they cause more error than all others, and no rounding of their weights repairs it. They see
 little of a frame, so they can learn on small crops. ``retraining_first.py`` has crops and loss of
-the first blocks, ``retraining_last.py`` those of the last.
+the first blocks, ``retraining_last.py`` those of the last. ``retraining_deep.py`` is for the rest
+of the encoder.
 """
 
 import copy
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from typing import NamedTuple
 
 import torch
 from torch import Generator, Tensor, nn
@@ -17,6 +19,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from ptq4vm.graph import block_layers, fold_batch_norm_, quantized_layers
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.idle_channels import expanding_blocks, fill_idle_channels_
 from ptq4vm.models.rvm_layers import MobileNetFeatures
 from ptq4vm.phases.layer_samples import draw_places, sample_inputs
 from ptq4vm.phases.least_squares import measure_moments
@@ -31,6 +34,21 @@ CROPS_A_STEP, MEASURED_CROPS = 4, 128
 _LR, _WARMUP_STEPS = 5e-3, 20
 _SAMPLES, _WEIGHT_SCALES = 16000, 41
 """For the rounding of a weight: samples of its input, and scales that each output tries."""
+_MOST_VALUES, _LARGE_WEIGHT, _FEW_SCALES = 2**26, 2**15, 5
+"""Large layers take fewer of both, to save memory and time."""
+
+
+class Rates(NamedTuple):
+    """The learning rates that differ between the parts of the network."""
+
+    mixing: float = _LR
+    """Of weights that mix the channels of maps."""
+    gates: float = _LR
+    """Of weights that read the mean of a map."""
+    grids: float = _LR
+
+
+_USUAL_RATES = Rates()
 
 
 def can_retrain(network: MattingModel, blocks: Collection[str]) -> bool:
@@ -45,7 +63,7 @@ def can_retrain(network: MattingModel, blocks: Collection[str]) -> bool:
     return has_usual_grids and qconfig.fewest_activation_bits < 8 and not has_float_layers
 
 
-def copy_for_crops(teacher: MattingModel) -> MattingModel:
+def frozen_copy(teacher: MattingModel) -> MattingModel:
     """Return a frozen copy of a float network, for frames that are downsampled already."""
     copied = fold_batch_norm_(copy.deepcopy(teacher)).eval().requires_grad_(False)
     copied.downsample_ratio = 1.0
@@ -60,6 +78,7 @@ def retrain_blocks(
     run: Callable[[], object],
     draw_loss: Callable[[], Tensor],
     steps: int,
+    rates: Rates = _USUAL_RATES,
 ) -> Iterator[Tensor]:
     """Learn weights and grids, yielding each step's loss; then round them into the network.
 
@@ -67,19 +86,21 @@ def retrain_blocks(
         network: quantized, but these blocks are not yet calibrated; see :func:`can_retrain`.
         blocks: names of the blocks.
         student: float network, whose layers in these blocks are replaced by learning ones.
-        run: runs the student on the measured crops.
-        draw_loss: returns the student's loss on new crops.
+        run: runs the student on the measured frames or crops.
+        draw_loss: returns the student's loss on new ones.
         steps: optimizer steps.
+        rates: learning rates.
     """
     layers = quantized_layers(network)
     names = [name for each in named_blocks(network, blocks) for name in block_layers(network, each)]
+    _fill_idle_channels(student, blocks, run)
     learners = {}
     for name, x in record_inputs(student, names, run).items():
         conv: nn.Conv2d = student.get_submodule(name)  # type: ignore[assignment]
         learners[name] = RetrainedConv2d(conv, layers[name].activation_spec, x)
         student.set_submodule(name, learners[name])
 
-    schedules = _make_schedules(list(learners.values()), steps)
+    schedules = _make_schedules(list(learners.values()), steps, rates)
     for _ in range(steps):
         with torch.enable_grad():
             loss = draw_loss()
@@ -128,17 +149,36 @@ def record_inputs(
         for name in names:
             hooks.enter_context(network.get_submodule(name).register_forward_pre_hook(keep))
         run()
-    return {name: torch.cat(inputs[network.get_submodule(name)]) for name in names}
+    return {name: torch.cat(inputs.pop(network.get_submodule(name))) for name in names}
 
 
-def _make_schedules(learners: Sequence[RetrainedConv2d], steps: int) -> list[LambdaLR]:
+def _fill_idle_channels(
+    student: MattingModel, blocks: Collection[str], run: Callable[[], object]
+) -> None:
+    expanding = expanding_blocks(student.get_submodule("backbone"))
+    names = [name for name, module in student.named_modules() if module in expanding]
+    retrained = [name for name in names if name.removesuffix(".block") in blocks]
+    for name, x in record_inputs(student, retrained, run).items():
+        fill_idle_channels_(student.get_submodule(name), x)
+
+
+def _make_schedules(
+    learners: Sequence[RetrainedConv2d], steps: int, rates: Rates
+) -> list[LambdaLR]:
     """Return the schedules of Muon, for weights that mix channels, and of Adam, for all else."""
-    mixing = [learner.weight for learner in learners if learner.groups == 1]
-    others = [learner.weight for learner in learners if learner.groups > 1]
+    mixing, gates, grids, others = [], [], [], []
     for learner in learners:
-        others += [learner.bias, learner.log_stretch, learner.offset]
-    muon = Muon([{"params": mixing, "lr": _LR}])
-    adam = torch.optim.Adam(others, _LR, betas=(0.9, 0.99), fused=True)
+        grids += [learner.log_stretch, learner.offset]
+        others.append(learner.bias)
+        if learner.groups > 1:
+            others.append(learner.weight)
+        elif learner.is_gate:
+            gates.append(learner.weight.requires_grad_(rates.gates > 0))
+        else:
+            mixing.append(learner.weight)
+    muon = Muon([{"params": mixing, "lr": rates.mixing}, {"params": gates, "lr": rates.gates}])
+    groups = [{"params": grids, "lr": rates.grids}, {"params": others, "lr": _LR}]
+    adam = torch.optim.Adam(groups, betas=(0.9, 0.99), fused=True)
 
     def rate(step: int) -> float:
         return min((step + 1) / _WARMUP_STEPS, 1 - step / steps)
@@ -148,9 +188,11 @@ def _make_schedules(learners: Sequence[RetrainedConv2d], steps: int) -> list[Lam
 
 def _round_weight(layer: QuantizedLayer, x: Tensor) -> None:
     """Round a weight as the solver does; it has learned its inputs, so no error is left to fit."""
-    places = draw_places(layer, layer(x), _SAMPLES, None, Generator().manual_seed(0))
+    count = min(_SAMPLES, _MOST_VALUES // (x.shape[1] * layer.weight[0, 0].numel()))
+    places = draw_places(layer, layer(x), count, None, Generator().manual_seed(0))
     inputs = sample_inputs(layer, x, places)
     groups, samples, _ = inputs.shape
     errors = inputs.new_zeros(groups, samples, len(layer.weight) // groups)
-    solve_layer_(layer, measure_moments(inputs, errors), scales=_WEIGHT_SCALES)
+    scales = _FEW_SCALES if layer.weight.numel() > _LARGE_WEIGHT else _WEIGHT_SCALES
+    solve_layer_(layer, measure_moments(inputs, errors), scales=scales)
     layer.weight_quantizer.restart_rounding_(layer.weight)

@@ -11,13 +11,11 @@ from torch.nn import functional
 
 from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
-from ptq4vm.models.idle_channels import fill_idle_channels_
 from ptq4vm.phases.retraining import (
     CROPS_A_STEP,
     MEASURED_CROPS,
     FeatureDistance,
-    copy_for_crops,
-    record_inputs,
+    frozen_copy,
     retrain_blocks,
 )
 from ptq4vm.phases.retraining_crops import Crops, CropSampler
@@ -27,19 +25,16 @@ FIRST_BLOCKS = tuple(f"backbone.features.{index}" for index in range(7))
 _LOSS_WEIGHTS = {"deeper": 1.0, "skip3": 0.5, "hidden2": 3.0, "hidden1": 1.5}
 """By the names of :func:`_features`. Alpha is left out: its gradient is too noisy."""
 _FRAMES = 128
-"""Most frames that crops are cut from, of all processes together."""
+"""Most frames to learn from, of all processes together."""
 
 
 def retrain_first_blocks(walk: BlockWalk, steps: int, seed: int) -> Iterator[Tensor]:
     """Retrain the first blocks, which the walk has reached; yield the loss of each step."""
-    teacher, student = (copy_for_crops(walk.networks["float"]) for _ in range(2))
-    sampler = CropSampler(teacher, _gather_frames(walk), seed)
+    teacher, student = (frozen_copy(walk.networks["float"]) for _ in range(2))
+    sampler = CropSampler(teacher, gather_frames(walk), seed)
     sample = sampler.draw(MEASURED_CROPS)
     distance = FeatureDistance(_LOSS_WEIGHTS, _features(teacher, sample))
     run = partial(_features, student, sample)
-    expanding = [f"{name}.block" for name in FIRST_BLOCKS[2:]]
-    for name, x in record_inputs(student, expanding, run).items():
-        fill_idle_channels_(student.get_submodule(name), x)
 
     def draw_loss() -> Tensor:
         crops = sampler.draw(CROPS_A_STEP)
@@ -48,7 +43,8 @@ def retrain_first_blocks(walk: BlockWalk, steps: int, seed: int) -> Iterator[Ten
     return retrain_blocks(walk.networks["quantized"], FIRST_BLOCKS, student, run, draw_loss, steps)
 
 
-def _gather_frames(walk: BlockWalk) -> Tensor:
+def gather_frames(walk: BlockWalk) -> Tensor:
+    """Return one frame of each sequence of all processes, as the encoder reads it, (N, 3, H, W)."""
     sequences = slice(math.ceil(_FRAMES / distributed.count()))
     (clips,) = walk.inputs(walk.blocks["quantized"][FIRST_BLOCKS[0]], "quantized", sequences)
     return torch.cat(distributed.gather(clips[:, 0].clone())).to(clips.device)

@@ -19,7 +19,7 @@ from ptq4vm.phases.retraining import (
     CROPS_A_STEP,
     MEASURED_CROPS,
     FeatureDistance,
-    copy_for_crops,
+    frozen_copy,
     retrain_blocks,
 )
 from ptq4vm.phases.slimming import draw_crop, named_blocks
@@ -36,7 +36,7 @@ _CROPS, _SIDE, _FRAMES = 2048, 32, 2
 
 def retrain_last_blocks(walk: BlockWalk, steps: int, seed: int) -> Iterator[Tensor]:
     """Retrain the last blocks, which the walk has reached; yield the loss of each step."""
-    teacher, student = (copy_for_crops(walk.networks["float"]) for _ in range(2))
+    teacher, student = (frozen_copy(walk.networks["float"]) for _ in range(2))
     generator = Generator().manual_seed(seed)
     all_crops = _gather_crops(walk, generator)
 

@@ -1,4 +1,4 @@
-"""New views of calibration clips, for the steps of global calibration.
+"""New views of calibration clips, for the steps of global calibration and of retraining.
 
 Block reconstruction has fitted the network to the calibration clips, so these hide the errors that
 it makes in other scenes. A view that it hasn't seen shows them. The views stay close to real
@@ -27,66 +27,66 @@ def vary_clips(clips: CalibrationClip, teacher: Teacher, random: Random) -> Cali
 
     True alpha and optical flow follow the frames. The teacher mattes them from an empty state.
     """
-    clips = _move_camera(clips, random)
-    clips = _add_noise(_change_light(clips, random), random)
-    output = teacher.forward(clips.src, None)
+    camera, light = _Camera(clips.src, random), _draw_light(clips.src, random)
+    src = light(camera.move(clips.src))
+    output = teacher.forward(src, None)
     return clips._replace(
+        src=src,
+        pha=camera.move(clips.pha),
+        fgr=None if clips.fgr is None else light(camera.move(clips.fgr)),
+        flow=camera.move_flow(clips.flow),
+        visible=camera.move(clips.visible),
         teacher_pha=output.pha,
         teacher_state=output.state,
         first_state=tuple(torch.zeros_like(state) for state in clips.first_state),
     )
 
 
-def _move_camera(clips: CalibrationClip, random: Random) -> CalibrationClip:
-    height, width = clips.src.shape[-2:]
-    zoom = _ZOOM ** random.random()
-    rows, columns = round(height / zoom), round(width / zoom)
-    top = random.randint(0, height - rows)
-    left = round(random.uniform(0.25, 0.75) * (width - columns))  # people are near the middle
-    is_mirrored = random.random() < 0.5
-
-    def move(maps: Tensor) -> Tensor:
-        part = maps.flatten(0, 1)[..., top : top + rows, left : left + columns]
-        moved = functional.interpolate(part, (height, width), mode="bilinear").reshape(maps.shape)
-        return moved.flip(-1) if is_mirrored else moved
-
-    flow = move(clips.flow)
-    flow[:, :, 0] *= -width / columns if is_mirrored else width / columns
-    flow[:, :, 1] *= height / rows
-    return clips._replace(
-        src=move(clips.src),
-        pha=move(clips.pha),
-        fgr=None if clips.fgr is None else move(clips.fgr),
-        flow=flow,
-        visible=move(clips.visible),
-    )
+def vary_frames(src: Tensor, random: Random) -> Tensor:
+    """Return frames, (B, T, C, H, W), as :func:`vary_clips` changes them."""
+    camera, light = _Camera(src, random), _draw_light(src, random)
+    return light(camera.move(src))
 
 
-def _change_light(clips: CalibrationClip, random: Random) -> CalibrationClip:
+class _Camera:
+    """A random part of the frames, perhaps mirrored, enlarged to their size."""
+
+    def __init__(self, src: Tensor, random: Random) -> None:
+        height, width = src.shape[-2:]
+        zoom = _ZOOM ** random.random()
+        self.rows, self.columns = round(height / zoom), round(width / zoom)
+        self.top = random.randint(0, height - self.rows)
+        # People are near the middle.
+        self.left = round(random.uniform(0.25, 0.75) * (width - self.columns))
+        self.is_mirrored = random.random() < 0.5
+
+    def move(self, maps: Tensor) -> Tensor:
+        part = maps.flatten(0, 1).narrow(2, self.top, self.rows).narrow(3, self.left, self.columns)
+        moved = functional.interpolate(part, maps.shape[-2:], mode="bilinear").reshape(maps.shape)
+        return moved.flip(-1) if self.is_mirrored else moved
+
+    def move_flow(self, flow: Tensor) -> Tensor:
+        height, width = flow.shape[-2:]
+        flow = self.move(flow)
+        flow[:, :, 0] *= -width / self.columns if self.is_mirrored else width / self.columns
+        flow[:, :, 1] *= height / self.rows
+        return flow
+
+
+def _draw_light(src: Tensor, random: Random) -> Callable[[Tensor], Tensor]:
+    """Return a function that changes the colors of such frames and adds noise, but keeps a mask."""
     saturation = random.uniform(*_SATURATION)
     gamma = _GAMMA ** random.uniform(-1, 1)
     tint = torch.tensor([random.uniform(*_TINT) for _ in "rgb"]).view(3, 1, 1)
-    gains = (random.uniform(*_BRIGHTNESS) * tint).to(clips.src, non_blocking=True)
-
-    def light(colors: Tensor) -> Tensor:
-        saturated = colors.mean(2, keepdim=True).lerp(colors, saturation).clamp(0, 1)
-        return saturated**gamma * gains
-
-    return _recolor(clips, light)
-
-
-def _add_noise(clips: CalibrationClip, random: Random) -> CalibrationClip:
+    gains = (random.uniform(*_BRIGHTNESS) * tint).to(src, non_blocking=True)
     generator = Generator().manual_seed(random.getrandbits(32))
-    normal = torch.randn(clips.src[:, :, :3].shape, generator=generator)
-    noise = random.uniform(0, _NOISE) * normal.to(clips.src, non_blocking=True)
-    return _recolor(clips, lambda colors: colors + noise)
+    normal = torch.randn(src[:, :, :3].shape, generator=generator)
+    noise = random.uniform(0, _NOISE) * normal.to(src, non_blocking=True)
 
+    def light(frames: Tensor) -> Tensor:
+        colors, mask = frames[:, :, :3], frames[:, :, 3:]
+        saturated = colors.mean(2, keepdim=True).lerp(colors, saturation).clamp(0, 1)
+        lit = (saturated**gamma * gains).clamp(0, 1)
+        return torch.cat([(lit + noise).clamp(0, 1), mask], 2)
 
-def _recolor(clips: CalibrationClip, change: Callable[[Tensor], Tensor]) -> CalibrationClip:
-    """Change the colors, (B, T, 3, H, W), of frames and true foreground, but not a mask."""
-
-    def recolor(frames: Tensor) -> Tensor:
-        return torch.cat([change(frames[:, :, :3]).clamp(0, 1), frames[:, :, 3:]], 2)
-
-    fgr = None if clips.fgr is None else recolor(clips.fgr)
-    return clips._replace(src=recolor(clips.src), fgr=fgr)
+    return light

@@ -133,9 +133,10 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
         granularity: reconstruct the outputs of blocks, or of every single layer as AdaRound does:
             all layers of a block side by side, each on its own input, no gradients between them.
         retrain_factor: the first seven blocks of RVM MobileNetV3 learn new weights together, on
-            small crops, for this many times the steps of a block, and the last three for a quarter
-            of that; by default they don't. It needs ``rounding: solved``, ``scale_inputs``,
-            ``learn_scales``, and affine input grids of fewer than 8 bits.
+            small crops, for this many times the steps of a block; the rest of the encoder for a
+            tenth of that, and the last three blocks for a quarter. By default they don't. It needs
+            ``rounding: solved``, ``scale_inputs``, ``learn_scales``, and affine input grids of
+            fewer than 8 bits.
     """
 
     granularity: Literal["block", "layer"] = "block"

@@ -1,4 +1,4 @@
-"""Fits that retrain RVM's first and last blocks; the others stay float, to save time."""
+"""Fits that retrain some of RVM's blocks; the others stay float, to save time."""
 
 from dataclasses import replace
 
@@ -19,8 +19,12 @@ from ptq4vm.quantizers import QConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("official_weights")]
 DEEP = [f"backbone.features.{index}" for index in range(7, 17)]
-FLOAT = (*DEEP, "aspp", "decoder.decode4", "decoder.decode3", "decoder.decode2", "refiner")
+NEVER_RETRAINED = ("decoder.decode4", "decoder.decode3", "decoder.decode2", "refiner")
+FLOAT = (*DEEP, "aspp", *NEVER_RETRAINED)
 QCONFIG = QConfig("W4A4", weight_grid="affine", ignored_modules=FLOAT)
+ALL_PARTS = replace(QCONFIG, ignored_modules=NEVER_RETRAINED)
+FIRST = [f"backbone.features.{index}" for index in range(7)]
+DEEP_PART = replace(QCONFIG, ignored_modules=(*FIRST, "decoder", "project_mat", "refiner"))
 
 
 def make_phase(**changes):
@@ -37,13 +41,17 @@ def fit(folder, cache, trainer, resumed=None, **changes):
 
 
 def fit_and_save(folder, cache):
-    network = fit(folder, cache, {"devices": 2})
+    network = fit(folder, cache, {"devices": 2}, qconfig=ALL_PARTS)
     tensors = {name: x.contiguous() for name, x in network.state_dict().items()}
     save_file(tensors, folder / f"{torch.distributed.get_rank()}.safetensors")
 
 
-def test_retrained_blocks_are_closer_to_float_than_solved_ones(tmp_path, cache):
-    src = torch.from_numpy(chelsea()).permute(2, 0, 1) / 255
+# The ranges of the deep blocks hold only near the size of the calibration frames.
+@pytest.mark.parametrize(("qconfig", "factor", "every"), [(QCONFIG, 100, 1), (DEEP_PART, 400, 5)])
+def test_retrained_blocks_are_closer_to_float_than_solved_ones(
+    tmp_path, cache, qconfig, factor, every
+):
+    src = torch.from_numpy(chelsea()[::every, ::every]).permute(2, 0, 1) / 255
 
     @torch.no_grad()
     def decoded(network):
@@ -51,7 +59,8 @@ def test_retrained_blocks_are_closer_to_float_than_solved_ones(tmp_path, cache):
         return values["hidden2"]
 
     target = decoded(load_model("rvm_mobilenetv3"))
-    solved, retrained = (decoded(fit(tmp_path, cache, {}, retrain_factor=n)) for n in (0, 100))
+    networks = (fit(tmp_path, cache, {}, qconfig=qconfig, retrain_factor=n) for n in (0, factor))
+    solved, retrained = map(decoded, networks)
     assert (retrained - target).square().mean() < 0.9 * (solved - target).square().mean()
 
 
@@ -82,11 +91,13 @@ def test_an_own_loss_gets_a_warning():
         Absolute(qconfig=QCONFIG, rounding="solved", scale_inputs=True, retrain_factor=1)
 
 
-def test_a_resumed_fit_ends_with_the_same_model(tmp_path, cache):
+@pytest.mark.parametrize(("qconfig", "steps"), [(QCONFIG, [1, 4, 14, 15]), (ALL_PARTS, [14])])
+def test_a_resumed_fit_ends_with_the_same_model(tmp_path, cache, qconfig, steps):
     saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
-    unbroken = fit(tmp_path, cache, {"enable_checkpointing": True, "callbacks": [saving]})
-    for step in (1, 4, 14, 15):  # the last blocks are retrained after step 14
-        resumed = fit(tmp_path, cache, {}, tmp_path / f"step={step}.ckpt")
+    trainer = {"enable_checkpointing": True, "callbacks": [saving]}
+    unbroken = fit(tmp_path, cache, trainer, qconfig=qconfig)
+    for step in steps:  # the second part is retrained after step 14
+        resumed = fit(tmp_path, cache, {}, tmp_path / f"step={step}.ckpt", qconfig=qconfig)
         torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict(), atol=0, rtol=0)
 
 
@@ -101,7 +112,14 @@ def test_two_processes_keep_one_model(tmp_path, cache):
 def test_a_gpu_retrains_on_downsampled_frames(tmp_path, cache):
     output = tmp_path / "gpu.safetensors"
     with pretend_gpus():
-        fit(tmp_path, cache, {"accelerator": "gpu"}, downsample_ratio=0.5, output=output)
+        fit(
+            tmp_path,
+            cache,
+            {"accelerator": "gpu"},
+            downsample_ratio=0.5,
+            qconfig=ALL_PARTS,
+            output=output,
+        )
     projection = load_model(output).backbone.features[2].block[2][0]
     assert projection.weight.any(0).all()  # the float model leaves 25 of these channels idle
 
