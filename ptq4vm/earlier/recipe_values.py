@@ -12,8 +12,7 @@ _METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("block_reconstruction.scale_lr", (1e-3, 1e-2)),
     ("block_reconstruction.affine_lr", (1e-3, 5e-3)),
     ("block_reconstruction.retrain_factor", (None, 40)),
-    ("gac.fixed_blocks", (None, 0.3)),
-    ("gac.fixed_blocks", (None, 0.75)),
+    ("gac.fixed_blocks", (None, "auto")),
     ("gac.vary", (None, 1.0)),
     ("gac.lr", (2e-3, 1e-3)),
     ("gac.average", (0.98, 0.9)),
@@ -21,10 +20,7 @@ _METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("gac.weight_lr", (5e-4, 0.0)),
     ("gac.scale_bias", (False, True)),
     ("gac.max_grad_norm", (1.0, 0.01)),
-    ("gac.mse_weight", (5.0, 0.0)),
-    ("gac.outline_weight", (None, 2.0)),
-    ("gac.feature_weight", (10.0, 6.0)),
-    ("gac.feature_weight", (1.0, 6.0)),
+    ("gac.feature_weight", (10.0, 1.0)),
 ]
 _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     *_METHODS_CHANGED_IN_0_4,
@@ -39,7 +35,8 @@ _CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("block_steps", (60, 8)),  # of the recipe fast
     # Of the recipe w4a4:
     ("block_steps", (300, 100)),
-    ("gac_epochs", (3, 2)),
+    ("gac_epochs", (3, 1)),
+    ("gac_epochs", (3, 2)),  # of the recipe w6a6
     ("data.num_sequences", (384, 96)),
     ("data.num_sequences", (192, 96)),
     ("data.height", (144, 288)),
@@ -69,7 +66,7 @@ SLIM_FIT_CHANGED_IN_0_3 = {
 _CHANGED_IN_0_2: dict[str, tuple[Any, Any]] = {
     "rows.ofa.title": ("BIQ + GAC + OFA", "BIQ + GAC"),
     "gac.flow_weight": (0.05, 0.0),
-    "gac_epochs": (5, 2),  # of the recipe w4a4
+    "gac_epochs": (5, 1),  # of the recipe w4a4
 }
 
 

@@ -27,6 +27,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.checkpoints import (
     CONTRACT,
     FORMAT_VERSION,
+    RETRAINED,
     describe_resumption,
     has_earlier_framing,
     reached,
@@ -83,6 +84,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         self._fit = ExitStack()
         self.reached = (0, 0)
         """Epoch, and number of its finished batches, from which the fit resumes."""
+        self._is_retrained = False
+        """Whether the whole encoder is retrained; checkpoints pass that on to later phases."""
         self._draws_by_data = False
         """True if an earlier version began the fit: all its draws depend on the data's seed."""
 
@@ -298,6 +301,8 @@ class PTQPhase(TaughtModule, FinishingModule):
 
     def _save(self, origin: dict[str, Any]) -> None:
         """Fold what was learned, and write the quantized checkpoint from rank 0."""
+        if self._is_retrained:
+            origin = {**origin, "retrained": True}
         self._finish(save_quantized, self.network, self.qconfig, self.output, origin)
 
     def contract(
@@ -337,6 +342,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         super().on_save_checkpoint(checkpoint)
         contract = self.contract(self.trainer, self.matting_data, "fit")
         checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
+        if self._is_retrained:
+            checkpoint[RETRAINED] = True
         add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
         arguments = plain({**self.hparams, **self._own_settings()})
         if arguments.get("weights") is None:  # given in memory; loading checks the default ones

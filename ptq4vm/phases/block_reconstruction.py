@@ -37,6 +37,7 @@ from ptq4vm.phases.reconstruction import (
     prepare_layers,
 )
 from ptq4vm.phases.retrained_parts import RetrainedPart, choose_parts
+from ptq4vm.phases.retraining_deep import DEEP_BLOCKS
 from ptq4vm.phases.starts import latest_slim, load_slim_of
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
@@ -132,13 +133,14 @@ class BlockReconstructionModule(PTQPhase):
         prepare_layers(quantized_layers(self.network).values(), options)
         self._walk: BlockWalk | None = None
         self._retrained = choose_parts(self.network, options)
+        self._is_retrained = any(part.blocks == DEEP_BLOCKS for part in self._retrained)
         has_own_loss = type(self).losses is not BlockReconstructionModule.losses
         if self._retrained and (
             has_own_loss or self.reconstruction_class is not BlockReconstruction
         ):
             warnings.warn(
-                "Your losses and reconstruction_class have no effect on retrained blocks, which "
-                "most are. To apply them to all blocks, set retrain_factor to 0.",
+                "Most blocks are retrained, and your losses and reconstruction_class have no "
+                "effect there. To apply them to all blocks, set retrain_factor to 0.",
                 stacklevel=1,
             )
 

@@ -24,6 +24,7 @@ from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.retraining_deep import DEEP_BLOCKS
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.video import open_writer
 
@@ -93,8 +94,10 @@ def crop_work(crop: int, size: tuple[int, int]) -> float:
     return min(1.0, crop**2 / math.prod(size)) / 2
 
 
-def retraining_work(size: tuple[int, int]) -> float:
+def retraining_work(block: str, size: tuple[int, int]) -> float:
     """Return the time of a step of retraining, relative to a frame of global calibration."""
+    if block in DEEP_BLOCKS:
+        return 0.8  # they learn on whole frames
     return 10_000 / math.prod(size)  # in pixels, measured on a CPU
 
 
@@ -119,7 +122,7 @@ class WorkProgress(L.Callback):
         return sum(self.shares.get(name, 0.0) for name in module.layers[module.block.name])
 
     def on_retraining_step(self, phase: BlockReconstructionModule, *_: Any) -> None:  # noqa: D102
-        self.advance(retraining_work(phase.calibration.size))
+        self.advance(retraining_work(phase.block.name, phase.calibration.size))
 
     def on_train_batch_end(  # noqa: D102
         self,

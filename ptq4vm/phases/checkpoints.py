@@ -16,6 +16,8 @@ from ptq4vm.torch_files import load_plain
 
 CONTRACT = "ptq4vm"
 """Key of the contract in a checkpoint."""
+RETRAINED = "ptq4vm_retrained"
+"""Key that is there if the whole encoder is retrained."""
 RESULTS = "ptq4vm_results"
 """Key of the results in the tensors that Lightning brings back from forked or spawned processes."""
 FORMAT_VERSION = 2

@@ -39,7 +39,7 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.phases.plain_clips import with_targets
-from ptq4vm.phases.starts import is_solved, latest_checkpoint, load_start, with_start
+from ptq4vm.phases.starts import is_retrained, is_solved, latest_checkpoint, load_start, with_start
 from ptq4vm.phases.varied_clips import vary_clips
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth
@@ -47,6 +47,8 @@ from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 
 _BYTES_PER_PIXEL = 4000
 """Memory of a step by the pixels of its frames, rounded up; measured with RVM MobileNetV3."""
+_FIRST_BLOCKS_SHARE, _ENCODER_SHARE = 0.3, 0.75
+"""Shares of its blocks."""
 
 
 def needs_much_memory(frames: Tensor) -> bool:
@@ -140,6 +142,7 @@ class GACModule(PTQPhase):
         terms = [name for name in TERMS if getattr(options, f"{name}_weight")]
         self.logged = ("gac/loss", *(f"gac/{name}" for name in terms))
         self._trains = False
+        self._is_retrained = is_retrained(checkpoint)
         begin_global_calibration(
             network,
             self.teacher,
@@ -147,8 +150,13 @@ class GACModule(PTQPhase):
             learn_codes=options.weight_lr > 0,
             scale_bias=options.scale_bias,
             solved=self._is_solved,
-            fixed_blocks=options.fixed_blocks or 0.0,
+            fixed_blocks=self._fixed_share(),
         )
+
+    def _fixed_share(self) -> float:
+        if self.settings.fixed_blocks == "auto":
+            return _ENCODER_SHARE if self._is_retrained else _FIRST_BLOCKS_SHARE
+        return self.settings.fixed_blocks or 0.0
 
     @classmethod
     def load_from_checkpoint(  # type: ignore[override]

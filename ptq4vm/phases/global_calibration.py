@@ -17,12 +17,12 @@ from torch import Generator, Tensor
 from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.losses import alpha_loss, feature_loss, outline_loss, sum_terms, temporal_loss
+from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
 
-TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence", "outline")
+TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence")
 """Names of the terms of the loss. Each has a weight, such as ``flow_weight``."""
 
 
@@ -181,8 +181,6 @@ def loss_terms(
     if settings.teacher_weight > 0:
         error = alpha_loss(pha, targets["pha"], settings.l1_weight, settings.mse_weight)
         terms["teacher"] = settings.teacher_weight * error
-    if settings.outline_weight:
-        terms["outline"] = settings.outline_weight * outline_loss(pha, targets["pha"])
     if settings.fgr_weight > 0:
         error = (values["fgr"] - targets["fgr"]).abs().mean()
         terms["fgr"] = settings.fgr_weight * error

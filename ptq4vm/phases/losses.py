@@ -6,18 +6,12 @@ from contextlib import ExitStack, contextmanager
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import max_pool2d
 
 from ptq4vm.flow import warp
 from ptq4vm.quantizers import QuantizedLinear
 
 _MATTE_CHANNELS = 4
 _LEAST_VARIANCE = 1e-6
-_EDGE_WINDOW, _EDGE_CONTRAST = 7, 0.8
-"""A pixel is near an edge if alpha changes by so much within a square of this side around it."""
-_SMALL_ERROR = 0.1
-_LEAST_EDGE = 500
-"""Added to the number of pixels near edges, so that a few of them don't count as a whole step."""
 
 
 def reconstruction_loss(outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> Tensor:
@@ -85,23 +79,6 @@ def alpha_loss(pha: Tensor, target: Tensor, l1_weight: float, mse_weight: float)
     """Compute the weighted sum of mean absolute and mean squared error of alpha."""
     error = pha - target
     return l1_weight * error.abs().mean() + mse_weight * error.square().mean()
-
-
-def damped_error(pha: Tensor, target: Tensor) -> Tensor:
-    """Compute the absolute error of each pixel's alpha.
-
-    Small errors count as they are, large ones by their logarithm: they are mostly parts that the
-    networks disagree about, which no better edge would repair.
-    """
-    return _SMALL_ERROR * ((pha - target).abs() / _SMALL_ERROR).log1p()
-
-
-def outline_loss(pha: Tensor, target: Tensor) -> Tensor:
-    """Compute the mean :func:`damped_error` of alpha, (B, T, 1, H, W), near the target's edges."""
-    frames = target.flatten(0, 1)
-    extremes = max_pool2d(torch.cat([frames, -frames], 1), _EDGE_WINDOW, 1, _EDGE_WINDOW // 2)
-    is_near = extremes.sum(1).view_as(target) > _EDGE_CONTRAST
-    return (damped_error(pha, target) * is_near).sum() / (is_near.sum() + _LEAST_EDGE)
 
 
 def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> Tensor:

@@ -1,10 +1,10 @@
 """Retraining: several blocks of RVM learn new weights together, for activations of few bits.
 
-The blocks with the largest maps have few channels, and take differences of neighboring pixels. At
-4 bits they cause more error than all others, and no rounding of their weights repairs it. They see
-little of a frame, so they can learn on small crops. ``retraining_first.py`` has crops and loss of
-the first blocks, ``retraining_last.py`` those of the last. ``retraining_deep.py`` is for the rest
-of the encoder.
+No rounding of the float weights makes up for 4-bit activations, least of all in the blocks with the
+largest maps, which have few channels and take differences of neighboring pixels.
+
+This is the training loop. The data and the loss of each part of the network are in
+``retraining_first.py``, ``retraining_deep.py`` and ``retraining_last.py``.
 """
 
 import copy
@@ -158,6 +158,8 @@ def _fill_idle_channels(
     expanding = expanding_blocks(student.get_submodule("backbone"))
     names = [name for name, module in student.named_modules() if module in expanding]
     retrained = [name for name in names if name.removesuffix(".block") in blocks]
+    if not retrained:
+        return
     for name, x in record_inputs(student, retrained, run).items():
         fill_idle_channels_(student.get_submodule(name), x)
 

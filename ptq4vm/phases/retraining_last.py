@@ -14,7 +14,6 @@ from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.graph import run_blocks
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.losses import damped_error
 from ptq4vm.phases.retraining import (
     CROPS_A_STEP,
     MEASURED_CROPS,
@@ -30,6 +29,8 @@ LAST_BLOCKS = ("decode1", "decode0", "project_mat")
 _FEATURE_WEIGHTS = {"hidden1": 0.5, "hidden0": 1.0}
 """These maps must keep their meaning: one holds the state, and the refiner reads the other."""
 _ALPHA_WEIGHT, _COLOR_WEIGHT = 10.0, 3.0
+_SMALL_ERROR = 0.1
+"""Larger errors of alpha count by their logarithm: no better edge would repair them."""
 _CROPS, _SIDE, _FRAMES = 2048, 32, 2
 """Crops of all processes together, their side in pixels, and their length."""
 
@@ -84,7 +85,8 @@ def _decode(rvm: MattingModel, crops: Mapping[str, Tensor]) -> dict[str, Tensor]
 
 def _matte_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> Tensor:
     target = targets["pha_unclamped"].clamp(0, 1)
-    alpha = damped_error(clamp_ste(values["pha_unclamped"], 0.0, 1.0), target)
+    error = (clamp_ste(values["pha_unclamped"], 0.0, 1.0) - target).abs()
+    alpha = _SMALL_ERROR * (error / _SMALL_ERROR).log1p()
     # The foreground is arbitrary where alpha is 0.
     color = (values["residual"] - targets["residual"]).abs() * (target > 0)
     return _ALPHA_WEIGHT * alpha.mean() + _COLOR_WEIGHT * color.mean()

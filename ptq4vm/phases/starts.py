@@ -14,7 +14,7 @@ from ptq4vm.graph.slim_checkpoint import load_slim
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.checkpoints import CONTRACT, WholeCheckpoints
+from ptq4vm.phases.checkpoints import CONTRACT, RETRAINED, WholeCheckpoints
 from ptq4vm.quantizers import QConfig
 
 Places = str | Path | Sequence[str | Path]
@@ -64,6 +64,13 @@ def is_solved(path: Path) -> bool:
         return bool((read_header(path)["made"] or {}).get("solved"))
     settings = WholeCheckpoints().load_checkpoint(path).get(CONTRACT, {})
     return settings.get("rounding") == "solved" and settings["learn_rounding"]
+
+
+def is_retrained(path: Path) -> bool:
+    """Return whether the whole encoder of what :func:`load_start` loads was retrained."""
+    if path.suffix != ".ckpt":
+        return bool((read_header(path)["made"] or {}).get("retrained"))
+    return bool(WholeCheckpoints().load_checkpoint(path).get(RETRAINED))
 
 
 def with_start(fit: Any, start: Path | None) -> Any:

@@ -48,7 +48,7 @@ def work_of_methods(settings: QuantizeSettings, data: VideoMattingDataModule) ->
             steps = settings.scaled(settings.block_steps)
             work = BLOCKWISE_WORK * (frames + steps * batch_size * data.seq_length)
             for part in wanted_parts(options):
-                work += part.factor * steps * retraining_work(data.size)
+                work += part.factor * steps * retraining_work(part.blocks[0], data.size)
         else:
             work = BLOCKWISE_WORK * frames
         work_by_method[name] = work

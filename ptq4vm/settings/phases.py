@@ -1,7 +1,7 @@
 """Settings of block reconstruction and global calibration."""
 
 import warnings
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -183,8 +183,6 @@ class GlobalLossSettings:
         coherence_weight: weight of the squared error of alpha's change between frames, against the
             teacher's.
         flow_weight: λ of optical flow assistance; 0 turns it off.
-        outline_weight: weight of alpha's error around the teacher's edges; by default none.
-            Without it, a few hard clips with large wrong areas outweigh the edges of all others.
 
     Raises:
         PTQ4VMError: a weight is negative, or neither ``truth_weight`` nor ``teacher_weight`` is
@@ -200,7 +198,6 @@ class GlobalLossSettings:
     feature_weight: float = 0.0
     coherence_weight: float = 0.0
     flow_weight: float = 0.05
-    outline_weight: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.truth_weight <= 0 and self.teacher_weight <= 0:
@@ -209,7 +206,7 @@ class GlobalLossSettings:
             )
         for term in fields(GlobalLossSettings):
             weight = getattr(self, term.name)
-            if weight is not None and weight < 0:
+            if weight < 0:
                 raise PTQ4VMError(f"Expected {term.name} of at least 0, got {weight}. Raise it.")
 
 
@@ -238,7 +235,8 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             Such clips show errors that block reconstruction has not seen.
         fixed_blocks: share of the blocks, from the first on, that learn nothing; by default none.
             At 4 bits, the least change there rounds plain areas to other codes, and the later
-            blocks lose what they were fitted to.
+            blocks lose what they were fitted to. ``auto`` is 0.3, or the whole encoder if block
+            reconstruction has retrained it.
     """
 
     affine: Literal["per_channel", "per_layer"] = "per_channel"
@@ -250,7 +248,7 @@ class GACSettings(GlobalLossSettings, FlowSettings):
     window: int | None = None
     average: float = 0.0
     vary: float | None = None
-    fixed_blocks: float | None = None
+    fixed_blocks: float | Literal["auto"] | None = None
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
@@ -263,9 +261,10 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             raise PTQ4VMError(f"Expected average within [0, 1), got {self.average}. Correct it.")
         if self.vary is not None and not 0 <= self.vary <= 1:
             raise PTQ4VMError(f"Expected vary within [0, 1], got {self.vary}. Correct it.")
-        if self.fixed_blocks is not None and not 0 <= self.fixed_blocks < 1:
+        is_share = isinstance(self.fixed_blocks, int | float) and 0 <= self.fixed_blocks < 1
+        if not is_share and self.fixed_blocks not in (None, "auto"):
             raise PTQ4VMError(
-                f"Expected fixed_blocks within [0, 1), got {self.fixed_blocks}. Correct it."
+                f"Expected fixed_blocks within [0, 1) or auto, got {self.fixed_blocks}. Correct it."
             )
 
 

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from skimage.data import astronaut, chelsea
 
 from ptq4vm.graph import load_model
-from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.phases.callbacks import WorkProgress
 from ptq4vm.quantizers import QConfig
 
@@ -99,6 +99,19 @@ def test_a_resumed_fit_ends_with_the_same_model(tmp_path, cache, qconfig, steps)
     for step in steps:  # the second part is retrained after step 14
         resumed = fit(tmp_path, cache, {}, tmp_path / f"step={step}.ckpt", qconfig=qconfig)
         torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict(), atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("factor", [0, 1])
+def test_global_calibration_keeps_the_deep_blocks_only_if_retrained(tmp_path, cache, factor):
+    saving = ModelCheckpoint(tmp_path, "biq", every_n_epochs=24)
+    trainer = {"enable_checkpointing": True, "callbacks": [saving]}
+    output, qconfig = tmp_path / "biq.safetensors", QConfig("W4A4", weight_grid="affine")
+    fit(tmp_path, cache, trainer, qconfig=qconfig, retrain_factor=factor, output=output)
+    for start in (output, tmp_path / "biq.ckpt"):
+        rvm = GACModule(start, fixed_blocks="auto").network
+        blocks = (*rvm.backbone.features[6:8], rvm.aspp, rvm.decoder.decode4)
+        learns = [any(each.requires_grad for each in block.parameters()) for block in blocks]
+        assert learns == [False, not factor, not factor, True]
 
 
 def test_two_processes_keep_one_model(tmp_path, cache):

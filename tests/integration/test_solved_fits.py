@@ -80,12 +80,11 @@ def test_global_calibration_varies_its_share_of_the_steps_on_a_gpu(folder):
 @pytest.mark.parametrize("weight_lr", [0.0, 0.1])
 def test_global_calibration_leaves_its_fixed_blocks_as_they_are(folder, weight_lr):
     start, end = folder / "one.safetensors", folder / f"fixed-{weight_lr}.safetensors"
-    phase = GACModule(start, output=end, fixed_blocks=0.5, outline_weight=1.0, weight_lr=weight_lr)
+    phase = GACModule(start, output=end, fixed_blocks=0.5, weight_lr=weight_lr)
     data = make_data(folder / "cache", num_sequences=1, height=16, width=32, steps_per_epoch=2)
     trainer = L.Trainer(**QUIET | {"max_epochs": 1, "default_root_dir": folder})
     trainer.fit(phase, datamodule=data)
     trainer.save_checkpoint(folder / "fixed.ckpt")
-    assert "gac/outline" in trainer.callback_metrics
     first, *_, last = quantized_layers(load_model(start)).values()
     for path in (end, folder / "fixed.ckpt"):
         kept, *_, learned = quantized_layers(load_model(path)).values()

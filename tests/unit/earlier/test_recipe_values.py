@@ -30,7 +30,7 @@ block_reconstruction: {rounding: codes, drop_prob: 0.5, scale_lr: 1.0e-3, affine
 gac_epochs: 5
 gac: {lr: 2.0e-3, feature_weight: 1.0, flow_weight: 0.05,
   vary: null, weight_lr: 1.0e-3, scale_bias: false, max_grad_norm: 1.0,
-  fixed_blocks: null, mse_weight: 5.0, outline_weight: null, average: 0.98}
+  fixed_blocks: null, average: 0.98}
 data: {num_sequences: 192, framing: center}
 """
 W4A4_OF_0_3 = """

@@ -6,7 +6,6 @@ from ptq4vm.phases.losses import (
     alpha_loss,
     cosine,
     feature_loss,
-    outline_loss,
     reconstruction_loss,
     temporal_loss,
 )
@@ -33,18 +32,6 @@ def test_clamped_alpha_learns_only_where_the_clamp_is_wrong():
     alpha_loss(clamp_ste(x, 0.0, 1.0), target, l1_weight=1.0, mse_weight=1.0).backward()
     assert x.grad[[0, 2, 3]].tolist() == [0.0, 0.0, 0.0]
     assert x.grad[1] < 0 < x.grad[4]
-
-
-def test_outline_loss_counts_three_pixels_on_each_side_and_large_errors_less():
-    target = torch.zeros(1, 2, 1, 50, 20)
-    target[..., 10:] = 1
-    pha = target.clone()
-    pha[..., 6] = pha[..., 13] = 0.5
-    assert outline_loss(pha, target) == 0
-    assert outline_loss(pha, torch.zeros_like(target)) == 0
-    pha[..., 7], pha[..., 12] = 0.01, 0.1
-    expected = 100 * 0.1 * (np.log(1.1) + np.log(10)) / (6 * 100 + 500)
-    assert float(outline_loss(pha, target)) == pytest.approx(expected, rel=1e-5)
 
 
 def test_feature_loss_is_a_share_of_the_variance_and_leaves_pictures_out():
