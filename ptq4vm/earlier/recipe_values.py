@@ -13,7 +13,7 @@ _METHODS_CHANGED_IN_0_4: list[tuple[str, tuple[Any, Any]]] = [
     ("block_reconstruction.affine_lr", (1e-3, 5e-3)),
     ("block_reconstruction.retrain_factor", (None, 40)),
     ("gac.fixed_blocks", (None, "auto")),
-    ("gac.vary", (None, 1.0)),
+    ("gac.vary", (None, "auto")),
     ("gac.lr", (2e-3, 1e-3)),
     ("gac.average", (0.98, 0.9)),
     ("gac.weight_lr", (1e-3, 0.0)),

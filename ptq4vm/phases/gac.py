@@ -158,6 +158,11 @@ class GACModule(PTQPhase):
             return _ENCODER_SHARE if self._is_retrained else _FIRST_BLOCKS_SHARE
         return self.settings.fixed_blocks or 0.0
 
+    def _varied_share(self) -> float:
+        if self.settings.vary == "auto":
+            return 0.0 if self._is_retrained else 1.0
+        return self.settings.vary or 0.0
+
     @classmethod
     def load_from_checkpoint(  # type: ignore[override]
         cls, checkpoint_path: Any, *args: Any, checkpoint: Path | None = None, **kwargs: Any
@@ -219,7 +224,7 @@ class GACModule(PTQPhase):
         step_seed = derive_seed(process_seed, self.global_step)
         window = draw_window(batch, self.settings.window, step_seed)
         random = Random(step_seed)
-        if self.settings.vary and random.random() < self.settings.vary:
+        if random.random() < self._varied_share():
             window = vary_clips(window, self._targets, random)
         relearned = self.network.relearned
         first_state = restart_state(self.network, relearned, window.first_state, window.src)

@@ -232,7 +232,8 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             result is the average. 0 keeps the last step. Codes that oscillate between two values
             come to rest at the more frequent one.
         vary: share of the steps whose clips get a random zoom, light and noise; by default none.
-            Such clips show errors that block reconstruction has not seen.
+            Such clips show errors that block reconstruction has not seen. ``auto`` is 1, or 0 if
+            it has retrained the encoder, which it does on such clips.
         fixed_blocks: share of the blocks, from the first on, that learn nothing; by default none.
             At 4 bits, the least change there rounds plain areas to other codes, and the later
             blocks lose what they were fitted to. ``auto`` is 0.3, or the whole encoder if block
@@ -247,7 +248,7 @@ class GACSettings(GlobalLossSettings, FlowSettings):
     max_grad_norm: float = 1.0
     window: int | None = None
     average: float = 0.0
-    vary: float | None = None
+    vary: float | Literal["auto"] | None = None
     fixed_blocks: float | Literal["auto"] | None = None
 
     def __post_init__(self) -> None:
@@ -259,10 +260,9 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             )
         if not 0 <= self.average < 1:
             raise PTQ4VMError(f"Expected average within [0, 1), got {self.average}. Correct it.")
-        if self.vary is not None and not 0 <= self.vary <= 1:
-            raise PTQ4VMError(f"Expected vary within [0, 1], got {self.vary}. Correct it.")
-        is_share = isinstance(self.fixed_blocks, int | float) and 0 <= self.fixed_blocks < 1
-        if not is_share and self.fixed_blocks not in (None, "auto"):
+        if self.vary != "auto" and not 0 <= (self.vary or 0) <= 1:
+            raise PTQ4VMError(f"Expected vary within [0, 1] or auto, got {self.vary}. Correct it.")
+        if self.fixed_blocks != "auto" and not 0 <= (self.fixed_blocks or 0) < 1:
             raise PTQ4VMError(
                 f"Expected fixed_blocks within [0, 1) or auto, got {self.fixed_blocks}. Correct it."
             )

@@ -10,7 +10,7 @@ from lightning.pytorch.callbacks import LambdaCallback
 from pretend_device import pretend_gpus
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import load_model, quantized_layers
+from ptq4vm.graph import load_model, load_quantized, quantized_layers, save_quantized
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.quantizers import QConfig
 
@@ -62,7 +62,13 @@ def test_global_calibration_starts_at_the_solved_codes(folder):
         torch.testing.assert_close(latent, latent.round(), atol=1e-4, rtol=0)
 
 
-def test_global_calibration_varies_its_share_of_the_steps_on_a_gpu(folder):
+@pytest.mark.parametrize(
+    ("vary", "retrained", "stored"),
+    [(0.75, True, range(1, 8)), ("auto", False, [0]), ("auto", True, [16])],
+)
+def test_global_calibration_varies_its_share_of_the_steps_on_a_gpu(folder, vary, retrained, stored):
+    start = folder / f"vary-{vary}-{retrained}.safetensors"
+    save_quantized(*load_quantized(folder / "one.safetensors"), start, {"retrained": retrained})
     is_stored = []
 
     class Watching(GACModule):
@@ -73,8 +79,8 @@ def test_global_calibration_varies_its_share_of_the_steps_on_a_gpu(folder):
     data = make_data(folder / "cache", num_sequences=1, height=16, width=32, steps_per_epoch=16)
     trainer = QUIET | {"accelerator": "gpu", "max_epochs": 1, "default_root_dir": folder}
     with pretend_gpus():
-        L.Trainer(**trainer).fit(Watching(folder / "one.safetensors", vary=0.75), datamodule=data)
-    assert 0 < sum(is_stored) < 8
+        L.Trainer(**trainer).fit(Watching(start, vary=vary), datamodule=data)
+    assert sum(is_stored) in stored
 
 
 @pytest.mark.parametrize("weight_lr", [0.0, 0.1])
