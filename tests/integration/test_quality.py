@@ -93,8 +93,8 @@ def run_briefly(recipe, cache, folder, **changes):
 @pytest.mark.usefixtures("official_weights", "_coarse_ranges")
 def test_four_bits_stay_within_their_usual_error(cache, tmp_path):
     biq, gac = run_briefly("w4a4", cache, tmp_path, block_steps=12, gac_epochs=4)
-    assert biq < 12.5  # usually 9 to 10
-    assert gac < min(10.5, 1.05 * biq)  # usually 8
+    assert biq < 6  # usually 4
+    assert gac < 1.05 * biq
 
 
 @pytest.mark.usefixtures("official_weights", "_coarse_ranges")
