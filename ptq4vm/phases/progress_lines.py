@@ -47,6 +47,7 @@ class ProgressLines(L.Callback):
         """Report a step that Lightning's bar doesn't count."""
         self._place = f"{_describe_epoch(phase.trainer, phase)}, retraining step {done}/{steps}"
         self._loss = loss
+        self._left = None  # it counts batches, so it would stand still for minutes
         if done == 1 and phase.trainer.progress_bar_callback is not None:
             phase.print(f"Retraining the blocks from {phase.block.name} on, for {steps} steps")
 

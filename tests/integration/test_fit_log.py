@@ -37,14 +37,18 @@ def fit(cache, folder, **options):
     trainer.fit(phase, make_data(cache, steps_per_epoch=2))
 
 
+def next_line(console):
+    for _ in range(console.lines.qsize() + 1):  # the last one may have been under way
+        console.lines.get(timeout=60)
+    return console.lines.get(timeout=60)
+
+
 def test_lines_have_block_loss_and_time_left(console, cache, tmp_path):
     lines = []
 
     class LongEpochEnd(L.Callback):
         def on_train_epoch_end(self, *_):
-            for _ in range(console.lines.qsize() + 1):  # the last one may have been under way
-                console.lines.get(timeout=60)
-            lines.append(console.lines.get(timeout=60))
+            lines.append(next_line(console))
 
     fit(cache, tmp_path, enable_progress_bar=True, callbacks=[LongEpochEnd()])
     assert [re.sub(r"loss \d[^,]*", "loss X", line) for line in lines] == [
@@ -53,6 +57,20 @@ def test_lines_have_block_loss_and_time_left(console, cache, tmp_path):
         "block 3/3, step 2/2, loss X",
     ]
     assert not [thread for thread in threading.enumerate() if "print_lines" in thread.name]
+
+
+def test_lines_of_retraining_have_its_steps_and_no_stale_time(console, cache, tmp_path):
+    lines = []
+
+    class Retraining(L.Callback):
+        def on_train_epoch_end(self, trainer, phase):
+            for callback in trainer.callbacks:
+                if isinstance(callback, progress_lines.ProgressLines):
+                    callback.on_retraining_step(phase, 7, 40, 0.5)
+            lines.append(next_line(console))
+
+    fit(cache, tmp_path, enable_progress_bar=True, callbacks=[Retraining()])
+    assert lines[0] == "block 1/3, retraining step 7/40, loss 0.5"
 
 
 @pytest.mark.parametrize(("has_bar", "is_terminal"), [(False, False), (True, True)])
