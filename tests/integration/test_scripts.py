@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import tiny
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from ptq4vm.deploy import export_onnx
 from ptq4vm.deploy.backends import to_float16, to_tensor
@@ -197,6 +198,17 @@ def test_rows_are_scored_on_other_people_once(script, tmp_path, monkeypatch):
     assert min(distances["noise"]) > rounding
 
 
+class ConvolutionTypes(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.dtypes = set()
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        if func is torch.ops.aten.convolution.default:
+            self.dtypes.add(args[0].dtype)
+        return func(*args, **(kwargs or {}))
+
+
 def test_rounding_each_result_is_what_float16_does(script):
     torch.manual_seed(0)
     network = tiny.TinyMatting().eval()
@@ -205,8 +217,10 @@ def test_rounding_each_result_is_what_float16_does(script):
     with torch.no_grad():
         float32 = network.unroll(src[None]).pha[0]
         float16 = to_float16(network).unroll(src[None].half()).pha[0]
-        rounded = script("gpu_float16").matte_in_float16(network, src)
-    assert 0 < (rounded - float16).abs().mean() < 0.3 * (float16 - float32).abs().mean()
+        with ConvolutionTypes() as seen:
+            rounded = script("gpu_float16").matte_in_float16(network, src)
+    assert seen.dtypes == {torch.float32}  # the mattes can't tell: on some CPUs they are equal
+    assert (rounded - float16).abs().mean() < 0.3 * (float16 - float32).abs().mean()
 
 
 @pytest.mark.usefixtures("_tiny_for_rvm")
