@@ -10,7 +10,8 @@ from jobs import QUIET, make_data
 from lightning.pytorch.callbacks import ModelCheckpoint
 from pretend_device import pretend_gpus
 from safetensors.torch import load_file, save_file
-from skimage.data import astronaut, chelsea
+from skimage.data import astronaut, chelsea, coffee, rocket
+from torchvision.transforms.functional import ten_crop, to_tensor
 
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
@@ -47,21 +48,27 @@ def fit_and_save(folder, cache):
 
 
 # The ranges of the deep blocks hold only near the size of the calibration frames.
-@pytest.mark.parametrize(("qconfig", "factor", "every"), [(QCONFIG, 100, 1), (DEEP_PART, 400, 5)])
+@pytest.mark.parametrize(
+    ("qconfig", "factor", "every", "name"),
+    [(QCONFIG, 100, 1, "hidden2"), (DEEP_PART, 400, 4, "backbone.features.12")],
+)
 def test_retrained_blocks_are_closer_to_float_than_solved_ones(
-    tmp_path, cache, qconfig, factor, every
+    tmp_path, cache, qconfig, factor, every, name
 ):
-    src = torch.from_numpy(chelsea()[::every, ::every]).permute(2, 0, 1) / 255
+    # On a single frame, the error at 4 bits is mostly chance.
+    photos = [to_tensor(load()[::every, ::every]) for load in (astronaut, chelsea, coffee, rocket)]
+    size = 256 // every, 384 // every
+    src = torch.stack([crop for photo in photos for crop in ten_crop(photo, size)])
 
     @torch.no_grad()
-    def decoded(network):
-        values, _ = network.forward_values(src[None], network.initial_state(src[None]))
-        return values["hidden2"]
+    def features(network):
+        values, _ = network.forward_values(src, network.initial_state(src))
+        return values[name]
 
-    target = decoded(load_model("rvm_mobilenetv3"))
+    target = features(load_model("rvm_mobilenetv3"))
     networks = (fit(tmp_path, cache, {}, qconfig=qconfig, retrain_factor=n) for n in (0, factor))
-    solved, retrained = map(decoded, networks)
-    assert (retrained - target).square().mean() < 0.9 * (solved - target).square().mean()
+    solved, retrained = ((features(network) - target).square().mean() for network in networks)
+    assert retrained < 0.9 * solved
 
 
 def test_retrained_last_blocks_give_a_closer_matte_than_solved_ones(tmp_path, cache):
