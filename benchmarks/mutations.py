@@ -24,8 +24,8 @@ import pytest
 
 PROJECT = Path(__file__).parents[1]
 METHOD = (
-    "block_reconstruction", "gac", "global_calibration", "input_scales", "losses", "muon",
-    "optimizers", "reconstruction", "slim", "slim_channels", "slimming",
+    "block_reconstruction", "gac", "global_calibration", "solver/input_scales", "losses",
+    "optimizers", "reconstruction", "slim/module", "slim/channels", "slim/slimming", "edge_crops",
 )  # fmt: skip
 """Modules of `phases`; the others keep records and score."""
 TESTS = (
@@ -86,7 +86,7 @@ def main() -> None:
             path = folder / fault.file
             source = path.read_text()
             path.write_text(fault.apply(source))
-            failure = first_failure(Path(folder), fault.file.parent.name)
+            failure = first_failure(Path(folder), fault.file.parts[1])
             path.write_text(source)
             noticed += bool(failure)
             change = f"{ast.unparse(fault.node)[:70]} -> {fault.code[:70]}"

@@ -39,7 +39,7 @@ from ptq4vm.deploy import (
 from ptq4vm.deploy.layout import OutputNames
 from ptq4vm.graph import load_model, quantize_network, quantized_layers
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.input_scales import choose_input_scales, set_input_scales
+from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 from ptq4vm.reporting import WorkBar, speed_cells, write_speeds
 from ptq4vm.reporting.tables import markdown_cells

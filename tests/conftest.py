@@ -20,7 +20,7 @@ from jobs import skip_report
 from ptq4vm.data import builtin
 from ptq4vm.files import cache_folder
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry
-from ptq4vm.phases.seeds import seeded_inside
+from ptq4vm.phases.fitting.seeds import seeded_inside
 
 torch.set_num_threads(1)
 # The people of the built-in portraits are cut out in a quarter of the time, not quite as well.

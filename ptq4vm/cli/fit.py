@@ -31,8 +31,8 @@ from ptq4vm.phases.callbacks import (
     PromptStop,
     continue_wandb_run,
 )
-from ptq4vm.phases.seeds import seeded_inside
-from ptq4vm.phases.trainer_checks import is_trial, require_new_output, usable_options
+from ptq4vm.phases.fitting.seeds import seeded_inside
+from ptq4vm.phases.fitting.trainer_checks import is_trial, require_new_output, usable_options
 from ptq4vm.pipeline.fit_folder import (
     claim_folder,
     find_resumed,

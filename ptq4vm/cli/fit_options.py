@@ -9,8 +9,8 @@ from jsonargparse import Namespace
 
 from ptq4vm.earlier.recipe_values import SLIM_FIT_CHANGED_IN_0_3
 from ptq4vm.errors import PTQ4VMError, flat_settings
-from ptq4vm.phases.checkpoints import CONTRACT, WholeCheckpoints, has_earlier_framing
-from ptq4vm.phases.starts import find_start
+from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints, has_earlier_framing
+from ptq4vm.phases.fitting.starts import find_start
 
 
 def join_seeds(settings: Namespace, given: Namespace) -> None:

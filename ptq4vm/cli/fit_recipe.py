@@ -9,8 +9,8 @@ from jsonargparse import Namespace
 from ptq4vm.earlier.recipe_values import earlier_arguments
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
-from ptq4vm.phases.checkpoints import CONTRACT, WholeCheckpoints
-from ptq4vm.phases.starts import bits_of_start, latest_checkpoint
+from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
+from ptq4vm.phases.fitting.starts import bits_of_start, latest_checkpoint
 from ptq4vm.pipeline.fit_recipe import Phase, phase_defaults, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.recipes import find_configuration, read_recipe

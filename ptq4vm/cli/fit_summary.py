@@ -9,7 +9,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from ptq4vm.cli.common import console
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.phases.callbacks import LoggedConfig
-from ptq4vm.phases.trainer_checks import is_trial
+from ptq4vm.phases.fitting.trainer_checks import is_trial
 from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.terminal import format_command
 

@@ -17,7 +17,7 @@ from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
 from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
-from ptq4vm.phases.trainer_checks import usable_options
+from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
 from ptq4vm.pipeline.folder import as_begun, describe_run, find_interrupted
 from ptq4vm.pipeline.recipe import add_data_settings, add_trainer_settings

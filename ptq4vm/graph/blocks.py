@@ -77,6 +77,11 @@ def partition(network: MattingModel) -> tuple[Block, ...]:
     return blocks
 
 
+def named_blocks(network: MattingModel, names: Collection[str]) -> list[Block]:
+    """Return the network's blocks of these names, in its order."""
+    return [block for block in network.blocks() if block.name in names]
+
+
 def owns(block: Block, layer: str) -> bool:
     """Return whether the layer with this dotted name belongs to the block."""
     return any(layer == prefix or layer.startswith(f"{prefix}.") for prefix in block.modules)

@@ -21,9 +21,9 @@ from ptq4vm.phases.block_reconstruction import (
     BlockReconstructionModule,
     BlockReconstructionSettings,
 )
+from ptq4vm.phases.fitting.scoring import MattingModule
 from ptq4vm.phases.gac import GACModule, GACSettings
-from ptq4vm.phases.scoring import MattingModule
-from ptq4vm.phases.slim import SlimModule
+from ptq4vm.phases.slim.module import SlimModule
 from ptq4vm.settings.slim import SlimSettings
 
 __all__ = [

@@ -24,7 +24,7 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.checkpoints import (
+from ptq4vm.phases.fitting.checkpoints import (
     CONTRACT,
     FORMAT_VERSION,
     RETRAINED,
@@ -34,12 +34,12 @@ from ptq4vm.phases.checkpoints import (
     require_contract,
     require_shapes,
 )
-from ptq4vm.phases.contract import plain, trainer_contract
-from ptq4vm.phases.finishing import FinishingModule
-from ptq4vm.phases.progress_lines import ProgressLines
-from ptq4vm.phases.stops import LastValidation, RefuseUnfinished
-from ptq4vm.phases.taught import TaughtModule
-from ptq4vm.phases.trainer_checks import check_callbacks, check_trainer, max_epochs
+from ptq4vm.phases.fitting.contract import plain, trainer_contract
+from ptq4vm.phases.fitting.finishing import FinishingModule
+from ptq4vm.phases.fitting.progress_lines import ProgressLines
+from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished
+from ptq4vm.phases.fitting.taught import TaughtModule
+from ptq4vm.phases.fitting.trainer_checks import check_callbacks, check_trainer, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
 from ptq4vm.settings.phases import FlowSettings

@@ -26,7 +26,8 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.checkpoints import reached
+from ptq4vm.phases.fitting.checkpoints import reached
+from ptq4vm.phases.fitting.starts import latest_slim, load_slim_of
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
 from ptq4vm.phases.reconstruction import (
     BlockReconstruction,
@@ -36,9 +37,8 @@ from ptq4vm.phases.reconstruction import (
     harden,
     prepare_layers,
 )
-from ptq4vm.phases.retrained_parts import RetrainedPart, choose_parts
-from ptq4vm.phases.retraining_deep import DEEP_BLOCKS
-from ptq4vm.phases.starts import latest_slim, load_slim_of
+from ptq4vm.phases.retraining.deep import DEEP_BLOCKS
+from ptq4vm.phases.retraining.parts import RetrainedPart, choose_parts
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import BlockReconstructionSettings

@@ -24,7 +24,7 @@ from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.retraining_deep import DEEP_BLOCKS
+from ptq4vm.phases.retraining.deep import DEEP_BLOCKS
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.video import open_writer
 

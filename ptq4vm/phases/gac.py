@@ -25,6 +25,14 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.fitting.plain_clips import with_targets
+from ptq4vm.phases.fitting.starts import (
+    is_retrained,
+    is_solved,
+    latest_checkpoint,
+    load_start,
+    with_start,
+)
 from ptq4vm.phases.global_calibration import (
     TERMS,
     begin_global_calibration,
@@ -38,8 +46,6 @@ from ptq4vm.phases.optimizers import (
     range_quantizers,
     scale_groups,
 )
-from ptq4vm.phases.plain_clips import with_targets
-from ptq4vm.phases.starts import is_retrained, is_solved, latest_checkpoint, load_start, with_start
 from ptq4vm.phases.varied_clips import vary_clips
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth

@@ -21,10 +21,10 @@ from torch import Tensor
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.graph import block_layers, quantized_layers
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.phases.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
-from ptq4vm.phases.solver import BlockSolver
+from ptq4vm.phases.solver.blocks import BlockSolver
+from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.quantizers import (
     NearestRounding,
     Observer,

@@ -13,8 +13,8 @@ from ptq4vm.metrics import Protocol, Scoring, choose_protocol
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
-from ptq4vm.phases.scoring import NoisyFrames
-from ptq4vm.phases.trainer_checks import usable_options
+from ptq4vm.phases.fitting.scoring import NoisyFrames
+from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.quiet import quiet_lightning
 from ptq4vm.reporting.results import Scores, fidelity_of, write_scores
 from ptq4vm.reporting.row_files import write_sorted_json

@@ -5,7 +5,7 @@ from dataclasses import asdict
 from typing import Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.contract import plain
+from ptq4vm.phases.fitting.contract import plain
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.qconfig import QConfig, parse_bits
 from ptq4vm.settings.quantize import Method, QuantizeSettings, with_changes

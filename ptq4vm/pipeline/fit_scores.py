@@ -13,8 +13,8 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import GACModule, MattingModule, PTQPhase
-from ptq4vm.phases.scoring import FloatMattes, NoisyFrames
-from ptq4vm.phases.starts import load_start
+from ptq4vm.phases.fitting.scoring import FloatMattes, NoisyFrames
+from ptq4vm.phases.fitting.starts import load_start
 from ptq4vm.reporting.camera_noise import Curves, fog_without_people, noise_ratio
 from ptq4vm.reporting.results import Scores, fidelity_of, truth_metrics
 from ptq4vm.reporting.tables import format_number, ratio

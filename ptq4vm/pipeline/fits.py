@@ -16,8 +16,8 @@ from ptq4vm.graph import bits_label, network_cost, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
-from ptq4vm.phases.finishing import ReportingCallback
-from ptq4vm.phases.trainer_checks import is_trial
+from ptq4vm.phases.fitting.finishing import ReportingCallback
+from ptq4vm.phases.fitting.trainer_checks import is_trial
 from ptq4vm.pipeline.fit_folder import claim_folder
 from ptq4vm.pipeline.fit_scores import FitScores, score_fit
 from ptq4vm.pipeline.folder import FORMAT_VERSION, as_json

@@ -17,7 +17,7 @@ from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.models import weights_checksum
-from ptq4vm.phases.contract import describe_callbacks
+from ptq4vm.phases.fitting.contract import describe_callbacks
 from ptq4vm.pipeline.progress import RunProgress
 from ptq4vm.pipeline.trainers import list_callbacks
 from ptq4vm.quantizers import QConfig

@@ -11,7 +11,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.graph import TracedLayer
 from ptq4vm.phases import GACSettings
 from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work, retraining_work
-from ptq4vm.phases.retrained_parts import wanted_parts
+from ptq4vm.phases.retraining.parts import wanted_parts
 from ptq4vm.progress import SteadyProgress
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings

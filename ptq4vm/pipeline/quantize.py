@@ -25,7 +25,7 @@ from ptq4vm.phases import (
     GACModule,
     SlimModule,
 )
-from ptq4vm.phases.slimming import require_slimmable
+from ptq4vm.phases.slim.slimming import require_slimmable
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
 from ptq4vm.pipeline.folder import as_begun, choose_folder, claim, describe_run

@@ -18,7 +18,7 @@ from ptq4vm import distributed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.registry import has_copied_models
 from ptq4vm.phases.callbacks import ResultLog
-from ptq4vm.phases.trainer_checks import usable_options
+from ptq4vm.phases.fitting.trainer_checks import usable_options
 
 
 class Trainers:

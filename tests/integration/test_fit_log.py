@@ -11,7 +11,8 @@ import pytest
 import tiny
 from jobs import QUIET, SMALL, execute, flags, make_data
 
-from ptq4vm.phases import BlockReconstructionModule, progress_lines
+from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases.fitting import progress_lines
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

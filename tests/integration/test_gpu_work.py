@@ -20,7 +20,7 @@ from ptq4vm.deploy.backends import PyTorchBackend, to_float16
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.registry import callers_models
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.input_scales import choose_input_scales
+from ptq4vm.phases.solver.input_scales import choose_input_scales
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantSpec
 from ptq4vm.settings.frames import auto_downsample_ratio
 

@@ -17,7 +17,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.checkpoints import CONTRACT
+from ptq4vm.phases.fitting.checkpoints import CONTRACT
 from ptq4vm.phases.reconstruction import BlockReconstruction
 from ptq4vm.quantizers import QConfig
 

@@ -10,8 +10,8 @@ import yaml
 from jobs import QUIET, SMALL, execute, make_data
 
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.checkpoints import CONTRACT
-from ptq4vm.phases.seeds import seeded_inside
+from ptq4vm.phases.fitting.checkpoints import CONTRACT
+from ptq4vm.phases.fitting.seeds import seeded_inside
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

@@ -59,7 +59,7 @@ def test_global_calibration_continues_with_the_same_float_model(start, bits, dat
 
 
 def test_the_slim_decoder_is_scored_against_rvm(data, capsys, monkeypatch):
-    monkeypatch.setattr("ptq4vm.phases.slim._MEASURED_CROPS", 2)
+    monkeypatch.setattr("ptq4vm.phases.slim.module._MEASURED_CROPS", 2)
     line = "fit --config fit/slim.yaml --data.steps_per_epoch 2 --trainer.max_epochs 1"
     assert execute(line, *data) == 0
     assert load_model(Path("runs/slim", VERSION, "slim.safetensors")).widths == (80, 40, 16, 8)

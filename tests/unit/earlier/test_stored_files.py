@@ -19,7 +19,8 @@ from ptq4vm.earlier.stored import latest
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import checkpoint
 from ptq4vm.matting import description
-from ptq4vm.phases import BlockReconstructionModule, GACModule, checkpoints
+from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.phases.fitting import checkpoints
 from ptq4vm.pipeline import Method, QuantizeSettings, folder, quantize, report_run
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import compare_runs, list_runs, read_run, results

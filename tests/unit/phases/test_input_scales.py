@@ -5,8 +5,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from ptq4vm.phases import input_scales
-from ptq4vm.phases.input_scales import choose_input_scales, set_input_scales
+from ptq4vm.phases.solver import input_scales
+from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.quantizers import (
     AdaRound,
     LearnedCodes,

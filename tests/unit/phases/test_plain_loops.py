@@ -17,7 +17,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.graph import fold_batch_norm_, quantized_layers, run_blocks, save_quantized
-from ptq4vm.phases import GACModule, GACSettings, SlimModule, slimming
+from ptq4vm.phases import GACModule, GACSettings, SlimModule
+from ptq4vm.phases.slim import slimming
 from ptq4vm.quantizers import QConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -221,7 +222,7 @@ def test_a_fit_of_the_slim_decoder_equals_a_plain_loop(cache, tmp_path, monkeypa
         return decode(network, names, crops, settle)
 
     monkeypatch.setattr(slimming, "decode", watched)
-    monkeypatch.setattr("ptq4vm.phases.slim._MEASURED_CROPS", 4)
+    monkeypatch.setattr("ptq4vm.phases.slim.module._MEASURED_CROPS", 4)
     data = make_data(cache, seq_length=3, batch_size=2, steps_per_epoch=STEPS // 2)
     batches = []
     watcher = LambdaCallback(on_train_batch_start=lambda _, __, batch, ___: batches.append(batch))

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from ptq4vm.phases.slim_channels import _costs, _with_bias, input_moments
+from ptq4vm.phases.slim.channels import _costs, _with_bias, input_moments
 
 
 @pytest.mark.parametrize("brightness", [1e-3, 1.0])

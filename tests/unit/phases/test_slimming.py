@@ -14,9 +14,11 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model
 from ptq4vm.graph.slim_checkpoint import SLIM_HEADER, describe_slim, save_slim
 from ptq4vm.models import create_model
-from ptq4vm.phases import SlimModule, SlimSettings, slimming
-from ptq4vm.phases.muon import Muon
-from ptq4vm.phases.slim_channels import choose_channels, input_moments
+from ptq4vm.phases import SlimModule, SlimSettings
+from ptq4vm.phases.edge_crops import draw_crop
+from ptq4vm.phases.optimizers import Muon
+from ptq4vm.phases.slim import slimming
+from ptq4vm.phases.slim.channels import choose_channels, input_moments
 from ptq4vm.pipeline import QuantizeSettings
 
 
@@ -119,7 +121,7 @@ def test_crops_of_all_strides_show_the_same_place(size):
     pha = torch.zeros(1, *size)
     pha[0, 15, 100] = 0.5
     generator = Generator().manual_seed(0)
-    crops = [slimming.draw_crop(features, pha, 32, generator) for _ in range(20)]
+    crops = [draw_crop(features, pha, 32, generator) for _ in range(20)]
     for crop in crops:
         assert crop[1].shape[-2:] == (min(32, size[0] // 16 * 16), 32)
         for stride in (2, 4, 8):
@@ -130,7 +132,7 @@ def test_crops_of_all_strides_show_the_same_place(size):
 
 def test_a_frame_below_the_smallest_crop_is_taken_whole():
     features = {"src": torch.rand(1, 3, 9, 13), "f1": torch.rand(1, 16, 5, 7)}
-    crop = slimming.draw_crop(features, torch.zeros(1, 9, 13), 32, Generator())
+    crop = draw_crop(features, torch.zeros(1, 9, 13), 32, Generator())
     torch.testing.assert_close(crop, features)
 
 

@@ -12,7 +12,7 @@ from lightning.pytorch.callbacks import (
     WeightAveraging,
 )
 
-from ptq4vm.phases.trainer_checks import max_epochs
+from ptq4vm.phases.fitting.trainer_checks import max_epochs
 
 TRAINER_OPTIONS = (
     "max_steps",

@@ -14,7 +14,7 @@ from ptq4vm.graph.slim_checkpoint import load_slim
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.checkpoints import CONTRACT, RETRAINED, WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import CONTRACT, RETRAINED, WholeCheckpoints
 from ptq4vm.quantizers import QConfig
 
 Places = str | Path | Sequence[str | Path]

@@ -13,15 +13,16 @@ from torch import Generator, Tensor
 from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.graph import run_blocks
+from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.retraining import (
+from ptq4vm.phases.edge_crops import draw_crop
+from ptq4vm.phases.retraining.stage import (
     CROPS_A_STEP,
     MEASURED_CROPS,
     FeatureDistance,
     frozen_copy,
     retrain_blocks,
 )
-from ptq4vm.phases.slimming import draw_crop, named_blocks
 from ptq4vm.quantizers import clamp_ste
 
 LAST_BLOCKS = ("decode1", "decode0", "project_mat")

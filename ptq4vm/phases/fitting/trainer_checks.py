@@ -23,7 +23,7 @@ from lightning.pytorch.strategies import DDPStrategy
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.devices import usable_accelerator, usable_devices
-from ptq4vm.phases.checkpoints import WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase

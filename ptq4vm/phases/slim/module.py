@@ -13,6 +13,7 @@ from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, fold_batch_norm_
+from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.graph.float_model import describe_float_model
 from ptq4vm.graph.slim_checkpoint import save_slim
 from ptq4vm.metrics import Scoring
@@ -20,11 +21,12 @@ from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
-from ptq4vm.phases import slimming
 from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.edge_crops import draw_crop
 from ptq4vm.phases.losses import cosine, sum_terms
-from ptq4vm.phases.muon import Muon
-from ptq4vm.phases.slim_channels import choose_channels, input_moments
+from ptq4vm.phases.optimizers import Muon
+from ptq4vm.phases.slim import slimming
+from ptq4vm.phases.slim.channels import choose_channels, input_moments
 from ptq4vm.settings.slim import SlimSettings
 
 _MEASURED_CROPS = 96
@@ -122,7 +124,7 @@ class SlimModule(PTQPhase):
         self._fit.callback(self._store.close)
         walk = BlockWalk(self._store, None, self.teacher, {}, batch_size=1)
         walk.read_clips(clips[index] for index in share)
-        walk.run_up_to(slimming.named_blocks(self.teacher, self._learned)[0])
+        walk.run_up_to(named_blocks(self.teacher, self._learned)[0])
         self._alphas = [clips[index].teacher_pha[-1].half() for index in share]
         if not self._has_channels:
             self._choose_channels()
@@ -141,7 +143,7 @@ class SlimModule(PTQPhase):
 
     def _draw_crops(self, places: list[int], generator: Generator) -> dict[str, Tensor]:
         """Return a crop of the features of each of these sequences, (B, T, C, h, w)."""
-        blocks = slimming.named_blocks(self.teacher, self._learned)
+        blocks = named_blocks(self.teacher, self._learned)
         names = {name for block in blocks for name in block.inputs}
         names -= {name for block in blocks for name in block.outputs}
         crops = []
@@ -149,7 +151,7 @@ class SlimModule(PTQPhase):
             sequence = slice(place, place + 1)
             features = {name: self._store.read(f"float/{name}", sequence) for name in names}
             pha = self._alphas[place]
-            crops.append(slimming.draw_crop(features, pha, self.settings.crop, generator))
+            crops.append(draw_crop(features, pha, self.settings.crop, generator))
         return {name: torch.cat([crop[name] for crop in crops]) for name in names}
 
     def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:

@@ -14,10 +14,10 @@ from torch import Tensor
 
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.graph import run_block, run_blocks
+from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.retraining import FeatureDistance, Rates, frozen_copy, retrain_blocks
-from ptq4vm.phases.retraining_first import FIRST_BLOCKS, gather_frames
-from ptq4vm.phases.slimming import named_blocks
+from ptq4vm.phases.retraining.first import FIRST_BLOCKS, gather_frames
+from ptq4vm.phases.retraining.stage import FeatureDistance, Rates, frozen_copy, retrain_blocks
 from ptq4vm.phases.varied_clips import vary_frames
 
 DEEP_BLOCKS = (*(f"backbone.features.{index}" for index in range(7, 17)), "aspp")

@@ -2,7 +2,7 @@
 
 1. Ridge regression from the layer's quantized input to the float layer's output corrects the float
    weights. This repairs errors of earlier layers too (as in Qronos, arXiv 2505.11695).
-2. The weights are rounded with feedback, see :mod:`ptq4vm.phases.least_squares`.
+2. The weights are rounded with feedback, see :mod:`ptq4vm.phases.solver.least_squares`.
 3. The bias takes the mean error.
 """
 
@@ -18,8 +18,8 @@ from torch.utils._pytree import tree_map_only
 
 from ptq4vm.calibration.walk import BlockWalk, Side
 from ptq4vm.models.base import Block
-from ptq4vm.phases.layer_samples import draw_places, sample_inputs, sample_outputs
-from ptq4vm.phases.least_squares import (
+from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
+from ptq4vm.phases.solver.least_squares import (
     Moments,
     add_moments,
     damped,

@@ -7,29 +7,23 @@ crops of them, mostly around the edges of people, and the slim one learns the or
 :class:`~ptq4vm.phases.SlimModule` runs the method as a Lightning fit.
 """
 
-import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
-from torch import Generator, Tensor, nn
+from torch import Tensor, nn
 
 from ptq4vm.data.files import ping_pong
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, run_blocks
-from ptq4vm.graph.blocks import owns
+from ptq4vm.graph.blocks import named_blocks, owns
 from ptq4vm.models import create_model
-from ptq4vm.models.base import Block, MattingModel
+from ptq4vm.models.base import MattingModel
 from ptq4vm.models.idle_channels import active_channels, expanding_blocks
 from ptq4vm.models.rvm import RobustVideoMatting, checked_widths
 from ptq4vm.phases.losses import alpha_loss
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.slim import SlimSettings
-
-_STRIDE = 16
-"""Pixels of the frame for each pixel of the coarsest features; crops are aligned to them."""
-_EDGE_SHARE = 0.85
-"""Share of the crops that are centered on an edge. The others keep the background clean."""
 
 
 def require_slimmable(network: MattingModel, settings: SlimSettings) -> RobustVideoMatting:
@@ -69,11 +63,6 @@ def make_slim(original: RobustVideoMatting, settings: SlimSettings) -> RobustVid
     return slim  # type: ignore[no-any-return]
 
 
-def named_blocks(network: MattingModel, names: Collection[str]) -> list[Block]:
-    """Return the network's blocks of these names, in its order."""
-    return [block for block in network.blocks() if block.name in names]
-
-
 def learned_convolutions(network: MattingModel, names: Collection[str]) -> dict[str, nn.Conv2d]:
     """Return the convolutions of the blocks of these names, and the refiner's, by name."""
     blocks = named_blocks(network, names)
@@ -83,37 +72,6 @@ def learned_convolutions(network: MattingModel, names: Collection[str]) -> dict[
         if learns and isinstance(module, nn.Conv2d):
             convolutions[name] = module
     return convolutions
-
-
-def draw_crop(
-    features: Mapping[str, Tensor], pha: Tensor, size: int, generator: Generator
-) -> dict[str, Tensor]:
-    """Cut the same square out of all features of a sequence.
-
-    Args:
-        features: maps of any stride, (1, T, C, h, w) each; the frames are among them.
-        pha: the float network's alpha of one of the frames, (1, H, W) on the CPU.
-        size: side of the square in pixels of the frames, unless they are smaller.
-        generator: source of the random draws.
-    """
-    height, width = max(feature.shape[-2:] for feature in features.values())
-    is_edge = (pha[0] > 0.03) & (pha[0] < 0.97)
-    if not is_edge.any() or torch.rand((), generator=generator) > _EDGE_SHARE:
-        is_edge = torch.ones_like(is_edge)
-    places = is_edge.nonzero()
-    place = places[torch.randint(len(places), (), generator=generator)]
-    y, x = (place * width // pha.shape[-1]).tolist()  # the body may work at a smaller size
-
-    def span(center: int, length: int, stride: int) -> slice:
-        side = min(size, length // _STRIDE * _STRIDE or length)
-        start = min(max(0, center - (side - _STRIDE) // 2), length - side) // _STRIDE * _STRIDE
-        return slice(start // stride, math.ceil((start + side) / stride))
-
-    crops = {}
-    for name, feature in features.items():
-        stride = 2 ** round(math.log2(width / feature.shape[-1]))
-        crops[name] = feature[..., span(y, height, stride), span(x, width, stride)]
-    return crops
 
 
 def decode(

@@ -18,15 +18,15 @@ from torch import Generator, Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 
 from ptq4vm.graph import block_layers, fold_batch_norm_, quantized_layers
+from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.idle_channels import expanding_blocks, fill_idle_channels_
 from ptq4vm.models.rvm_layers import MobileNetFeatures
-from ptq4vm.phases.layer_samples import draw_places, sample_inputs
-from ptq4vm.phases.least_squares import measure_moments
-from ptq4vm.phases.muon import Muon
-from ptq4vm.phases.retrained_layer import RetrainedConv2d
-from ptq4vm.phases.slimming import named_blocks
-from ptq4vm.phases.solver import solve_layer_
+from ptq4vm.phases.optimizers import Muon
+from ptq4vm.phases.retraining.layer import RetrainedConv2d
+from ptq4vm.phases.solver.blocks import solve_layer_
+from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs
+from ptq4vm.phases.solver.least_squares import measure_moments
 from ptq4vm.quantizers import QuantizedLayer
 
 CROPS_A_STEP, MEASURED_CROPS = 4, 128

@@ -8,10 +8,10 @@ from torch import Tensor
 
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.retraining import can_retrain
-from ptq4vm.phases.retraining_deep import DEEP_BLOCKS, retrain_deep_blocks
-from ptq4vm.phases.retraining_first import FIRST_BLOCKS, retrain_first_blocks
-from ptq4vm.phases.retraining_last import LAST_BLOCKS, retrain_last_blocks
+from ptq4vm.phases.retraining.deep import DEEP_BLOCKS, retrain_deep_blocks
+from ptq4vm.phases.retraining.first import FIRST_BLOCKS, retrain_first_blocks
+from ptq4vm.phases.retraining.last import LAST_BLOCKS, retrain_last_blocks
+from ptq4vm.phases.retraining.stage import can_retrain
 from ptq4vm.settings.phases import BlockReconstructionSettings
 
 

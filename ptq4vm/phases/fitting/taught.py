@@ -7,8 +7,8 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import fold_batch_norm_, require_calibrated
 from ptq4vm.metrics import Scoring, matting_metrics
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.plain_clips import scored_clips
-from ptq4vm.phases.scoring import MattingModule
+from ptq4vm.phases.fitting.plain_clips import scored_clips
+from ptq4vm.phases.fitting.scoring import MattingModule
 from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
 
 

@@ -10,7 +10,7 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import RichProgressBar
 from torch import Tensor
 
-from ptq4vm.phases.trainer_checks import max_epochs
+from ptq4vm.phases.fitting.trainer_checks import max_epochs
 from ptq4vm.progress import LINE_SECONDS
 from ptq4vm.terminal import plain_console
 

@@ -11,14 +11,14 @@ from torch.nn import functional
 
 from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
-from ptq4vm.phases.retraining import (
+from ptq4vm.phases.retraining.crops import Crops, CropSampler
+from ptq4vm.phases.retraining.stage import (
     CROPS_A_STEP,
     MEASURED_CROPS,
     FeatureDistance,
     frozen_copy,
     retrain_blocks,
 )
-from ptq4vm.phases.retraining_crops import Crops, CropSampler
 
 FIRST_BLOCKS = tuple(f"backbone.features.{index}" for index in range(7))
 """Names of the blocks and of their modules: all up to an eighth of the frame's size."""

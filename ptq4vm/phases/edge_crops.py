@@ -1,0 +1,43 @@
+"""Crops of a sequence's feature maps, most of them on the edge of its matte."""
+
+import math
+from collections.abc import Mapping
+
+import torch
+from torch import Generator, Tensor
+
+_STRIDE = 16
+"""Pixels of the frame for each pixel of the coarsest features; crops are aligned to them."""
+_EDGE_SHARE = 0.85
+"""Share of the crops that are centered on an edge. The others keep the background clean."""
+
+
+def draw_crop(
+    features: Mapping[str, Tensor], pha: Tensor, size: int, generator: Generator
+) -> dict[str, Tensor]:
+    """Cut the same square out of all features of a sequence.
+
+    Args:
+        features: maps of any stride, (1, T, C, h, w) each; the frames are among them.
+        pha: the float network's alpha of one of the frames, (1, H, W) on the CPU.
+        size: side of the square in pixels of the frames, unless they are smaller.
+        generator: source of the random draws.
+    """
+    height, width = max(feature.shape[-2:] for feature in features.values())
+    is_edge = (pha[0] > 0.03) & (pha[0] < 0.97)
+    if not is_edge.any() or torch.rand((), generator=generator) > _EDGE_SHARE:
+        is_edge = torch.ones_like(is_edge)
+    places = is_edge.nonzero()
+    place = places[torch.randint(len(places), (), generator=generator)]
+    y, x = (place * width // pha.shape[-1]).tolist()  # the body may work at a smaller size
+
+    def span(center: int, length: int, stride: int) -> slice:
+        side = min(size, length // _STRIDE * _STRIDE or length)
+        start = min(max(0, center - (side - _STRIDE) // 2), length - side) // _STRIDE * _STRIDE
+        return slice(start // stride, math.ceil((start + side) / stride))
+
+    crops = {}
+    for name, feature in features.items():
+        stride = 2 ** round(math.log2(width / feature.shape[-1]))
+        crops[name] = feature[..., span(y, height, stride), span(x, width, stride)]
+    return crops

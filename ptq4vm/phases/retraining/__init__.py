@@ -1,0 +1,1 @@
+"""Retraining: several blocks learn new weights together, for activations of few bits."""
