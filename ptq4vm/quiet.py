@@ -18,6 +18,7 @@ _EXPECTED_WARNINGS = (
     "Experiment logs directory .* exists and is not empty",  # it has the fit's own run.json
     "Starting from v1.9.0, .tensorboardX",  # without TensorBoard, fits log to CSV
     "The dirpath has changed from",  # a resumed fit, which writes a new version
+    "resuming from a checkpoint that ended before the epoch ended",  # the sampler skips its batches
     "configure_optimizers. returned .None",  # rounding to nearest learns nothing
     "recommended to use .self.log",  # metrics are those of all processes already
     "LightningCLI's args parameter is intended",  # it always gets them, by today's names

@@ -83,7 +83,6 @@ _COMMANDS = {
     "weights": ("export.run_weights", _NOTHING),
     "data": ("public_data.run_data", _RESUME),
     **dict.fromkeys(_LIGHTNING, ("fit.run_lightning", _AGAIN)),
-    "fit": ("fit.run_lightning", "resume with --ckpt_path last."),
 }
 """Module, imported when the command runs, and function; advice after the command was stopped."""
 
@@ -281,11 +280,12 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
 
     Args:
         end: exception that ended the command.
-        stopped: advice to print if the command was stopped.
+        stopped: advice to print if the command was stopped, unless the exception has ``advice``.
     """
     # SystemExit is also raised by Lightning after an interrupted fit and by rich on a closed pipe.
     plain = isinstance(end, SystemExit) and not isinstance(end, _Stopped)
     cause = end.__context__ if plain else end
+    stopped = getattr(cause, "advice", stopped)
     if isinstance(cause, _Stopped):
         return int(cause.code or 0), _stop_all(f"terminated; {stopped}")
     if isinstance(cause, KeyboardInterrupt):

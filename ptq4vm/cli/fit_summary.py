@@ -39,12 +39,18 @@ class FitSummary(L.Callback):
         for line in (*scores, *files, f"To use the model: {format_command(*matte)}"):
             console.print(line, soft_wrap=True)
 
-    def on_exception(self, trainer: L.Trainer, *_: Any) -> None:
-        """Print the option that resumes the fit."""
+    def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: Any) -> None:
+        """Print the option that resumes the fit, and give the exception the short form of it."""
         paths = saved_checkpoints(trainer)
-        if paths and trainer.is_global_zero:
-            latest = max(paths, key=lambda path: path.stat().st_mtime)
-            console.print(f"To resume, add {format_command('--ckpt_path', latest)}", soft_wrap=True)
+        if not paths and trainer.ckpt_path is not None and Path(trainer.ckpt_path).is_file():
+            paths = [Path(trainer.ckpt_path)]
+        if not paths or not pl_module.is_fitting or not trainer.is_global_zero:
+            return
+        latest = max(paths, key=lambda path: path.stat().st_mtime)
+        option = format_command("--ckpt_path", latest)
+        console.print(f"To resume, add {option}", soft_wrap=True)
+        is_last = latest.name.startswith("last")
+        exception.advice = f"resume with {'--ckpt_path last' if is_last else option}."
 
 
 def saved_checkpoints(trainer: L.Trainer) -> list[Path]:

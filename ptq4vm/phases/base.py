@@ -30,12 +30,13 @@ from ptq4vm.phases.fitting.checkpoints import (
     RETRAINED,
     describe_resumption,
     has_earlier_framing,
-    reached,
     require_contract,
     require_shapes,
 )
 from ptq4vm.phases.fitting.contract import plain, trainer_contract
 from ptq4vm.phases.fitting.finishing import FinishingModule
+from ptq4vm.phases.fitting.interruptions import DeferredRequeue, FirstCheckpoint, RecentState
+from ptq4vm.phases.fitting.position import reached, set_position_
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished
 from ptq4vm.phases.fitting.taught import TaughtModule
@@ -168,12 +169,14 @@ class PTQPhase(TaughtModule, FinishingModule):
         self.save_hyperparameters(plain(settings))
 
     def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callbacks that let a fit end with scores, and only when its work is done."""
+        """Return the callbacks that let a fit resume, and end with scores when its work is done."""
         self._limit_threads_of_fork()  # the first hook that Lightning calls there
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # before their own setup
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
-        return [*super().configure_callbacks(), LastValidation(), unfinished, ProgressLines()]
+        resuming = [FirstCheckpoint(), RecentState(), DeferredRequeue()]
+        ending = [LastValidation(), unfinished]
+        return [*super().configure_callbacks(), *resuming, *ending, ProgressLines()]
 
     def check(
         self,
@@ -326,6 +329,8 @@ class PTQPhase(TaughtModule, FinishingModule):
             contract["own_settings"] = own_settings
         if stage == "fit" and trainer is not None:
             contract |= trainer_contract(trainer, self.averaging) | dict(self.optimizer_settings)
+            if self.epochs is not None:
+                contract["max_steps"] = -1  # it only stops the fit, as max_time does
             contract["flow_method"] = self.flow.key
             contract["data"] = {} if data is None else data.contract()
             if not self._draws_by_data:
@@ -365,7 +370,10 @@ class PTQPhase(TaughtModule, FinishingModule):
             self._require_same(
                 checkpoint, self.trainer.ckpt_path, self.trainer, self.matting_data, "fit"
             )
-            self.reached = reached(checkpoint)
+            epoch, batches = reached(checkpoint)
+            # Checkpoints have no gradients, so the batches of an unfinished step are repeated.
+            self.reached = epoch, batches - batches % self.trainer.accumulate_grad_batches
+            set_position_(checkpoint, *self.reached)
         else:
             self._require_same(checkpoint, "The checkpoint", None, None, "test")
 

@@ -26,7 +26,6 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.fitting.checkpoints import reached
 from ptq4vm.phases.fitting.starts import latest_slim, load_slim_of
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
 from ptq4vm.phases.reconstruction import (
@@ -255,6 +254,8 @@ class BlockReconstructionModule(PTQPhase):
     def on_train_epoch_start(self) -> None:
         """Run both networks up to the block, and find the ranges of its activations."""
         self.walk.reach(self.block)
+        if self.current_epoch == self.reached[0] and self.reached[1] > 0:
+            return
         for part in self._retrained:
             if self.block.name == part.blocks[0]:
                 self._retrain(part)
@@ -338,20 +339,10 @@ class BlockReconstructionModule(PTQPhase):
         super().on_load_checkpoint(checkpoint)
         blocks = self.learned_blocks
         if self.is_fitting:
-            epoch, _ = reached(checkpoint)
+            epoch, _ = self.reached
             blocks = blocks[:epoch]
         for block in blocks:
             harden(self._layers(block))
-
-    def on_train_start(self) -> None:
-        """Resume within a block: Lightning doesn't begin its epoch again."""
-        done = self.reached[0] == len(self.learned_blocks)
-        if not self.trainer.fit_loop.restarted_mid_epoch or done:
-            return
-        if all(quantizer.ready for quantizer in range_quantizers(self._layers(self.block))):
-            self.walk.reach(self.block)  # begun before: inputs must not be scaled twice
-        else:
-            self.on_train_epoch_start()
 
     # ---- the pieces ------------------------------------------------------------------------------
 

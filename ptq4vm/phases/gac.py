@@ -215,7 +215,7 @@ class GACModule(PTQPhase):
         # Lightning's EMAWeightAveraging averages one parameter at a time: three times as slow.
         average = get_ema_multi_avg_fn(self.settings.average)
         self.averaging = WeightAveraging(use_buffers=False, multi_avg_fn=average)
-        return [*callbacks, self.averaging]
+        return [self.averaging, *callbacks]  # some of which save its state
 
     @cached_property
     def _targets(self) -> Teacher:

@@ -70,13 +70,22 @@ def find_resumed(root: str | Path, name: str | Path | None) -> str | None:
     return newest
 
 
-def _find_newest(root: str | Path, name: str) -> str | None:
-    saved = sorted(Path(root).glob(_NAMED[name]), key=lambda path: path.stat().st_mtime)
-    return str(saved[-1]) if saved else None
+def find_resumable(folder: Path) -> str | None:
+    """Return the newest checkpoint in the folder of a run's fit, its own or a requeue's."""
+    return _find_newest(folder, "last", "hpc")
 
 
-def remove_requeued(root: str | Path, resumed: str | None) -> None:
-    """Remove the checkpoints that SLURM's requeues have left, if the fit resumed from one."""
-    if resumed is not None and Path(resumed).match(_NAMED["hpc"]):
-        for path in Path(root).glob(_NAMED["hpc"]):
-            path.unlink(missing_ok=True)
+def _find_newest(root: str | Path, *names: str) -> str | None:
+    saved = [path for name in names for path in Path(root).glob(_NAMED[name])]
+    return str(max(saved, key=lambda path: path.stat().st_mtime)) if saved else None
+
+
+def is_requeued(resumed: str | None) -> bool:
+    """Return whether a requeue has saved the checkpoint that a fit resumes from."""
+    return resumed is not None and Path(resumed).match(_NAMED["hpc"])
+
+
+def remove_requeued(root: str | Path) -> None:
+    """Remove the checkpoints that SLURM's requeues have left; Lightning would load them."""
+    for path in Path(root).glob(_NAMED["hpc"]):
+        path.unlink(missing_ok=True)

@@ -29,6 +29,7 @@ from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run
 from ptq4vm.phases.fitting.scoring import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.seeds import seeded_inside
 from ptq4vm.pipeline.fit_config import write_fit_config
+from ptq4vm.pipeline.fit_folder import find_resumable, remove_requeued
 from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.pipeline.folder import as_json, read_facts, require_row
 from ptq4vm.pipeline.progress import (
@@ -256,8 +257,7 @@ class Run:
         keep = _SpacedCheckpoint(
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True
         )
-        last = folder / "last.ckpt"
-        resume = str(last) if distributed.ask_main(last.is_file) else None
+        resume = distributed.ask_main(find_resumable, folder)
         with measured(self.device) as usage:
             phase = make()
             prefix = f"{output.parent.name}/{output.stem}/"
@@ -281,7 +281,8 @@ class Run:
             return
         if resume is None:  # a resumed fit measures only its remainder
             write_sorted_json(output.with_suffix(USAGE), usage)
-        last.unlink(missing_ok=True)
+        (folder / "last.ckpt").unlink(missing_ok=True)
+        remove_requeued(folder)
 
     def load(self, path: Path, start: Path | None, plan: QConfig) -> tuple[MattingModel, QConfig]:
         """Load the quantized network of a row and its quantization settings.
@@ -370,6 +371,7 @@ class Run:
 
     def _test(self, folder: Path, module: MattingModule, **clips: Any) -> dict[str, float]:
         """Score a network on clips, which are an argument of ``Trainer.test``."""
+        distributed.run_on_main(remove_requeued, folder / "evaluation")  # perhaps of another row
         trainer = self._make_trainer(folder / "evaluation", logger=False)
         (metrics,) = trainer.test(module, verbose=False, **clips)
         return {key.removeprefix("test/"): value for key, value in metrics.items()}

@@ -12,6 +12,7 @@ from torch import Tensor
 from ptq4vm.earlier.stored import NUMBER, former_contract, upgrade
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import atomic_write
+from ptq4vm.phases.fitting.position import reached
 from ptq4vm.torch_files import load_plain
 
 CONTRACT = "ptq4vm"
@@ -94,7 +95,7 @@ def require_contract(
         learned: names of its parameters that learn.
 
     Raises:
-        PTQ4VMError: the contract differs or is missing, or a fit limited by max_steps would resume.
+        PTQ4VMError: the contract differs or is missing.
     """
     if fitting and "optimizer_states" not in checkpoint:
         raise PTQ4VMError(
@@ -124,11 +125,6 @@ def require_contract(
         raise PTQ4VMError(
             f"{path} was made with other settings, data or weights ({changed}). Use the same ones, "
             "or start again without a checkpoint."
-        )
-    if fitting and now["max_steps"] != -1:
-        raise PTQ4VMError(
-            f"A fit with max_steps = {now['max_steps']} can't be resumed, since Lightning counts "
-            "its epochs differently then. Set its length by max_epochs and steps_per_epoch."
         )
 
 
@@ -187,28 +183,3 @@ def describe_resumption(
             "the new number from here on."
         )
     return line
-
-
-def reached(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
-    """Return the epoch at which a fit resumes, and the number of its finished batches.
-
-    Raises:
-        PTQ4VMError: the checkpoint lacks the progress.
-    """
-    try:
-        loops = checkpoint["loops"]["fit_loop"]
-        epochs = loops["epoch_progress"]["current"]
-        batches = loops["epoch_loop.batch_progress"]
-        epoch = int(epochs["processed"])
-        done = int(batches["current"]["processed"])
-        if epochs["started"] == epoch:  # saved between epochs
-            return epoch, 0
-        # After the last batch of an epoch, Lightning resumes with the next epoch.
-        if batches["is_last_batch"] and done == batches["current"]["ready"]:
-            return epoch + 1, 0
-        return epoch, done
-    except (KeyError, TypeError, ValueError) as error:
-        raise PTQ4VMError(
-            f"The checkpoint lacks the progress of its fit ({error!r}). Start again without a "
-            "checkpoint."
-        ) from error

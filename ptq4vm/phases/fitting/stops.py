@@ -6,6 +6,7 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import Timer
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.phases.fitting.interruptions import save_now
 
 
 class RefuseUnfinished(L.Callback):
@@ -22,29 +23,38 @@ class RefuseUnfinished(L.Callback):
         self.needs_all_epochs = needs_all_epochs
 
     def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:
-        """Raise within an epoch, before a checkpoint is written."""
-        if trainer.should_stop and not trainer.is_last_batch:
-            self._refuse(trainer)
+        """Save and raise within an epoch, before Lightning counts it as done."""
+        if not trainer.is_last_batch and (reason := self._reason(trainer)):
+            save_now(trainer)
+            raise PTQ4VMError(reason)
 
     def on_train_end(self, trainer: L.Trainer, *_: Any) -> None:
         """Raise after a whole epoch, whose checkpoint is written."""
-        has_all_epochs = trainer.current_epoch == trainer.max_epochs
-        has_all_steps = trainer.global_step == trainer.max_steps
-        if trainer.should_stop and not (has_all_epochs or has_all_steps):
-            self._refuse(trainer)
+        if trainer.current_epoch != trainer.max_epochs and (reason := self._reason(trainer)):
+            raise PTQ4VMError(reason)
 
-    def _refuse(self, trainer: L.Trainer) -> None:
+    on_fit_end = on_train_end  # a fit that resumes at its limit doesn't train at all
+
+    def _reason(self, trainer: L.Trainer) -> str | None:
+        """Return why a fit with epochs left is stopped; None if it isn't, or ends properly."""
+        place = f"at step {trainer.global_step}, so no model was written"
+        if 0 <= trainer.max_steps <= trainer.global_step:
+            if not self.needs_all_epochs:
+                return None
+            return f"max_steps stopped the fit {place}. Resume it with more steps, or without."
+        if not trainer.should_stop:
+            return None
         callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
         timers = [callback for callback in callbacks if isinstance(callback, Timer)]
         seconds_left = [timer.time_remaining() for timer in timers]
         is_late = any(seconds is not None and seconds <= 0 for seconds in seconds_left)
-        place = f"at step {trainer.global_step}, so no model was written"
         if trainer.strategy.broadcast(is_late):  # the clocks of the processes differ
-            raise PTQ4VMError(
+            return (
                 f"max_time stopped the fit {place}. Resume it with a longer max_time, or with none."
             )
         if self.needs_all_epochs:
-            raise PTQ4VMError(f"A callback stopped the fit {place}. Resume it without stopping.")
+            return f"A callback stopped the fit {place}. Resume it without stopping."
+        return None
 
 
 class LastValidation(L.Callback):

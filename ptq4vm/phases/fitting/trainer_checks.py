@@ -161,11 +161,6 @@ def _set_epochs(trainer: L.Trainer, epochs: int, epoch_is: str) -> None:
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.check_val_every_n_epoch = epochs
         trainer.fit_loop.max_epochs = epochs
-    elif trainer.max_steps != -1:
-        raise PTQ4VMError(
-            f"max_steps would end the fit before its last {epoch_is}. Leave it out; to make the "
-            "fit shorter, lower steps_per_epoch of the data."
-        )
     elif max_epochs(trainer) in (-1, _NOT_GIVEN):
         trainer.fit_loop.max_epochs = epochs
     elif trainer.max_epochs != epochs:

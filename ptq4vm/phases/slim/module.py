@@ -109,7 +109,7 @@ class SlimModule(PTQPhase):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:  # noqa: D102
         super().on_load_checkpoint(checkpoint)
-        self._has_channels = True
+        self._has_channels = checkpoint["global_step"] > 0  # or they may be half chosen
 
     def _unfold(self) -> None:
         self._has_channels |= self._is_finished  # as a copy in another process may have

@@ -1,0 +1,58 @@
+"""The position of a fit in Lightning's counters: its epoch, and the finished batches of that."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from ptq4vm.errors import PTQ4VMError
+
+_STAGES = ("ready", "started", "processed", "completed")
+"""What Lightning counts of epochs and batches, in the order in which it raises the counts."""
+
+
+def reached(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
+    """Return the epoch at which a fit resumes, and the number of its finished batches.
+
+    Raises:
+        PTQ4VMError: the checkpoint lacks the progress.
+    """
+    try:
+        loops = checkpoint["loops"]["fit_loop"]
+        epochs = loops["epoch_progress"]["total"]
+        batches = loops["epoch_loop.batch_progress"]
+        epoch = int(epochs["processed"])
+        done = int(batches["current"]["processed"])
+        if epochs["ready"] <= epoch:  # saved between epochs
+            return epoch, 0
+        if not batches["is_last_batch"] or done < batches["current"]["ready"]:
+            return epoch, done
+        # Until an epoch has started, the batches are those of the epoch before.
+        return int(epochs["started"]), 0
+    except (KeyError, TypeError, ValueError) as error:
+        raise PTQ4VMError(
+            f"The checkpoint lacks the progress of its fit ({error!r}). Start again without a "
+            "checkpoint."
+        ) from error
+
+
+def set_position_(checkpoint: dict[str, Any], epoch: int, batches: int) -> None:
+    """Let a fit resume at this epoch, after so many of its batches; in place.
+
+    Lightning guesses from its counters in which hook a checkpoint was saved. After some hooks, it
+    skips ``on_train_epoch_start``, loses batches, or miscounts the epochs of later checkpoints.
+    With these counters, it begins the epoch as usual, and leaves out its finished batches.
+    """
+    loops = checkpoint["loops"]["fit_loop"]
+    epochs = dict.fromkeys(_STAGES, epoch)
+    if batches > 0:
+        epochs["ready"] += 1
+    loops["epoch_progress"] = {"total": epochs, "current": dict(epochs)}
+
+    total = loops["epoch_loop.batch_progress"]["total"]["processed"]
+    loops["epoch_loop.batch_progress"] = {
+        "total": dict.fromkeys(_STAGES, total),
+        "current": dict.fromkeys(_STAGES, batches),
+        "is_last_batch": False,
+    }
+    loops["epoch_loop.state_dict"] = {"_batches_that_stepped": checkpoint["global_step"]}
+    loops.pop("epoch_loop.val_loop.batch_progress", None)  # no validation is under way
+    checkpoint["epoch"] = epoch
