@@ -87,7 +87,8 @@ class _CLI(LightningCLI):
         keep_start(settings.model.init_args, self.resumed)
         files = [f"--config={name}" for name in configurations_in(words)]
         options = [word for word in words if not word.startswith("--config")]
-        keep_earlier_slim(settings, self.resumed, list_stated([*files, *options]))
+        self.stated = list_stated([*files, *options])
+        keep_earlier_slim(settings, self.resumed, self.stated)
         # Lightning would silently replace the given settings by those in the checkpoint.
         settings.ckpt_path = None
 
@@ -113,8 +114,11 @@ class _CLI(LightningCLI):
         if isinstance(self.model, GACModule):
             # The newest one in a folder will be another one tomorrow.
             settings.model.init_args.checkpoint = self.model.checkpoint
-        if isinstance(self.model, BlockReconstructionModule) and self.model.slim is not None:
-            settings.model.init_args.slim = self.model.slim
+        if isinstance(self.model, BlockReconstructionModule):
+            paths = [path for path in self.stated if path.startswith("model.")]
+            self.model.stated = {path.rpartition(".")[2] for path in paths}
+            if self.model.slim is not None:
+                settings.model.init_args.slim = self.model.slim
         # A bar can't be sent to spawned processes.
         if self.trainer.is_global_zero and "spawn" not in str(settings.trainer.strategy):
             self.datamodule.progress = self.bar

@@ -20,7 +20,7 @@ from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
 from ptq4vm.pipeline.folder import as_begun, describe_run, find_interrupted
-from ptq4vm.pipeline.recipe import add_data_settings, add_trainer_settings
+from ptq4vm.pipeline.recipe import Recipe, add_data_settings, add_trainer_settings
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
@@ -69,7 +69,8 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     size = None if config.size is None else parse_size(config.size)
     numbered = not any(word.partition("=")[0] == "--output" for word in args)
     output = config.output or Path("runs/quantize")
-    settings, config.data = as_begun(output, numbered, settings, config.data, list_stated(args))
+    stated = list_stated(args)
+    settings, config.data = as_begun(output, numbered, settings, config.data, stated)
     origin = {name: config[name] for name in ("weights", "downsample_ratio")}
     interrupted = None
     if (output / SETTINGS).is_file():
@@ -95,7 +96,7 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     result = quantize(
         config.network,
         config.data,
-        settings,
+        recipe=Recipe(settings, stated=stated),
         output=output,
         **origin,
         trainer=trainer,

@@ -286,7 +286,7 @@ def _graph_masks(description: Mapping[str, Any], *, inputs: int) -> dict[str, An
 
 _TRANSLATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     "checkpoint": (_checkpoint,),
-    "fit": (dict,),
+    "fit": (dict, dict),  # format 3 has more epochs, see retrained_fits.py
     "graph": (_graph, _graph_states, _graph_masks),
     "results": (stored_runs.results,),
     "run": (stored_runs.run_settings,),

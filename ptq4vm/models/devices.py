@@ -47,6 +47,14 @@ def pick_device(name: str | None) -> torch.device:
     return device
 
 
+def send(x: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Copy a temporary CPU tensor to a device, without waiting for CUDA.
+
+    On Apple's GPUs, a copy that doesn't block may read the tensor after it is freed.
+    """
+    return x.to(device, non_blocking=device.type == "cuda")
+
+
 def require_usable_gpu(number: int = 0) -> None:
     """Check that PyTorch can use the GPU of this number, if there is one.
 

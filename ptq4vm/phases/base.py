@@ -1,7 +1,7 @@
 """Base module of the learning phases: float teacher, calibration data, resume contract."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -85,8 +85,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         self._fit = ExitStack()
         self.reached = (0, 0)
         """Epoch, and number of its finished batches, from which the fit resumes."""
-        self._is_retrained = False
-        """Whether the whole encoder is retrained; checkpoints pass that on to later phases."""
+        self._retrained: list[str] | bool = []
+        """What :func:`retrained_blocks` returns; checkpoints pass it on to later phases."""
         self._draws_by_data = False
         """True if an earlier version began the fit: all its draws depend on the data's seed."""
 
@@ -128,6 +128,11 @@ class PTQPhase(TaughtModule, FinishingModule):
     def epochs(self) -> int | None:
         """Number of epochs that a fit must have; None if the trainer may choose."""
         return None
+
+    @property
+    def accepted_epochs(self) -> Collection[int | None]:
+        """Values of ``max_epochs`` that stand for :attr:`epochs`."""
+        return {self.epochs}
 
     @property
     def seed(self) -> int:
@@ -265,8 +270,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         joined = torch.cat([grad.flatten() for grad in gradients])
         mean = self.trainer.strategy.reduce(joined, reduce_op="mean")
         parts = mean.split([grad.numel() for grad in gradients])  # type: ignore[union-attr]
-        for grad, part in zip(gradients, parts, strict=True):
-            grad.copy_(part.view_as(grad))
+        means = [part.view_as(grad) for grad, part in zip(gradients, parts, strict=True)]
+        torch._foreach_copy_(gradients, means)
 
     def configure_gradient_clipping(
         self,
@@ -304,8 +309,9 @@ class PTQPhase(TaughtModule, FinishingModule):
 
     def _save(self, origin: dict[str, Any]) -> None:
         """Fold what was learned, and write the quantized checkpoint from rank 0."""
-        if self._is_retrained:
-            origin = {**origin, "retrained": True}
+        if self._retrained:
+            key = "retrained" if self._retrained is True else "retrained_blocks"
+            origin = {**origin, key: self._retrained}
         self._finish(save_quantized, self.network, self.qconfig, self.output, origin)
 
     def contract(
@@ -347,8 +353,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         super().on_save_checkpoint(checkpoint)
         contract = self.contract(self.trainer, self.matting_data, "fit")
         checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
-        if self._is_retrained:
-            checkpoint[RETRAINED] = True
+        if self._retrained:
+            checkpoint[RETRAINED] = self._retrained
         add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
         arguments = plain({**self.hparams, **self._own_settings()})
         if arguments.get("weights") is None:  # given in memory; loading checks the default ones
@@ -377,14 +383,18 @@ class PTQPhase(TaughtModule, FinishingModule):
         else:
             self._require_same(checkpoint, "The checkpoint", None, None, "test")
 
+    def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
+        """Translate a checkpoint of an earlier format in place, where that takes the phase."""
+
     def _require_same(
         self,
-        checkpoint: Mapping[str, Any],
+        checkpoint: dict[str, Any],
         path: str | Path | None,
         trainer: L.Trainer | None,
         data: VideoMattingDataModule | None,
         stage: str,
     ) -> None:
+        self._upgrade_(checkpoint)
         self._draws_by_data = "seed" not in (checkpoint.get(CONTRACT) or {})
         initial = self.state_dict()
         require_contract(

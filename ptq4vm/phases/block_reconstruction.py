@@ -1,24 +1,24 @@
-"""BIQ as a Lightning fit, with one epoch for each block, in the order in which the blocks run.
+"""BIQ as a Lightning fit, in which the blocks learn in the order in which they run.
 
-``reconstruction.py`` has the method. The hooks of :class:`BlockReconstructionModule` stand in the
-order in which Lightning calls them.
+``plan.py`` gives each block an epoch, or several to a retrained part. ``reconstruction.py`` has the
+method for a block, and ``retraining`` that for a part. The hooks of
+:class:`BlockReconstructionModule` stand in the order in which Lightning calls them.
 """
 
-import math
-import warnings
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ptq4vm import distributed
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import derive_seed
+from ptq4vm.earlier.retrained_fits import add_groups, place_in_plan
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
 from ptq4vm.graph.float_model import describe_float_model
@@ -27,20 +27,25 @@ from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.starts import latest_slim, load_slim_of
-from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
+from ptq4vm.phases.losses import sum_terms
+from ptq4vm.phases.optimizers import (
+    complete_optimizer_,
+    make_optimizer,
+    range_quantizers,
+    set_learning_rates,
+)
+from ptq4vm.phases.plan import Stage, choose_parts, has_float_layers, plan_stages, warn_of_settings
 from ptq4vm.phases.reconstruction import (
     BlockReconstruction,
-    FinishedReconstruction,
     LayerReconstruction,
     compare_outputs,
     harden,
     prepare_layers,
 )
-from ptq4vm.phases.retraining.deep import DEEP_BLOCKS
-from ptq4vm.phases.retraining.parts import RetrainedPart, choose_parts
+from ptq4vm.phases.retraining.stage import Retraining
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
-from ptq4vm.settings.phases import BlockReconstructionSettings
+from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import MattingClip, MattingOutput
 
@@ -53,10 +58,13 @@ class BlockReconstructionModule(PTQPhase):
 
     Each epoch is one block, so the phase sets the trainer's epochs. What happens to a block
     is in :class:`~ptq4vm.phases.reconstruction.BlockReconstruction`, called by the hooks.
-    Each step takes ``batch_size`` sequences of the datamodule; the steps of a block are the
+    Each step takes ``batch_size`` sequences of the datamodule; the steps of an epoch are the
     datamodule's ``steps_per_epoch``.
 
-    Validation after a block scores the network with the blocks that come later in float.
+    With ``retrain_factor``, the blocks of a part learn together, for several epochs. A step then
+    takes ``batch_size`` frames, or four times as many crops.
+
+    Validation during a fit scores the network with the unfinished blocks in float.
 
     Args:
         network: registry name of the network, or the float network itself.
@@ -103,6 +111,10 @@ class BlockReconstructionModule(PTQPhase):
         slim: Path | None = None,
         **settings: Any,
     ) -> None:
+        stated = set(settings)
+        if settings.get("retrain_factor"):  # the default rates are for QDrop
+            for name in RETRAINING_RATES.keys() - stated:
+                settings.setdefault(f"retrain_{name}", RETRAINING_RATES[name])
         options = BlockReconstructionSettings(**settings)
         if isinstance(qconfig, Mapping):  # from the hyperparameters of a checkpoint
             qconfig = QConfig(**qconfig)
@@ -131,17 +143,21 @@ class BlockReconstructionModule(PTQPhase):
         self._find_blocks()
         prepare_layers(quantized_layers(self.network).values(), options)
         self._walk: BlockWalk | None = None
-        self._retrained = choose_parts(self.network, options)
-        self._is_retrained = any(part.blocks == DEEP_BLOCKS for part in self._retrained)
-        has_own_loss = type(self).losses is not BlockReconstructionModule.losses
-        if self._retrained and (
-            has_own_loss or self.reconstruction_class is not BlockReconstruction
-        ):
-            warnings.warn(
-                "Most blocks are retrained, and your losses and reconstruction_class have no "
-                "effect there. To apply them to all blocks, set retrain_factor to 0.",
-                stacklevel=1,
-            )
+        self.stated: Collection[str] = stated
+        """Names of the settings that the user has given, and not a recipe."""
+        self._make_plan(qconfig)
+
+    def _make_plan(self, qconfig: QConfig) -> None:
+        parts = choose_parts(self.network, qconfig, self.settings)
+        parts = [part for part in parts if not has_float_layers(self.network, part.blocks)]
+        names = [block.name for block in self.learned_blocks]
+        self._stages = plan_stages(names, parts, self.settings.retrain_factor or 0)
+        self.retrainings = nn.ModuleDict(
+            {part.name: Retraining(part, self._layers_of(part.blocks)) for part in parts}
+        )
+        self._retrained: list[str] = [name for part in parts for name in part.blocks]
+        if parts:
+            self.epoch_is = "epoch"
 
     def _find_blocks(self) -> None:
         self.blocks = partition(self.network)
@@ -169,8 +185,13 @@ class BlockReconstructionModule(PTQPhase):
 
     @property
     def epochs(self) -> int:
-        """Number of blocks that learn."""
-        return len(self.learned_blocks)
+        """Number of epochs: one for each block that learns, or several for a retrained part."""
+        return sum(len(stage.epochs) for stage in self._stages)
+
+    @property
+    def accepted_epochs(self) -> set[int]:
+        """The number of blocks too, which scripts may give for any settings."""
+        return {self.epochs, len(self.learned_blocks)}
 
     @property
     def learns(self) -> bool:
@@ -178,17 +199,26 @@ class BlockReconstructionModule(PTQPhase):
         return self.settings.learns
 
     @property
+    def current_stage(self) -> Stage:
+        """What learns in the current epoch."""
+        return self._stage_at(self.current_epoch)
+
+    @property
     def block(self) -> Block:
-        """The block of the current epoch."""
-        return self.learned_blocks[self.current_epoch]
+        """The block of the current epoch; of a retrained part, its first one."""
+        return next(block for block in self.blocks if block.name == self.current_stage.blocks[0])
+
+    @property
+    def finished_layers(self) -> dict[str, QuantizedLayer]:
+        """The layers that are finished at the end of the current epoch, and not before, by name."""
+        is_last = self.current_epoch == self.current_stage.epochs[-1]
+        return self._layers_of(self.current_stage.blocks if is_last else ())
 
     @property
     def reconstruction(self) -> BlockReconstruction:
         """The reconstruction of the current epoch's block."""
         by_layer = self.settings.granularity == "layer"
         kind = LayerReconstruction if by_layer else self.reconstruction_class
-        if any(self.block.name in part.blocks for part in self._retrained):
-            kind = FinishedReconstruction
         return kind(
             self.block,
             self.walk,
@@ -208,32 +238,52 @@ class BlockReconstructionModule(PTQPhase):
         return contract
 
     def losses(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> dict[str, Tensor]:
-        """Return the terms of a block's reconstruction loss by name, (); a subclass can add some.
+        """Return the terms of a step's reconstruction loss by name, (); a subclass can add some.
 
-        Their sum is learned, with the roundings' penalty. Each is logged as ``biq/NAME``.
+        Their sum is learned, with the roundings' penalty. Each is logged as ``biq/NAME``, or as
+        ``retrain/PART/NAME``. The term of the feature maps is ``rec``.
 
         Args:
-            outputs: of the quantized block, (B, T, C, h, w) each, with its recurrent state last.
+            outputs: of the quantized block, (B, T, C, h, w) each, with its recurrent state last. Of
+                a retrained part, the maps that it is judged by.
             targets: likewise, of the float block.
         """
+        retraining = self._retraining if self._walk is not None else None
+        if retraining is not None:
+            return retraining.part.compare(outputs, targets)
         return compare_outputs(outputs, targets)
 
     # ---- the fit, hook by hook -------------------------------------------------------------------
 
+    def setup(self, stage: str) -> None:
+        """Name the settings that can't apply, then prepare the data."""
+        if stage == "fit" and self.trainer.is_global_zero:
+            is_usual = self.reconstruction_class is BlockReconstruction
+            stated = self.stated if is_usual else {*self.stated, "reconstruction_class"}
+            warn_of_settings(self.settings, stated, len(self._retrained))
+        super().setup(stage)
+
     def configure_optimizers(self) -> torch.optim.Optimizer | None:
         """Return Adam over what all blocks learn; None for rounding to nearest."""
+        if not self.learns:
+            return None
         layers = quantized_layers(self.network).values()
-        return make_optimizer(layers, self.settings) if self.learns else None
+        return make_optimizer(layers, self.settings, self._retrained_groups())
 
     def on_fit_start(self) -> None:
         """Open the store of activations, and read the calibration sequences into it."""
         quantizers = range_quantizers(quantized_layers(self.network).values())
-        if self.trainer.ckpt_path is None and any(quantizer.ready for quantizer in quantizers):
+        has_learned = self.retrainings.state_dict() or any(each.ready for each in quantizers)
+        if self.trainer.ckpt_path is None and has_learned:
             raise PTQ4VMError(
                 f"This {type(self).__name__} has learned some blocks already. Create a new one, "
                 "and pass ckpt_path to resume."
             )
         super().on_fit_start()
+        if self.retrainings:
+            optimizer = self.trainer.optimizers[0]
+            complete_optimizer_(optimizer, self._retrained_groups())
+            optimizer.register_load_state_dict_pre_hook(add_groups)
         clips = self.calibration.calibration_set
         share = distributed.share(range(len(clips)))
         store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
@@ -251,49 +301,86 @@ class BlockReconstructionModule(PTQPhase):
         )
         self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)
 
+    def on_train_start(self) -> None:
+        """Set the first learning rates, before callbacks read them."""
+        self._set_learning_rates(*self.reached)
+
     def on_train_epoch_start(self) -> None:
-        """Run both networks up to the block, and find the ranges of its activations."""
-        self.walk.reach(self.block)
-        if self.current_epoch == self.reached[0] and self.reached[1] > 0:
-            return
-        for part in self._retrained:
-            if self.block.name == part.blocks[0]:
-                self._retrain(part)
-        self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
+        """Run the networks up to the stage's first block, and begin the stage."""
+        is_first_epoch = self.current_epoch == self.reached[0]
+        batches = self.reached[1] if is_first_epoch else 0
+        retraining = self._retraining
+        if retraining is None:
+            self.walk.reach(self.block)
+            has_ranges = any(each.ready for each in range_quantizers(self._layers(self.block)))
+            if not has_ranges and batches == 0:  # or the inputs would be scaled twice
+                self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
+        elif is_first_epoch or self.current_epoch == self.current_stage.epochs[0]:
+            self.walk.run_up_to(self.block)
+            retraining.begin(self.walk, self.seed)
+        self._set_learning_rates(self.current_epoch, batches)
 
     def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
-        """Seed the step's random draws, and decay the learning rates within the block."""
+        """Seed the step's random draws."""
         # By step and process: a resumed fit must drop the same values, and no two processes should.
         step_seed = derive_seed(self.seed, self.global_step)
         torch.manual_seed(derive_seed(step_seed, distributed.rank()))
-        set_learning_rates(
-            optimizer=self.trainer.optimizers[0],
-            layers=self._layers(self.block),
-            settings=self.settings,
-            progress=self._progress(batch_idx),
-        )
 
     def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:
-        """Return ‖Q(x_q) − y‖² for these sequences, plus the rounding's penalty if it has one."""
+        """Return the loss of the epoch's block on these sequences, or that of a retrained part."""
         if not self.learns:
             # Lightning wants a loss, in several processes at least; no parameter is in it.
             return torch.zeros((), device=self.device, requires_grad=True)
+        retraining = self._retraining
+        if retraining is None:
+            loss = self._reconstruct(batch, batch_idx)
+        else:
+            loss = self._retrain(retraining, len(batch), batch_idx)
+        self.log("loss", loss, prog_bar=True, logger=False)
+        return loss
+
+    def _reconstruct(self, batch: Tensor, batch_idx: int) -> Tensor:
+        """Return ‖Q(x_q) − y‖² for these sequences, plus the rounding's penalty if it has one."""
         # Their places in this process's share.
         index = batch // distributed.count()
         reconstruction = self.reconstruction
-        losses = reconstruction.losses(index, self._progress(batch_idx))
+        losses = reconstruction.losses(index, batch_idx / self._batches)
         if losses.rounding is not None:
             self.log("biq/round", losses.rounding)
         for name, term in {"rec": losses.reconstruction, **reconstruction.terms}.items():
-            self.log(f"biq/{name}", term, prog_bar=name == "rec")
+            self.log(f"biq/{name}", term)
         return losses.total
 
-    def on_train_batch_end(self, *_: Any) -> None:
-        """After the block's last step, round its weights for good: before Lightning validates."""
-        if not self.trainer.is_last_batch:
+    def _retrain(self, retraining: Retraining, batch_size: int, batch_idx: int) -> Tensor:
+        step, _ = self._steps(self.current_stage, self.current_epoch, batch_idx)
+        terms = self.losses(*retraining.run(step, batch_size))
+        loss = sum_terms(terms)
+        logged = {**terms, "loss": loss}
+        for name, group in retraining.groups_in(self.trainer.optimizers[0]).items():
+            logged[f"lr_{name}"] = torch.tensor(group["lr"])  # Lightning copies numbers to the GPU
+        for name, value in logged.items():
+            self.log(f"retrain/{retraining.kind.name}/{name}", value)
+        return loss
+
+    def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
+        """End a stage together with its last step, so that no checkpoint comes between them."""
+        super().optimizer_step(*args, **kwargs)
+        if not self.trainer.is_last_batch or not self.finished_layers:
             return
+        retraining = self._retraining
+        if retraining is None:
+            self._end_block()
+            return
+        retraining.end(self.finished_layers)
+        harden(self.finished_layers.values())
+        for parameter in retraining.parameters():  # later checkpoints needn't carry their moments
+            self.trainer.optimizers[0].state.pop(parameter, None)
+
+    def _end_block(self) -> None:
+        """Round the block's weights for good, and log its losses before and after that."""
         soft, hard = self.reconstruction.end()
-        for name, value in (("block", self.current_epoch), ("soft", soft), ("hard", hard)):
+        number = self.learned_blocks.index(self.block)
+        for name, value in (("block", number), ("soft", soft), ("hard", hard)):
             self.log(
                 f"biq/{name}",
                 float(value),
@@ -302,6 +389,19 @@ class BlockReconstructionModule(PTQPhase):
                 sync_dist=True,
                 batch_size=1,
             )
+
+    def on_train_batch_end(self, outputs: Any, batch: Tensor, batch_idx: int) -> None:
+        """Report a step of retraining, and set the next learning rates, as a scheduler would."""
+        if self.current_stage.part is not None:
+            step, steps = self._steps(self.current_stage, self.current_epoch, batch_idx)
+            loss = outputs["loss"] * self.trainer.accumulate_grad_batches  # Lightning divided it
+            for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
+                if hasattr(callback, "on_retraining_step"):
+                    callback.on_retraining_step(self, step + 1, steps, loss)
+        if not self.trainer.is_last_batch:
+            self._set_learning_rates(self.current_epoch, batch_idx + 1)
+        elif self.current_epoch + 1 < self.epochs:
+            self._set_learning_rates(self.current_epoch + 1, 0)
 
     def on_fit_end(self) -> None:
         """Put every weight on its grid and write the quantized checkpoint."""
@@ -323,26 +423,30 @@ class BlockReconstructionModule(PTQPhase):
             super().on_validation_start()
 
     def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
-        """Score the network, with blocks in float whose turn has not come."""
+        """Score the network, with blocks in float that have no quantized weights yet."""
         float_layers: list[QuantizedLayer] = []
         if self.is_fitting:
-            begun = 0 if self.trainer.sanity_checking else self.current_epoch + 1
-            for block in self.learned_blocks[begun:]:
-                float_layers += self._layers(block)
+            epoch = -1 if self.trainer.sanity_checking else self.current_epoch
+            for stage in self._stages:
+                is_learning = stage.part and self.retrainings[stage.part.name].is_learning
+                if stage.epochs[0] > epoch or is_learning:
+                    float_layers += self._layers_of(stage.blocks).values()
         with disable_quantization(float_layers):
             return super().validation_step(batch, batch_idx)
 
     # ---- resuming --------------------------------------------------------------------------------
 
+    def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
+        if self.retrainings:
+            place_in_plan(checkpoint, self._stages)
+
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Make the roundings of learned blocks hard; without a fit, those of all blocks."""
+        """Make the roundings of finished blocks hard; without a fit, those of all blocks."""
         super().on_load_checkpoint(checkpoint)
-        blocks = self.learned_blocks
-        if self.is_fitting:
-            epoch, _ = self.reached
-            blocks = blocks[:epoch]
-        for block in blocks:
-            harden(self._layers(block))
+        epoch = self.reached[0] if self.is_fitting else self.epochs
+        for stage in self._stages:
+            if stage.epochs[-1] < epoch:
+                harden(self._layers_of(stage.blocks).values())
 
     # ---- the pieces ------------------------------------------------------------------------------
 
@@ -357,19 +461,41 @@ class BlockReconstructionModule(PTQPhase):
             raise RuntimeError("activations are kept only during a fit")
         return self._walk
 
-    def _retrain(self, part: RetrainedPart) -> None:
-        steps = math.ceil(part.factor * self.trainer.num_training_batches)
-        for done, loss in enumerate(part.retrain(self.walk, steps, self.seed), start=1):
-            for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
-                if hasattr(callback, "on_retraining_step"):
-                    callback.on_retraining_step(self, done, steps, loss)
-        # The steps are too small to share. Devices round differently, but must keep one model.
-        for name in part.blocks:
-            for layer in self.layers[name].values():
-                layer.load_state_dict(distributed.gather(layer.state_dict())[0])
+    @property
+    def _retraining(self) -> Retraining | None:
+        """The retraining of the current epoch, if it has one."""
+        part = self.current_stage.part
+        return None if part is None else self.retrainings[part.name]  # type: ignore[return-value]
+
+    def _retrained_groups(self) -> list[dict[str, Any]]:
+        return [group for each in self.retrainings.values() for group in each.groups()]  # type: ignore[operator]
+
+    def _set_learning_rates(self, epoch: int, batch_idx: int) -> None:
+        """Set the rates for a batch; they are 0 for what doesn't learn in its stage."""
+        optimizer, current = self.trainer.optimizers[0], self._stage_at(epoch)
+        layers = list(self._layers_of(current.blocks).values()) if current.part is None else []
+        progress = batch_idx / self._batches if current.part is None else 1.0
+        set_learning_rates(optimizer, layers, self.settings, progress)
+        for stage in self._stages:
+            if stage.part is not None:
+                retraining: Retraining = self.retrainings[stage.part.name]  # type: ignore[assignment]
+                step, steps = self._steps(stage, epoch, batch_idx)
+                retraining.set_learning_rates(optimizer, self.settings, step, steps)
+
+    def _stage_at(self, epoch: int) -> Stage:
+        return next(stage for stage in self._stages if epoch in stage.epochs)
+
+    def _steps(self, stage: Stage, epoch: int, batch_idx: int) -> tuple[int, int]:
+        """Return the number of a batch within a stage, and the number of the stage's batches."""
+        step = (epoch - stage.epochs[0]) * self._batches + batch_idx
+        return step, len(stage.epochs) * self._batches
+
+    @property
+    def _batches(self) -> int:
+        return max(1, int(self.trainer.num_training_batches))
 
     def _layers(self, block: Block) -> list[QuantizedLayer]:
         return list(self.layers[block.name].values())
 
-    def _progress(self, batch_idx: int) -> float:
-        return batch_idx / max(1, int(self.trainer.num_training_batches))
+    def _layers_of(self, blocks: Collection[str]) -> dict[str, QuantizedLayer]:
+        return {name: layer for block in blocks for name, layer in self.layers[block].items()}

@@ -6,7 +6,7 @@ import signal
 import threading
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -24,7 +24,6 @@ from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.retraining.deep import DEEP_BLOCKS
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.video import open_writer
 
@@ -94,13 +93,6 @@ def crop_work(crop: int, size: tuple[int, int]) -> float:
     return min(1.0, crop**2 / math.prod(size)) / 2
 
 
-def retraining_work(block: str, size: tuple[int, int]) -> float:
-    """Return the time of a step of retraining, relative to a frame of global calibration."""
-    if block in DEEP_BLOCKS:
-        return 0.8  # they learn on whole frames
-    return 10_000 / math.prod(size)  # in pixels, measured on a CPU
-
-
 class WorkProgress(L.Callback):
     """Progress in frames of global calibration, a unit that adds up over phases.
 
@@ -118,11 +110,13 @@ class WorkProgress(L.Callback):
     ) -> None:
         self.advance, self.shares, self.scored_frame = advance, shares, scored_frame
 
-    def _share(self, module: BlockReconstructionModule) -> float:
-        return sum(self.shares.get(name, 0.0) for name in module.layers[module.block.name])
+    def _share(self, layers: Iterable[str]) -> float:
+        return sum(self.shares.get(name, 0.0) for name in layers)
 
     def on_retraining_step(self, phase: BlockReconstructionModule, *_: Any) -> None:  # noqa: D102
-        self.advance(retraining_work(phase.block.name, phase.calibration.size))
+        part, data = phase.current_stage.part, phase.calibration
+        if part is not None:
+            self.advance(data.batch_size * part.work(data.size))
 
     def on_train_batch_end(  # noqa: D102
         self,
@@ -137,14 +131,14 @@ class WorkProgress(L.Callback):
             self.advance(frames * crop_work(pl_module.settings.crop, pl_module.calibration.size))
         elif not isinstance(pl_module, BlockReconstructionModule):
             self.advance(batch.src.shape[0] * batch.src.shape[1])
-        elif pl_module.learns:
+        elif pl_module.learns and pl_module.current_stage.part is None:
             frames = len(batch) * pl_module.calibration.seq_length
-            self.advance(BLOCKWISE_WORK * frames * self._share(pl_module))
+            self.advance(BLOCKWISE_WORK * frames * self._share(pl_module.finished_layers))
 
     def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
         if isinstance(pl_module, BlockReconstructionModule):
             frames = pl_module.calibration.num_sequences * pl_module.calibration.seq_length
-            self.advance(BLOCKWISE_WORK * frames * self._share(pl_module))
+            self.advance(BLOCKWISE_WORK * frames * self._share(pl_module.finished_layers))
 
     def on_test_batch_end(  # noqa: D102
         self,
@@ -247,8 +241,8 @@ def _log_video(
 class CalibrationHistograms(L.Callback):
     """Histograms of activation ranges, γ and β, logged after each epoch.
 
-    Block reconstruction logs the epoch's block, global calibration all layers. A range is the log2
-    of scale times number of steps, per tensor or per channel.
+    Block reconstruction logs the blocks that it has finished in the epoch, global calibration all
+    layers. A range is the log2 of scale times number of steps, per tensor or per channel.
     """
 
     def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
@@ -256,7 +250,9 @@ class CalibrationHistograms(L.Callback):
             return
         layers = quantized_layers(pl_module.network)
         if isinstance(pl_module, BlockReconstructionModule):
-            layers = pl_module.layers[pl_module.block.name]
+            layers = pl_module.finished_layers
+        if not layers:
+            return
         values: defaultdict[str, list[torch.Tensor]] = defaultdict(list)
         for layer in layers.values():
             for quantizer in layer.activation_quantizers:

@@ -27,10 +27,10 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.plain_clips import with_targets
 from ptq4vm.phases.fitting.starts import (
-    is_retrained,
     is_solved,
     latest_checkpoint,
     load_start,
+    retrained_blocks,
     with_start,
 )
 from ptq4vm.phases.global_calibration import (
@@ -38,6 +38,7 @@ from ptq4vm.phases.global_calibration import (
     begin_global_calibration,
     draw_window,
     loss_terms,
+    retrained_encoder,
 )
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import (
@@ -53,8 +54,8 @@ from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 
 _BYTES_PER_PIXEL = 4000
 """Memory of a step by the pixels of its frames, rounded up; measured with RVM MobileNetV3."""
-_FIRST_BLOCKS_SHARE, _ENCODER_SHARE = 0.3, 0.75
-"""Shares of its blocks."""
+_FIRST_BLOCKS_SHARE = 0.3
+"""Share of the blocks that ``fixed_blocks: auto`` keeps, unless the encoder is retrained."""
 
 
 def needs_much_memory(frames: Tensor) -> bool:
@@ -148,7 +149,8 @@ class GACModule(PTQPhase):
         terms = [name for name in TERMS if getattr(options, f"{name}_weight")]
         self.logged = ("gac/loss", *(f"gac/{name}" for name in terms))
         self._trains = False
-        self._is_retrained = is_retrained(checkpoint)
+        self._retrained = retrained_blocks(checkpoint)
+        self._encoder_share = retrained_encoder(network, self._retrained)
         begin_global_calibration(
             network,
             self.teacher,
@@ -161,12 +163,12 @@ class GACModule(PTQPhase):
 
     def _fixed_share(self) -> float:
         if self.settings.fixed_blocks == "auto":
-            return _ENCODER_SHARE if self._is_retrained else _FIRST_BLOCKS_SHARE
+            return self._encoder_share or _FIRST_BLOCKS_SHARE
         return self.settings.fixed_blocks or 0.0
 
     def _varied_share(self) -> float:
         if self.settings.vary == "auto":
-            return 0.0 if self._is_retrained else 1.0
+            return 0.0 if self._encoder_share else 1.0
         return self.settings.vary or 0.0
 
     @classmethod

@@ -9,11 +9,13 @@ s are the scales of the activations. :func:`loss_terms` has the terms of this lo
 those that the recipes add. :class:`~ptq4vm.phases.GACModule` runs the method as a Lightning fit.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from itertools import takewhile
 
 import torch
 from torch import Generator, Tensor
 
+from ptq4vm.earlier.retrained_fits import ENCODER_SHARE
 from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel
@@ -61,6 +63,21 @@ def begin_global_calibration(
             floats = teacher.get_parameter(f"{name}.weight")
             scaled = None if solved or name in slim else layer.scaled_like(floats)
             layer.weight_quantizer.start_latent(layer.weight, scaled)
+
+
+def retrained_encoder(network: MattingModel, retrained: Collection[str] | bool) -> float:
+    """Return the encoder's share of the quantized blocks if it is retrained to its end, else 0.
+
+    The encoder is all that runs before the first block with a recurrent state.
+    """
+    if isinstance(retrained, bool):
+        return ENCODER_SHARE if retrained else 0.0
+    encoder = list(takewhile(lambda block: block.state is None, network.blocks()))
+    if not encoder or encoder[-1].name not in retrained:
+        return 0.0
+    quantized = [block.name for block in network.blocks() if block_layers(network, block)]
+    # Half a block more, since the number of blocks is rounded down.
+    return (quantized.index(encoder[-1].name) + 1.5) / len(quantized)
 
 
 def _first_layers(network: MattingModel, share: float) -> set[str]:

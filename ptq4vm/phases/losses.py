@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.flow import warp
+from ptq4vm.models.devices import send
 from ptq4vm.quantizers import QuantizedLinear
 
 _MATTE_CHANNELS = 4
@@ -100,7 +101,7 @@ def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) ->
     if not sizes:
         return targets["pha"].new_zeros(())
     # All maps at once, (maps, B, T), to save kernel launches.
-    size = torch.tensor(sizes).to(means[0], non_blocking=True).view(-1, 1, 1)
+    size = send(torch.tensor(sizes, dtype=means[0].dtype), means[0].device).view(-1, 1, 1)
     errors = torch.stack(distances).square() / size
     # E[x²] - E[x]², of all channels of a frame together. Flat maps would divide by 0.
     variances = torch.stack(norms).square() / size - torch.stack(means).square()

@@ -1,5 +1,6 @@
 """Optimizers of the phases, their groups of parameters, and their learning rates."""
 
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -41,9 +42,14 @@ def learned_affine(layers: Iterable[QuantizedLayer]) -> list[nn.Parameter]:
 
 
 def make_optimizer(
-    layers: Iterable[QuantizedLayer], settings: "ReconstructionSettings"
+    layers: Iterable[QuantizedLayer],
+    settings: "ReconstructionSettings",
+    retrained: Sequence[dict[str, Any]] = (),
 ) -> torch.optim.Adam:
-    """Return Adam over what these layers learn: groups ``rounding``, ``affine`` and ``scales``."""
+    """Return Adam over what these layers learn: groups ``rounding``, ``affine`` and ``scales``.
+
+    The ``retrained`` groups follow them.
+    """
     layers = list(layers)
     groups = [
         {"params": learned_roundings(layers), "lr": settings.rounding_lr, "name": "rounding"},
@@ -52,7 +58,23 @@ def make_optimizer(
     if settings.learn_scales:
         quantizers = range_quantizers(layers)
         groups += scale_groups(quantizers, settings.scale_lr, absolute=settings.absolute_scales)
-    return torch.optim.Adam([group for group in groups if group["params"]])
+    kind = MuonAdam if retrained else torch.optim.Adam
+    return kind([group for group in (*groups, *retrained) if group["params"]])
+
+
+def complete_optimizer_(optimizer: torch.optim.Optimizer, retrained: list[dict[str, Any]]) -> None:
+    """Give a user's optimizer the retrained groups that it lacks, and say that it isn't Muon."""
+    if isinstance(optimizer, MuonAdam):
+        return
+    warnings.warn(
+        f"Your optimizer {type(optimizer).__name__} also replaces Muon, with which the retrained "
+        "blocks are tuned. To solve these blocks instead, set retrain_factor to 0.",
+        stacklevel=1,
+    )
+    known = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+    for group in retrained:
+        if known.isdisjoint(group["params"]):
+            optimizer.add_param_group({name: group[name] for name in ("params", "name", "lr")})
 
 
 def scale_groups(
@@ -74,7 +96,8 @@ def scale_groups(
                 continue
             if absolute and parameter is quantizer.log_scale:
                 scale_lr = lr * _steepness(parameter)
-                groups.append({"params": [parameter], "lr": scale_lr, "name": "scale"})
+                name = f"scale/{len(groups)}"  # LearningRateMonitor takes no name twice
+                groups.append({"params": [parameter], "lr": scale_lr, "name": name})
             else:
                 groups[0]["params"].append(parameter)
     return groups
@@ -108,7 +131,7 @@ def set_learning_rates(
         rates["rounding"] = settings.rounding_lr
     log_scale_ids = {id(quantizer.log_scale) for quantizer in range_quantizers(layers)}
     for group in optimizer.param_groups:
-        name = group.get("name")
+        name, _, _ = str(group.get("name")).partition("/")
         if name in rates:
             group["lr"] = rates[name] * cosine(progress)
         # Reading a scale waits for the device; those of other blocks have no gradient.
@@ -133,17 +156,43 @@ class Muon(torch.optim.Optimizer):
         with torch.enable_grad():
             loss = None if closure is None else closure()
         for group in self.param_groups:
-            for parameter in group["params"]:
-                if parameter.grad is None:
-                    continue
-                momentum = self.state[parameter].setdefault("momentum", torch.zeros_like(parameter))
-                momentum.lerp_(parameter.grad, 1 - _MOMENTUM)
-                nesterov = parameter.grad.lerp(momentum, _MOMENTUM)
-                rows = len(parameter) if parameter.dim() > 1 else 1
-                direction = orthogonalize(nesterov.reshape(rows, -1))
-                size = group["lr"] * max(direction.shape) ** 0.5
-                parameter.sub_(direction.view(parameter.shape), alpha=size)
+            _step_muon(group, self.state)
         return loss
+
+
+class MuonAdam(torch.optim.Adam):
+    """Adam, with :class:`Muon`'s step for the groups that have ``muon``.
+
+    With two optimizers, Lightning would neither clip nor accumulate gradients.
+    """
+
+    @torch.no_grad()
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Take a step; return the loss of the closure."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        for group in self.param_groups:
+            if group.get("muon"):
+                _step_muon(group, self.state)
+                for parameter in group["params"]:
+                    parameter.grad = None  # so that Adam leaves it alone
+        super().step()
+        return loss
+
+
+def _step_muon(group: dict[str, Any], states: dict[Tensor, Any]) -> None:
+    for parameter in group["params"]:
+        if parameter.grad is None:
+            continue
+        state = states[parameter]
+        if not state:  # Adam loads no state without a step
+            state.update(momentum=torch.zeros_like(parameter), step=torch.zeros(()))
+        momentum = state["momentum"].lerp_(parameter.grad, 1 - _MOMENTUM)
+        nesterov = parameter.grad.lerp(momentum, _MOMENTUM)
+        rows = len(parameter) if parameter.dim() > 1 else 1
+        direction = orthogonalize(nesterov.reshape(rows, -1))
+        size = group["lr"] * max(direction.shape) ** 0.5
+        parameter.sub_(direction.view(parameter.shape), alpha=size)
 
 
 def orthogonalize(matrix: Tensor) -> Tensor:
@@ -154,5 +203,6 @@ def orthogonalize(matrix: Tensor) -> Tensor:
     x = matrix / (matrix.norm() + 1e-12)
     for _ in range(_ITERATIONS):
         square = x @ x.T
-        x = linear * x + (cubic * square + quintic * square @ square) @ x
+        polynomial = torch.addmm(square, square, square, beta=cubic, alpha=quintic)
+        x = torch.addmm(x, polynomial, x, beta=linear)
     return x

@@ -186,19 +186,6 @@ class LayerReconstruction(BlockReconstruction):
         )
 
 
-class FinishedReconstruction(BlockReconstruction):
-    """Of a block that has its weights and grids already: it is measured, and learns nothing."""
-
-    def begin(self) -> Tensor:  # noqa: D102
-        return self._score()
-
-    def losses(self, index: Tensor | slice, progress: float) -> StepLosses:  # noqa: D102
-        with torch.no_grad():
-            losses = super().losses(index, progress)
-        # A step needs a loss with a gradient; no parameter is in this one.
-        return losses._replace(total=losses.total.clone().requires_grad_())
-
-
 @dataclass(frozen=True)
 class BlockReport:
     """The block's reconstruction loss for three roundings of its weights."""

@@ -12,6 +12,7 @@ import torch
 from torch import Generator, Tensor
 from torch.nn import functional
 
+from ptq4vm.models.devices import send
 from ptq4vm.types import CalibrationClip, Teacher
 
 _ZOOM, _GAMMA = 1.3, 1.4
@@ -78,10 +79,10 @@ def _draw_light(src: Tensor, random: Random) -> Callable[[Tensor], Tensor]:
     saturation = random.uniform(*_SATURATION)
     gamma = _GAMMA ** random.uniform(-1, 1)
     tint = torch.tensor([random.uniform(*_TINT) for _ in "rgb"]).view(3, 1, 1)
-    gains = (random.uniform(*_BRIGHTNESS) * tint).to(src, non_blocking=True)
+    gains = send(random.uniform(*_BRIGHTNESS) * tint, src.device)
     generator = Generator().manual_seed(random.getrandbits(32))
     normal = torch.randn(src[:, :, :3].shape, generator=generator)
-    noise = random.uniform(0, _NOISE) * normal.to(src, non_blocking=True)
+    noise = random.uniform(0, _NOISE) * send(normal, src.device)
 
     def light(frames: Tensor) -> Tensor:
         colors, mask = frames[:, :, :3], frames[:, :, 3:]

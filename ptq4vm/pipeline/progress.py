@@ -1,7 +1,8 @@
 """Progress of a run: bars on the terminal, lines of the log, and the estimate of its work."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 
 from rich.progress import BarColumn, Progress, SpinnerColumn, TimeElapsedColumn, TimeRemainingColumn
@@ -9,9 +10,11 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TimeElapsedColumn,
 from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.graph import TracedLayer
+from ptq4vm.graph.blocks import named_blocks, owns
+from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import GACSettings
-from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work, retraining_work
-from ptq4vm.phases.retraining.parts import wanted_parts
+from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work
+from ptq4vm.phases.plan import choose_parts
 from ptq4vm.progress import SteadyProgress
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings
@@ -33,26 +36,34 @@ def time_shares(layers: Sequence[TracedLayer]) -> dict[str, float]:
     return {layer.name: (2 * layer.macs / macs + layer.values / values) / 3 for layer in layers}
 
 
-def work_of_methods(settings: QuantizeSettings, data: VideoMattingDataModule) -> dict[str, float]:
-    """Return the work of each method, by name."""
+def work_of_rows(
+    settings: QuantizeSettings,
+    data: VideoMattingDataModule,
+    teacher: MattingModel,
+    shares: Mapping[str, float],
+) -> dict[str, float]:
+    """Return the work of each row's fit, by ``bits/method``; see :func:`time_shares`."""
     frames = data.num_sequences * data.seq_length
-    work_by_method = {}
-    for name, method in settings.methods.items():
+    batch_size = settings.scaled(settings.block_batch_size)
+    samples = settings.scaled(settings.block_steps) * batch_size
+    work_by_row = {}
+    for (name, method), bits in product(settings.methods.items(), settings.bits):
         options = settings.options(method)
         if method.checkpoint is not None:
             work = 0.0
         elif isinstance(options, GACSettings):
             work = frames * settings.scaled(settings.gac_epochs)
         elif options.learns:
-            batch_size = settings.scaled(settings.block_batch_size)
-            steps = settings.scaled(settings.block_steps)
-            work = BLOCKWISE_WORK * (frames + steps * batch_size * data.seq_length)
-            for part in wanted_parts(options):
-                work += part.factor * steps * retraining_work(part.blocks[0], data.size)
+            work, share = BLOCKWISE_WORK * frames, 1.0
+            for part in choose_parts(teacher, settings.plans(method)[bits], options):
+                work += part.epochs(options.retrain_factor or 0) * samples * part.work(data.size)
+                for block in named_blocks(teacher, part.blocks):
+                    share -= sum(shares[layer] for layer in shares if owns(block, layer))
+            work += BLOCKWISE_WORK * samples * data.seq_length * share
         else:
             work = BLOCKWISE_WORK * frames
-        work_by_method[name] = work
-    return work_by_method
+        work_by_row[f"{bits.lower()}/{name}"] = work
+    return work_by_row
 
 
 def slim_work(settings: QuantizeSettings, data: VideoMattingDataModule) -> float:

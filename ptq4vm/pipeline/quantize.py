@@ -1,6 +1,7 @@
 """Quantization job: calibration set, BIQ, GAC, scores, export and report, in a run folder."""
 
 import math
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -30,7 +31,7 @@ from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_
 from ptq4vm.pipeline.delivery import choose_size, deliver
 from ptq4vm.pipeline.folder import as_begun, choose_folder, claim, describe_run
 from ptq4vm.pipeline.judging import judge_models
-from ptq4vm.pipeline.recipe import Recipe, open_recipe
+from ptq4vm.pipeline.recipe import Recipe, open_recipe, stated_options
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run import Run
@@ -57,7 +58,7 @@ def quantize(
     trainer: dict[str, Any] | None = None,
     size: tuple[int, int] | None = None,
     tolerance: float | None = None,
-    recipe: str | None = None,
+    recipe: str | Recipe | None = None,
     numbered: bool = False,
     export: bool | None = None,
 ) -> QuantizeResult:
@@ -98,12 +99,15 @@ def quantize(
     """
     # Arguments override the recipe, as options do on the command line.
     stated = set() if settings is None else set(vars(settings))
-    if isinstance(data, VideoMattingDataModule):
+    if isinstance(recipe, Recipe):  # the command line's
+        given, data = recipe, cast(VideoMattingDataModule, data)
+    elif isinstance(data, VideoMattingDataModule):
         stated.add("data")
         given = Recipe() if recipe is None else open_recipe(recipe)
     else:
         given = open_recipe(recipe or DEFAULT_RECIPE, data)
         data = cast(VideoMattingDataModule, given.data)
+    stated.update(given.stated)
     of_network = given if isinstance(network, str) else Recipe()
     weights = of_network.weights if weights is None else weights
     downsample_ratio = of_network.downsample_ratio if downsample_ratio is None else downsample_ratio
@@ -120,7 +124,7 @@ def quantize(
     if output is None:
         output, numbered = given.output, True
     output = Path(output)
-    settings, data = as_begun(output, numbered, settings, data, {*stated, *given.stated})
+    settings, data = as_begun(output, numbered, settings, data, stated)
     if size is not None:
         require_size(*size)
     if export:
@@ -179,7 +183,8 @@ def quantize(
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
                 elif start is None:
-                    _reconstruct_blocks(run, start_model, settings, method, qconfig, path)
+                    names = stated_options(stated, key, settings)
+                    _reconstruct_blocks(run, start_model, settings, method, qconfig, path, names)
                 else:
                     _calibrate_globally(run, origin or teacher, settings, method, start, path)
                 quantized = run.load(path, start, qconfig)
@@ -283,12 +288,18 @@ def _reconstruct_blocks(
     method: Method,
     qconfig: QConfig,
     output: Path,
+    stated: Collection[str],
 ) -> None:
     """BIQ: quantize the float model block by block, and write the checkpoint."""
     options = cast(BlockReconstructionSettings, settings.options(method))
-    biq = partial(
-        BlockReconstructionModule, **network, qconfig=qconfig, output=output, **vars(options)
-    )
+
+    def biq() -> BlockReconstructionModule:
+        phase = BlockReconstructionModule(
+            **network, qconfig=qconfig, output=output, **vars(options)
+        )
+        phase.stated = stated
+        return phase
+
     batch_size = settings.scaled(settings.block_batch_size)
     steps = settings.scaled(settings.block_steps) if options.learns else 1
     run.fit(output, method.title, biq, batch_size, steps=steps)

@@ -13,6 +13,7 @@ from jsonargparse import ArgumentError, ArgumentParser, get_loader, set_loader
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_configuration, read_settings
+from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.resolve import add_job_settings, list_stated, resolve
 from ptq4vm.settings.sizes import parse_size
@@ -82,6 +83,24 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
         stated=list_stated(words),
         network=config.network,
     )
+
+
+def stated_options(stated: Collection[str], row: str, settings: QuantizeSettings) -> set[str]:
+    """Return the names of the options that the user has given to a row of block reconstruction.
+
+    Args:
+        stated: paths of the settings, or of whole groups of them, that the user has given.
+        row: name of the row.
+        settings: settings of the run.
+    """
+    method = settings.methods[row]
+    names = set(method.options) if "rows" in stated else set()
+    for name, value in vars(settings.options(method)).items():
+        is_changed = value != getattr(BlockReconstructionSettings, name)
+        paths = {f"block_reconstruction.{name}", f"rows.{row}.options.{name}"}
+        if not paths.isdisjoint(stated) or (is_changed and "block_reconstruction" in stated):
+            names.add(name)
+    return names
 
 
 def open_settings(recipe: str | Path) -> QuantizeSettings:

@@ -38,7 +38,7 @@ from ptq4vm.pipeline.progress import (
     RunProgress,
     slim_work,
     time_shares,
-    work_of_methods,
+    work_of_rows,
 )
 from ptq4vm.pipeline.result import QuantizeResult
 from ptq4vm.pipeline.tracking import Tracking
@@ -173,12 +173,12 @@ class Run:
             exported: height and width for which the models will be exported; None for no export.
         """
         self._shares = time_shares(trace(teacher, example_frame(teacher)))
-        self._fit_work = work_of_methods(settings, self.data)
+        self._fit_work = work_of_rows(settings, self.data, teacher, self._shares)
         self._slim_work = slim_work(settings, self.data)
         num_bits = len(settings.bits)
-        fits = self._slim_work + num_bits * sum(self._fit_work.values())
+        fits = self._slim_work + sum(self._fit_work.values())
         # The float model is scored twice, on frames with and without camera noise.
-        scorings = (num_bits * len(self._fit_work) + 2) * self._scoring_work
+        scorings = (len(self._fit_work) + 2) * self._scoring_work
         self.progress.restart(fits + scorings)
 
         is_resumed = any(self.folder.glob("*/*.safetensors"))
@@ -245,10 +245,11 @@ class Run:
             epochs: number of epochs; None if the phase decides it.
         """
         folder = output.with_suffix("")
+        row = f"{output.parent.name}/{output.stem}"
         title = f"{output.parent.name.upper()}: {title}"
         if distributed.ask_main(output.is_file):
             self.progress.say(f"{title} (done before)")
-            self.progress.advance(self._fit_work.get(output.stem, self._slim_work))
+            self.progress.advance(self._fit_work.get(row, self._slim_work))
             return
         self.progress.say(title)
         L.seed_everything(self.data.seed, verbose=False)
@@ -260,7 +261,7 @@ class Run:
         resume = distributed.ask_main(find_resumable, folder)
         with measured(self.device) as usage:
             phase = make()
-            prefix = f"{output.parent.name}/{output.stem}/"
+            prefix = f"{row}/"
             phase.log_prefix = prefix
             trainer = self._make_trainer(
                 folder,

@@ -341,15 +341,30 @@ def block_charts(
     """
     charts = []
     for fit in losses:
-        if not fit.hard or fit.hard == fit.nearest:  # global calibration, or nothing was learned
+        if not fit.nearest:  # global calibration, or nothing was learned
             continue
-        names = blocks[fit.row.bits]
-        series = {
-            "rounded to nearest": [fit.nearest.get(index) for index in range(len(names))],
-            "as learned": [fit.hard.get(index) for index in range(len(names))],
+        # Retrained blocks have no loss of their own.
+        names = {
+            index: name for index, name in enumerate(blocks[fit.row.bits]) if index in fit.hard
         }
-        chart = bar_chart("loss of each block", names, series, logarithmic=True, group=20)
+        series = {
+            "rounded to nearest": [fit.nearest.get(index) for index in names],
+            "as learned": [fit.hard.get(index) for index in names],
+        }
+        labels = list(names.values())
+        chart = bar_chart("loss of each block", labels, series, logarithmic=True, group=20)
         charts.append((f"{fit.row.title}, {fit.row.bits}", chart))
+    return charts
+
+
+def retraining_charts(losses: Sequence[Losses]) -> list[LineChart]:
+    """Lay out the loss of each retrained part over its logged steps."""
+    charts = []
+    for fit in losses:
+        for part, curve in fit.retraining.items():
+            title = f"{fit.row.title}, {fit.row.bits}: loss of retraining the {part} blocks"
+            if curve:
+                charts.append(line_chart(title, {1: (part, curve)}))
     return charts
 
 

@@ -17,7 +17,13 @@ from torch import Tensor
 from ptq4vm.deploy import TARGETS
 from ptq4vm.files import atomic_write
 from ptq4vm.reporting.camera_noise import Curves, noise_ratio
-from ptq4vm.reporting.charts import block_charts, curves, layer_charts, loss_chart
+from ptq4vm.reporting.charts import (
+    block_charts,
+    curves,
+    layer_charts,
+    loss_chart,
+    retraining_charts,
+)
 from ptq4vm.reporting.layers import Layer, Signal
 from ptq4vm.reporting.pictures import ERROR_MAX, Strip
 from ptq4vm.reporting.results import ResultRow
@@ -148,6 +154,7 @@ def write_page(
         inside=inside,
         layer_groups={bits: _group_layers(network.layers) for bits, network in inside.items()},
         block_charts=block_charts(losses, blocks),
+        retraining_charts=retraining_charts(losses),
         loss_chart=loss_chart([fit for fit in losses if fit.loss], several),
         target=TARGETS.get(run.settings.get("target") or ""),
         format=format_number,

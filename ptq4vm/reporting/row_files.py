@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import math
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -38,6 +39,8 @@ class Losses(NamedTuple):
     """Block reconstruction loss by block, after learning."""
     loss: list[float]
     """Losses of global calibration, in the order of the logged steps."""
+    retraining: dict[str, list[float]]
+    """Losses of each retrained part, likewise."""
 
 
 def row_files(run: RunFolder) -> list[RowFiles]:
@@ -76,24 +79,35 @@ def read_losses(row: RowFiles) -> Losses | None:
     """
     from ptq4vm.video.images import natural_key
 
-    losses = Losses(row, {}, {}, [])
+    losses = Losses(row, {}, {}, [], {})
     logs = row.stem.glob("version_*/metrics.csv")
     for path in sorted(logs, key=lambda log: natural_key(log.parent)):
         try:
             with path.open(newline="") as file:
                 for line in csv.DictReader(file):
-                    if line.get("biq/block"):
-                        block = int(parse_number(line["biq/block"]))
-                        losses.nearest[block] = parse_number(line["biq/nearest"])
-                        losses.hard[block] = parse_number(line["biq/hard"])
-                    if line.get("gac/loss"):
-                        losses.loss.append(parse_number(line["gac/loss"]))
+                    _add_losses(line, losses)
         except (OSError, csv.Error, KeyError, OverflowError, TypeError, ValueError) as error:
             raise PTQ4VMError(
                 f"{path} is damaged ({error!r}). Remove it: only a chart of the report needs it."
             ) from error
-    losses.loss[:] = filter(math.isfinite, losses.loss)
-    return losses if losses.hard or losses.loss else None
+    for curve in (losses.loss, *losses.retraining.values()):
+        curve[:] = filter(math.isfinite, curve)
+    return losses if losses.hard or losses.loss or losses.retraining else None
+
+
+def _add_losses(line: dict[str, str], losses: Losses) -> None:
+    if line.get("biq/block"):
+        block = int(parse_number(line["biq/block"]))
+        losses.hard[block] = parse_number(line["biq/hard"])
+        # A fit that resumes within a block lacks it. For a retrained block, version 0.4 has logged
+        # the loss after learning.
+        if line.get("biq/nearest") and line["biq/nearest"] != line["biq/hard"]:
+            losses.nearest[block] = parse_number(line["biq/nearest"])
+    if line.get("gac/loss"):
+        losses.loss.append(parse_number(line["gac/loss"]))
+    for name, value in line.items():
+        if value and (part := re.fullmatch(r"retrain/(\w+)/loss", name)):
+            losses.retraining.setdefault(part[1], []).append(parse_number(value))
 
 
 def read_timings(run: RunFolder) -> dict[str, list[Speed]]:

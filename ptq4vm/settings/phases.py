@@ -12,6 +12,8 @@ from ptq4vm.settings.qconfig import QConfig
 
 FlowName = Literal["dis", "raft"]
 RoundingName = Literal["adaround", "codes", "solved"]
+RETRAINING_RATES = {"rounding_lr": 0.015, "scale_lr": 1e-2, "affine_lr": 5e-3}
+"""Settings at which retrained blocks have the rates that they were tuned with: those of w4a4."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,22 +135,35 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
         granularity: reconstruct the outputs of blocks, or of every single layer as AdaRound does:
             all layers of a block side by side, each on its own input, no gradients between them.
         retrain_factor: the first seven blocks of RVM MobileNetV3 learn new weights together, on
-            small crops, for this many times the steps of a block; the rest of the encoder for a
-            tenth of that, and the last three blocks for a quarter. By default they don't. It needs
+            small crops, for this many epochs; the rest of the encoder for a tenth of that, and the
+            last three blocks for a quarter, rounded up. By default they don't. It needs
             ``rounding: solved``, ``scale_inputs``, ``learn_scales``, and affine input grids of
             fewer than 8 bits.
+        retrain_rounding_lr: replaces ``rounding_lr`` in retrained blocks, whose weights learn in
+            proportion to it. They are tuned for 0.015.
+        retrain_scale_lr: replaces ``scale_lr`` there, for their grids; tuned for 0.01.
+        retrain_affine_lr: replaces ``affine_lr`` there, for their biases; tuned for 0.005.
     """
 
     granularity: Literal["block", "layer"] = "block"
     retrain_factor: int | None = None
+    retrain_rounding_lr: float | None = None
+    retrain_scale_lr: float | None = None
+    retrain_affine_lr: float | None = None
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
         ReconstructionSettings.__post_init__(self)
-        if self.retrain_factor is not None and self.retrain_factor < 0:
-            raise PTQ4VMError(
-                f"Expected retrain_factor of at least 0, got {self.retrain_factor}. Raise it."
-            )
+        for name in ("retrain_factor", *(f"retrain_{rate}" for rate in RETRAINING_RATES)):
+            if (getattr(self, name) or 0) < 0:
+                raise PTQ4VMError(
+                    f"Expected {name} of at least 0, got {getattr(self, name)}. Raise it."
+                )
+
+    def retraining_speed(self, name: str) -> float:
+        """Return a rate of retraining, such as ``scale_lr``, as a multiple of the tuned one."""
+        rate = getattr(self, f"retrain_{name}")
+        return float(getattr(self, name) if rate is None else rate) / RETRAINING_RATES[name]
 
     def require_placement(self, qconfig: QConfig) -> None:
         """Check that single layers can be reconstructed with a placement.

@@ -13,15 +13,18 @@ from ptq4vm.earlier.stored import NUMBER, former_contract, upgrade
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import atomic_write
 from ptq4vm.phases.fitting.position import reached
+from ptq4vm.settings.phases import RETRAINING_RATES
 from ptq4vm.torch_files import load_plain
 
 CONTRACT = "ptq4vm"
 """Key of the contract in a checkpoint."""
 RETRAINED = "ptq4vm_retrained"
-"""Key that is there if the whole encoder is retrained."""
+"""Key of the names of the retrained blocks, if there are any."""
+RETRAINING = "retrainings."
+"""Prefix of the tensors that a checkpoint has only while their part is retrained."""
 RESULTS = "ptq4vm_results"
 """Key of the results in the tensors that Lightning brings back from forked or spawned processes."""
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 """Format of the contract."""
 
 
@@ -112,7 +115,8 @@ def require_contract(
         )
     # max_epochs may differ: a finished fit can be trained longer.
     ignored = {NUMBER, "max_epochs"}
-    unknown = {"own_settings"}  # to the earlier version that wrote the checkpoint
+    # To the earlier version that wrote the checkpoint:
+    unknown = {"own_settings", *(f"retrain_{name}" for name in RETRAINING_RATES)}
     if "hyper_parameters" not in checkpoint:
         unknown |= {"callbacks", "one_batch", "optimizer", "lr_scheduler"}
     now = {name: value for name, value in now.items() if name in contract or name not in unknown}
@@ -140,7 +144,7 @@ def require_shapes(
 ) -> None:
     """Raise a PTQ4VMError unless a checkpoint has the tensors of a phase's initial state."""
     differing = _shapes(checkpoint["state_dict"]) ^ _shapes(initial)
-    wrong = sorted(name for name, _ in differing)
+    wrong = sorted(name for name, _ in differing if not name.startswith(RETRAINING))
     if wrong:
         raise PTQ4VMError(
             f"{path} doesn't fit this {phase}: tensors are missing, left over or of another shape "

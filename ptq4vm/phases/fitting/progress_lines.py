@@ -44,10 +44,8 @@ class ProgressLines(L.Callback):
         self._loss = None
 
     def on_retraining_step(self, phase: Any, done: int, steps: int, loss: Tensor) -> None:
-        """Report a step that Lightning's bar doesn't count."""
+        """Count the steps of the whole part, not those of its epoch."""
         self._place = f"{_describe_epoch(phase.trainer, phase)}, retraining step {done}/{steps}"
-        self._loss = loss
-        self._left = None  # it counts batches, so it would stand still for minutes
         if done == 1 and phase.trainer.progress_bar_callback is not None:
             phase.print(f"Retraining the blocks from {phase.block.name} on, for {steps} steps")
 

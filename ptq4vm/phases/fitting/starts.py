@@ -66,11 +66,15 @@ def is_solved(path: Path) -> bool:
     return settings.get("rounding") == "solved" and settings["learn_rounding"]
 
 
-def is_retrained(path: Path) -> bool:
-    """Return whether the whole encoder of what :func:`load_start` loads was retrained."""
-    if path.suffix != ".ckpt":
-        return bool((read_header(path)["made"] or {}).get("retrained"))
-    return bool(WholeCheckpoints().load_checkpoint(path).get(RETRAINED))
+def retrained_blocks(path: Path) -> list[str] | bool:
+    """Return the names of the retrained blocks of what :func:`load_start` loads.
+
+    Version 0.4 stored only True, if the whole encoder was among them.
+    """
+    if path.suffix == ".ckpt":
+        return WholeCheckpoints().load_checkpoint(path).get(RETRAINED) or []
+    made = read_header(path)["made"] or {}
+    return made.get("retrained_blocks") or made.get("retrained") or []
 
 
 def with_start(fit: Any, start: Path | None) -> Any:

@@ -33,7 +33,8 @@ class RefuseUnfinished(L.Callback):
         if trainer.current_epoch != trainer.max_epochs and (reason := self._reason(trainer)):
             raise PTQ4VMError(reason)
 
-    on_fit_end = on_train_end  # a fit that resumes at its limit doesn't train at all
+    # A fit that resumes at its limit doesn't train at all.
+    on_fit_end = on_train_end  # type: ignore[assignment]
 
     def _reason(self, trainer: L.Trainer) -> str | None:
         """Return why a fit with epochs left is stopped; None if it isn't, or ends properly."""

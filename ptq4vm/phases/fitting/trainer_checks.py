@@ -60,7 +60,7 @@ def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
     if phase.epochs is None:
         _require_end(trainer)
     else:
-        _set_epochs(trainer, phase.epochs, phase.epoch_is)
+        _set_epochs(phase, trainer, phase.epochs)
     check_callbacks(phase, trainer)
     _check_early_stopping(phase, trainer)
     _validate_for_monitors(trainer)
@@ -154,20 +154,20 @@ def _require_end(trainer: L.Trainer) -> None:
         )
 
 
-def _set_epochs(trainer: L.Trainer, epochs: int, epoch_is: str) -> None:
+def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
     """Let a trainer that was given no number of epochs have the phase's."""
     if is_trial(trainer):
-        # A step of each block, and one validation at the end; Lightning would stop after a step.
+        # A step of each epoch, and one validation at the end; Lightning would stop after a step.
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.check_val_every_n_epoch = epochs
         trainer.fit_loop.max_epochs = epochs
-    elif max_epochs(trainer) in (-1, _NOT_GIVEN):
+    elif max_epochs(trainer) in (-1, _NOT_GIVEN, *phase.accepted_epochs):
         trainer.fit_loop.max_epochs = epochs
-    elif trainer.max_epochs != epochs:
+    else:
         raise PTQ4VMError(
-            f"max_epochs must be {epochs}, one epoch per {epoch_is}, got {trainer.max_epochs}. "
-            "Leave it out; in Python, pass phase.epochs. To train longer, raise steps_per_epoch of "
-            "the data."
+            f"max_epochs must be {epochs}, got {trainer.max_epochs}: the fit has one epoch per "
+            "block, and several for a retrained part. Leave it out; in Python, pass phase.epochs. "
+            "To train longer, raise steps_per_epoch of the data."
         )
 
 
@@ -179,11 +179,11 @@ def check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
             reasons.append("it can't average the quantizers' flags; GAC has --model.average")
         if phase.epochs is not None:
             if isinstance(callback, SpikeDetection):
-                reasons.append(f"each {phase.epoch_is} has a loss of another size")
+                reasons.append("each block has a loss of another size")
             if isinstance(callback, EarlyStopping):
-                reasons.append(f"there is no model to monitor before the last {phase.epoch_is}")
+                reasons.append("there is no model to monitor before the last block")
             if isinstance(callback, WeightAveraging):
-                reasons.append(f"each {phase.epoch_is} is final when the next one begins")
+                reasons.append("each block is final when the next one begins")
         if reasons:
             raise PTQ4VMError(
                 f"{type(phase).__name__} can't run with this {type(callback).__name__}: "

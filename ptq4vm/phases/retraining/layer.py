@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from ptq4vm import types
-from ptq4vm.quantizers import Observer, QuantizedLayer, QuantSpec
+from ptq4vm.quantizers import Observer, QuantizedLayer
 
 _LEAST_INPUT_SPREAD = 1 / 30
 """Least standard deviation of an input channel, as a share of its range."""
@@ -23,40 +23,62 @@ class RetrainedConv2d(nn.Module):
     output. Grids stretch around the mean input.
 
     Args:
-        conv: the float layer, dense or depthwise.
-        spec: affine grid of its input.
-        x: sample of its input, (B, C, h, w), on the device where it will learn.
+        layer: the quantized convolution, dense or depthwise, with an affine grid for its input. It
+            gives the shapes, and :meth:`start_` the values.
     """
 
-    def __init__(self, conv: nn.Conv2d, spec: QuantSpec, x: Tensor) -> None:
+    first_step: Tensor
+    zero_point: Tensor
+    mean_input: Tensor
+    weight_unit: Tensor
+    mean_output: Tensor
+    bias_unit: Tensor
+
+    def __init__(self, layer: QuantizedLayer) -> None:
         super().__init__()
-        self.stride, self.dilation, self.groups = conv.stride, conv.dilation, conv.groups
-        self.padding, self.highest_code = int(conv.padding[0]), spec.quant_max
-        self.is_gate = x[0, 0].numel() == 1
-        observer = Observer(replace(spec, granularity="per_channel"))
+        self.stride, padding, self.dilation, self.groups = layer.geometry  # type: ignore[misc]
+        self.padding = padding[0]
+        self.spec = replace(layer.activation_spec, granularity="per_channel")
+        self.highest_code = self.spec.quant_max
+
+        outputs, inputs = layer.weight.shape[:2]
+        channels = (inputs * self.groups, 1, 1)
+        self.weight = nn.Parameter(torch.zeros(layer.weight.shape))
+        self.bias = nn.Parameter(torch.zeros(outputs))
+        self.log_stretch = nn.Parameter(torch.zeros(channels))
+        self.offset = nn.Parameter(torch.zeros(channels))
+        for name in ("first_step", "zero_point", "mean_input"):
+            self.register_buffer(name, torch.zeros(channels))
+        self.register_buffer("weight_unit", torch.zeros(outputs, inputs, 1, 1))
+        for name in ("mean_output", "bias_unit"):
+            self.register_buffer(name, torch.zeros(outputs))
+
+    @torch.no_grad()
+    def start_(self, conv: nn.Conv2d, x: Tensor) -> None:
+        """Compute as a float layer does, on grids for this sample of its input, (B, C, h, w)."""
+        observer = Observer(self.spec)
         for frame in x.split(1):
             observer.observe(frame)
         step, zero_point = observer.calculate_qparams()
-        self.first_step = step.to(x).view(-1, 1, 1)
-        self.zero_point = zero_point.to(x).view(-1, 1, 1)
+        self.first_step.copy_(step.view(-1, 1, 1))
+        self.zero_point.copy_(zero_point.view(-1, 1, 1))
 
-        self.mean_input = x.mean((0, 2, 3)).view(-1, 1, 1)
+        self.mean_input.copy_(x.mean((0, 2, 3)).view(-1, 1, 1))
         least_spread = _LEAST_INPUT_SPREAD * self.highest_code * self.first_step
         input_spread = self._for_weight(x.std((0, 2, 3)).view(-1, 1, 1).maximum(least_spread))
         size = (conv.weight * input_spread).square().mean((1, 2, 3), keepdim=True).sqrt()
-        self.weight_unit = size.clamp(min=1e-6) / input_spread
-        self.mean_output = self._response(conv.weight, self.mean_input)
+        self.weight_unit.copy_(size.clamp(min=1e-6) / input_spread)
+        self.mean_output.copy_(self._response(conv.weight, self.mean_input))
         if conv.bias is not None:
             self.mean_output += conv.bias
         output_spread = conv(x).std((0, 2, 3))
-        self.bias_unit = output_spread.maximum(_LEAST_OUTPUT_SPREAD * output_spread.mean())
+        self.bias_unit.copy_(output_spread.maximum(_LEAST_OUTPUT_SPREAD * output_spread.mean()))
 
-        self.weight = nn.Parameter((conv.weight / self.weight_unit).contiguous())
-        self.bias = nn.Parameter(torch.zeros_like(self.mean_output))
+        self.weight.copy_(conv.weight / self.weight_unit)
+        self.bias.zero_()
         # A little different for each channel, or copies of a channel would learn the same.
-        stretches = torch.linspace(-0.05, 0.05, len(step))
-        self.log_stretch = nn.Parameter(stretches.to(x).view(-1, 1, 1))
-        self.offset = nn.Parameter(torch.zeros_like(self.first_step))
+        self.log_stretch.copy_(torch.linspace(-0.05, 0.05, len(step)).view(-1, 1, 1))
+        self.offset.zero_()
 
     def forward(self, x: Tensor) -> Tensor:  # noqa: D102
         step, zero_point = self._grid()

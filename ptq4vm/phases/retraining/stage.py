@@ -1,191 +1,175 @@
-"""Retraining: several blocks of RVM learn new weights together, for activations of few bits.
+"""Retraining of one part, in the steps of a fit."""
 
-No rounding of the float weights makes up for 4-bit activations, least of all in the blocks with the
-largest maps, which have few channels and take differences of neighboring pixels.
-
-This is the training loop. The data and the loss of each part of the network are in
-``retraining_first.py``, ``retraining_deep.py`` and ``retraining_last.py``.
-"""
-
-import copy
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Generator, Tensor, nn
-from torch.optim.lr_scheduler import LambdaLR
 
-from ptq4vm.graph import block_layers, fold_batch_norm_, quantized_layers
-from ptq4vm.graph.blocks import named_blocks
-from ptq4vm.models.base import MattingModel
-from ptq4vm.models.idle_channels import expanding_blocks, fill_idle_channels_
-from ptq4vm.models.rvm_layers import MobileNetFeatures
-from ptq4vm.phases.optimizers import Muon
+from ptq4vm import distributed
+from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
+from ptq4vm.phases.retraining.part import Maps, Part, Rates, frozen_copy, record_inputs
 from ptq4vm.phases.solver.blocks import solve_layer_
 from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs
 from ptq4vm.phases.solver.least_squares import measure_moments
 from ptq4vm.quantizers import QuantizedLayer
+from ptq4vm.settings.phases import BlockReconstructionSettings
 
-CROPS_A_STEP, MEASURED_CROPS = 4, 128
-"""The measured crops decide the first grids, and the rounding of the weights."""
-_LR, _WARMUP_STEPS = 5e-3, 20
+_SETTINGS = {
+    "mixing": "rounding_lr",
+    "gates": "rounding_lr",
+    "depthwise": "rounding_lr",
+    "grids": "scale_lr",
+    "biases": "affine_lr",
+}
+"""The setting that the rate of each group follows."""
+_WARMUP_STEPS = 20
 _SAMPLES, _WEIGHT_SCALES = 16000, 41
 """For the rounding of a weight: samples of its input, and scales that each output tries."""
 _MOST_VALUES, _LARGE_WEIGHT, _FEW_SCALES = 2**26, 2**15, 5
 """Large layers take fewer of both, to save memory and time."""
 
 
-class Rates(NamedTuple):
-    """The learning rates that differ between the parts of the network."""
+class Retraining(nn.Module):
+    """Retraining of a part: :meth:`begin`, optimizer steps on :meth:`run`, and :meth:`end`.
 
-    mixing: float = _LR
-    """Of weights that mix the channels of maps."""
-    gates: float = _LR
-    """Of weights that read the mean of a map."""
-    grids: float = _LR
-
-
-_USUAL_RATES = Rates()
-
-
-def can_retrain(network: MattingModel, blocks: Collection[str]) -> bool:
-    """Return whether a network is RVM MobileNetV3, and these blocks have grids to retrain."""
-    qconfig = network.qconfig
-    if qconfig is None or not isinstance(getattr(network, "backbone", None), MobileNetFeatures):
-        return False
-    names = [name for block in named_blocks(network, blocks) for name in block.modules]
-    modules = nn.ModuleList(map(network.get_submodule, names)).modules()
-    has_float_layers = any(isinstance(module, nn.Conv2d) for module in modules)
-    has_usual_grids = (qconfig.placement, qconfig.activation_grid) == ("deploy", "affine")
-    return has_usual_grids and qconfig.fewest_activation_bits < 8 and not has_float_layers
-
-
-def frozen_copy(teacher: MattingModel) -> MattingModel:
-    """Return a frozen copy of a float network, for frames that are downsampled already."""
-    copied = fold_batch_norm_(copy.deepcopy(teacher)).eval().requires_grad_(False)
-    copied.downsample_ratio = 1.0
-    return copied
-
-
-@torch.no_grad()
-def retrain_blocks(
-    network: MattingModel,
-    blocks: Collection[str],
-    student: MattingModel,
-    run: Callable[[], object],
-    draw_loss: Callable[[], Tensor],
-    steps: int,
-    rates: Rates = _USUAL_RATES,
-) -> Iterator[Tensor]:
-    """Learn weights and grids, yielding each step's loss; then round them into the network.
+    The learning layers exist from the start, since DDP and a resumed optimizer must know them. Only
+    between :meth:`begin` and :meth:`end` do they have values, and a place in checkpoints.
 
     Args:
-        network: quantized, but these blocks are not yet calibrated; see :func:`can_retrain`.
-        blocks: names of the blocks.
-        student: float network, whose layers in these blocks are replaced by learning ones.
-        run: runs the student on the measured frames or crops.
-        draw_loss: returns the student's loss on new ones.
-        steps: optimizer steps.
-        rates: learning rates.
+        kind: the part.
+        layers: its quantized layers by name, which are not yet calibrated.
     """
-    layers = quantized_layers(network)
-    names = [name for each in named_blocks(network, blocks) for name in block_layers(network, each)]
-    _fill_idle_channels(student, blocks, run)
-    learners = {}
-    for name, x in record_inputs(student, names, run).items():
-        conv: nn.Conv2d = student.get_submodule(name)  # type: ignore[assignment]
-        learners[name] = RetrainedConv2d(conv, layers[name].activation_spec, x)
-        student.set_submodule(name, learners[name])
 
-    schedules = _make_schedules(list(learners.values()), steps, rates)
-    for _ in range(steps):
-        with torch.enable_grad():
-            loss = draw_loss()
-            loss.backward()
-        for schedule in schedules:
-            schedule.optimizer.step()
-            schedule.optimizer.zero_grad()
-            schedule.step()
-        yield loss.detach()
+    part: Part
+    """The part with its data, between :meth:`begin` and :meth:`end`."""
 
-    for name, x in record_inputs(student, names, run).items():
-        learners[name].copy_to(layers[name])
-        _round_weight(layers[name], x)
+    def __init__(self, kind: type[Part], layers: Mapping[str, QuantizedLayer]) -> None:
+        super().__init__()
+        self.kind = kind
+        self.names = list(layers)
+        self.learners = nn.ModuleList(RetrainedConv2d(layer) for layer in layers.values())
+        self.is_learning = False
+        if kind.rates.gates == 0:
+            for weight in self._grouped()["gates"]:
+                weight.requires_grad_(False)
 
+    # ---- the optimizer's groups ------------------------------------------------------------------
 
-class FeatureDistance:
-    """Weighted distance of feature maps, (..., C, h, w), in standard deviations of a sample."""
+    def groups(self) -> list[dict[str, Any]]:
+        """Return the groups for :class:`~ptq4vm.phases.optimizers.MuonAdam`, at the rate 0."""
+        groups = []
+        for name, parameters in self._grouped().items():
+            if not parameters or not getattr(self.kind.rates, name):
+                continue
+            group = {"params": parameters, "name": f"{self.kind.name}/{name}", "lr": 0.0}
+            if name in ("mixing", "gates"):
+                groups.append(group | {"muon": True})
+            else:
+                groups.append(group | {"betas": (0.9, 0.99), "fused": True})
+        return groups
 
-    def __init__(self, weights: Mapping[str, float], sample: Mapping[str, Tensor]) -> None:
-        self._weights = weights
-        self._variances = {
-            name: sample[name].flatten(0, -4).var((0, 2, 3)).mean().clamp(min=1e-12)
-            for name in weights
-        }
+    def _grouped(self) -> dict[str, list[nn.Parameter]]:
+        groups: dict[str, list[nn.Parameter]] = {name: [] for name in Rates._fields}
+        for name, learner in self._learners().items():
+            groups["grids"] += [learner.log_stretch, learner.offset]
+            groups["biases"].append(learner.bias)
+            if learner.groups > 1:
+                groups["depthwise"].append(learner.weight)
+            elif name.endswith(self.kind.gates):
+                groups["gates"].append(learner.weight)
+            else:
+                groups["mixing"].append(learner.weight)
+        return groups
 
-    def __call__(self, features: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> Tensor:
-        """Return the distance, ()."""
-        terms = []
-        for name, weight in self._weights.items():
-            error = (features[name] - targets[name]).square().mean(-3) / self._variances[name]
-            # The root keeps strong edges from outweighing faint ones, which are harder to matte.
-            terms.append(weight * (error + 1e-3).sqrt().mean())
-        return torch.stack(terms).sum()
+    def groups_in(self, optimizer: torch.optim.Optimizer) -> dict[str, dict[str, Any]]:
+        """Return those of its :meth:`groups` that an optimizer has, by their short names."""
+        groups = {}
+        for group in optimizer.param_groups:
+            part, _, name = str(group.get("name")).partition("/")
+            if part == self.kind.name:
+                groups[name] = group
+        return groups
 
+    def set_learning_rates(
+        self,
+        optimizer: torch.optim.Optimizer,
+        settings: BlockReconstructionSettings,
+        step: int,
+        steps: int,
+    ) -> None:
+        """Let the rates rise, and then fall linearly; they are 0 before and after the steps."""
+        schedule = max(0.0, min((step + 1) / _WARMUP_STEPS, 1 - step / steps))
+        for name, group in self.groups_in(optimizer).items():
+            rate = getattr(self.kind.rates, name) * settings.retraining_speed(_SETTINGS[name])
+            group["lr"] = rate * schedule
 
-def record_inputs(
-    network: MattingModel, names: Sequence[str], run: Callable[[], object]
-) -> dict[str, Tensor]:
-    """Return the inputs of some modules in all their calls during ``run``, by name."""
-    inputs: dict[nn.Module, list[Tensor]] = defaultdict(list)
+    # ---- the work --------------------------------------------------------------------------------
 
-    def keep(module: nn.Module, arguments: tuple[Tensor, ...]) -> None:
-        inputs[module].append(arguments[0])
+    @torch.no_grad()
+    def begin(self, walk: BlockWalk, seed: int) -> None:
+        """Gather the data, and start from the float weights unless a checkpoint has given others.
 
-    with ExitStack() as hooks:
-        for name in names:
-            hooks.enter_context(network.get_submodule(name).register_forward_pre_hook(keep))
-        run()
-    return {name: torch.cat(inputs.pop(network.get_submodule(name))) for name in names}
+        Args:
+            walk: has reached the first block.
+            seed: of all draws.
+        """
+        self.part = self.kind(walk, seed)
+        student = frozen_copy(walk.networks["float"])
+        self._student = (student,)  # in a tuple, to hide its float layers from Lightning
+        if not self.is_learning:
+            self.part.prepare_(student)
+            convolutions = {name: student.get_submodule(name) for name in self.names}
+            inputs = self._record_inputs(convolutions)
+            for name, learner in self._learners().items():
+                learner.start_(convolutions[name], inputs.pop(name))  # type: ignore[arg-type]
+            # Devices round differently, but must keep one model.
+            self.learners.load_state_dict(distributed.gather(self.learners.state_dict())[0])
+            self.is_learning = True
+        for name, learner in self._learners().items():
+            student.set_submodule(name, learner)
 
+    def run(self, step: int, batch_size: int) -> tuple[Maps, Maps]:
+        """Return the outputs and the targets of a step; each process draws a batch of its own."""
+        number = step * distributed.count() + distributed.rank()
+        batch = self.part.draw(number, batch_size)
+        return self.part.run(self._student[0], batch), self.part.targets(batch)
 
-def _fill_idle_channels(
-    student: MattingModel, blocks: Collection[str], run: Callable[[], object]
-) -> None:
-    expanding = expanding_blocks(student.get_submodule("backbone"))
-    names = [name for name, module in student.named_modules() if module in expanding]
-    retrained = [name for name in names if name.removesuffix(".block") in blocks]
-    if not retrained:
-        return
-    for name, x in record_inputs(student, retrained, run).items():
-        fill_idle_channels_(student.get_submodule(name), x)
+    @torch.no_grad()
+    def end(self, layers: Mapping[str, QuantizedLayer]) -> None:
+        """Give the quantized layers the learned grids, and the learned weights, rounded."""
+        learners = self._learners()
+        own_names = distributed.share(self.names)
+        inputs = self._record_inputs({name: learners[name] for name in own_names})
+        for name in own_names:
+            learners[name].copy_to(layers[name])
+            _round_weight(layers[name], inputs.pop(name))
+        for states in distributed.gather({name: layers[name].state_dict() for name in own_names}):
+            for name, state in states.items():
+                layers[name].load_state_dict(state)
+        self.is_learning = False
+        del self.part, self._student
 
+    def _learners(self) -> dict[str, RetrainedConv2d]:
+        return dict(zip(self.names, self.learners, strict=True))  # type: ignore[arg-type]
 
-def _make_schedules(
-    learners: Sequence[RetrainedConv2d], steps: int, rates: Rates
-) -> list[LambdaLR]:
-    """Return the schedules of Muon, for weights that mix channels, and of Adam, for all else."""
-    mixing, gates, grids, others = [], [], [], []
-    for learner in learners:
-        grids += [learner.log_stretch, learner.offset]
-        others.append(learner.bias)
-        if learner.groups > 1:
-            others.append(learner.weight)
-        elif learner.is_gate:
-            gates.append(learner.weight.requires_grad_(rates.gates > 0))
-        else:
-            mixing.append(learner.weight)
-    muon = Muon([{"params": mixing, "lr": rates.mixing}, {"params": gates, "lr": rates.gates}])
-    groups = [{"params": grids, "lr": rates.grids}, {"params": others, "lr": _LR}]
-    adam = torch.optim.Adam(groups, betas=(0.9, 0.99), fused=True)
+    def _record_inputs(self, modules: Mapping[str, nn.Module]) -> dict[str, Tensor]:
+        return record_inputs(modules, lambda: self.part.run(self._student[0], self.part.sample))
 
-    def rate(step: int) -> float:
-        return min((step + 1) / _WARMUP_STEPS, 1 - step / steps)
+    # ---- checkpoints -----------------------------------------------------------------------------
 
-    return [LambdaLR(muon, rate), LambdaLR(adam, rate)]
+    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the tensors while the part learns, and else none."""
+        if self.is_learning:
+            return super().state_dict(*args, **kwargs)
+        return kwargs.get("destination", {})
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:  # type: ignore[override]
+        self.is_learning = any(name.startswith(prefix) for name in state_dict)
+        if not self.is_learning:  # none is missing
+            state_dict.update(self.learners.state_dict(prefix=f"{prefix}learners."))
+        super()._load_from_state_dict(state_dict, prefix, *args)
 
 
 def _round_weight(layer: QuantizedLayer, x: Tensor) -> None:

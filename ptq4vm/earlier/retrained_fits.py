@@ -1,0 +1,36 @@
+"""Fits and models of version 0.4, which retrained a part before the epoch of its first block."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ptq4vm.earlier.names import todays
+
+ENCODER_SHARE = 0.75
+"""Share of the blocks that GAC keeps in a model that is marked as retrained, without any names."""
+
+
+def place_in_plan(checkpoint: dict[str, Any], stages: Sequence[Any]) -> None:
+    """Move a fit of format 2, which had an epoch for each block, to its stage; in place."""
+    contract = checkpoint.get("ptq4vm")
+    if not isinstance(contract, dict) or contract.get("format_version") != 2:
+        return
+    position = todays("phases.fitting.position")
+    block, batches = position.reached(checkpoint)
+    epoch = epochs = stages[-1].epochs.stop
+    for stage in stages:
+        if block < len(stage.blocks):
+            is_retrained = stage.part is not None and (block, batches) != (0, 0)
+            epoch = stage.epochs[-1] + 1 if is_retrained else stage.epochs[0]
+            batches = 0 if is_retrained else batches
+            break
+        block -= len(stage.blocks)
+    position.set_position_(checkpoint, epoch, batches)
+    contract.update(format_version=3, max_epochs=epochs)
+
+
+def add_groups(optimizer: Any, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored state of an optimizer with the retrained parameters, which come last."""
+    groups = optimizer.state_dict()["param_groups"]
+    for number, group in enumerate(stored["param_groups"]):
+        groups[number] = {**group, "params": groups[number]["params"]}
+    return {**stored, "param_groups": groups}

@@ -1,0 +1,102 @@
+"""The plan of a BIQ fit: which blocks learn in which epochs, and which of them are retrained."""
+
+import warnings
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from torch import nn
+
+from ptq4vm.graph.blocks import named_blocks
+from ptq4vm.models.base import MattingModel
+from ptq4vm.phases.retraining.part import Part
+from ptq4vm.phases.retraining.rvm import PARTS
+from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
+
+
+class Stage(NamedTuple):
+    """A block and its epoch, or a retrained part and its epochs."""
+
+    blocks: tuple[str, ...]
+    epochs: range
+    part: type[Part] | None = None
+
+
+def choose_parts(
+    network: MattingModel, qconfig: QConfig, settings: BlockReconstructionSettings
+) -> list[type[Part]]:
+    """Return the parts of a network that are retrained, unless they keep float layers."""
+    is_allowed = settings.solves and settings.scale_inputs and settings.learn_scales
+    if not settings.retrain_factor or not is_allowed:
+        return []
+    return [part for part in PARTS if part.suits(network, qconfig)]
+
+
+def has_float_layers(network: MattingModel, blocks: Collection[str]) -> bool:
+    """Return whether these blocks of a quantized network have a float convolution."""
+    names = [name for block in named_blocks(network, blocks) for name in block.modules]
+    modules = nn.ModuleList(map(network.get_submodule, names)).modules()
+    return any(isinstance(module, nn.Conv2d) for module in modules)
+
+
+def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int) -> list[Stage]:
+    """Return the stages of a fit, in order.
+
+    Args:
+        blocks: names of the blocks that have quantized layers, in order.
+        parts: the retrained parts.
+        factor: ``retrain_factor``.
+    """
+    stages: list[Stage] = []
+    for block in blocks:
+        start = stages[-1].epochs.stop if stages else 0
+        part = next((part for part in parts if block in part.blocks), None)
+        if part is None:
+            stages.append(Stage((block,), range(start, start + 1)))
+        elif block == part.blocks[0]:
+            stages.append(Stage(part.blocks, range(start, start + part.epochs(factor)), part))
+    return stages
+
+
+def warn_of_settings(
+    settings: BlockReconstructionSettings, stated: Collection[str], retrained: int
+) -> None:
+    """Name the user's settings that retraining lacks or ignores.
+
+    Args:
+        settings: settings of the fit.
+        stated: names of those that the user has given, and ``reconstruction_class`` if replaced.
+        retrained: number of retrained blocks.
+    """
+    if not retrained:
+        for name in ("retrain_factor", *(f"retrain_{rate}" for rate in RETRAINING_RATES)):
+            if name in stated and getattr(settings, name) and settings.learns:
+                _warn(
+                    f"{name} has no effect on this model. Retraining needs a retrain_factor, RVM "
+                    "MobileNetV3, affine input grids of fewer than 8 bits, rounding solved, "
+                    "scale_inputs and learn_scales."
+                )
+        return
+    is_set = {
+        "drop_prob": settings.drop_prob > 0,
+        "absolute_scales": settings.absolute_scales,
+        "granularity": settings.granularity != "block",
+        "reconstruction_class": True,
+    }
+    for name in is_set:
+        if name in stated and is_set[name]:
+            _warn(
+                f"{name} has no effect in the {retrained} retrained blocks. To apply it to all "
+                "blocks, set retrain_factor to 0."
+            )
+    for name, tuned in RETRAINING_RATES.items():
+        is_chosen = name in stated or getattr(settings, f"retrain_{name}") is not None
+        if not is_chosen and getattr(settings, name) != tuned:
+            _warn(
+                f"Retrained blocks follow {name}, which is {getattr(settings, name):g}, but are "
+                f"tuned for {tuned:g}. Set {name} or retrain_{name}."
+            )
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, stacklevel=1)

@@ -1,0 +1,315 @@
+"""The parts of RVM MobileNetV3 that are retrained."""
+
+import math
+from collections.abc import Sequence
+from fractions import Fraction
+from random import Random
+from typing import Any, ClassVar
+
+import torch
+from torch import Generator, Tensor
+from torch.nn import functional
+
+from ptq4vm import distributed, types
+from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.data.sources import derive_seed
+from ptq4vm.graph import run_block, run_blocks
+from ptq4vm.graph.blocks import named_blocks
+from ptq4vm.models.base import MattingModel
+from ptq4vm.models.devices import send
+from ptq4vm.models.idle_channels import expanding_blocks, fill_idle_channels_
+from ptq4vm.models.rvm_layers import MobileNetFeatures
+from ptq4vm.phases.edge_crops import draw_crop
+from ptq4vm.phases.retraining.part import Batch, FeatureDistance, Maps, Part, Rates, record_inputs
+from ptq4vm.phases.varied_clips import vary_frames
+from ptq4vm.quantizers import QConfig, clamp_ste
+
+_CROPS_A_STEP, _MEASURED_CROPS = 4, 128
+"""Crops at batch size 1, and crops of a part's sample."""
+_MOST_FRAMES = 128
+"""Frames that the encoder learns from, of all processes together."""
+
+
+class _RVMPart(Part):
+    """What the three parts share."""
+
+    gates = (".fc1", ".fc2", "aspp2.1")
+
+    @staticmethod
+    def suits(network: MattingModel, qconfig: QConfig) -> bool:
+        is_mobilenet = isinstance(getattr(network, "backbone", None), MobileNetFeatures)
+        has_usual_grids = (qconfig.placement, qconfig.activation_grid) == ("deploy", "affine")
+        return is_mobilenet and has_usual_grids and qconfig.fewest_activation_bits < 8
+
+    @staticmethod
+    def work(size: tuple[int, int]) -> float:
+        return 10_000 / math.prod(size)  # crops, in pixels; measured on a CPU
+
+    def prepare_(self, network: MattingModel) -> None:
+        """Let idle channels copy those whose rounding matters most."""
+        expanding = expanding_blocks(network.get_submodule("backbone"))
+        blocks = {}
+        for name, module in network.named_modules():
+            if module in expanding and name.removesuffix(".block") in self.blocks:
+                blocks[name] = module
+        if not blocks:
+            return
+        for name, x in record_inputs(blocks, lambda: self.run(network, self.sample)).items():
+            fill_idle_channels_(blocks[name], x)
+
+
+class FirstPart(_RVMPart):
+    """All blocks up to an eighth of the frame's size, on crops.
+
+    The loss compares what the next float layers make of their outputs: other errors don't matter.
+    Alpha is left out, since its gradient is too noisy.
+    """
+
+    name = "first"
+    blocks = tuple(f"backbone.features.{index}" for index in range(7))
+    share = Fraction(1)
+    _WEIGHTS = (1.0, 0.5, 3.0, 1.5)
+    """Of the maps of :meth:`run`."""
+
+    def __init__(self, walk: BlockWalk, seed: int) -> None:
+        super().__init__(walk, seed)
+        self._crops = CropSampler(self.teacher, _gather_frames(walk))
+        self.sample = self._crops.draw(_MEASURED_CROPS, Random(seed))
+        self._distance = FeatureDistance(self._WEIGHTS, self.targets(self.sample))
+
+    def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
+        random = Random(derive_seed(self.seed, number))
+        return self._crops.draw(batch_size * _CROPS_A_STEP, random)
+
+    def run(self, network: Any, batch: Batch) -> Maps:
+        """Return the next encoder block's output, and what three decoder steps make of skips."""
+        src = batch["src"]
+        values = {"src": src}
+        for block in named_blocks(network, self.blocks):
+            (values[block.outputs[0]],) = block.forward(values[block.inputs[0]])
+        state1, state2, *_ = network.initial_state(src)
+        hidden2, _ = network.decoder.decode2(batch["context"], values["f2"], src, state2)
+        hidden1, _ = network.decoder.decode1(hidden2, values["f1"], src, state1)
+        # This step reads deeper features, then f3, then the three colors.
+        weight = network.decoder.decode3.conv[0].weight[:, -3 - values["f3"].shape[1] : -3]
+        skip3 = functional.conv2d(values["f3"], weight, padding=1)
+        deeper = network.backbone.features[len(self.blocks)](values["f3"])
+        return tuple(x[:, None] for x in (deeper, skip3, hidden2, hidden1))
+
+    def compare(self, outputs: Maps, targets: Maps) -> dict[str, Tensor]:  # noqa: D102
+        return {"rec": self._distance(outputs, targets)}
+
+
+class DeepPart(_RVMPart):
+    """All of the encoder at a sixteenth of the frame's size, on whole frames.
+
+    Each of their pixels sees most of the frame, so crops won't do. They gain most from learned
+    grids. Their many weights must move slowly, or they forget the scenes that calibration lacks.
+    """
+
+    name = "deep"
+    blocks = (*(f"backbone.features.{index}" for index in range(7, 17)), "aspp")
+    share = Fraction(1, 10)
+    rates = Rates(mixing=5e-4, gates=0.0, grids=1e-2)  # a frame is one sample for the gates
+    _WEIGHTS: ClassVar = {
+        "backbone.features.10": 1.0,
+        "backbone.features.12": 1.0,
+        "backbone.features.15": 1.0,
+        "hidden4": 1.0,
+        "hidden3": 2.0,
+    }
+    """The ends of the encoder's stages, and what the next float blocks make of its result."""
+    _MEASURED_VIEWS, _MEASURED_PIXELS = 48, 6_000_000
+    """Most views of the sample, and most pixels, to bound memory."""
+
+    def __init__(self, walk: BlockWalk, seed: int) -> None:
+        super().__init__(walk, seed)
+        self._quantized = walk.networks["quantized"]
+        self._frames = _gather_frames(walk)
+        fitting = math.ceil(self._MEASURED_PIXELS / self._frames[0, 0].numel())
+        self._measured = min(self._MEASURED_VIEWS, fitting)
+        self.sample = _join([self._view(number) for number in range(self._measured)])
+        features = self.run(self.teacher, self.sample)
+        self._distance = FeatureDistance(list(self._WEIGHTS.values()), features)
+
+    @staticmethod
+    def work(size: tuple[int, int]) -> float:  # noqa: D102
+        return 0.8
+
+    def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
+        first = self._measured + number * batch_size
+        return _join([self._view(first + place) for place in range(batch_size)])
+
+    def _view(self, number: int) -> Batch:
+        """Return a new view of a frame, (1, 1, C, h, w); the frames take turns."""
+        count = len(self._frames)
+        turn, place = divmod(number, count)
+        turn_seed = derive_seed(self.seed, turn)
+        order = Random(turn_seed).sample(range(count), count)
+        frame = self._frames[order[place]]
+        src = vary_frames(frame[None, None], Random(derive_seed(turn_seed, place)))
+        return {"src": src, "f3": _encode(self._quantized, src)}
+
+    def run(self, network: MattingModel, batch: Batch) -> Maps:  # noqa: D102
+        blocks = named_blocks(network, (*self.blocks, "decode4", "decode3"))
+        values, _ = run_blocks(blocks, batch, network.initial_state(batch["src"][:, 0]))
+        return tuple(values[name] for name in self._WEIGHTS)
+
+    def targets(self, batch: Batch) -> Maps:
+        """Return the maps of the whole float encoder, so that errors of the first part shrink."""
+        return super().targets({**batch, "f3": _encode(self.teacher, batch["src"])})
+
+    def compare(self, outputs: Maps, targets: Maps) -> dict[str, Tensor]:  # noqa: D102
+        return {"rec": self._distance(outputs, targets)}
+
+
+class LastPart(_RVMPart):
+    """All blocks from half of the frame's size on, on crops.
+
+    Their target is the matte that the float blocks make of the same inputs. The solver would fit
+    the squared error of their feature maps, which says little about alpha.
+    """
+
+    name = "last"
+    blocks = ("decode1", "decode0", "project_mat")
+    share = Fraction(1, 4)
+    _WEIGHTS = (1.0, 0.5)
+    """Of hidden0 and hidden1, which must keep their meaning for the refiner, and as the state."""
+    _ALPHA_WEIGHT, _COLOR_WEIGHT = 10.0, 3.0
+    _SMALL_ERROR = 0.1
+    """Larger errors of alpha count by their logarithm: no better edge would repair them."""
+    _CROPS, _SIDE, _FRAMES = 2048, 32, 2
+    """Crops of all processes together, their side in pixels, and their length."""
+
+    def __init__(self, walk: BlockWalk, seed: int) -> None:
+        super().__init__(walk, seed)
+        generator = Generator().manual_seed(seed)
+        self._crops = self._gather_crops(walk, generator)
+        self.sample = self._choose(_MEASURED_CROPS, Random(seed))
+        _, _, *features = self.targets(self.sample)
+        self._distance = FeatureDistance(self._WEIGHTS, tuple(features))
+
+    def _gather_crops(self, walk: BlockWalk, generator: Generator) -> Batch:
+        """Return crops of the blocks' inputs and first state, (N, T, C, h, w), most on an edge."""
+        store, block = walk.store, walk.blocks["quantized"][self.blocks[0]]
+        count = math.ceil(self._CROPS / distributed.count() / store.num_sequences)
+        crops = []
+        for number in range(store.num_sequences):
+            sequence = slice(number, number + 1)
+            inputs = walk.inputs(block, "quantized", sequence)
+            hidden2, f1, src = (x[:, : self._FRAMES] for x in inputs)
+            state = store.read(f"first/state{block.state}", sequence)[:, None]
+            maps = {"hidden2": hidden2, "f1": f1, "src": src, "state": state}
+            soft_on_edges = store.read("edges", sequence)[0].cpu() / 2
+            drawn = [draw_crop(maps, soft_on_edges, self._SIDE, generator) for _ in range(count)]
+            crops.append(_join(drawn))
+        all_crops = _join(distributed.gather(_join(crops)))
+        return {name: x.to(store.device) for name, x in all_crops.items()}
+
+    def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
+        return self._choose(batch_size * _CROPS_A_STEP, Random(derive_seed(self.seed, number)))
+
+    def _choose(self, count: int, random: Random) -> Batch:
+        src = self._crops["src"]
+        index = send(torch.tensor(random.choices(range(len(src)), k=count)), src.device)
+        return {name: maps[index] for name, maps in self._crops.items()}
+
+    def run(self, network: MattingModel, batch: Batch) -> Maps:
+        """Return alpha before its clamp, the foreground's residual, and the two hidden maps."""
+        values, _ = run_blocks(named_blocks(network, self.blocks), batch, (batch["state"][:, 0],))
+        return tuple(values[name] for name in ("pha_unclamped", "residual", "hidden0", "hidden1"))
+
+    def compare(self, outputs: Maps, targets: Maps) -> dict[str, Tensor]:  # noqa: D102
+        pha, residual = outputs[:2]
+        target_pha, target_residual = targets[0].clamp(0, 1), targets[1]
+        error = (clamp_ste(pha, 0.0, 1.0) - target_pha).abs()
+        alpha = self._SMALL_ERROR * (error / self._SMALL_ERROR).log1p()
+        # The foreground is arbitrary where alpha is 0.
+        color = (residual - target_residual).abs() * (target_pha > 0)
+        return {
+            "rec": self._distance(outputs[2:], targets[2:]),
+            "alpha": self._ALPHA_WEIGHT * alpha.mean(),
+            "fgr": self._COLOR_WEIGHT * color.mean(),
+        }
+
+
+PARTS: tuple[type[Part], ...] = (FirstPart, DeepPart, LastPart)
+
+
+class CropSampler:
+    """Draws crops in random light, most of them on the edge of a matte.
+
+    Args:
+        teacher: float RVM, at ``downsample_ratio`` 1.
+        frames: (N, 3, H, W); their mirror images are used too.
+    """
+
+    _STRIDE, _CELLS = 8, 8
+    """Pixels along a cell of the context, and cells along a crop."""
+    _ON_EDGE, _SWAPPED_COLORS = 0.75, 0.3
+    """Shares of the crops."""
+    _BRIGHTNESS, _TINT, _NOISE = (0.6, 1.2), (0.85, 1.15), 0.006
+    """Ranges of factors, and largest σ."""
+
+    def __init__(self, teacher: MattingModel, frames: Tensor) -> None:
+        self._views: list[tuple[Tensor, Tensor, Tensor]] = []
+        for src in (*frames.split(1), *frames.flip(3).split(1)):
+            values, _ = teacher.forward_values(src, teacher.initial_state(src))
+            is_soft = (values["pha"][0, 0] - 0.5).abs() < 0.4
+            edge_cells = is_soft.cpu().nonzero() // self._STRIDE
+            self._views.append((src[0], values["hidden3"][0], edge_cells))
+
+    def draw(self, count: int, random: Random) -> Batch:
+        """Return crops ``src``, (B, 3, h, w), and the float decoder's coarse ``context`` there."""
+        crops, contexts = zip(*(self._cut(random) for _ in range(count)), strict=True)
+        batch = {"src": self._change_light(crops, random), "context": torch.stack(contexts)}
+        return {name: x.contiguous(memory_format=types.IMAGE_FORMAT) for name, x in batch.items()}
+
+    def _cut(self, random: Random) -> tuple[Tensor, Tensor]:
+        stride, cells = self._STRIDE, self._CELLS
+        src, context, edge_cells = random.choice(self._views)
+        center = [random.randrange(side) for side in context.shape[1:]]
+        if len(edge_cells) and random.random() < self._ON_EDGE:
+            center = edge_cells[random.randrange(len(edge_cells))].tolist()
+        for dim, cell in enumerate(center, start=1):
+            last_start = src.shape[dim] // stride - cells
+            if last_start >= 0:  # smaller frames stay whole
+                start = min(max(cell - cells // 2, 0), last_start)
+                src = src.narrow(dim, stride * start, stride * cells)
+                context = context.narrow(dim, start, cells)
+        return src, context
+
+    def _change_light(self, crops: Sequence[Tensor], random: Random) -> Tensor:
+        """Stack crops, each with its own colors and noise; all at once, to save kernels."""
+        channels = []
+        for crop in crops:
+            is_swapped = random.random() < self._SWAPPED_COLORS
+            order = random.sample(range(3), 3) if is_swapped else range(3)
+            channels += [crop[channel] for channel in order]
+        src = torch.stack(channels).unflatten(0, (-1, 3))
+
+        generator = Generator().manual_seed(random.getrandbits(32))
+        brightness = torch.empty(len(src), 1, 1, 1).uniform_(*self._BRIGHTNESS, generator=generator)
+        tint = torch.empty(len(src), 3, 1, 1).uniform_(*self._TINT, generator=generator)
+        sigma = torch.empty(len(src), 1, 1, 1).uniform_(0, self._NOISE, generator=generator)
+        noise = send(sigma * torch.randn(src.shape, generator=generator), src.device)
+        return noise.addcmul_(src, send(brightness * tint, src.device)).clamp_(0, 1)
+
+
+def _gather_frames(walk: BlockWalk) -> Tensor:
+    """Return one frame of each sequence of all processes, as the encoder reads it, (N, 3, H, W)."""
+    sequences = slice(math.ceil(_MOST_FRAMES / distributed.count()))
+    (clips,) = walk.inputs(walk.blocks["quantized"][FirstPart.blocks[0]], "quantized", sequences)
+    return torch.cat(distributed.gather(clips[:, 0].clone())).to(clips.device)
+
+
+@torch.no_grad()
+def _encode(rvm: MattingModel, x: Tensor) -> Tensor:
+    """Return what the first blocks make of frames."""
+    for block in named_blocks(rvm, FirstPart.blocks):
+        (x,) = run_block(block, [x])
+    return x
+
+
+def _join(batches: Sequence[Batch]) -> Batch:
+    return {name: torch.cat([batch[name] for batch in batches]) for name in batches[0]}
