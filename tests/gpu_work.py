@@ -20,17 +20,20 @@ class GPUWork(TorchDispatchMode):
 
     def __init__(self):
         super().__init__()
-        self.launches = self.waits = 0
+        self.launches = self.waits = self.blocking_copies = 0
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         if pretend_device._is_composite(func):
             with self:  # in inference mode, composite operations arrive whole
                 return func._op_dk(pretend_device._COMPOSITE, *args, **(kwargs or {}))
-        on_gpu = any(pretend_device._gpu_of(x) for x in pretend_device._tensors(args))
+        tensors = list(pretend_device._tensors(args))
+        on_gpu = any(map(pretend_device._gpu_of, tensors))
         name = func._schema.name.removeprefix("aten::")
         if on_gpu and not func.is_view and name not in FREE:
             self.launches += 1
             self.waits += name in WAITS
+            if name in ("copy_", "index"):  # they take a tensor of the CPU too
+                self.blocking_copies += not all(map(pretend_device._gpu_of, tensors))
         return func(*args, **(kwargs or {}))
 
 
@@ -48,9 +51,15 @@ def gpu_work():
         work.waits += pretend_device._device_of(x).type == "cuda"
         return pretend_device._numpy(x, *args, **kwargs)
 
+    def to(x, *args, **kwargs):
+        moved = pretend_device._to(x, *args, **kwargs)
+        is_sent = pretend_device._gpu_of(moved) and not pretend_device._gpu_of(x)
+        work.blocking_copies += bool(is_sent) and not kwargs.get("non_blocking")
+        return moved
+
     with (
         mock.patch.object(pretend_device._Move, "forward", staticmethod(counted)),
-        mock.patch.dict(pretend_device._CALLS, {Tensor.numpy: numpy}),
+        mock.patch.dict(pretend_device._CALLS, {Tensor.numpy: numpy, Tensor.to: to}),
         work,
     ):
         yield work

@@ -336,7 +336,8 @@ class BlockReconstructionModule(PTQPhase):
             loss = self._reconstruct(batch, batch_idx)
         else:
             loss = self._retrain(retraining, len(batch), batch_idx)
-        self.log("loss", loss, prog_bar=True, logger=False)
+        if self.trainer.progress_bar_callback is not None:  # reading it waits for a GPU
+            self.log("loss", loss, prog_bar=True, logger=False)
         return loss
 
     def _reconstruct(self, batch: Tensor, batch_idx: int) -> Tensor:

@@ -106,7 +106,7 @@ class SecondSteps(L.Callback):
 def test_a_step_takes_few_kernels_and_waits(tmp_path):
     torch.manual_seed(0)
     network = tiny.TinyMatting().eval()
-    data = make_data(tmp_path / "cache", num_sequences=1, seq_length=3).batches(1, 2)
+    data = make_data(tmp_path / "cache", num_sequences=1, seq_length=3).batches(1, 3)
     path = tmp_path / "biq.safetensors"
     blocks, whole = SecondSteps(), SecondSteps()
     trainer = {**QUIET, "accelerator": "gpu", "default_root_dir": tmp_path}

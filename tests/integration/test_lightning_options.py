@@ -39,7 +39,7 @@ TRAINER = {
     "fast_dev_run": (True, RUNS, RUNS),
     "max_epochs": (5, "one epoch per block", OTHER),
     "min_epochs": (1, SAME, SAME),
-    "max_steps": (3, "before its last block", OTHER),
+    "max_steps": (6, SAME, OTHER),  # test_retraining_steps.py has fewer steps than BIQ needs
     "min_steps": (1, SAME, SAME),
     "max_time": ("00:01:00:00", SAME, SAME),
     "limit_train_batches": (1, OTHER, OTHER),

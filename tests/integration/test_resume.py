@@ -214,11 +214,12 @@ def test_both_phases_resume_from_any_step(workers, every, fit, learned, tmp_path
 
 
 def test_a_block_that_was_only_begun_is_not_begun_again(fit, weights, tmp_path, monkeypatch):
-    """Check a checkpoint saved on an error in a block's first step: its inputs are scaled."""
+    """Check a checkpoint saved before a block's first step: its inputs are scaled."""
 
     class Stop(L.Callback):
         def on_train_batch_start(self, trainer, *_):
             if trainer.global_step == 2:
+                trainer.save_checkpoint(tmp_path / "begun.ckpt")
                 raise RuntimeError("stopped")
 
     loud = load_file(weights)
@@ -226,9 +227,8 @@ def test_a_block_that_was_only_begun_is_not_begun_again(fit, weights, tmp_path, 
     save_file(loud, tmp_path / "loud.safetensors")
     biq = BIQ | {"weights": str(tmp_path / "loud.safetensors"), "scale_inputs": True}
     whole = fit(BlockReconstructionModule, tmp_path / "whole", biq)
-    keep = ModelCheckpoint(tmp_path, "begun", save_on_exception=True, every_n_train_steps=100)
     with pytest.raises(RuntimeError, match="stopped"):
-        fit(BlockReconstructionModule, tmp_path / "part", biq, callbacks=[Stop(), keep])
+        fit(BlockReconstructionModule, tmp_path / "part", biq, callbacks=[Stop()])
 
     begin = BlockReconstruction.begin
     begun = []
@@ -244,12 +244,12 @@ def test_a_block_that_was_only_begun_is_not_begun_again(fit, weights, tmp_path, 
     assert again == whole
 
 
-def test_resume_refuses_a_fit_with_max_steps(fit, learned, tmp_path):
+@pytest.mark.parametrize("step", [2, 3])
+def test_a_fit_with_max_steps_resumes(step, fit, learned, tmp_path):
     gac = {"checkpoint": learned / "out.safetensors"}
-    fit(GACModule, tmp_path / "gac", gac, max_steps=4)
-    step = tmp_path / "gac" / "step=3.ckpt"
-    with pytest.raises(PTQ4VMError, match="max_steps = 4"):
-        fit(GACModule, tmp_path / "again", gac, max_steps=4, checkpoint=step)
+    expected = fit(GACModule, tmp_path / "gac", gac, max_steps=5)
+    checkpoint = tmp_path / "gac" / f"step={step}.ckpt"
+    assert fit(GACModule, tmp_path / "again", gac, max_steps=5, checkpoint=checkpoint) == expected
 
 
 def test_global_calibration_resumes_only_with_the_same_start(fit, learned, tmp_path):

@@ -1,11 +1,13 @@
 """Fits that retrain some of RVM's blocks; the others stay float, to save time."""
 
+import math
 from dataclasses import replace
 
 import lightning.pytorch as L
 import pytest
 import torch
 from forked import Forked, ranks
+from gpu_work import gpu_work
 from jobs import QUIET, make_data
 from lightning.pytorch.callbacks import ModelCheckpoint
 from pretend_device import pretend_gpus
@@ -16,6 +18,7 @@ from torchvision.transforms.functional import ten_crop, to_tensor
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.phases.callbacks import WorkProgress
+from ptq4vm.phases.fitting import interruptions
 from ptq4vm.quantizers import QConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("official_weights")]
@@ -26,6 +29,10 @@ QCONFIG = QConfig("W4A4", weight_grid="affine", ignored_modules=FLOAT)
 ALL_PARTS = replace(QCONFIG, ignored_modules=NEVER_RETRAINED)
 FIRST = [f"backbone.features.{index}" for index in range(7)]
 DEEP_PART = replace(QCONFIG, ignored_modules=(*FIRST, "decoder", "project_mat", "refiner"))
+
+
+class StopFit(Exception):
+    pass
 
 
 def make_phase(**changes):
@@ -89,28 +96,37 @@ def test_retraining_shows_its_progress(tmp_path, cache, capsys):
     assert "from decode1 on, for 2 steps" in capsys.readouterr().out
 
 
-def test_an_own_loss_gets_a_warning():
+def test_an_own_loss_gets_clips_in_every_part(tmp_path, cache):
     class Absolute(BlockReconstructionModule):
         def losses(self, outputs, targets):
-            return {"rec": (outputs[0] - targets[0]).abs().mean()}
+            assert [x.shape for x in outputs] == [x.shape for x in targets]
+            assert {x.dim() for x in outputs} == {5}
+            return {
+                **super().losses(outputs, targets),
+                "l1": (outputs[0] - targets[0]).abs().mean(),
+            }
 
-    with pytest.warns(UserWarning, match="set retrain_factor to 0"):
-        Absolute(qconfig=QCONFIG, rounding="solved", scale_inputs=True, retrain_factor=1)
+    phase = Absolute(qconfig=ALL_PARTS, rounding="solved", scale_inputs=True, retrain_factor=1)
+    trainer = L.Trainer(**QUIET, default_root_dir=tmp_path)
+    trainer.fit(phase, make_data(cache, height=64, width=96, steps_per_epoch=1, batch_size=2))
+    assert {f"retrain/{part}/l1" for part in ("first", "deep", "last")} <= {
+        *trainer.callback_metrics
+    }
 
 
-@pytest.mark.parametrize(("qconfig", "steps"), [(QCONFIG, [1, 4, 14, 15]), (ALL_PARTS, [14])])
+@pytest.mark.parametrize(("qconfig", "steps"), [(QCONFIG, [1, 2, 3]), (ALL_PARTS, [3])])
 def test_a_resumed_fit_ends_with_the_same_model(tmp_path, cache, qconfig, steps):
     saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
     trainer = {"enable_checkpointing": True, "callbacks": [saving]}
     unbroken = fit(tmp_path, cache, trainer, qconfig=qconfig)
-    for step in steps:  # the second part is retrained after step 14
+    for step in steps:  # each part has two
         resumed = fit(tmp_path, cache, {}, tmp_path / f"step={step}.ckpt", qconfig=qconfig)
         torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict(), atol=0, rtol=0)
 
 
 @pytest.mark.parametrize("factor", [0, 1])
 def test_global_calibration_keeps_the_deep_blocks_only_if_retrained(tmp_path, cache, factor):
-    saving = ModelCheckpoint(tmp_path, "biq", every_n_epochs=24)
+    saving = ModelCheckpoint(tmp_path, "biq", enable_version_counter=False)
     trainer = {"enable_checkpointing": True, "callbacks": [saving]}
     output, qconfig = tmp_path / "biq.safetensors", QConfig("W4A4", weight_grid="affine")
     fit(tmp_path, cache, trainer, qconfig=qconfig, retrain_factor=factor, output=output)
@@ -127,6 +143,25 @@ def test_two_processes_keep_one_model(tmp_path, cache):
     assert both.returncode == 0, errors
     first, second = (load_file(tmp_path / f"{rank}.safetensors") for rank in (0, 1))
     torch.testing.assert_close(first, second, atol=0, rtol=0)
+
+
+def test_a_step_of_the_first_part_takes_few_kernels_and_never_waits(tmp_path, cache, monkeypatch):
+    monkeypatch.setattr(interruptions, "_COPY_SECONDS", math.inf)
+
+    class SecondStep(L.Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step == 1:
+                self.context = gpu_work()
+                self.work = self.context.__enter__()
+            if trainer.global_step == 2:
+                self.context.__exit__(None, None, None)
+                raise StopFit
+
+    step = SecondStep()
+    with pretend_gpus(), pytest.raises(StopFit):
+        fit(tmp_path, cache, {"accelerator": "gpu", "callbacks": [step]}, retrain_factor=2)
+    assert 1600 < step.work.launches <= 2100
+    assert (step.work.waits, step.work.blocking_copies) == (0, 0)
 
 
 def test_a_gpu_retrains_on_downsampled_frames(tmp_path, cache):
@@ -159,6 +194,9 @@ def test_a_gpu_retrains_on_downsampled_frames(tmp_path, cache):
         {"learn_scales": False},
     ],
 )
-def test_a_model_that_is_not_retrained_gets_a_warning(changes):
+def test_a_model_that_is_not_retrained_gets_a_warning(changes, cache):
+    phase = make_phase(**changes)
+    phase.trainer = L.Trainer(**QUIET)
+    phase.trainer.datamodule = make_data(cache)
     with pytest.warns(UserWarning, match="retrain_factor has no effect"):
-        make_phase(**changes)
+        phase.setup("fit")

@@ -1,0 +1,200 @@
+"""Fits that get signals at arbitrary points, and end with the model of an undisturbed fit."""
+
+import os
+import signal
+import sys
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import lightning.pytorch as L
+import pytest
+import tiny
+import torch
+from forked import Forked, program
+from jobs import QUIET, SMALL, flags, make_data
+from lightning.fabric.plugins.environments.lightning import find_free_network_port
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from tiny_parts import use_tiny_parts
+
+from ptq4vm import QConfig, distributed
+from ptq4vm.models import weights_checksum
+from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.phases.fitting import interruptions
+from ptq4vm.quantizers import observers
+
+pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning")]
+JOB = {
+    "JOB_ID": "7",
+    "NTASKS": "1",
+    "JOB_NAME": "fit",
+    "PROCID": "0",
+    "LOCALID": "0",
+    "NODEID": "0",
+}
+STATUS = {"SIGUSR1": -signal.SIGKILL, "SIGTERM": 143, "SIGINT": 130, "SIGKILL": -signal.SIGKILL}
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    tiny.save_weights(tmp_path / "tiny.pth")
+
+
+def use_slurm(monkeypatch, scontrol):
+    Path("scontrol").write_text(f"#!/bin/sh\n{scontrol}\n")
+    Path("scontrol").chmod(0o755)
+    monkeypatch.setenv("PATH", str(Path.cwd()), prepend=os.pathsep)
+    for name, value in JOB.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+
+
+class Calls:
+    """Counts the calls of functions in ptq4vm and in Lightning's loops, and acts at one of them."""
+
+    def __init__(self, number=None, act=None):
+        self.count, self.number, self.act = 0, number, act
+
+    def __call__(self, frame, event, _):
+        file = frame.f_code.co_filename
+        is_ours = "/ptq4vm/" in file and "/tests/" not in file and "site-packages" not in file
+        if event == "call" and (is_ours or "/loops/" in file or "/optim/" in file):
+            self.count += 1
+            if self.count == self.number:
+                sys.setprofile(None)
+                self.act()
+
+    def watch(self, replace=setattr):
+        """Count while a trainer runs its loops."""
+        run = L.Trainer._run_stage
+
+        def counted(trainer):
+            sys.setprofile(self)
+            try:
+                return run(trainer)
+            finally:
+                sys.setprofile(None)
+
+        replace(L.Trainer, "_run_stage", counted)
+
+
+def run_command(words, call=None, name=None):
+    use_tiny_parts()
+    observers._STEPS = 5
+    calls = Calls(call, lambda: signal.raise_signal(signal.Signals[name]))
+    calls.watch()
+    status = program(tiny.__file__, *words)
+    Path("calls").write_text(str(calls.count))
+    return status
+
+
+def run(words, *stop):
+    process = Forked(run_command, words, *stop, folder=Path.cwd())
+    _, errors = process.communicate()
+    assert "Traceback" not in errors
+    return process.returncode, errors
+
+
+def model(folder):
+    (path,) = Path(folder).rglob("quantized.safetensors")
+    return path.read_bytes()
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.stress) for seed in range(1, 9))]
+)
+@pytest.mark.parametrize("name", STATUS)
+def test_both_fits_survive_signals(name, seed, cache, monkeypatch):
+    if name == "SIGUSR1":
+        use_slurm(monkeypatch, "kill -KILL $PPID")
+    random = Random(f"{name} {seed}")
+    data = flags("data.", **SMALL, settle=1, steps_per_epoch=3, cache_dir=cache)
+    trainer = flags("trainer.", accelerator="cpu", check_val_every_n_epoch=2)
+    biq = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
+    biq += " --model.qconfig.bits W4A4 --model.retrain_factor 2"
+    for phase, line in (("biq", biq), ("gac", "fit --config fit/gac.yaml --model.checkpoint biq")):
+        words = [*line.split(), *data, *trainer, "--trainer.default_root_dir"]
+        assert run([*words, phase])[0] == 0
+        calls = int(Path("calls").read_text())
+        words.append(f"stopped_{phase}")
+        resume = []
+        for stops in count():
+            # Each start is stopped again, unless it ends sooner; the first one can't.
+            call = random.randrange(calls // 20, calls // 2) if stops < 6 else None
+            status, errors = run(words + resume, call, name)
+            if status == 0:
+                break
+            assert status == STATUS[name], (call, errors)
+            if name != "SIGUSR1":  # a requeued job finds its checkpoint
+                assert name == "SIGKILL" or "resume with --ckpt_path last" in errors, call
+                resume = ["--ckpt_path", "last"]
+        assert stops > 0
+        assert model(f"stopped_{phase}") == model(phase)
+
+
+def make_biq(**settings):
+    settings |= {"rounding": "solved", "scale_inputs": True, "retrain_factor": 2}
+    return BlockReconstructionModule("tiny", "tiny.pth", qconfig=QConfig("W4A4"), **settings)
+
+
+def fit(phase, cache, resumed=None, **options):
+    trainer = L.Trainer(**QUIET | {"max_epochs": phase.epochs or 3} | options)
+    trainer.fit(phase, make_data(cache, steps_per_epoch=3), ckpt_path=resumed)
+    return weights_checksum(phase.network)
+
+
+def fail():
+    raise MemoryError
+
+
+@pytest.mark.usefixtures("_coarse_ranges")
+@pytest.mark.parametrize("name", ["biq", "gac"])
+def test_a_checkpoint_after_an_exception_is_whole(name, cache, monkeypatch):
+    use_tiny_parts(monkeypatch.setattr)
+    monkeypatch.setattr(interruptions, "_COPY_SECONDS", 0.0)
+    fit(make_biq(output=Path("biq.safetensors")), cache)
+    make = make_biq if name == "biq" else lambda: GACModule(Path("biq.safetensors"), average=0.5)
+    options = {"limit_val_batches": 1, "accumulate_grad_batches": 2}
+    calls = Calls(act=fail)
+    calls.watch(monkeypatch.setattr)
+    expected = fit(make(), cache, **options)
+    steps = set()
+    for number in Random(0).sample(range(calls.count // 10, calls.count), 12):
+        calls.count, calls.number = 0, number
+        saving = {"enable_checkpointing": True, "callbacks": [OnExceptionCheckpoint(".")]}
+        Path("on_exception.ckpt").unlink(missing_ok=True)  # which Lightning would resume from
+        with pytest.raises(MemoryError):
+            fit(make(), cache, **saving, **options)
+        calls.number = None
+        steps.add(torch.load("on_exception.ckpt")["global_step"])
+        assert fit(make(), cache, "on_exception.ckpt", **options) == expected, number
+    assert len(steps) > 3
+
+
+def requeue_by_second_process(cache):
+    """Fit as the two tasks of a job, of which one gets the signal while it solves a layer."""
+    use_tiny_parts()
+    rank = int(os.fork() == 0)
+    os.environ.update(SLURM_PROCID=str(rank), SLURM_LOCALID=str(rank))
+    factor = torch.linalg.cholesky
+    if rank == 1:
+        torch.linalg.cholesky = lambda x: signal.raise_signal(signal.SIGUSR1) or factor(x)
+    expected = fit(make_biq(), cache, devices=2)
+    torch.linalg.cholesky = factor
+    steps = []
+    for path in distributed.ask_main(lambda: sorted(Path().glob("hpc_ckpt_*"))):
+        steps.append(torch.load(path)["global_step"])
+        assert fit(make_biq(), cache, path, devices=2) == expected
+    assert steps == [7]  # each part has one layer, which the first process rounds
+
+
+def test_a_requeue_waits_for_all_processes(cache, monkeypatch):
+    use_slurm(monkeypatch, "echo $@ >> requeued")
+    monkeypatch.setenv("SLURM_NTASKS", "2")
+    monkeypatch.setenv("SLURM_NTASKS_PER_NODE", "2")
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("MASTER_PORT", str(find_free_network_port()))
+    both = Forked(requeue_by_second_process, cache, folder=Path.cwd())
+    _, errors = both.communicate()
+    assert both.returncode == 0, errors
+    assert Path("requeued").read_text() == "requeue 7\n"
