@@ -1,16 +1,20 @@
 """BIQ, GAC and OFA: the method in plain PyTorch, next to the LightningModules that run it.
 
 * BIQ: ``reconstruction.py`` has the equation and the loss, ``block_reconstruction.py`` the fit.
-  ``solver.py`` gives it a start, by ``layer_samples.py`` and ``least_squares.py``.
+  ``solver`` gives a block its start. ``retraining`` gives several blocks new weights, for
+  activations of few bits. ``plan.py`` says which of them an epoch takes.
 * GAC and OFA: ``global_calibration.py`` has the equation and the loss, ``gac.py`` the fit.
-* The slim decoder, before both: ``slimming.py`` has the method, ``slim.py`` the fit.
+* The slim decoder, before both: ``slim``.
+* ``fitting`` has what makes each of them a Lightning fit, and nothing of the method.
 
 What is learned is in ``layers.py`` and ``weights.py`` of :mod:`ptq4vm.quantizers`. What holds for
 all phases:
 
-* A resumed fit gives the result of one that was not interrupted, bit for bit.
+* A resumed fit gives the result of one that was not interrupted, bit for bit. Checkpoints are
+  taken only between steps.
+* All that learns by gradients does so in ``training_step``.
 * Everything that decides a result is in the phase's ``contract``; paths and devices are not.
-* ``fast_dev_run`` takes one step of each block, or of global calibration, and writes no network.
+* ``fast_dev_run`` takes one step of each epoch of BIQ, or of global calibration, and writes no network.
 * Random numbers depend on seed, step and process alone: the order in which a step draws them
   decides results bit for bit.
 * Gradients of several processes are averaged in one message, for the parameters that learn.

@@ -143,6 +143,7 @@ class BlockReconstructionModule(PTQPhase):
         self._find_blocks()
         prepare_layers(quantized_layers(self.network).values(), options)
         self._walk: BlockWalk | None = None
+        self._has_ended = False
         self.stated: Collection[str] = stated
         """Names of the settings that the user has given, and not a recipe."""
         self._make_plan(qconfig)
@@ -307,6 +308,7 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_train_epoch_start(self) -> None:
         """Run the networks up to the stage's first block, and begin the stage."""
+        self._has_ended = False
         is_first_epoch = self.current_epoch == self.reached[0]
         batches = self.reached[1] if is_first_epoch else 0
         retraining = self._retraining
@@ -366,8 +368,14 @@ class BlockReconstructionModule(PTQPhase):
     def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
         """End a stage together with its last step, so that no checkpoint comes between them."""
         super().optimizer_step(*args, **kwargs)
-        if not self.trainer.is_last_batch or not self.finished_layers:
+        self._end_stage()
+
+    def _end_stage(self) -> None:
+        """End the stage once, if this is its last batch."""
+        is_due = self.trainer.is_last_batch and self.finished_layers
+        if not is_due or self._has_ended:
             return
+        self._has_ended = True
         retraining = self._retraining
         if retraining is None:
             self._end_block()
@@ -393,6 +401,7 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_train_batch_end(self, outputs: Any, batch: Tensor, batch_idx: int) -> None:
         """Report a step of retraining, and set the next learning rates, as a scheduler would."""
+        self._end_stage()  # a subclass may have replaced optimizer_step
         if self.current_stage.part is not None:
             step, steps = self._steps(self.current_stage, self.current_epoch, batch_idx)
             loss = outputs["loss"] * self.trainer.accumulate_grad_batches  # Lightning divided it

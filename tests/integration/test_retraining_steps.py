@@ -138,6 +138,15 @@ def test_a_users_optimizer_retrains_too(cache):
     assert encoder(learned) != encoder(fit(cache, make_phase(**still)))
 
 
+def test_a_subclass_can_replace_the_optimizer_step(cache):
+    class OwnStep(BlockReconstructionModule):
+        def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
+            optimizer.step(closure=optimizer_closure)
+
+    own = fit(cache, make_phase(OwnStep))
+    assert weights_checksum(own.network) == weights_checksum(fit(cache).network)
+
+
 def test_an_own_reconstruction_class_is_named(cache):
     class Own(BlockReconstructionModule):
         reconstruction_class = type("Mine", (BlockReconstruction,), {})
