@@ -96,7 +96,8 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     result = quantize(
         config.network,
         config.data,
-        recipe=Recipe(settings, stated=stated),
+        settings,
+        recipe=Recipe(stated=stated),
         output=output,
         **origin,
         trainer=trainer,

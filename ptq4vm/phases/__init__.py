@@ -14,7 +14,7 @@ all phases:
   taken only between steps.
 * All that learns by gradients does so in ``training_step``.
 * Everything that decides a result is in the phase's ``contract``; paths and devices are not.
-* ``fast_dev_run`` takes one step of each epoch of BIQ, or of global calibration, and writes no network.
+* ``fast_dev_run`` takes a step of each epoch of BIQ, or one of GAC, and writes no network.
 * Random numbers depend on seed, step and process alone: the order in which a step draws them
   decides results bit for bit.
 * Gradients of several processes are averaged in one message, for the parameters that learn.

@@ -99,8 +99,8 @@ def quantize(
     """
     # Arguments override the recipe, as options do on the command line.
     stated = set() if settings is None else set(vars(settings))
-    if isinstance(recipe, Recipe):  # the command line's
-        given, data = recipe, cast(VideoMattingDataModule, data)
+    if isinstance(recipe, Recipe):  # of the command line, which knows what the user has typed
+        given, data, stated = recipe, cast(VideoMattingDataModule, data), set()
     elif isinstance(data, VideoMattingDataModule):
         stated.add("data")
         given = Recipe() if recipe is None else open_recipe(recipe)

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SAME = "gives the same model"
 OTHER = "gives another model, and another record"
 RUNS = "runs"
+STOPS = "stopped the fit at step 3"
 # Any other outcome is a part of the message with which the option is refused.
 
 TRAINER = {
@@ -39,7 +40,7 @@ TRAINER = {
     "fast_dev_run": (True, RUNS, RUNS),
     "max_epochs": (5, "one epoch per block", OTHER),
     "min_epochs": (1, SAME, SAME),
-    "max_steps": (6, SAME, OTHER),  # test_retraining_steps.py has fewer steps than BIQ needs
+    "max_steps": (3, STOPS, OTHER),
     "min_steps": (1, SAME, SAME),
     "max_time": ("00:01:00:00", SAME, SAME),
     "limit_train_batches": (1, OTHER, OTHER),
@@ -141,7 +142,8 @@ def check(fit, phase, outcome, **options):
     if outcome not in (SAME, OTHER, RUNS):
         with pytest.raises(PTQ4VMError, match=outcome):
             fit(phase, output, **options)
-        assert not list(Path().rglob("run.json"))
+        assert not output.exists()
+        assert bool(list(Path().rglob("run.json"))) == (outcome == STOPS)
         return
     model, contract = fit(phase, output, **options)
     usual_model, usual_contract = fit.usual[phase]

@@ -88,5 +88,5 @@ def test_the_wheel_lists_every_package():
     config.read(ROOT / "setup.cfg")
     lines = config["options"]["packages"].split("\n")
     listed = {line for line in lines if line and line[0] != "#"}
-    subpackages = {f"ptq4vm.{path.parent.name}" for path in (ROOT / "ptq4vm").glob("*/__init__.py")}
-    assert listed == {"ptq4vm", "ptq4vm.lightning_configs"} | subpackages
+    folders = [path.parent.relative_to(ROOT) for path in (ROOT / "ptq4vm").rglob("__init__.py")]
+    assert listed == {"ptq4vm.lightning_configs", *(".".join(folder.parts) for folder in folders)}
