@@ -86,6 +86,11 @@ def has_word(name: str, words: Collection[str]) -> bool:
     return len(parts) <= _MOST_WORDS and any(part in words for part in parts)
 
 
+def is_named_alpha(path: Path) -> bool:
+    """Return whether the name of a file has a word such as ``alpha`` or ``mask``."""
+    return not _ALPHA.isdisjoint(split_words(path.stem))
+
+
 def _layer_names(names: Collection[str]) -> list[tuple[str, str]]:
     """Return the pairs of folders that may be people and their alpha."""
     alphas = [name for name in names if has_word(name, _ALPHA) and not has_word(name, _NOT_ALPHA)]

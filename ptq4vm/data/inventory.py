@@ -7,12 +7,14 @@ from typing import Literal, NamedTuple
 from ptq4vm.data.alpha_folders import SCORED, AlphaFolder, find_alpha, has_word, split_words
 from ptq4vm.data.files import one_form
 from ptq4vm.data.listing import Folder
+from ptq4vm.data.mattes import find_mattes, has_color, is_matte, is_matte_image
 from ptq4vm.data.photographs import SHORTEST_SIDE, find_frames, is_intact, is_sticker
 from ptq4vm.errors import PTQ4VMError, reason, remedy
 
 _BACKGROUNDS = {"background", "backgrounds", "bg", "bgr"}
 _MEDIA = {"image", "images", "photos", "pictures", "video", "videos"}
 _DAMAGED = "damaged, animated or too large"
+_MATTE = "a matte without its people"
 WITHOUT_ALPHA = ("video", "photograph")
 WITH_ALPHA = ("foreground", "portrait")
 """People who were cut out, and people in ordinary pictures."""
@@ -121,7 +123,7 @@ def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
     if folder.path != top and words and words <= _BACKGROUNDS:
         yield from list_backgrounds(folder)
         return
-    layers = {"pha", "alpha"}  # never people, also without people next to them
+    layers = {name for name in ("pha", "alpha") if name in below and not _shows_people(below[name])}
     paired = set()
     if people := find_alpha(folder):
         layers |= {name for name in people.layers if not _is_held_out(name)}
@@ -133,10 +135,16 @@ def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
         train = below["train"].path.relative_to(top).as_posix()
         doubt = f"{train} counts as backgrounds. If it shows people: --data.source.videos {train}"
         yield from (e._replace(note=e.note or doubt) for e in list_backgrounds(folder))
-    yield from _people_without_alpha(folder, paired)
+    yield from _people_without_alpha(folder, top, paired)
     for name in below:
         if name not in layers:
             yield from _classify(below[name], top)
+
+
+def _shows_people(alpha: Folder) -> bool:
+    """Return whether a folder that is named for alpha has footage in color instead."""
+    footage = alpha.footage()
+    return bool(footage) and has_color(footage[:1])
 
 
 def _has_clips_of_images(folder: Folder) -> bool:
@@ -177,16 +185,21 @@ def _people_with_alpha(people: AlphaFolder, folder: Path, top: Path) -> Iterator
         yield Entry(people.kind, path, frames, name, folder, alpha)
 
 
-def _people_without_alpha(folder: Folder, paired: set[Path]) -> Iterator[Entry]:
+def _people_without_alpha(folder: Folder, top: Path, paired: set[Path]) -> Iterator[Entry]:
+    mattes = find_mattes(folder.videos, is_below=folder.path != top)
     for video in folder.videos:
         if is_sticker(video):
             yield Entry("skipped", video, note="a still or tiny GIF")
+        elif video in mattes:
+            yield Entry("skipped", video, note=_MATTE)
         else:
             yield Entry("video", video)
     stems = {video.stem for video in folder.videos}
     images = [image for image in folder.images if image not in paired]
     frames = find_frames(folder, [image for image in images if image.stem not in stems])
-    if frames:
+    if frames and is_matte(frames):
+        yield Entry("skipped", folder.path, frames, note=_MATTE)
+    elif frames:
         yield Entry("video", folder.path, frames)
     taken = set(frames)
     for image in images:
@@ -198,5 +211,7 @@ def _people_without_alpha(folder: Folder, paired: set[Path]) -> Iterator[Entry]:
             yield Entry("skipped", image, note=_DAMAGED)
         elif 0 < min(folder.sizes[image]) < SHORTEST_SIDE:
             yield Entry("skipped", image, note=f"smaller than {SHORTEST_SIDE} pixels")
+        elif is_matte_image(image):
+            yield Entry("skipped", image, note=_MATTE)
         else:
             yield Entry("photograph", image)

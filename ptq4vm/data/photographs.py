@@ -29,15 +29,13 @@ _ZOOM = 1.08
 def find_frames(folder: Folder, images: list[Path]) -> list[Path]:
     """Return those images of a folder that are the frames of a video; nothing for an album.
 
-    Frames are most of the images. They have one size, names that differ in numbers alone, no
-    camera in their EXIF data, and neighbours that look alike.
+    Frames are most of the images. They are numbered, and have one size and neighbours that look
+    alike. If their EXIF data names a camera, all neighbours that are compared must look alike.
     """
-    groups = defaultdict(list)
-    for image in images:
-        groups[re.sub("[0-9]+", "0", image.stem), folder.sizes[image]].append(image)
-    frames = max(groups.values(), key=len, default=[])
-    if len(frames) < 2 or 2 * len(frames) <= len(images) or is_photograph(frames[len(frames) // 2]):
+    frames = _numbered(folder, images)
+    if len(frames) < 2 or 2 * len(frames) <= len(images):
         return []
+    is_from_camera = is_photograph(frames[len(frames) // 2])
     if 0 < min(folder.sizes[frames[0]]) < SHORTEST_SIDE:  # too small for photographs
         return frames
     votes = 0
@@ -45,9 +43,24 @@ def find_frames(folder: Folder, images: list[Path]) -> list[Path]:
         with suppress(PTQ4VMError):
             differ = show_other_things(read_image(frames[first]), read_image(frames[first + 1]))
             votes += -1 if differ else 1
-        if abs(votes) == 2:  # there may be thousands of folders
+            if differ and is_from_camera:
+                return []
+        if abs(votes) == 2 and not is_from_camera:  # there may be thousands of folders
             break
     return frames if votes > 0 else []
+
+
+def _numbered(folder: Folder, images: list[Path]) -> list[Path]:
+    """Return the most images of one size whose names differ in numbers, or from a number on."""
+    alike: dict[object, list[Path]] = defaultdict(list)
+    counted: dict[object, dict[str, Path]] = defaultdict(dict)
+    for image in images:
+        size = folder.sizes[image]
+        alike[re.sub("[0-9]+", "0", image.stem), size].append(image)
+        if start := re.match("([^0-9]*)([0-9]+)", image.stem):
+            counted[start[1], size].setdefault(start[2], image)  # one image for each number
+    groups = [*alike.values(), *(list(group.values()) for group in counted.values())]
+    return max(groups, key=len, default=[])
 
 
 def is_intact(image: Path) -> bool:

@@ -144,10 +144,9 @@ class Videos(ClipSource):
         names = choose(clips, patterns, held_out, "videos", f"{self.root}, laid out as {LAYOUT}")
         folder = self.root.resolve().name
         chosen = [clips[name]._replace(name=one_form(f"{folder}/{name}")) for name in names]
-        if not settings.scored:
-            unless_named = settings if self.names is None else replace(settings, held_out=())
-            chosen = for_calibration(chosen, unless_named)
-        elif list(patterns) == ["*"]:  # real motion says more about a model
+        if not settings.scored and self.names is None:
+            chosen = for_calibration(chosen, settings)
+        elif settings.scored and list(patterns) == ["*"]:  # real motion says more about a model
             chosen = [clip for clip in chosen if clip.kind == "video" or clip.held_out] or chosen
         self.use_entries(self.root, chosen, settings)
 
