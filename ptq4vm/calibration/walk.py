@@ -1,13 +1,15 @@
 """The activations between blocks: each block runs once over the calibration sequences."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Literal, Self
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ptq4vm.graph import SequenceStore, run_block
 from ptq4vm.graph.blocks import restart_state
+from ptq4vm.graph.trace import layers_after_choice, without_values
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QuantizedLayer, cached_weights
 from ptq4vm.types import CalibrationClip
@@ -84,6 +86,12 @@ class BlockWalk:
             store.keep(f"first/state{block.state}", torch.zeros_like(targets[-1][:, 0]))
         # Its own targets are given, so that no teacher is run.
         return cls(store, network, network, {block.name: layers}, batch_size=1)
+
+    @cached_property
+    def after_choice(self) -> set[nn.Module]:
+        """Quantized layers that may read other pixels than the float ones, as after ``topk``."""
+        names = without_values(layers_after_choice, self.networks["float"])
+        return {self.networks["quantized"].get_submodule(name) for name in names}
 
     def read_clips(self, clips: Iterable[CalibrationClip], edges: bool = False) -> None:
         """Store the frames of the clips, the states before them, and the ``edges`` of mattes."""

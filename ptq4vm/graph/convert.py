@@ -197,6 +197,15 @@ def _layers_to_quantize(network: MattingModel, qconfig: QConfig) -> list[TracedL
                 f"{layer.name!r} can't be quantized, because its class {class_name} has its own "
                 "forward. Move that code out of the layer, or add its name to ignored_modules."
             )
+        module = network.get_submodule(layer.name)
+        if not isinstance(module, nn.Conv2d):
+            continue
+        if module.padding_mode != "zeros" or isinstance(module.padding, str):
+            raise PTQ4VMError(
+                f"{layer.name!r} has padding={module.padding!r} ({module.padding_mode}), but only "
+                "a number of zeros can be quantized. Pad before the convolution, use from_module, "
+                "or add its name to ignored_modules."
+            )
     return layers
 
 

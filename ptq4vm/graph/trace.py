@@ -12,12 +12,14 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.frame_graph import ACTIVATIONS, LAYERS
 from ptq4vm.quantizers import QuantizedLayer
 
 Result = TypeVar("Result")
 _LAYERS = (*LAYERS, QuantizedLayer)
+_CHOICES = {"argmax", "argmin", "argsort", "masked_select", "nonzero", "sort", "topk"}
 
 
 @dataclass
@@ -39,6 +41,11 @@ class TracedLayer:
     """True if the output is a single pixel, as after global pooling."""
     plain: bool = True
     """False if its class is a subclass of torch's that computes something else."""
+    follows_choice: bool = False
+    """True if it runs after an operation such as ``topk``, which chooses pixels by their values.
+
+    The quantized network may choose others, so their inputs can't be compared one by one.
+    """
 
 
 @dataclass
@@ -57,12 +64,18 @@ class _Readers(TorchDispatchMode):
     def __init__(self) -> None:
         super().__init__()
         self.calls: dict[int, _Call] = {}
+        self.has_chosen = False
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         for read in self.calls.keys() & set(map(id, tree_leaves((args, kwargs)))):
             self.calls[read].reads += 1
+        name = func._schema.name.removeprefix("aten::")
+        is_masked = name == "index" and any(
+            x is not None and x.dtype == torch.bool for x in args[1]
+        )
+        self.has_chosen |= is_masked or name in _CHOICES
         return func(*args, **(kwargs or {}))
 
 
@@ -89,10 +102,19 @@ def trace(network: MattingModel, src: Tensor) -> list[TracedLayer]:
                 record = recorder.record_activation
             else:
                 continue
+            hooks.enter_context(module.register_forward_pre_hook(partial(_require_input, name)))
             hooks.enter_context(module.register_forward_hook(partial(record, name)))
         network.forward_frame(src, network.initial_state(src))
     recorder.assign_norms()
     return list(recorder.layers.values())
+
+
+def _require_input(name: str, module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+    if not inputs:
+        raise PTQ4VMError(
+            f"{name!r} is called with a keyword, as in layer(input=x). Write layer(x), or use "
+            "from_module."
+        )
 
 
 class _Recorder:
@@ -112,11 +134,17 @@ class _Recorder:
         self, name: str, module: Any, inputs: tuple[Tensor, ...], output: Tensor
     ) -> None:
         """Record a call of a convolution or linear layer."""
+        if isinstance(module, nn.Conv2d) and inputs[0].dim() != 4:
+            raise PTQ4VMError(
+                f"The convolution {name!r} gets a map without a batch dimension. Give it (B, C, h, "
+                "w), or use from_module."
+            )
         source = self._layer_before(inputs)
         layer = self.layers.setdefault(name, TracedLayer(name))
         # Each output value takes one kernel: weight[0] is (in channels / groups, kh, kw).
         layer.macs += output.numel() * module.weight[0].numel()
         layer.values += inputs[0].numel() + output.numel()
+        layer.follows_choice |= self.readers.has_chosen
         layer.source = source.name if source else None
         layer.pooled = output.numel() == len(module.weight)  # one value a channel
         layer.plain = _is_plain(module, inputs[0])
@@ -168,6 +196,11 @@ class _Recorder:
                 self._unfoldable |= layer_norms
         for name, layer in self.layers.items():
             layer.batch_norm = next(iter(norms[name] - self._unfoldable), None)
+
+
+def layers_after_choice(network: MattingModel) -> set[str]:
+    """Return the names of the layers that have :attr:`TracedLayer.follows_choice`."""
+    return {layer.name for layer in trace(network, example_frame(network)) if layer.follows_choice}
 
 
 def is_constant_norm(module: nn.Module) -> bool:

@@ -89,12 +89,15 @@ def _use_plain_settings(module: nn.Module) -> None:
     if type(module) is nn.InstanceNorm2d and module.track_running_stats:
         module.__class__ = nn.BatchNorm2d  # type: ignore[assignment]  # in evaluation mode
     if isinstance(module, nn.Conv2d) and isinstance(module.padding, str):
-        sides = [0, 0]
-        if module.padding == "same":
-            pairs = zip(module.kernel_size, module.dilation, strict=True)
-            sides = [dilation * (size - 1) for size, dilation in pairs]
+        sides = _padded_pixels(module)
         if not any(side % 2 for side in sides):  # else one side gets more than the other
             module.padding = tuple(side // 2 for side in sides)
+
+
+def _padded_pixels(conv: nn.Conv2d) -> list[int]:
+    """Return the rows and the columns that the padding ``same`` or ``valid`` adds in all."""
+    pairs = zip(conv.kernel_size, conv.dilation, strict=True)
+    return [dilation * (size - 1) * (conv.padding == "same") for size, dilation in pairs]
 
 
 class PlainWeights:
@@ -188,6 +191,7 @@ def add_layers(traced: FrameGraph) -> dict[str, str]:
     moved = _add_norms(traced)
     for node in operations:
         moved |= _replace(node, root)
+    _pad_before(traced)
     for module in root.modules():
         if isinstance(module, nn.MultiheadAttention):
             # It only holds its projections here. Quantization rejects attention modules that run.
@@ -201,6 +205,26 @@ def add_layers(traced: FrameGraph) -> dict[str, str]:
             stacklevel=3,
         )
     return moved
+
+
+def _pad_before(traced: FrameGraph) -> None:
+    """Pad before the convolutions whose padding ``same`` gives one side more than the other."""
+    uneven = {}
+    for node in traced.graph.nodes:
+        conv = traced.called(node)
+        if isinstance(conv, nn.Conv2d) and conv.padding == "same":
+            uneven[node] = conv, _padded_pixels(conv)
+    for node, (conv, (rows, columns)) in uneven.items():
+        x: Any = node.args[0]
+        sides = [columns // 2, columns - columns // 2, rows // 2, rows - rows // 2]
+        with traced.graph.inserting_before(node):
+            padded = traced.graph.call_function(torch.ops.aten.pad.default, (x, sides))
+        # Not by padding the example, which would turn its open sizes into numbers.
+        *others, height, width = x.meta["val"].shape
+        example = x.meta["val"].new_empty((*others, height + rows, width + columns))
+        padded.meta = {**node.meta, "val": example}
+        node.args = (padded,)
+        conv.padding = (0, 0)
 
 
 def _is_parameter(node: fx.Node, root: nn.Module) -> bool:

@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+import torch
+
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
@@ -170,6 +172,8 @@ def float_network(
 ) -> MattingModel:
     """Return the float network, made from its name unless it is given in memory.
 
+    A network of another precision is copied to float32, in which calibration computes.
+
     Args:
         network: registry name, or a network.
         weights: ``official``, or a file of float weights; only with a name.
@@ -202,4 +206,7 @@ def float_network(
             f"{network.name!r} isn't registered, so its checkpoints couldn't be loaded. Decorate "
             f"its class with register_model, or choose one of {', '.join(list_models())}."
         )
+    tensors = network.state_dict().values()
+    if any(tensor.is_floating_point() and tensor.dtype != torch.float32 for tensor in tensors):
+        return copy.deepcopy(network).float()
     return network

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from ptq4vm.graph import block_layers, fold_batch_norm_, partition, quantized_layers, trace
 from ptq4vm.graph.blocks import slim_layers
-from ptq4vm.graph.trace import example_frame
+from ptq4vm.graph.trace import example_frame, layers_after_choice
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedLayer
 
@@ -105,6 +105,7 @@ def measure_signal(teacher: MattingModel, network: MattingModel, src: Tensor) ->
     Returns:
         Signal-to-quantization-noise ratios by layer name; None for layers whose scale is not known,
         as in some checkpoints of earlier versions, and for the narrower ones of a slim model.
+        Layers that read chosen pixels have none for their output.
     """
     twin = fold_batch_norm_(copy.deepcopy(teacher))
     slim = slim_layers(network, teacher)
@@ -114,11 +115,13 @@ def measure_signal(teacher: MattingModel, network: MattingModel, src: Tensor) ->
     state = network.initial_state(src[:1])
     signal_power = dict.fromkeys(layers, 0.0)
     noise_power = dict.fromkeys(layers, 0.0)
+    unaligned = layers_after_choice(twin)
+    compared = {name: layer for name, layer in layers.items() if name not in unaligned}
     for frame in src[:, None]:
-        with _outputs(twin, layers) as float_outputs, _outputs(network, layers) as outputs:
+        with _outputs(twin, compared) as float_outputs, _outputs(network, compared) as outputs:
             twin_state = twin.forward_frame(frame, twin_state).state
             state = network.forward_frame(frame, state).state
-        for name, layer in layers.items():
+        for name, layer in compared.items():
             for signal, output in zip(float_outputs[name], outputs[name], strict=True):
                 # The quantized layer may include the activation function that follows it.
                 if layer.activation is not None:

@@ -163,7 +163,8 @@ class BlockSolver:
         observations = self.sequences * max(1, pixels / _RELATED_PIXELS)
         if observations < _FEW_OBSERVATIONS and layer.activation_spec.bits >= 8:
             _widen_grids(layer, is_pooled=pixels == 1)
-        own = add_moments(self._measure(layer, batch) for batch in self.batches)
+        measure = self._measure_alone if layer in self.walk.after_choice else self._measure
+        own = add_moments(measure(layer, batch) for batch in self.batches)
         solve_layer_(layer, add_moments(self.gather(own)), observations)
         # Processes on different machines may round otherwise, but must keep one model.
         solved = [layer.weight, layer.bias, quantizer.scale, quantizer.zero_point]
@@ -184,6 +185,25 @@ class BlockSolver:
         x = torch.cat(inputs, 1)
         targets = torch.cat([call.targets for call in calls], 1)
         return measure_moments(x, targets - sample_outputs(layer, x))
+
+    def _measure_alone(self, layer: QuantizedLayer, batch: slice) -> Moments:
+        """Measure only the layer's own error: the float block may have chosen other pixels."""
+        generator = Generator().manual_seed(batch.start)
+        count = max(call.places.shape[1] for call in self.calls[layer][batch.start])
+        rounded: list[Tensor] = []
+        exact: list[Tensor] = []
+
+        def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...], output: Tensor) -> None:
+            places = draw_places(layer, output, count, None, generator)
+            rounded.append(sample_inputs(layer, arguments[0], places))
+            with disable_quantization([layer]):
+                exact.append(sample_inputs(layer, arguments[0], places))
+
+        with layer.register_forward_hook(keep):
+            self._run("quantized", batch)
+        x = torch.cat(rounded, 1)
+        errors = sample_outputs(layer, torch.cat(exact, 1)) - sample_outputs(layer, x)
+        return measure_moments(x, errors)
 
 
 @torch.no_grad()

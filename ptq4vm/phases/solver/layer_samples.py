@@ -32,7 +32,8 @@ def draw_places(
     elif edges is None or not is_map or len(edges) != len(output):
         index = torch.randint(total, (count,), generator=generator)
     else:
-        near = functional.adaptive_max_pool2d(edges, output.shape[2:]).flatten().cpu()
+        # On the CPU: Apple's GPUs pool wrongly where the sizes don't divide.
+        near = functional.adaptive_max_pool2d(edges.cpu(), output.shape[2:]).flatten()
         limits = (1 + _EDGE_WEIGHT * near.long()).cumsum(0)
         drawn = torch.randint(int(limits[-1]), (count,), generator=generator)
         index = torch.searchsorted(limits, drawn, right=True)
