@@ -188,9 +188,11 @@ class LearnedCodes(Rounding):
         # Bounded, or the codes would leave the neighbourhood of the float weight.
         # hardtanh is a clamp whose backward pass is a single kernel.
         codes = self.home + hardtanh(self.latent - self.home, -1.0, 1.0)
+        # Almost half a step wider: at its bounds, hardtanh passes no gradient.
+        codes = hardtanh(codes, grid.quant_min - 0.499, grid.quant_max + 0.499)
         with torch.no_grad():  # the gradient passes straight through
             codes.round_()
-        return hardtanh(codes, grid.quant_min, grid.quant_max)
+        return codes
 
 
 ROUNDINGS: dict[RoundingName, type[Rounding]] = {
