@@ -23,7 +23,8 @@ def run_adapt(
     """Fine-tune a quantized model on the clip you want to matte, without labels.
 
     The result is for this clip and others of its scene. Run the same command to resume after an
-    interruption. Then: ptq4vm matte CLIP --model OUTPUT --alpha alpha.mkv
+    interruption. The last line has the command that mattes with the result, or with the original
+    model if that is as good.
 
     Args:
         model: quantized checkpoint, or run folder of one

@@ -40,6 +40,7 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
             _file_size(run, row, quantized, float_model),
             _difference(run, row),
             *_fog(run, row),
+            *_no_gain(run, row),
         ]
     return summary
 
@@ -137,6 +138,32 @@ def _fog(run: RunFolder, row: ResultRow) -> list[Fact]:
     return [Fact("fog", f"{format_number(fog[name] / 10)} % of alpha", detail)]
 
 
+def _no_gain(run: RunFolder, row: ResultRow) -> list[Fact]:
+    """Say so if fine-tuning hasn't improved the model that the user has given."""
+    start = _better_start(run, row)
+    if start is None:
+        return []
+    before, after = format_number(start.noise_ratio), format_number(row.noise_ratio)
+    change = f"from {before} to {after} times camera noise; " if row.noise_ratio else ""
+    return [Fact("no gain", "keep the original model", f"{change}{_checkpoint_of(run, start)}")]
+
+
+def _better_start(run: RunFolder, row: ResultRow) -> ResultRow | None:
+    """Return the row of the user's checkpoint that a row started from, unless it is worse."""
+    name = run.settings.get("rows", {}).get(row.method, {}).get("start")
+    start = next((each for each in run.rows if (each.plan, each.method) == (row.plan, name)), None)
+    if start is None or _checkpoint_of(run, start) is None:
+        return None
+    if start.noise_ratio is not None and row.noise_ratio is not None:
+        return start if start.noise_ratio <= row.noise_ratio else None
+    is_better = start.fidelity and row.fidelity and start.fidelity.mad <= row.fidelity.mad
+    return start if is_better else None
+
+
+def _checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:
+    return run.settings["rows"][row.method].get("checkpoint")  # type: ignore[no-any-return]
+
+
 def count_scored(run: RunFolder, row: ResultRow) -> str:
     """Return on how many frames and clips a row was scored, in words."""
     clips = values_by_frame(run.row_path(row))
@@ -167,6 +194,9 @@ def summary_lines(run: RunFolder) -> list[str]:
 def next_command(run: RunFolder) -> str:
     """Return the command that mattes one of the run's clips, or any clip, with its first model."""
     model = run.folder if len(run.bits) == 1 else run.folder / run.bits[0].lower()
+    row = run.final.get(run.bits[0])
+    if row is not None and (start := _better_start(run, row)) is not None:
+        model = Path(str(_checkpoint_of(run, start)))
     options = ["--model", model, *_mask_option(run), "--alpha", "alpha.mp4"]
     return format_command("ptq4vm", "matte", _example_clip(run), *options)
 
