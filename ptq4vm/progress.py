@@ -26,7 +26,7 @@ LINE_SECONDS = 25.0
 
 
 class SteadyProgress(Progress):
-    """Rich progress bars on a terminal; elsewhere, periodic lines for each unfinished task.
+    """Rich progress bars on a terminal; elsewhere, periodic lines for the last unfinished task.
 
     Args:
         columns: as for :class:`rich.progress.Progress`.
@@ -60,11 +60,11 @@ class SteadyProgress(Progress):
 
     def _write_lines(self) -> None:
         while not self._stopped.wait(self._every):
-            for task in self.tasks:
-                if not task.finished:
-                    share = "" if task.total is None else f", {task.percentage:.0f} %"
-                    line = f"{task.description}{share}, after {round(task.elapsed or 0)} s"
-                    self.console.print(line, highlight=False, markup=False)
+            unfinished = [task for task in self.tasks if not task.finished]
+            for task in unfinished[-1:]:  # earlier ones wait for it
+                share = "" if task.total is None else f", {task.percentage:.0f} %"
+                line = f"{task.description}{share}, after {round(task.elapsed or 0)} s"
+                self.console.print(line, highlight=False, markup=False)
 
 
 class WorkBar:

@@ -1,5 +1,6 @@
 """Recipes included in the package."""
 
+import codecs
 import sys
 from collections.abc import Iterable
 from pathlib import Path
@@ -113,6 +114,14 @@ def _is_file(path: str | Path) -> bool:
         return Path(path).is_file()
     except OSError:  # settings themselves instead of a path: too long for one
         return False
+
+
+def is_empty(path: str) -> bool:
+    """Return whether a path is a file with nothing but blank lines and comments."""
+    if not _is_file(path):
+        return False
+    lines = Path(path).read_bytes().removeprefix(codecs.BOM_UTF8).splitlines()
+    return all(line.strip()[:1] in (b"", b"#") for line in lines)
 
 
 def is_plain(path: Path) -> bool:

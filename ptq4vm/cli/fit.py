@@ -11,12 +11,12 @@ from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 from ptq4vm.cli.common import TRUST, console
 from ptq4vm.cli.fit_options import (
     join_seeds,
-    keep_earlier_slim,
+    keep_begun,
     keep_start,
     optimizer_settings,
     require_effect,
 )
-from ptq4vm.cli.fit_recipe import recipe_words
+from ptq4vm.cli.fit_recipe import recipe_words, stated_settings
 from ptq4vm.cli.fit_summary import FitSummary
 from ptq4vm.cli.mistakes import ShortErrors
 from ptq4vm.cli.own_files import configurations_in, find_classes_beside
@@ -44,7 +44,6 @@ from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.pipeline.trainers import trainer_settings
 from ptq4vm.reporting import WorkBar
 from ptq4vm.reporting.run_folder import read_record
-from ptq4vm.settings.resolve import list_stated
 
 
 class _Parser(ShortErrors, LightningArgumentParser):
@@ -85,10 +84,8 @@ class _CLI(LightningCLI):
         join_seeds(settings, given)
         require_effect(settings)
         keep_start(settings.model.init_args, self.resumed)
-        files = [f"--config={name}" for name in configurations_in(words)]
-        options = [word for word in words if not word.startswith("--config")]
-        self.stated = list_stated([*files, *options])
-        keep_earlier_slim(settings, self.resumed, self.stated)
+        self.stated = stated_settings(words, given)
+        keep_begun(settings, self.resumed, self.stated)
         # Lightning would silently replace the given settings by those in the checkpoint.
         settings.ckpt_path = None
 
@@ -116,7 +113,7 @@ class _CLI(LightningCLI):
             settings.model.init_args.checkpoint = self.model.checkpoint
         if isinstance(self.model, BlockReconstructionModule):
             paths = [path for path in self.stated if path.startswith("model.")]
-            self.model.stated = {path.rpartition(".")[2] for path in paths}
+            self.model.stated = {path.split(".")[1] for path in paths}
             if self.model.slim is not None:
                 settings.model.init_args.slim = self.model.slim
         # A bar can't be sent to spawned processes.

@@ -6,10 +6,8 @@ from typing import Any
 
 from jsonargparse import Namespace
 
-from ptq4vm.earlier.recipe_values import earlier_arguments
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
-from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
 from ptq4vm.phases.fitting.starts import bits_of_start, latest_checkpoint
 from ptq4vm.pipeline.fit_recipe import Phase, phase_defaults, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import open_recipe
@@ -17,6 +15,7 @@ from ptq4vm.recipes import find_configuration, read_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.quantize import AUTO
+from ptq4vm.settings.stated import UNSOLVED_AFFINE_LR, list_stated
 from ptq4vm.settings.targets import find_target
 
 _PHASES: dict[type, Phase] = {
@@ -53,18 +52,38 @@ def recipe_words(given: Namespace, resumed: str | None = None) -> list[str]:
     if given.recipe == "auto":
         arguments = phase_defaults("auto", phase, bits)
         target = arguments.get("target")
-        # Version 0.2 always took the target, and its fits resume with it.
-        if target and _is_for_another_runtime(stated, target) and _target_of(resumed) != target:
+        if target and _is_for_another_runtime(stated, target):
             del arguments["target"]
     elif resumed is not None and _has_several_rows(given.recipe, phase):
         arguments = _without_rows(given.recipe, phase)
     else:
         arguments = _named_recipe(given.recipe, phase, stated, bits)
-    if resumed is not None and (arguments.get("rounding") == "solved" or "vary" in arguments):
-        begun = WholeCheckpoints().load_checkpoint(resumed).get(CONTRACT, {})
-        arguments |= earlier_arguments(phase, begun, arguments)
+    has_other_rounding = (
+        stated.get("rounding", stated.get("rounding.class_path", "solved")) != "solved"
+    )
+    if (
+        has_other_rounding
+        and arguments.get("rounding") == "solved"
+        and stated.get("learn_rounding", True)
+    ):
+        arguments.setdefault("affine_lr", UNSOLVED_AFFINE_LR)
     model = {"class_path": given.model.class_path, "init_args": arguments}
     return [f"--config={json.dumps({'model': model})}"]
+
+
+def stated_settings(words: list[str], given: Namespace) -> set[str]:
+    """Return the paths that the user's options, files and recipe set, without ``init_args``."""
+    paths = {path.replace(".init_args.", ".") for path in list_stated(words)}
+    if given.get("recipe") not in (None, "auto"):
+        for path in open_recipe(given.recipe).stated:
+            group, _, name = path.partition(".")
+            if group == "rows":
+                name = path.partition(".options.")[2]
+            if group in ("qconfig", "target"):
+                paths.add(f"model.{path}")
+            elif name and group in ("rows", *_PHASES.values()):
+                paths.add(f"model.{name}")
+    return paths - {"model"}  # which names the class
 
 
 def _is_for_another_runtime(stated: dict[str, Any], target: str) -> bool:
@@ -72,13 +91,6 @@ def _is_for_another_runtime(stated: dict[str, Any], target: str) -> bool:
     placement = stated.get("qconfig.placement", QConfig().placement)
     is_symmetric = stated.get("qconfig.activation_grid") == "symmetric"
     return is_symmetric or placement not in find_target(target).placements
-
-
-def _target_of(resumed: str | None) -> str | None:
-    """Return the target with which a resumed fit began."""
-    if resumed is None:
-        return None
-    return WholeCheckpoints().load_checkpoint(resumed).get("hyper_parameters", {}).get("target")
 
 
 def _has_several_rows(name: str, phase: Phase) -> bool:

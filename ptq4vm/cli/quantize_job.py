@@ -25,7 +25,7 @@ from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
-from ptq4vm.settings.resolve import list_stated
+from ptq4vm.settings.stated import follow_rounding, list_stated
 
 
 def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
@@ -65,12 +65,14 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     """
     parser = _settings()
     config = parse_settings(parser, join_row_options(parser, args))
-    settings = built(QuantizeSettings, config)
+    stated = list_stated(args)
+    settings = follow_rounding(built(QuantizeSettings, config), stated)
     size = None if config.size is None else parse_size(config.size)
     numbered = not any(word.partition("=")[0] == "--output" for word in args)
     output = config.output or Path("runs/quantize")
-    stated = list_stated(args)
-    settings, config.data = as_begun(output, numbered, settings, config.data, stated)
+    settings, config.data = as_begun(
+        output, numbered, settings, config.data, stated, config.network
+    )
     origin = {name: config[name] for name in ("weights", "downsample_ratio")}
     interrupted = None
     if (output / SETTINGS).is_file():

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import find_shipped
+from ptq4vm.recipes import find_shipped, is_empty
 
 _MAPPINGS = ("rows", "layer_bits", "dict_kwargs")
 """Settings below which users choose the names, which may have dashes."""
@@ -91,6 +91,11 @@ def with_shipped_configurations(words: Sequence[str]) -> list[str]:
         is_configuration = option or found[-1:] == ["--config"]
         shipped = find_shipped(word.removeprefix(option)) if is_configuration else None
         found.append(word if shipped is None else f"{option}{shipped}")
+        if is_configuration and is_empty(word.removeprefix(option)):
+            raise PTQ4VMError(
+                f"The configuration {word.removeprefix(option)} is empty. Write settings into it, "
+                "or leave it out."
+            )
     return found
 
 

@@ -186,6 +186,7 @@ _CAME_FROM = {
     "settings.export": "export_options",
     "settings.qconfig": "quantizers.qconfig",
     "settings.quantize": "pipeline.rows pipeline.settings",
+    "settings.stated": "settings.resolve:list_stated",
     "settings.targets": "deploy.options export.targets deploy.targets:TARGETS,find_target",
     "torch_files": "reading:load_safetensors",
     "video": "inference inference.video_io video:COLOURS=COLORS",

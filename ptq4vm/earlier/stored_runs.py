@@ -3,6 +3,7 @@
 Those of the second have its names already, and pass as they are.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -147,3 +148,13 @@ def sensitivity(file: Content) -> dict[str, Any]:
         return dict(file)
     qconfig = todays_qconfig(settings["qconfig"]) | {"small_layers": 0.0, "weight_range": "auto"}
     return {**file, "settings": {**settings, "calibration": None, "qconfig": qconfig}}
+
+
+def stated_in_command(record: Mapping[str, Any]) -> set[str]:
+    """Return the paths of the options that began a run of up to version 0.4, if it names them."""
+    first, *_ = record.get("starts") or [{}]
+    command = first.get("command", "")
+    stated = {name.replace("-", "_") for name in re.findall(r"\s['\"]?--([\w.-]+)", command)}
+    if "config" not in stated and (recipe := re.search(r"--recipe[ =](\w+)", command)):
+        stated.add(f"recipe.{recipe[1]}")
+    return stated - {"data", "recipe"}  # these options name no group of settings

@@ -199,10 +199,14 @@ class BlockReconstructionModule(PTQPhase):
         """False for rounding to nearest."""
         return self.settings.learns
 
+    def stage_at(self, epoch: int) -> Stage:
+        """Return what learns in an epoch."""
+        return next(stage for stage in self._stages if epoch in stage.epochs)
+
     @property
     def current_stage(self) -> Stage:
         """What learns in the current epoch."""
-        return self._stage_at(self.current_epoch)
+        return self.stage_at(self.current_epoch)
 
     @property
     def block(self) -> Block:
@@ -482,7 +486,7 @@ class BlockReconstructionModule(PTQPhase):
 
     def _set_learning_rates(self, epoch: int, batch_idx: int) -> None:
         """Set the rates for a batch; they are 0 for what doesn't learn in its stage."""
-        optimizer, current = self.trainer.optimizers[0], self._stage_at(epoch)
+        optimizer, current = self.trainer.optimizers[0], self.stage_at(epoch)
         layers = list(self._layers_of(current.blocks).values()) if current.part is None else []
         progress = batch_idx / self._batches if current.part is None else 1.0
         set_learning_rates(optimizer, layers, self.settings, progress)
@@ -491,9 +495,6 @@ class BlockReconstructionModule(PTQPhase):
                 retraining: Retraining = self.retrainings[stage.part.name]  # type: ignore[assignment]
                 step, steps = self._steps(stage, epoch, batch_idx)
                 retraining.set_learning_rates(optimizer, self.settings, step, steps)
-
-    def _stage_at(self, epoch: int) -> Stage:
-        return next(stage for stage in self._stages if epoch in stage.epochs)
 
     def _steps(self, stage: Stage, epoch: int, batch_idx: int) -> tuple[int, int]:
         """Return the number of a batch within a stage, and the number of the stage's batches."""

@@ -100,6 +100,8 @@ class WorkProgress(L.Callback):
         advance: callback, called with the work done since the last call.
         shares: shares of the layers in the network's time, by name.
         scored_frame: work of scoring a frame.
+        skip: callback, called with the work that a resumed fit has done before; by default
+            ``advance``.
     """
 
     def __init__(
@@ -107,38 +109,57 @@ class WorkProgress(L.Callback):
         advance: Callable[[float], None],
         shares: Mapping[str, float],
         scored_frame: float = 1.0,
+        skip: Callable[[float], None] | None = None,
     ) -> None:
         self.advance, self.shares, self.scored_frame = advance, shares, scored_frame
+        self.skip = skip or advance
 
-    def _share(self, layers: Iterable[str]) -> float:
-        return sum(self.shares.get(name, 0.0) for name in layers)
+    def on_train_start(self, trainer: L.Trainer, pl_module: Any) -> None:  # noqa: D102
+        epochs, batches = pl_module.reached if isinstance(pl_module, PTQPhase) else (0, 0)
+        if epochs == batches == 0 or pl_module.matting_data is None:
+            return
+        work = batches * self._step_work(pl_module, epochs)
+        for epoch in range(epochs):
+            work += trainer.num_training_batches * self._step_work(pl_module, epoch)
+            work += self._epoch_work(pl_module, epoch)
+        self.skip(work)
 
     def on_retraining_step(self, phase: BlockReconstructionModule, *_: Any) -> None:  # noqa: D102
-        part, data = phase.current_stage.part, phase.calibration
-        if part is not None:
-            self.advance(data.batch_size * part.work(data.size))
+        self.advance(self._step_work(phase, phase.current_epoch))
 
     def on_train_batch_end(  # noqa: D102
-        self,
-        trainer: L.Trainer,
-        pl_module: L.LightningModule,
-        outputs: Any,
-        batch: Any,
-        batch_idx: int,
+        self, trainer: L.Trainer, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        if isinstance(pl_module, SlimModule):
-            frames = len(batch) * pl_module.calibration.seq_length
-            self.advance(frames * crop_work(pl_module.settings.crop, pl_module.calibration.size))
-        elif not isinstance(pl_module, BlockReconstructionModule):
-            self.advance(batch.src.shape[0] * batch.src.shape[1])
-        elif pl_module.learns and pl_module.current_stage.part is None:
-            frames = len(batch) * pl_module.calibration.seq_length
-            self.advance(BLOCKWISE_WORK * frames * self._share(pl_module.finished_layers))
+        if not isinstance(pl_module, BlockReconstructionModule | SlimModule):
+            self.advance(batch.src.shape[0] * batch.src.shape[1] * trainer.world_size)
+        elif isinstance(pl_module, SlimModule) or pl_module.current_stage.part is None:
+            self.advance(self._step_work(pl_module, trainer.current_epoch))
 
-    def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
-        if isinstance(pl_module, BlockReconstructionModule):
-            frames = pl_module.calibration.num_sequences * pl_module.calibration.seq_length
-            self.advance(BLOCKWISE_WORK * frames * self._share(pl_module.finished_layers))
+    def on_train_epoch_end(self, trainer: L.Trainer, pl_module: Any) -> None:  # noqa: D102
+        self.advance(self._epoch_work(pl_module, trainer.current_epoch))
+
+    def _step_work(self, phase: PTQPhase, epoch: int) -> float:
+        data = phase.calibration
+        frames = data.batch_size * data.seq_length
+        if isinstance(phase, SlimModule):
+            return frames * crop_work(phase.settings.crop, data.size)
+        if not isinstance(phase, BlockReconstructionModule):
+            return frames * phase.trainer.world_size  # whose processes share an epoch
+        stage = phase.stage_at(epoch)
+        if stage.part is not None:
+            return data.batch_size * stage.part.work(data.size)
+        return BLOCKWISE_WORK * frames * self._share(phase, stage.blocks) if phase.learns else 0.0
+
+    def _epoch_work(self, phase: PTQPhase, epoch: int) -> float:
+        """Return the work of running and preparing the blocks that an epoch finishes."""
+        if not isinstance(phase, BlockReconstructionModule):
+            return 0.0
+        stage, data = phase.stage_at(epoch), phase.calibration
+        share = self._share(phase, stage.blocks) if epoch == stage.epochs[-1] else 0.0
+        return BLOCKWISE_WORK * data.num_sequences * data.seq_length * share
+
+    def _share(self, phase: BlockReconstructionModule, blocks: Iterable[str]) -> float:
+        return sum(self.shares.get(name, 0.0) for block in blocks for name in phase.layers[block])
 
     def on_test_batch_end(  # noqa: D102
         self,
@@ -148,7 +169,7 @@ class WorkProgress(L.Callback):
         batch: MattingClip,
         *_: Any,
     ) -> None:
-        self.advance(self.scored_frame * batch.src.shape[1])
+        self.advance(self.scored_frame * batch.src.shape[1] * trainer.world_size)
 
 
 class AlphaStrips(L.Callback):

@@ -49,7 +49,7 @@ from ptq4vm.phases.optimizers import (
 )
 from ptq4vm.phases.varied_clips import vary_clips
 from ptq4vm.quantizers import cached_weights
-from ptq4vm.settings.phases import GACSettings, require_truth
+from ptq4vm.settings.phases import GACSettings, require_truth, warn_of_window
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 
 _BYTES_PER_PIXEL = 4000
@@ -195,6 +195,11 @@ class GACModule(PTQPhase):
         """Check the labels too; see :meth:`PTQPhase.check`."""
         require_truth(self.settings, data)
         return super().check(trainer, data, *args)
+
+    def setup(self, stage: str) -> None:  # noqa: D102
+        if stage == "fit" and self.matting_data is not None and self.trainer.is_global_zero:
+            warn_of_window(self.settings, self.matting_data.seq_length)
+        super().setup(stage)
 
     def configure_optimizers(self) -> Any:  # noqa: D102
         settings = self.settings

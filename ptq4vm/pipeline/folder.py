@@ -11,8 +11,8 @@ from typing import Any
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
-from ptq4vm.earlier.recipe_values import earlier_values, with_value
 from ptq4vm.earlier.stored import upgrade
+from ptq4vm.earlier.stored_runs import stated_in_command
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
@@ -23,6 +23,7 @@ from ptq4vm.pipeline.trainers import list_callbacks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings
+from ptq4vm.settings.stated import chosen_recipe, data_arguments, is_stated, with_stored
 
 FORMAT_VERSION = 2
 """Format of the settings."""
@@ -84,59 +85,75 @@ def as_begun(
     settings: QuantizeSettings,
     data: VideoMattingDataModule,
     stated: Collection[str] = (),
+    network: str | None = None,
 ) -> tuple[QuantizeSettings, VideoMattingDataModule]:
-    """Return the settings and data with which an earlier version began this run.
+    """Return the settings and data with which this job began, whatever its recipe says by now.
 
-    Recipes and the framing of clips have changed since. If anything else differs too, the given
-    settings and data are returned. ``stated`` has the paths of the settings that the user has
-    given; see :func:`choose_folder` for the other arguments.
+    A run supplies each value that the user has stated neither then nor now. If anything else
+    differs, it is another job's, and the given settings and data are returned.
+
+    Args:
+        output: the folder that was asked for.
+        numbered: look at ``output_2``, ``output_3`` and so on too.
+        settings: as the command gives them.
+        data: likewise.
+        stated: paths of the settings that the user has given.
+        network: name of the network; None for any.
     """
-    for folder in _candidates(output, numbered):
-        stored = _read_settings(folder)
-        if not stored:
-            break
-        today = {**settings.plain(), "data": data.hparams}
-        values = earlier_values(read_record(folder), stored, today, stated)
-        if "framing" not in stored["data"] and data.hparams["framing"] is None:
-            values["data.framing"] = "center"
-        if not values:
+    for folder in takewhile(_read_settings, _candidates(output, numbered)):
+        stored, record = _read_settings(folder), read_record(folder)
+        stated_then = record["stated"] if "stated" in record else stated_in_command(record)
+        is_other_recipe = chosen_recipe(stated_then) not in (None, chosen_recipe(stated))
+        if is_other_recipe or network not in (None, stored.get("network")):
             continue
-        earlier_settings, earlier_data = _with_values(settings, data, values)
-        now = stored | as_json({**earlier_settings.plain(), "data": earlier_data.settings()})
+        kept = {*stated, *stated_then}
+        if chosen_recipe(stated_then) is None:
+            kept |= {"bits", "target"}  # which tell most recipes apart
+        try:
+            begun = (
+                with_stored(settings, stored, kept),
+                _with_stored_data(data, stored["data"], kept),
+            )
+        except PTQ4VMError:  # its values contradict the stated ones
+            continue
+        now = stored | as_json({**begun[0].plain(), "data": begun[1].settings()})
         if differences(_without_places(stored, _CHOSEN), _without_places(now, _CHOSEN)):
             continue
-        if not numbered or _has_same_clips(stored, earlier_data):
+        today = as_json({**settings.plain(), "data": data.settings()})
+        changed = differences({name: now.get(name) for name in today}, today)
+        if changed and (not numbered or _has_same_clips(stored, begun[1])):
             warnings.warn(
-                f"{folder} keeps the earlier recipe and data that it was started with. For the "
-                "present ones, choose another --output",
+                f"{folder} keeps the earlier recipe and data that it was started with ({changed}). "
+                "For the present ones, choose another --output",
                 stacklevel=2,
             )
-            return earlier_settings, earlier_data
+            return begun
     return settings, data
 
 
+def _with_stored_data(
+    data: VideoMattingDataModule, stored: Mapping[str, Any], stated: Collection[str]
+) -> VideoMattingDataModule:
+    """Return the data with a run's values, except for the stated ones."""
+    today = data_arguments(data.hparams | data.settings())
+    values = {}
+    for name, value in data_arguments(stored).items():
+        if value != today[name] and not is_stated(f"data.{name}", stated):
+            values[name] = value
+    if "framing" not in stored and data.hparams["framing"] is None:
+        values["framing"] = "center"
+    return data._with_settings(**values) if values else data
+
+
 def _has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
-    """Return whether a run was made from these clips, which are read only if they have moved."""
-    if stored["data"].get("root") == str(data.root.resolve()) or _is_builtin(stored["data"]):
-        return True
+    """Return whether a run was made from these clips; the first release stored only their place."""
+    if not stored.get("content"):
+        return stored["data"].get("root") == str(data.root.resolve()) or _is_builtin(stored["data"])
     try:
         data.setup("fit")
-        return data.content().items() <= (stored.get("content") or {}).items()
+        return data.content().items() <= stored["content"].items()
     except PTQ4VMError:  # such as photographs, which earlier versions didn't take
         return False
-
-
-def _with_values(
-    settings: QuantizeSettings, data: VideoMattingDataModule, values: Mapping[str, Any]
-) -> tuple[QuantizeSettings, VideoMattingDataModule]:
-    """Return copies of settings and data with other values, by path."""
-    data_values = {}
-    for path, value in values.items():
-        if path.startswith("data."):
-            data_values[path.removeprefix("data.")] = value
-        else:
-            settings = with_value(settings, path, value)
-    return settings, data._with_settings(**data_values)
 
 
 def choose_folder(

@@ -1,5 +1,6 @@
 """Progress of a run: bars on the terminal, lines of the log, and the estimate of its work."""
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import product
@@ -45,7 +46,6 @@ def work_of_rows(
     """Return the work of each row's fit, by ``bits/method``; see :func:`time_shares`."""
     frames = data.num_sequences * data.seq_length
     batch_size = settings.scaled(settings.block_batch_size)
-    samples = settings.scaled(settings.block_steps) * batch_size
     work_by_row = {}
     for (name, method), bits in product(settings.methods.items(), settings.bits):
         options = settings.options(method)
@@ -54,6 +54,7 @@ def work_of_rows(
         elif isinstance(options, GACSettings):
             work = frames * settings.scaled(settings.gac_epochs)
         elif options.learns:
+            samples = settings.steps(method) * batch_size
             work, share = BLOCKWISE_WORK * frames, 1.0
             for part in choose_parts(teacher, settings.plans(method)[bits], options):
                 work += part.epochs(options.retrain_factor or 0) * samples * part.work(data.size)
@@ -94,6 +95,9 @@ class RunProgress:
         options = {"speed_estimate_period": 120.0, "disable": not distributed.is_main_process()}
         self._bar = SteadyProgress(*columns, console=plain_console(), **options)
         self._task = self._bar.add_task("starting", total=None)
+        self._state = self._bar.tasks[0]
+        self._end = math.inf
+        """Work at which the current step ends."""
 
     def show(self) -> Progress:
         """Show a progress bar of the run on rank 0, with the current step and remaining time."""
@@ -116,7 +120,25 @@ class RunProgress:
 
     def advance(self, work: float) -> None:
         """Add finished work to the bar."""
-        self._bar.advance(self._task, work)
+        self._bar.advance(self._task, min(work, self._end - self._state.completed))
+
+    def skip(self, work: float) -> None:
+        """Add work that an earlier start has done; it says nothing about the time left."""
+        self._state.completed = min(self._state.completed + work, self._end)
+
+    @contextmanager
+    def step(self, work: float) -> Iterator[None]:
+        """Let the bar advance by exactly this work, whatever is reported inside the context."""
+        self._end = self._state.completed + work
+        try:
+            yield
+            self.skip(work)
+        finally:
+            self._end = math.inf
+
+    def drop_total(self) -> None:
+        """Show no share from here on: the rest of the run isn't part of the total."""
+        self._state.total = self._state.finished_time = None
 
     def update(self, done: int, total: int, what: str) -> None:
         """Set the bar to the state of one long operation; a callback of the datamodule."""

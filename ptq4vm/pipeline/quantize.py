@@ -31,7 +31,7 @@ from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_
 from ptq4vm.pipeline.delivery import choose_size, deliver
 from ptq4vm.pipeline.folder import as_begun, choose_folder, claim, describe_run
 from ptq4vm.pipeline.judging import judge_models
-from ptq4vm.pipeline.recipe import Recipe, open_recipe, stated_options
+from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run import Run
@@ -41,6 +41,7 @@ from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting.run_folder import read_run, record_end
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
+from ptq4vm.settings.stated import stated_options
 from ptq4vm.video import require_size
 
 _SLIM_EPOCH = 100
@@ -124,7 +125,8 @@ def quantize(
     if output is None:
         output, numbered = given.output, True
     output = Path(output)
-    settings, data = as_begun(output, numbered, settings, data, stated)
+    name = network if isinstance(network, str) else network.name
+    settings, data = as_begun(output, numbered, settings, data, stated, name)
     if size is not None:
         require_size(*size)
     if export:
@@ -159,7 +161,7 @@ def quantize(
         if export and settings.target is not None:
             require_expressible(teacher, ExportOptions(settings.target))
         distributed.run_on_main(claim, run.folder, described)
-        distributed.run_on_main(run.begin, teacher, settings)
+        distributed.run_on_main(run.begin, teacher, settings, stated)
 
         # Build the calibration set, with mattes of the float model and optical flow.
         has_few_bits = any(plan.fewest_activation_bits <= 4 for plan in plans.values())
@@ -200,6 +202,7 @@ def quantize(
             return result
         torch.set_num_threads(threads)  # Lightning has shared them among the processes
         write_table(result, settings.scoring)
+        run.progress.drop_total()
 
         # Export the models, and measure their speed.
         networks = load_networks(run.folder, list(plans))
@@ -301,7 +304,7 @@ def _reconstruct_blocks(
         return phase
 
     batch_size = settings.scaled(settings.block_batch_size)
-    steps = settings.scaled(settings.block_steps) if options.learns else 1
+    steps = settings.steps(method) if options.learns else 1
     run.fit(output, method.title, biq, batch_size, steps=steps)
 
 

@@ -13,10 +13,10 @@ from jsonargparse import ArgumentError, ArgumentParser, get_loader, set_loader
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_configuration, read_settings
-from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import QuantizeSettings
-from ptq4vm.settings.resolve import add_job_settings, list_stated, resolve
+from ptq4vm.settings.resolve import add_job_settings, resolve
 from ptq4vm.settings.sizes import parse_size
+from ptq4vm.settings.stated import follow_rounding, list_stated
 from ptq4vm.yaml_files import parse_yaml
 
 # Under a name of its own, so that other parsers of the caller's program stay as they are.
@@ -70,8 +70,12 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
     usual = vars(parser.get_defaults().trainer)
     # A file that only inherits a run folder gets one of its own name.
     names_output = path.suffix == ".json" or "output" in read_settings(path)
+    settings = QuantizeSettings(
+        **{item.name: config[item.name] for item in fields(QuantizeSettings)}
+    )
+    stated = list_stated(words)
     return Recipe(
-        QuantizeSettings(**{item.name: config[item.name] for item in fields(QuantizeSettings)}),
+        follow_rounding(settings, stated),
         data=None if clips is None else config.data,
         output=config.output if names_output and config.output else Path("runs", path.stem),
         weights=config.weights or Recipe.weights,  # a run of a model in memory names none
@@ -80,27 +84,9 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
         size=None if config.size is None else parse_size(config.size),
         tolerance=config.tolerance,
         export=config.export,
-        stated=list_stated(words),
+        stated=stated,
         network=config.network,
     )
-
-
-def stated_options(stated: Collection[str], row: str, settings: QuantizeSettings) -> set[str]:
-    """Return the names of the options that the user has given to a row of block reconstruction.
-
-    Args:
-        stated: paths of the settings, or of whole groups of them, that the user has given.
-        row: name of the row.
-        settings: settings of the run.
-    """
-    method = settings.methods[row]
-    names = set(method.options) if "rows" in stated else set()
-    for name, value in vars(settings.options(method)).items():
-        is_changed = value != getattr(BlockReconstructionSettings, name)
-        paths = {f"block_reconstruction.{name}", f"rows.{row}.options.{name}"}
-        if not paths.isdisjoint(stated) or (is_changed and "block_reconstruction" in stated):
-            names.add(name)
-    return names
 
 
 def open_settings(recipe: str | Path) -> QuantizeSettings:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -111,7 +111,9 @@ class Run:
         """Start the other ranks if the trainer has several; each runs the whole command."""
         self._trainers.launch()
 
-    def begin(self, teacher: MattingModel, settings: QuantizeSettings) -> None:
+    def begin(
+        self, teacher: MattingModel, settings: QuantizeSettings, stated: Collection[str] = ()
+    ) -> None:
         """Record seed, weights, data and trainer of this start, and pass them to the loggers.
 
         Unlike the settings, these may differ when the run is resumed.
@@ -126,7 +128,9 @@ class Run:
             "trainer": options,
             "qconfig": qconfig,
         }
-        continue_wandb_run(self.tracking.loggers, read_record(self.folder).get("wandb_run"))
+        record = read_record(self.folder)
+        facts["stated"] = record.get("stated", sorted(stated))  # at the first start
+        continue_wandb_run(self.tracking.loggers, record.get("wandb_run"))
         facts["wandb_run"] = wandb_run_id(self.tracking.loggers)
         record_start(self.folder, as_json(facts), self._began)
         self.tracking.log_settings(read_facts(self.folder))
@@ -220,7 +224,9 @@ class Run:
     def _make_trainer(
         self, folder: Path, callbacks: Iterable[L.Callback] = (), **options: Any
     ) -> L.Trainer:
-        work = WorkProgress(self.progress.advance, self._shares, self._scored_frame)
+        work = WorkProgress(
+            self.progress.advance, self._shares, self._scored_frame, self.progress.skip
+        )
         callbacks_of_run = (work, PromptStop())
         return self._trainers.make(folder, [*callbacks, *callbacks_of_run], **options)
 
@@ -246,10 +252,11 @@ class Run:
         """
         folder = output.with_suffix("")
         row = f"{output.parent.name}/{output.stem}"
+        work = self._fit_work.get(row, self._slim_work)
         title = f"{output.parent.name.upper()}: {title}"
         if distributed.ask_main(output.is_file):
             self.progress.say(f"{title} (done before)")
-            self.progress.advance(self._fit_work.get(row, self._slim_work))
+            self.progress.skip(work)
             return
         self.progress.say(title)
         L.seed_everything(self.data.seed, verbose=False)
@@ -259,7 +266,7 @@ class Run:
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True
         )
         resume = distributed.ask_main(find_resumable, folder)
-        with measured(self.device) as usage:
+        with measured(self.device) as usage, self.progress.step(work):
             phase = make()
             prefix = f"{row}/"
             phase.log_prefix = prefix
@@ -351,21 +358,23 @@ class Run:
         """Return the scores of a network, measured unless they are cached at ``path``."""
         checksum = weights_checksum(network)
         if distributed.ask_main(path.is_file):
-            self.progress.advance(self._scoring_work)
+            self.progress.skip(self._scoring_work)
             return distributed.ask_main(read_scores, path, checksum)
 
         self.progress.say(title)
         module = kind(network, self.scoring, choose_protocol(*self._size))
-        metrics = self._test(path.parent, module, datamodule=self.data)
-        per_frame = module.gather_per_frame()
-        distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)
-
         held_out = None
-        held_out_clips = self.data.held_out_dataloader()
-        if held_out_clips is not None:
-            held_out = fidelity_of(self._test(path.parent, module, dataloaders=held_out_clips))
+        with self.progress.step(self._scoring_work):
+            metrics = self._test(path.parent, module, datamodule=self.data)
             per_frame = module.gather_per_frame()
-            distributed.run_on_main(write_sorted_json, path.with_suffix(HELD_OUT_FRAMES), per_frame)
+            distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)
+
+            held_out_clips = self.data.held_out_dataloader()
+            if held_out_clips is not None:
+                held_out = fidelity_of(self._test(path.parent, module, dataloaders=held_out_clips))
+                per_frame = module.gather_per_frame()
+                frames_path = path.with_suffix(HELD_OUT_FRAMES)
+                distributed.run_on_main(write_sorted_json, frames_path, per_frame)
         scores = Scores(truth_metrics(metrics), fidelity_of(metrics), held_out)
         distributed.run_on_main(write_scores, path, scores, checksum)
         return distributed.ask_main(read_scores, path, checksum)

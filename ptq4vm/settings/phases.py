@@ -294,3 +294,13 @@ def require_truth(settings: GACSettings, data: Any) -> None:
             f"truth_weight is {settings.truth_weight:g}, but data.labels is false, so there is no "
             "true alpha to learn from. Set gac.truth_weight to 0, or leave data.labels out."
         )
+
+
+def warn_of_window(settings: GACSettings, seq_length: int) -> None:
+    """Say so if the sequences are too short for the ``window``."""
+    if (settings.window or 0) > seq_length:
+        warnings.warn(
+            f"GAC's window is {settings.window}, but its sequences have {seq_length} frames. For "
+            f"the whole window, set --data.seq_length {settings.window}.",
+            stacklevel=1,
+        )

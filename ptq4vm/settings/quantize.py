@@ -9,7 +9,12 @@ from typing import Any, TypeVar
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import check_fields
 from ptq4vm.settings.export import TargetName
-from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings, require_truth
+from ptq4vm.settings.phases import (
+    BlockReconstructionSettings,
+    GACSettings,
+    require_truth,
+    warn_of_window,
+)
 from ptq4vm.settings.published import METHODS
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
 from ptq4vm.settings.scoring import Scoring
@@ -39,6 +44,7 @@ class Method:
             fit; it must have the run's bits and qconfig.
         method: published method, whose settings replace those of the run: ``brecq`` or ``qdrop``;
             with ``start``, ``gac`` or ``gac_ofa``.
+        steps: replaces the run's ``block_steps``; only without ``start``.
     """
 
     title: str
@@ -47,8 +53,14 @@ class Method:
     qconfig: dict[str, Any] = field(default_factory=dict)
     checkpoint: Path | None = None
     method: str | None = None
+    steps: int | None = None
 
     def __post_init__(self) -> None:
+        if self.steps is not None and (self.steps < 1 or self.start or self.checkpoint):
+            raise PTQ4VMError(
+                f"The method {self.title!r} has steps {self.steps}. Only block reconstruction "
+                "takes them, and at least 1."
+            )
         if self.method is not None:
             self._check_published()
         for name in ("options", "qconfig"):
@@ -286,7 +298,13 @@ class QuantizeSettings:
         plain = asdict(method)
         if plain.pop("method") is not None:
             plain["options"] = asdict(self.options(method))
+        if method.steps is None:  # so that runs without this setting count as the same
+            del plain["steps"]
         return plain
+
+    def steps(self, method: Method) -> int:
+        """Return the steps of an epoch in a method's block reconstruction, at the ``scale``."""
+        return self.scaled(method.steps or self.block_steps)
 
     def run_plans(self) -> dict[str, QConfig]:
         """Return the configuration of each of ``bits`` before a method's changes.
@@ -332,6 +350,7 @@ class QuantizeSettings:
         for method in self.methods.values():
             if isinstance(options := self.options(method), GACSettings):
                 require_truth(options, data)
+                warn_of_window(options, data.seq_length)
 
 
 def _canonical(bits: tuple[str, ...]) -> tuple[str, ...]:

@@ -6,17 +6,15 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any
 
-import yaml
 from jsonargparse import ArgumentParser
 
 from ptq4vm.earlier.command_line import translate
 from ptq4vm.earlier.stored import upgrade
-from ptq4vm.errors import PTQ4VMError, flat_settings
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import (
     find_classes_beside,
     names_sources,
     read_settings,
-    recipes_folder,
     settings_of_run,
     with_bases,
 )
@@ -56,20 +54,6 @@ def resolve(
         words += [] if names_sources(files) else ["--data.source=Auto"]
         words.append(f"--data.root={clips}")
     return translate("quantize", [*words, *options])
-
-
-def list_stated(words: Sequence[str]) -> set[str]:
-    """Return the paths of the settings among :func:`resolve`'s words, except shipped ones."""
-    stated = set()
-    for word in words:
-        name, _, value = word.partition("=")
-        if name != "--config":
-            stated.add(name.removeprefix("--"))
-        elif "\n" in value or value.startswith("{"):  # the settings themselves
-            stated.update(flat_settings(yaml.safe_load(value)))
-        elif not Path(value).resolve().is_relative_to(recipes_folder().parent.resolve()):
-            stated.update(flat_settings(read_settings(Path(value))))
-    return stated
 
 
 def add_job_settings(parser: ArgumentParser) -> None:

@@ -96,7 +96,7 @@ def test_a_signal_leaves_nothing_behind(tmp_path, number, status, how):
     [
         ("quantize", True, "rerun"),
         ("sensitivity", True, "rerun"),
-        ("fit", True, "--ckpt_path last"),
+        ("fit", False, "rerun"),  # without a checkpoint; test_interruptions.py has one
         ("matte", True, "rerun"),
         ("export", False, "nothing was written"),
         ("benchmark", False, "nothing was written"),

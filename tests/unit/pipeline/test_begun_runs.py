@@ -1,4 +1,4 @@
-"""Tests of runs that version 0.1 began with the recipes it had."""
+"""Tests of runs that began with another version of their recipe."""
 
 import json
 import shutil
@@ -11,9 +11,7 @@ from jobs import make_data, write_clips
 
 from ptq4vm.cli import main
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
-from ptq4vm.earlier.recipe_values import earlier_arguments
 from ptq4vm.pipeline import QuantizeSettings
-from ptq4vm.pipeline.fit_recipe import phase_defaults
 from ptq4vm.pipeline.folder import as_begun, describe_run
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.recipes import find_recipe
@@ -105,21 +103,32 @@ def test_the_same_command_gets_the_settings_of_the_start(
     assert described(settings, data) == stored
 
 
-@pytest.mark.parametrize("phase", ["block_reconstruction", "gac"])
-@pytest.mark.parametrize(("bits", "earlier"), [("W4A4", W4A4_OF_0_3), ("W6A6", W6A6_OF_0_3)])
-def test_a_fit_gets_the_method_of_its_start(tmp_path, phase, bits, earlier):
-    contract = begin(tmp_path, "0.3.0", earlier)[phase]
-    present = vars(getattr(open_recipe(bits.lower()).settings, phase))
-    today = phase_defaults("auto", phase, bits)
-    assert present | earlier_arguments(phase, contract, today) == contract != present
-    assert present | earlier_arguments(phase, present, today) == present
-
-
-@pytest.mark.parametrize(("version", "recipe"), [("0.2.0", "w4a4"), ("0.1.0", "w6a6")])
-def test_other_runs_get_the_present_recipe(tmp_path, version, recipe):
-    begin(tmp_path, version)
+@pytest.mark.parametrize(
+    ("record", "recipe"),
+    [
+        ({}, "w6a6"),
+        (
+            {"starts": [{"time": "", "command": "ptq4vm quantize --recipe full --data builtin"}]},
+            "w4a4",
+        ),
+        ({"starts": [{"time": "", "command": "ptq4vm quantize --gac-epochs 5"}]}, "w4a4"),
+        ({"stated": ["recipe.full"]}, "w4a4"),
+        ({"stated": ["recipe.w4a4", "gac.lr"]}, "w4a4"),
+    ],
+)
+def test_the_run_of_another_command_is_left_alone(tmp_path, record, recipe):
+    begin(tmp_path, "0.1.0")
+    (tmp_path / "run.json").write_text(json.dumps(record))
     today = open_recipe(recipe, "builtin")
-    assert as_begun(tmp_path, True, today.settings, today.data) == (today.settings, today.data)
+    same = as_begun(tmp_path, True, today.settings, today.data, today.stated)
+    assert same == (today.settings, today.data)
+
+
+def test_the_run_of_another_network_is_left_alone(tmp_path):
+    begin(tmp_path, "0.1.0")
+    today = open_recipe("w4a4", "builtin")
+    same = as_begun(tmp_path, True, today.settings, today.data, today.stated, "modnet")
+    assert same == (today.settings, today.data)
 
 
 @pytest.mark.parametrize("option", ["--gac.flow_weight=0", "--data.framing=whole"])
