@@ -36,6 +36,17 @@ def test_lines_come_without_a_terminal_while_nothing_is_told():
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("steady")]
 
 
+def test_a_task_that_waits_for_a_later_one_writes_no_lines():
+    pipe = Pipe()
+    bar = SteadyProgress(BarColumn(), console=Console(file=pipe, width=100), every=0.01)
+    bar.add_task("whole run", total=None)
+    bar.add_task("part", total=4, completed=1)
+    with bar:
+        assert pipe.written.wait(60)
+    lines = [line for line in pipe.getvalue().splitlines() if "after" in line]
+    assert {line.split(",")[0] for line in lines} == {"part"}
+
+
 def test_a_terminal_gets_bars_and_no_lines():
     screen = Pipe()
     with SteadyProgress(

@@ -33,6 +33,13 @@ def test_a_mistyped_option_is_answered_in_a_line(line, parts, capsys):
     assert len(answer) < 250
 
 
+@pytest.mark.parametrize("command", ["quantize", "fit"])
+@pytest.mark.parametrize("text", ["", "# nothing yet\n"])
+def test_an_empty_configuration_is_called_empty(tmp_path, capsys, command, text):
+    (tmp_path / "mine.yaml").write_text(text)
+    assert "mine.yaml is empty" in refused(capsys, f"{command} --config {tmp_path}/mine.yaml")
+
+
 def test_a_mistyped_setting_of_a_file_is_answered_in_a_line(tmp_path, capsys):
     (tmp_path / "mine.yaml").write_text("data: {heigt: 64}")
     assert "--data.height?" in refused(capsys, f"quantize --config {tmp_path}/mine.yaml")

@@ -21,6 +21,7 @@ from ptq4vm.quantizers import (
     temporary_rounding,
 )
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, fit_pairs, largest_pair
+from ptq4vm.quantizers.weights import WeightGrid
 
 SPEC = QuantSpec(4, "symmetric", "per_channel")
 
@@ -165,6 +166,14 @@ def test_a_learned_code_moves_by_one_step_at_most(direction):
     rounding = LearnedCodes(weight, weight, grid)
     rounding.latent.data += 5 * direction
     assert rounding.codes(weight, grid)[0, 2:].tolist() == [direction, 2 + direction]
+
+
+def test_codes_at_the_ends_of_the_grid_get_a_gradient():
+    weight = torch.tensor([[7.0, -8.0, 0.0, 2.0]])
+    grid = WeightGrid(torch.ones(1, 1), torch.zeros(1, 1), -8, 7)
+    rounding = LearnedCodes(weight, weight, grid)
+    rounding.codes(weight, grid).sum().backward()
+    assert rounding.latent.grad.tolist() == [[1, 1, 1, 1]]
 
 
 def test_fixing_a_layer_brings_a_runaway_zero_point_back():

@@ -30,6 +30,19 @@ def test_the_next_command_names_the_mask_that_a_model_needs(tmp_path, monkeypatc
     assert " --mask first.png " in next_command(run)
 
 
+@pytest.mark.parametrize(("start", "result"), [("biq", "ofa"), ("ofa", "biq")])
+def test_a_model_that_was_fine_tuned_without_gain_is_not_recommended(tmp_path, start, result):
+    rows = {
+        start: {"title": "before", "start": None, "checkpoint": "original.safetensors"},
+        result: {"title": "adapted", "start": start},
+    }
+    run = read_run(write_run(tmp_path / "run", ["W8A8"], rows=rows))
+    is_worse = result == "ofa"  # the differences grow from row to row
+    row = next(row for row in run.rows if row.method == result)
+    assert bool(summary._no_gain(run, row)) == is_worse
+    assert ("--model original.safetensors" in next_command(run)) == is_worse
+
+
 def test_figures_of_several_models_follow_the_name_of_each(tmp_path):
     run = read_run(write_run(tmp_path / "run", ["W8A8", "W4A8"]))
     lines = [line.split() for line in summary_lines(run)]
