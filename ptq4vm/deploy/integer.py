@@ -62,9 +62,9 @@ class IntegerLayer(nn.Module):
     bias_scale: Tensor | None
     """Scale of the integer bias per channel; None if the bias is float."""
     input_shift: Tensor | None
-    """Subtracted from the channels of the padded input, (C, 1, 1); None if it is 0."""
+    """Subtracted from the channels of the padded input, (C, 1, 1) or (C,); None if it is 0."""
     input_gain: Tensor | None
-    """Multiplies the channels of the input, (C, 1, 1); None if it is 1."""
+    """Multiplies the channels of the input, likewise; None if it is 1."""
 
     grid: Callable[[LearnedScaleFakeQuantize], nn.Module] = IntegerGrid
     """Makes the quantizers of input and output."""

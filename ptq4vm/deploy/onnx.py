@@ -14,6 +14,7 @@ from ptq4vm.deploy import simplify
 from ptq4vm.deploy.byte_packing import pack_in_bytes
 from ptq4vm.deploy.compilers import QuantNodeLayer, define_quant
 from ptq4vm.deploy.exporters import has_torchscript_exporter, trace_to
+from ptq4vm.deploy.folded_scales import fold_input_scales_
 from ptq4vm.deploy.idle_channels import drop_idle_channels_
 from ptq4vm.deploy.integer import IntegerLayer
 from ptq4vm.deploy.layout import (
@@ -266,6 +267,7 @@ def exportable(
     With a ``target``, RVM gets the form that is fastest there.
     """
     body = copy.deepcopy(with_fast_tail(network, target)).eval().cpu().float()
+    fold_input_scales_(body)
     layers = quantized_layers(body)
     for name, layer in layers.items():
         body.set_submodule(name, integer_layer(layer))

@@ -165,7 +165,18 @@ def complete_tensors(
         defaults = {name: value for name, value in initial.items() if name.endswith(ending)}
         if tensors.keys().isdisjoint(defaults):
             missing |= defaults
-    return {**missing, **tensors}
+    return with_linear_scales({**missing, **tensors}, initial)
+
+
+def with_linear_scales(
+    tensors: "Mapping[str, Tensor]", initial: "Mapping[str, Tensor]"
+) -> "dict[str, Tensor]":
+    """Return the tensors with input scales of linear layers, 1 and 0, if they are of format 2."""
+    missing = {}
+    for name, value in initial.items():
+        if name.endswith((".input_scale", ".input_shift")) and value.dim() == 1:
+            missing[name] = value.new_full(value.shape, float(name.endswith("scale")))
+    return {**missing, **tensors} if tensors.keys().isdisjoint(missing) else dict(tensors)
 
 
 # ---- fits ----------------------------------------------------------------------------------------
@@ -285,7 +296,7 @@ def _graph_masks(description: Mapping[str, Any], *, inputs: int) -> dict[str, An
 
 
 _TRANSLATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
-    "checkpoint": (_checkpoint,),
+    "checkpoint": (_checkpoint, dict),  # format 3 scales the inputs of linear layers
     "fit": (dict, dict),  # format 3 has more epochs, see retrained_fits.py
     "graph": (_graph, _graph_states, _graph_masks),
     "results": (stored_runs.results,),

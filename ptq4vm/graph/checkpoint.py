@@ -27,7 +27,7 @@ from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import FixedRounding, QConfig, QuantSpec
 from ptq4vm.torch_files import load_safetensors
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 _HEADER = "ptq4vm"
 _REFINER = "refiner_ranges"
 
@@ -79,7 +79,7 @@ def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any
         "arguments": {**network.arguments, "downsample_ratio": network.downsample_ratio},
         "qconfig": qconfig.to_dict(),
         "layers": {name: layer_bits(layer) for name, layer in layers.items()},
-        FLOAT_MODEL: network.float_model,  # optional: readers of format 2 ignore it
+        FLOAT_MODEL: network.float_model,  # optional
         _REFINER: network.refiner_ranges,  # optional too
     }
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ptq4vm.earlier.stored import with_linear_scales
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph.checkpoint import (
     checked_header,
@@ -145,7 +146,7 @@ def load_fit(path: Path) -> MattingModel | None:
     for name, layer in layers.items():
         _add_learned(layer, f"{name}.", tensors, own_rounding, scale_bias=scale_bias)
     try:
-        network.load_state_dict(tensors)
+        network.load_state_dict(with_linear_scales(tensors, network.state_dict()))
     except RuntimeError as error:
         raise PTQ4VMError(
             f"{path} is damaged: its tensors don't fit its description ({error}). {remedy}"

@@ -161,6 +161,10 @@ def _threshold(x: Tensor, threshold: float, value: float) -> Tensor:
     return torch.where(x > threshold, x, value)
 
 
+def _transposed(x: Tensor) -> Tensor:
+    return x.transpose(-2, -1)
+
+
 PLAIN_OPERATORS: Mapping[str, Callable[..., Any]] = {
     "copy": _copy,
     "_to_copy": _to_copy,
@@ -174,5 +178,6 @@ PLAIN_OPERATORS: Mapping[str, Callable[..., Any]] = {
     "_upsample_nearest_exact2d": _upsample_nearest_exact2d,
     "channel_shuffle": _channel_shuffle,
     "threshold": _threshold,
+    **dict.fromkeys(("mT", "mH", "adjoint"), _transposed),
 }
 """Functions by the operator's name."""

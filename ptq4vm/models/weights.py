@@ -82,6 +82,9 @@ def weights_checksum(network: nn.Module) -> str:
     """
     digest = hashlib.sha256()
     for name, tensor in sorted(network.state_dict().items()):
+        # Checksums of format 2 lack the input scales of linear layers. Their weights show them.
+        if name.endswith((".input_scale", ".input_shift")) and tensor.dim() == 1:
+            continue
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
         values = tensor.detach().cpu().contiguous().reshape(-1)
         # As bytes, since numpy has no bfloat16.

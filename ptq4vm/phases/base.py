@@ -16,6 +16,7 @@ from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher, teacher_key
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.earlier.alias import Alias
+from ptq4vm.earlier.stored import with_linear_scales
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, save_quantized
@@ -405,6 +406,8 @@ class PTQPhase(TaughtModule, FinishingModule):
             initial=initial,
             learned=[name for name, value in self.named_parameters() if value.requires_grad],
         )
+        for key in checkpoint.keys() & {"state_dict", "current_model_state"}:
+            checkpoint[key] = with_linear_scales(checkpoint[key], initial)
         require_shapes(checkpoint, initial, path, type(self).__name__)
 
 

@@ -12,6 +12,7 @@ the method. :func:`reconstruct_block` runs it as a plain loop,
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, zip_longest
 from typing import Any, NamedTuple
 
@@ -24,7 +25,7 @@ from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
 from ptq4vm.phases.solver.blocks import BlockSolver
-from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
+from ptq4vm.phases.solver.input_scales import choose_input_scales, group_readers, set_input_scales
 from ptq4vm.quantizers import (
     NearestRounding,
     Observer,
@@ -98,20 +99,38 @@ class BlockReconstruction:
         solver = BlockSolver(self.block, self.walk, self.gather) if self.settings.solves else None
         run_each = self._run_each if solver is None else solver.run_each
         if self.settings.scale_inputs:
-            # By size, so that each process gets as many large layers as the others.
-            layers = sorted(self.layers, key=lambda layer: layer.weight.numel())
-            own = choose_input_scales(layers, run_each, self.share, self.settings.solves)
-            process_scales = self.gather(own)
-            # The processes have taken the layers in turn.
-            scales = list(chain.from_iterable(zip_longest(*process_scales)))
-            set_input_scales(layers, scales[: len(layers)])
-        find_ranges(self.layers, run_each, self._choose_together)
+            sequences = self.walk.store.num_sequences if solver is None else solver.count
+            self._scale_inputs(run_each, sequences)
+        if solver is None:
+            find_ranges(self.layers, run_each, self._choose_together)
+        else:
+            find_ranges(self.layers, solver.run_and_measure, self._choose_together)
+            solver.leave_room()
         # The baseline that learning has to beat.
         with temporary_rounding(self.layers, NearestRounding):
             nearest_loss = self._score()
         if solver is not None:
             solver.solve()
         return nearest_loss
+
+    def _scale_inputs(self, run: Callable[[], None], sequences: int) -> None:
+        # By size, so that each process gets as many large layers as the others.
+        layers = sorted(self.layers, key=lambda layer: layer.weight.numel())
+        others = group_readers(layers, partial(self._run_one, 0))
+        own = choose_input_scales(
+            [*others],
+            run,
+            self.share,
+            self.settings.solves,
+            others=others,
+            sequences=sequences,
+            gather=self.gather,
+        )
+        # The processes have taken the layers in turn.
+        scales = chain.from_iterable(zip_longest(*self.gather(own)))
+        for first, scale in zip(others, scales, strict=False):
+            readers = [first, *others[first]]
+            set_input_scales(readers, [scale] * len(readers))
 
     def losses(self, index: Tensor | slice, progress: float) -> StepLosses:
         """Return the losses of a step.
@@ -164,9 +183,12 @@ class BlockReconstruction:
     def _run_each(self) -> None:
         # One at a time: an observer samples each call alike, and memory stays that of one sequence.
         for number in range(self.walk.store.num_sequences):
-            sequence = slice(number, number + 1)
-            inputs = self.walk.inputs(self.block, "quantized", sequence)
-            self.walk.run(self.block, "quantized", inputs, sequence)
+            self._run_one(number)
+
+    def _run_one(self, number: int) -> None:
+        sequence = slice(number, number + 1)
+        inputs = self.walk.inputs(self.block, "quantized", sequence)
+        self.walk.run(self.block, "quantized", inputs, sequence)
 
 
 class LayerReconstruction(BlockReconstruction):

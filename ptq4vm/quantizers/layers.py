@@ -13,7 +13,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers.convolution import ConvGeometry, affine_conv2d, conv2d, pad_and_shift
 from ptq4vm.quantizers.fake_quantize import LearnedScaleFakeQuantize
 from ptq4vm.quantizers.fast import with_gradient_of
-from ptq4vm.quantizers.weights import WeightQuantizer
+from ptq4vm.quantizers.weights import ROUNDING_TENSORS, ROUNDINGS, WeightQuantizer
 from ptq4vm.settings.qconfig import Grid, QuantSpec
 
 
@@ -65,9 +65,9 @@ class QuantizedLayer(nn.Module, ABC):
     """
 
     input_shift: Tensor | None
-    """Subtracted from the input's channels, (C, 1, 1); None if each channel has its own grid."""
+    """Subtracted from the input's channels, (C, 1, 1) or (C,); None if each has its own grid."""
     input_scale: Tensor | None
-    """Divides the input's channels after the shift, (C, 1, 1)."""
+    """Divides the input's channels after the shift, shaped as that."""
 
     def __init__(
         self,
@@ -110,6 +110,7 @@ class QuantizedLayer(nn.Module, ABC):
         """Left, right, above and below, of an input that is shifted."""
         self.scales_input = self.shifts_input = False
         """True if ``input_scale`` isn't 1, ``input_shift`` isn't 0 throughout."""
+        self.register_load_state_dict_pre_hook(_restore_rounding)
         self.register_load_state_dict_post_hook(_find_scaling)
         self.activation = activation
         self._source = (source,)  # in a tuple: it belongs to another layer
@@ -127,8 +128,10 @@ class QuantizedLayer(nn.Module, ABC):
     def _input_scale_shape(self, layer: nn.Conv2d | nn.Linear) -> tuple[int, ...] | None:
         # Layers with one grid for all channels gain from a scale for each.
         quantizer = self.input_quantizer
-        if isinstance(layer, nn.Linear) or quantizer is None or quantizer.log_scale.numel() > 1:
+        if quantizer is None or quantizer.log_scale.numel() > 1:
             return None
+        if isinstance(layer, nn.Linear):
+            return (layer.in_features,)
         depthwise = layer.groups == layer.in_channels == layer.out_channels
         return (layer.in_channels, 1, 1) if layer.groups == 1 or depthwise else None
 
@@ -147,7 +150,7 @@ class QuantizedLayer(nn.Module, ABC):
             RuntimeError: the layer has no ``input_scale``, or its weight is fixed.
         """
         if self.input_scale is None or self.input_shift is None or self.weight_quantizer.fixed:
-            raise RuntimeError("only a convolution with one grid and a float weight can be scaled")
+            raise RuntimeError("only a layer with one grid and a float weight can be scaled")
         scale = scale.to(self.weight.device)
         shift = shift.to(self.weight.device)
         self.weight.div_(self.for_weight(self.input_scale))
@@ -170,7 +173,7 @@ class QuantizedLayer(nn.Module, ABC):
         return weight if self.input_scale is None else weight * self.for_weight(self.input_scale)
 
     def for_weight(self, channels: Tensor) -> Tensor:
-        """Reshape values of the input's channels, (C, 1, 1), to broadcast against the weight."""
+        """Reshape values of the input's channels, as ``input_scale``, to broadcast to weights."""
         return channels if self.weight.shape[1] == len(channels) else channels[:, None]
 
     @property
@@ -216,6 +219,10 @@ class QuantizedLayer(nn.Module, ABC):
     def _multiply_affine(self, x: Tensor, weight: Tensor, affine: AffineCalibration) -> Tensor:
         """Return the output for this weight, the layer's bias, and γ and β."""
         return self.multiply(x, *affine(weight, self.bias))
+
+    @abstractmethod
+    def as_map(self, x: Tensor) -> Tensor:
+        """Return an input or an output of the layer as a map, (B, C, h, w)."""
 
     @abstractmethod
     def _for_each_output(self, values: Tensor) -> Tensor:
@@ -297,6 +304,22 @@ class QuantizedLayer(nn.Module, ABC):
         self.affine = None
 
     @torch.no_grad()
+    def shrink_state_(self, state: dict[str, Any], prefix: str) -> None:
+        """Take a built-in rounding out of a state dictionary, if it has ended or not begun.
+
+        It has twice the weight's size. Loading starts it anew at the weight, which is rounded if
+        the rounding has ended.
+        """
+        rounding = self.weight_quantizer.rounding
+        has_begun = any(quantizer.ready for quantizer in self.activation_quantizers)
+        if type(rounding) not in ROUNDINGS.values() or (has_begun and not rounding.hard):
+            return
+        if rounding.hard:
+            state[f"{prefix}weight"] = self.weight_quantizer(self.weight)
+        for name in ROUNDING_TENSORS:
+            state.pop(f"{prefix}{name}", None)
+
+    @torch.no_grad()
     def to_float(self) -> nn.Module:
         """Return a plain layer with this one's rounded weight and its bias."""
         weight = self.weight_quantizer(self.weight)
@@ -314,6 +337,19 @@ class QuantizedLayer(nn.Module, ABC):
     @abstractmethod
     def _plain(self) -> nn.Module:
         """Return a plain layer of the same shape, of any values."""
+
+
+def _restore_rounding(layer: QuantizedLayer, state: dict[str, Any], prefix: str, *_: Any) -> None:
+    """Add what :meth:`QuantizedLayer.shrink_state_` has taken out."""
+    quantizer = layer.weight_quantizer
+    needed = [f"{prefix}weight{name}" for name in ("", "_quantizer.scale", "_quantizer.zero_point")]
+    is_whole = any(f"{prefix}{name}" in state for name in ROUNDING_TENSORS)
+    if is_whole or type(quantizer.rounding) not in ROUNDINGS.values() or needed - state.keys():
+        return
+    weight, scale, zero_point = (state[name] for name in needed)
+    grid = quantizer.grid._replace(scale=scale, zero_point=zero_point)
+    rounding = quantizer.rounding.from_float(weight, grid)
+    state.update(rounding.state_dict(prefix=f"{prefix}weight_quantizer.rounding."))
 
 
 def _find_scaling(layer: QuantizedLayer, *_: object) -> None:
@@ -358,6 +394,9 @@ class QuantizedConv2d(QuantizedLayer):
             scale_bias=affine.scale_bias,
         )
 
+    def as_map(self, x: Tensor) -> Tensor:  # noqa: D102
+        return x
+
     def _for_each_output(self, values: Tensor) -> Tensor:
         return values.reshape(-1, 1, 1)
 
@@ -371,6 +410,10 @@ class QuantizedLinear(QuantizedLayer):
 
     def multiply(self, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:  # noqa: D102
         return F.linear(x, weight, bias)
+
+    def as_map(self, x: Tensor) -> Tensor:  # noqa: D102
+        # One map of all rows: the first dimension may count windows or tokens, and not frames.
+        return x.reshape(1, -1, 1, x.shape[-1]).permute(0, 3, 1, 2)
 
     def _for_each_output(self, values: Tensor) -> Tensor:
         return values

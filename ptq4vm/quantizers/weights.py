@@ -27,6 +27,8 @@ _NEAR = 0.49
 """Largest distance of a new latent from its code."""
 _NAMES = {"rounding.v": "rounding", "rounding.latent": "latent", "rounding.home": "home"}
 """Names of a rounding's tensors, and the names that checkpoints of a fit have for them."""
+ROUNDING_TENSORS = tuple(f"weight_quantizer.{name}" for name in _NAMES.values())
+"""Names of the tensors of built-in roundings in the state of a layer."""
 
 
 class WeightGrid(NamedTuple):

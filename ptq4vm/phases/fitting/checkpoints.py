@@ -13,6 +13,7 @@ from ptq4vm.earlier.stored import NUMBER, former_contract, upgrade
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import atomic_write
 from ptq4vm.phases.fitting.position import reached
+from ptq4vm.quantizers.weights import ROUNDING_TENSORS
 from ptq4vm.settings.phases import RETRAINING_RATES
 from ptq4vm.torch_files import load_plain
 
@@ -143,8 +144,10 @@ def require_shapes(
     checkpoint: Mapping[str, Any], initial: Mapping[str, Any], path: str | Path | None, phase: str
 ) -> None:
     """Raise a PTQ4VMError unless a checkpoint has the tensors of a phase's initial state."""
-    differing = _shapes(checkpoint["state_dict"]) ^ _shapes(initial)
-    wrong = sorted(name for name, _ in differing if not name.startswith(RETRAINING))
+    stored = checkpoint["state_dict"]
+    differing = {name for name, _ in _shapes(stored) ^ _shapes(initial)}
+    left_out = {name for name in differing - stored.keys() if name.endswith(ROUNDING_TENSORS)}
+    wrong = sorted(name for name in differing - left_out if not name.startswith(RETRAINING))
     if wrong:
         raise PTQ4VMError(
             f"{path} doesn't fit this {phase}: tensors are missing, left over or of another shape "

@@ -13,11 +13,12 @@ from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
 import torch
-from torch import Generator, Tensor
+from torch import Generator, Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from ptq4vm.calibration.walk import BlockWalk, Side
 from ptq4vm.models.base import Block
+from ptq4vm.phases.solver.channels import Channels, measure_channels
 from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
 from ptq4vm.phases.solver.least_squares import (
     Moments,
@@ -28,6 +29,7 @@ from ptq4vm.phases.solver.least_squares import (
     round_with_feedback,
     search_scales,
 )
+from ptq4vm.phases.solver.room import fine_grids, leave_room_
 from ptq4vm.quantizers import QuantizedLayer, disable_quantization, temporary_rounding
 from ptq4vm.quantizers.functional import quantize_tensor
 from ptq4vm.quantizers.saturation import fit_pairs
@@ -35,6 +37,10 @@ from ptq4vm.quantizers.weights import NoRounding
 
 MOST_INPUTS = 4608
 """Layers with more inputs to an output are rounded to nearest: moments grow with their square."""
+_FEW_INPUTS = 1024
+"""So are layers with more than this, and fewer samples than inputs: they take long for little."""
+_MOST_PRODUCTS = 2**35
+"""Bounds the samples of a wide layer, each of which costs the square of its inputs."""
 _SAMPLES_AN_INPUT, _FEWEST_SAMPLES, _MOST_SAMPLES = 100, 4000, 16000
 """Samples of a layer, by all processes together; at least one of each frame."""
 _SAMPLES_A_SEQUENCE, _SAMPLE_LIMIT = 100, 32000
@@ -51,8 +57,6 @@ _RIDGE, _DAMPING = 1e-3, 1e-4
 """Least damping of the regression and of the rounding, as shares of the mean variance."""
 _ROOM_FOR_PAIRS = 1.02
 """Widens a safe weight range, since feedback moves codes by a few steps."""
-_FEW_OBSERVATIONS, _ROOM_FOR_MAPS, _ROOM_FOR_POOLED = 300, 1.5, 2.0
-"""Widens 8-bit grids that were found on so few observations: new scenes exceed their range."""
 
 
 class _Call(NamedTuple):
@@ -95,6 +99,7 @@ class BlockSolver:
         self.batches = [slice(start, min(start + size, count)) for start in range(0, count, size)]
         self.calls: dict[QuantizedLayer, dict[int, list[_Call]]] = {}
         """By layer, in the order in which they run, and by the first sequence of the batch."""
+        self._channels: dict[nn.Module, Channels] = {}
 
     @torch.no_grad()
     def solve(self) -> None:
@@ -113,6 +118,16 @@ class BlockSolver:
         """Run the block on as many frames as solving reads, one sequence at a time."""
         for number in range(self.count):
             self._run("quantized", slice(number, number + 1))
+
+    def run_and_measure(self) -> None:
+        """Call :meth:`run_each`, and note how far each sequence reaches in the 8-bit grids."""
+        grids = fine_grids(self.layers)
+        self._channels = measure_channels(grids, self.run_each, self.count, self.gather)
+
+    @torch.no_grad()
+    def leave_room(self) -> None:
+        """Widen these grids for new scenes, once their ranges are found."""
+        leave_room_(self.layers, self._channels)
 
     def _run(self, side: Side, batch: slice) -> None:
         inputs = self.walk.inputs(self.block, side, batch)
@@ -134,6 +149,8 @@ class BlockSolver:
             samples = _SAMPLES_AN_INPUT * layer.weight[0].numel()
             samples = min(max(samples, _FEWEST_SAMPLES), _MOST_SAMPLES)
             samples = min(max(samples, _SAMPLES_A_SEQUENCE * self.sequences), _SAMPLE_LIMIT)
+            inputs = layer.weight[0].numel()
+            samples = min(samples, max(_MOST_PRODUCTS // inputs**2, 2 * inputs))
             count = math.ceil(samples / self.frames) * frames
             places = draw_places(layer, output, count, edges, generator)
             targets = sample_outputs(layer, sample_inputs(layer, arguments[0], places))
@@ -156,13 +173,14 @@ class BlockSolver:
 
     def _solve_layer(self, layer: QuantizedLayer) -> None:
         quantizer = layer.weight_quantizer
-        if layer.weight[0].numel() > MOST_INPUTS:
+        inputs = layer.weight[0].numel()
+        batches = self.calls[layer].values()
+        samples = sum(self.gather(sum(call.places.shape[1] for each in batches for call in each)))
+        if inputs > min(MOST_INPUTS, max(samples, _FEW_INPUTS)):
             _set_codes(layer, quantize_tensor(layer.weight, *quantizer.grid))
             return
         pixels = max(call.pixels for call in self.calls[layer][0])
         observations = self.sequences * max(1, pixels / _RELATED_PIXELS)
-        if observations < _FEW_OBSERVATIONS and layer.activation_spec.bits >= 8:
-            _widen_grids(layer, is_pooled=pixels == 1)
         measure = self._measure_alone if layer in self.walk.after_choice else self._measure
         own = add_moments(measure(layer, batch) for batch in self.batches)
         solve_layer_(layer, add_moments(self.gather(own)), observations)
@@ -238,13 +256,6 @@ def solve_layer_(
 
     change = layer.weight.reshape(groups, -1, inputs).cpu() - floats
     layer.bias.add_((moments.mean_e - moments.mean_x @ change.mT).flatten().to(device))
-
-
-def _widen_grids(layer: QuantizedLayer, *, is_pooled: bool) -> None:
-    # Where maps are rounded as outputs too, coarser steps cost as much as the room gains.
-    if is_pooled or layer.output_quantizer is None:
-        for grid in layer.activation_quantizers:
-            grid.log_scale.add_(math.log(_ROOM_FOR_POOLED if is_pooled else _ROOM_FOR_MAPS))
 
 
 def _set_codes(layer: QuantizedLayer, codes: Tensor) -> None:

@@ -1,56 +1,23 @@
 """Scales and shifts of input channels, chosen by the error of each layer's output."""
 
-import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import cache
-from typing import Any, NamedTuple
+from types import MappingProxyType
+from typing import Any
 
 import torch
-from torch import Tensor
-from torch.nn import functional as F
+from torch import Tensor, nn
 
-from ptq4vm.quantizers import (
-    Observer,
-    QuantizedConv2d,
-    QuantizedLayer,
-    QuantSpec,
-    WeightQuantizer,
-    disable_quantization,
-)
-from ptq4vm.quantizers.functional import choose_qparams, dequantize_tensor, quantize_tensor
-from ptq4vm.quantizers.observers import find_range
+from ptq4vm.phases.solver.channels import measure_channels
+from ptq4vm.phases.solver.fine_scales import estimate_scale
+from ptq4vm.phases.solver.scale_search import EXPONENTS as EXPONENTS
+from ptq4vm.phases.solver.scale_search import InputScale as InputScale
+from ptq4vm.phases.solver.scale_search import ObservedInputs, scale_by_range, search_scale
+from ptq4vm.quantizers import Observer, QuantizedLayer, QuantizedLinear, disable_quantization
 
-EXPONENTS = (0.0, 0.25, 0.5, 0.75, 1.0)
-_VALUES, _LEAST_FRAMES, _MOST_FRAMES = 2**19, 4, 128
-"""Inputs of a layer that are kept to compare scales: of about so many values."""
-_OUTPUTS = 64
-"""Output channels of a layer that are compared, about: each costs a search for its range."""
-_LEAST_REACH = 1e-3
-_SOLVED_REACH, _SOLVED_POOLED_REACH = 1 / 32, 1 / 4
-"""Least reach before solving, which sees few frames: a channel that is quiet in them may not be."""
-_FEW_BITS, _RANGE_EXPONENT = 4, 0.9
-"""With so few bits, inputs of solved layers are scaled by this power of each channel's range."""
-_RANGE_SAMPLES, _LEAST_RANGE = 4096, 1 / 64
-"""Samples of a channel, about, and its least range relative to the largest."""
-_SOLVED_ERROR = 0.3
-"""Share of the error of nearest rounding that solved weights are taken to keep."""
-_ABOVE_ZERO = torch.finfo(torch.float32).tiny
-"""Reach of an input that is constant."""
-_LEAST_SCALE = 2.0**-10
-_ZEROS = 0.01
-"""Share of exact zeros from which on a channel is not shifted."""
-_GAIN = 0.95
-"""Largest error, relative to the layer's without it, that is worth a scale, or a shift too."""
-
-
-class InputScale(NamedTuple):
-    """Scale and shift of the channels of a layer's input, (C, 1, 1) each."""
-
-    scale: Tensor
-    shift: Tensor
+_FEW_BITS, _FINE_BITS = 4, 8
 
 
 @torch.no_grad()
@@ -59,6 +26,10 @@ def choose_input_scales(
     run: Callable[[], object],
     share: Callable[[Any], Any] = lambda work: work,
     solved: bool = False,
+    *,
+    others: Mapping[QuantizedLayer, Sequence[QuantizedLayer]] = MappingProxyType({}),
+    sequences: int = 1,
+    gather: Callable[[Any], list[Any]] = lambda value: [value],
 ) -> list[InputScale | None]:
     """Return a scale and shift for the input channels of each layer; None where none is worth it.
 
@@ -71,188 +42,83 @@ def choose_input_scales(
     product with the weights, in the bias, is exact. Squeeze-excitation reads little else. Channels
     that are often exactly 0, as the recurrent state before the first frame, keep 0 on the grid.
 
-    Exponent and shift with the least squared error of the layer's output are chosen, weights
-    rounded to nearest. Before solving with 4-bit activations, a rule replaces this search.
+    Exponent and shift with the least squared error of the layer's output are chosen: by
+    ``fine_scales.py`` for 8 bits, and by ``scale_search.py`` for fewer. Before solving with 4-bit
+    activations, a rule replaces the search.
 
     Args:
         layers: of one block, their weights float.
-        run: runs the block over all sequences.
+        run: runs the block over all sequences, one after the other.
         share: returns those of the layers that are looked at, by default all.
         solved: the weights will be solved, not rounded to nearest.
+        others: by layer, further ones that read its input and get its scale.
+        sequences: number of sequences of ``run``.
+        gather: returns what each process has.
     """
-    assigned_layers = share(layers)
-    scalable = [layer for layer in assigned_layers if layer.input_scale is not None]
-    inputs: dict[QuantizedLayer, _ObservedInputs] = defaultdict(_ObservedInputs)
+    assigned = share(layers)
+    scalable = [layer for layer in layers if layer.input_scale is not None]
+    fine: dict[nn.Module, QuantizedLayer] = {
+        layer: layer for layer in scalable if layer.activation_spec.bits >= _FINE_BITS
+    }
+    inputs: dict[QuantizedLayer, ObservedInputs] = defaultdict(ObservedInputs)
     observers: dict[QuantizedLayer, Observer] = {}
 
     def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...]) -> None:
         if solved and layer.activation_spec.bits <= _FEW_BITS:
             spec = replace(layer.activation_spec, granularity="per_channel")
-            observers.setdefault(layer, Observer(spec)).observe(arguments[0])
+            observers.setdefault(layer, Observer(spec)).observe(layer.as_map(arguments[0]))
         else:
-            inputs[layer].add(arguments[0])
+            inputs[layer].add(layer.as_map(arguments[0]))
 
-    with disable_quantization(layers), ExitStack() as hooks:
+    every_layer = [*layers, *(other for layer in layers for other in others.get(layer, ()))]
+    with disable_quantization(every_layer), ExitStack() as hooks:
         for layer in scalable:
-            hooks.enter_context(layer.register_forward_pre_hook(keep))
-        run()
-    scales = {layer: _choose(layer, observed, solved) for layer, observed in inputs.items()}
-    scales |= {layer: _scale_by_range(observer) for layer, observer in observers.items()}
-    return [scales.get(layer) for layer in assigned_layers]
+            if layer in assigned and layer not in fine:
+                hooks.enter_context(layer.register_forward_pre_hook(keep))
+        channels = measure_channels(fine, run, sequences, gather)
+
+    def choose(layer: QuantizedLayer) -> InputScale | None:
+        weight = torch.cat([reader.weight for reader in (layer, *others.get(layer, ()))])
+        if layer in channels:
+            return estimate_scale(layer, weight, channels[layer], solved=solved)
+        if layer in inputs:
+            return search_scale(layer, weight, inputs[layer], solved=solved)
+        return scale_by_range(observers[layer]) if layer in observers else None
+
+    return [choose(layer) for layer in assigned]
+
+
+@torch.no_grad()
+def group_readers(
+    layers: Sequence[QuantizedLayer], run: Callable[[], object]
+) -> dict[QuantizedLayer, list[QuantizedLayer]]:
+    """Return the layers that choose a scale, each with the others that take it.
+
+    Linear layers that read one tensor, as those of attention do, share their scale. It can then be
+    folded into the norm before them, and a runtime quantizes the tensor once.
+
+    Args:
+        layers: of one block.
+        run: runs the block over one sequence.
+    """
+    linear = [x for x in layers if isinstance(x, QuantizedLinear) and x.input_scale is not None]
+    read: dict[QuantizedLayer, list[Tensor]] = defaultdict(list)  # kept, so that ids stay unique
+    if len(linear) > 1:
+        with disable_quantization(layers), ExitStack() as hooks:
+            for reader in linear:
+                keep = reader.register_forward_pre_hook(lambda layer, x: read[layer].append(x[0]))
+                hooks.enter_context(keep)
+            run()
+    groups: dict[object, list[QuantizedLayer]] = defaultdict(list)
+    for layer in layers:
+        key = (*map(id, read[layer]), layer.activation_spec) if read[layer] else layer
+        groups[key].append(layer)
+    return {first: others for first, *others in groups.values()}
 
 
 def set_input_scales(layers: Sequence[QuantizedLayer], scales: Sequence[InputScale | None]) -> None:
     """Scale and shift the inputs of layers, in place, where that is worth it."""
     for layer, input_scale in zip(layers, scales, strict=True):
-        if input_scale is not None:
-            scale, shift = input_scale
+        if input_scale is not None and layer.input_scale is not None:
+            scale, shift = (values.view_as(layer.input_scale) for values in input_scale)
             layer.scale_input_(scale, shift)
-
-
-class _ObservedInputs:
-    """Some inputs of a layer, and ranges and shares of zeros of their channels, (C, 1, 1)."""
-
-    def __init__(self) -> None:
-        self.low = torch.tensor(torch.inf)
-        self.high = torch.tensor(-torch.inf)
-        self.frames: list[Tensor] = []
-        """Some inputs, evenly spread over all calls, (1, C, h, w)."""
-        self._zeros = torch.zeros(())
-        self._calls = 0
-        self._every = 1
-
-    @property
-    def zeros(self) -> Tensor:
-        """Share of exact zeros."""
-        return self._zeros / self._calls
-
-    def add(self, x: Tensor) -> None:
-        """Add an input, (B, C, h, w)."""
-        channels = x.transpose(0, 1).reshape(x.shape[1], 1, 1, -1)
-        low, high = channels.aminmax(dim=-1)
-        self.low = torch.minimum(self.low.to(low), low)
-        self.high = torch.maximum(self.high.to(high), high)
-        zeros = (channels == 0).float().mean(-1)
-        self._zeros = self._zeros.to(low) + zeros
-        # A layer may be called for maps of several sizes. Only maps of the first size are compared.
-        has_first_size = not self.frames or x.shape[1:] == self.frames[0].shape[1:]
-        if self._calls % self._every == 0 and has_first_size:
-            self.frames.append(x[:1].clone())
-        self._calls += 1
-        most_frames = min(max(_VALUES // x[0].numel(), _LEAST_FRAMES), _MOST_FRAMES)
-        if len(self.frames) > most_frames:
-            self.frames = self.frames[::2]
-            self._every *= 2
-
-
-def _scale_by_range(observer: Observer) -> InputScale:
-    """Return what puts each channel's own best grid nearly onto a common one."""
-    # Without the exact extremes: among so few samples, they would widen every range.
-    samples, spec = torch.cat(observer.samples, 1), observer.spec
-    low, high = find_range(samples[:, :: samples.shape[1] // _RANGE_SAMPLES | 1], spec)
-    steps, zero_points = choose_qparams(low, high, spec.quant_min, spec.quant_max, spec.grid)
-    scale = (steps / steps.max()).clamp(min=_LEAST_RANGE) ** _RANGE_EXPONENT
-    common_steps = scale * steps.max()
-    # By whole steps, which keeps 0 close to the grid.
-    shift = -(zero_points * steps / common_steps).round() * common_steps
-    return InputScale(scale.view(-1, 1, 1), shift.view(-1, 1, 1))
-
-
-def _choose(
-    layer: QuantizedLayer, inputs: _ObservedInputs, solved: bool = False
-) -> InputScale | None:
-    x = torch.cat(inputs.frames)
-    low, high = inputs.low, inputs.high
-    padded = isinstance(layer, QuantizedConv2d) and any(layer.geometry.padding)
-    if padded:  # what is padded is shifted too
-        low = low.clamp(max=0)
-        high = high.clamp(min=0)
-
-    weight: Tensor = layer.weight
-    if weight.shape[1] == x.shape[1]:  # no groups: each output reads all inputs
-        weight = weight[:: max(1, len(weight) // _OUTPUTS)]
-
-    @cache
-    def float_output(shift: Tensor) -> Tensor:
-        """Return the float layer's output, which is the same for all scales."""
-        return layer.multiply(x - shift, weight, bias=None)
-
-    @cache
-    def reach(shift: Tensor) -> Tensor:
-        reaches = _relative_reach(low, high, shift)
-        if not solved:
-            return reaches
-        return reaches.clamp(min=_SOLVED_POOLED_REACH if x[0, 0].numel() == 1 else _SOLVED_REACH)
-
-    def scale_by_reach(shift: Tensor, exponent: float) -> InputScale:
-        return InputScale(reach(shift).pow(exponent).clamp(min=_LEAST_SCALE), shift)
-
-    def measure_errors(candidates: list[InputScale]) -> list[float]:
-        """Return the squared error of the layer's output for each candidate."""
-        weights = [weight * layer.for_weight(candidate.scale) for candidate in candidates]
-        rounded = _round_weights(weights, layer.weight_quantizer.spec)
-        if solved:
-            rounded = [a.lerp(b, _SOLVED_ERROR) for a, b in zip(weights, rounded, strict=True)]
-        errors = []
-        for candidate, rounded_weight in zip(candidates, rounded, strict=True):
-            rounded_x = _round_input(x, candidate, layer.activation_spec)
-            output = layer.multiply(rounded_x, rounded_weight, bias=None)
-            errors.append(float(F.mse_loss(output, float_output(candidate.shift))))
-        return errors
-
-    # Each output of a depthwise convolution has a weight scale of its own, and loses nothing.
-    exponents = (1.0,) if layer.weight.shape[1] == 1 else EXPONENTS
-    # The shift first, at one exponent: all pairs take twice as long and choose nearly the same.
-    first_exponent = exponents[len(exponents) // 2]
-    no_shift = torch.zeros_like(low)
-    shifts = [no_shift]
-    # In runtimes, a shifted input must be padded before: that costs more time than 8 bits gain.
-    if not (padded and layer.activation_spec.bits == 8):
-        middle = (low + high) / 2
-        mean = x.mean((0, 2, 3)).view_as(low)
-        has_few_zeros = inputs.zeros < _ZEROS
-        shifts += [torch.where(has_few_zeros, centre, 0.0) for centre in (middle, mean)]
-    shifted = [scale_by_reach(shift, first_exponent) for shift in shifts]
-    best, least_error = shifted[0], math.inf
-    for candidate, error in zip(shifted, measure_errors(shifted), strict=True):
-        if error < _GAIN * least_error:
-            best, least_error = candidate, error
-
-    other_exponents = [exponent for exponent in exponents if exponent != first_exponent]
-    scaled = [scale_by_reach(best.shift, exponent) for exponent in other_exponents]
-    unchanged = InputScale(torch.ones_like(no_shift), no_shift)
-    errors = measure_errors([*scaled, unchanged])
-    unchanged_error = errors.pop()
-    for candidate, error in zip(scaled, errors, strict=True):
-        if error < least_error:
-            best, least_error = candidate, error
-    return best if least_error < _GAIN * unchanged_error else None
-
-
-def _relative_reach(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
-    """Return r, the largest magnitude of each channel after the shift, relative to the largest."""
-    reach = torch.maximum(high - shift, shift - low)
-    least_reach = float(reach.max()) * _LEAST_REACH
-    reach = reach.clamp(min=max(least_reach, _ABOVE_ZERO))
-    return reach / reach.max()
-
-
-def _round_weights(weights: list[Tensor], spec: QuantSpec) -> list[Tensor]:
-    """Round weights of the same shape to nearest, each on its own grid."""
-    if spec.granularity != "per_channel" or spec.range_method != "mse":
-        return [WeightQuantizer(weight, spec)(weight) for weight in weights]
-    # This search treats each channel separately. One search for all weights saves kernel launches.
-    joined = torch.cat(weights)
-    return list(WeightQuantizer(joined, spec)(joined).chunk(len(weights)))
-
-
-def _round_input(x: Tensor, input_scale: InputScale, spec: QuantSpec) -> Tensor:
-    """Shift and scale an input, and round it to the grid that suits the result."""
-    x = (x - input_scale.shift) / input_scale.scale
-    observer = Observer(spec)
-    observer.observe(x)
-    scale, zero_point = observer.calculate_qparams()
-    scale = scale.to(x.device)
-    zero_point = zero_point.to(x.device)
-    codes = quantize_tensor(x, scale, zero_point, spec.quant_min, spec.quant_max)
-    return dequantize_tensor(codes, scale, zero_point)

@@ -10,6 +10,7 @@ from ptq4vm.quantizers.weights import WeightGrid
 
 _AT_ONCE = 32
 """Inputs whose errors are passed on to all later ones by one matrix product."""
+_FLOAT32_CONDITION = 2e5
 _SCALE_FACTORS = (0.8, 1.2)
 """Range of the scales that are searched, relative to the best one for rounding to nearest."""
 
@@ -58,8 +59,12 @@ def add_moments(parts: Iterable[Moments]) -> Moments:
 
 
 def damped(xx: Tensor, damping: float) -> Tensor:
-    """Add a share of the mean variance to each input's, in float64; 1 if all are constant."""
-    xx = xx.to(torch.float64, copy=True)
+    """Add a share of the mean variance to each input's; 1 if all are constant.
+
+    The result is in float64 unless the damping bounds its condition enough for float32.
+    """
+    is_tame = xx.shape[1] <= _FLOAT32_CONDITION * damping
+    xx = xx.to(torch.float32 if is_tame else torch.float64, copy=True)
     variances = xx.diagonal(dim1=1, dim2=2)
     mean = variances.mean(1, keepdim=True)
     variances += torch.where(mean > 0, damping * mean, 1.0)
@@ -69,7 +74,7 @@ def damped(xx: Tensor, damping: float) -> Tensor:
 def fit_correction(moments: Moments, damping: float) -> Tensor:
     """Return the change of weights that best explains the errors, (groups, outputs, inputs)."""
     factor = torch.linalg.cholesky(damped(moments.xx, damping))
-    return torch.cholesky_solve(moments.xe.double(), factor).mT.float()
+    return torch.cholesky_solve(moments.xe.to(factor), factor).mT.float()
 
 
 def search_scales(weight: Tensor, xx: Tensor, grid: WeightGrid, count: int) -> Tensor:
@@ -105,7 +110,7 @@ def round_with_feedback(weight: Tensor, xx: Tensor, grid: WeightGrid) -> Tensor:
     groups, _, inputs = weight.shape
     exact = weight / grid.scale.view(groups, -1, 1) + grid.zero_point.view(groups, -1, 1)
     order = xx.diagonal(dim1=1, dim2=2).sum(0).argsort()
-    factor = torch.linalg.cholesky(xx[:, order][:, :, order])
+    factor = torch.linalg.cholesky(xx.index_select(1, order).index_select(2, order))
     feedback = (factor / factor.diagonal(dim1=1, dim2=2)[:, None]).float().mT.contiguous()
     exact = exact.mT[:, order].contiguous()  # (groups, inputs, outputs)
     errors = torch.zeros_like(exact)

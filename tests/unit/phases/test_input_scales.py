@@ -1,11 +1,12 @@
 import copy
+from functools import partial
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from ptq4vm.phases.solver import input_scales
+from ptq4vm.phases.solver import scale_search
 from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.quantizers import (
     AdaRound,
@@ -109,7 +110,7 @@ def test_channels_alike_are_left_alone():
 
 
 def test_a_wide_layer_is_judged_by_evenly_spread_outputs(monkeypatch):
-    monkeypatch.setattr(input_scales, "_OUTPUTS", 6)
+    monkeypatch.setattr(scale_search, "_OUTPUTS", 6)
     wide, narrow, x = make_layer(4, outputs=12), make_layer(4, outputs=6), make_input()
     with torch.no_grad():
         narrow.weight[:, :2] *= 0.01
@@ -160,14 +161,26 @@ def test_one_grid_of_a_depthwise_layer_then_suits_each_channel(bits):
 
 
 def test_layers_with_a_grid_for_each_channel_have_no_scale():
-    spec = QuantSpec(8, "affine", "per_tensor", "mse")
-    linear = QuantizedLinear(nn.Linear(6, 4), QuantSpec(8, "symmetric"), spec)
-    for layer in (make_layer(groups=6), make_layer(granularity="per_channel"), linear):
-        assert layer.input_scale is None
-        with pytest.raises(RuntimeError, match="convolution with one grid"):
-            layer.scale_input_(torch.ones(6, 1, 1), torch.zeros(6, 1, 1))
     x = make_input()
-    assert choose_input_scales([linear], lambda: linear(x[0, :, 0].T)) == [None]
+    for layer in (make_layer(groups=6), make_layer(granularity="per_channel")):
+        assert layer.input_scale is None
+        with pytest.raises(RuntimeError, match="layer with one grid"):
+            layer.scale_input_(torch.ones(6, 1, 1), torch.zeros(6, 1, 1))
+        assert choose_input_scales([layer], partial(layer, x)) == [None]
+
+
+@pytest.mark.parametrize(("bits", "solved"), [(4, True), (6, False), (8, True)])
+def test_a_linear_layer_gets_the_scales_of_the_same_convolution(bits, solved):
+    plain, x = nn.Linear(6, 12), make_input()[:1]
+    conv = nn.Conv2d(6, 12, 1)
+    conv.load_state_dict({"weight": plain.weight[..., None, None], "bias": plain.bias})
+    specs = QuantSpec(bits, "symmetric", "per_channel"), QuantSpec(bits, "affine")
+    layers = QuantizedLinear(plain, *specs), QuantizedConv2d(conv, *specs)
+    for layer, inputs in zip(layers, (x.movedim(1, -1), x), strict=True):
+        scales = choose_input_scales([layer], partial(layer, inputs), solved=solved)
+        set_input_scales([layer], scales)
+    assert layers[0].scales_input
+    torch.testing.assert_close(*(layer.input_scale.flatten() for layer in layers))
 
 
 @pytest.mark.parametrize("rounding", [AdaRound, LearnedCodes])
@@ -221,8 +234,8 @@ def test_processes_look_at_layers_of_their_own():
 
 
 def test_compared_frames_are_of_one_size_and_spread_over_all_calls(monkeypatch):
-    monkeypatch.setattr(input_scales, "_MOST_FRAMES", 4)
-    inputs = input_scales._ObservedInputs()
+    monkeypatch.setattr(scale_search, "_MOST_FRAMES", 4)
+    inputs = scale_search.ObservedInputs()
     for call in range(16):
         inputs.add(torch.full((1 + call % 3, 2, 4, 4), float(call)))
     inputs.add(torch.zeros(1, 2, 2, 4))

@@ -76,7 +76,9 @@ def calibrated(name, x):
     kind = QuantizedLinear if name == "linear" else QuantizedConv2d
     layer = kind(LAYERS[name](), WEIGHTS, ACTIVATIONS)
     if layer.input_scale is not None:
-        layer.scale_input_(torch.rand(4, 1, 1) + 0.5, torch.randn(4, 1, 1))
+        layer.scale_input_(
+            torch.rand_like(layer.input_scale) + 0.5, torch.randn_like(layer.input_scale)
+        )
     with observing(layer.activation_quantizers):
         layer(x)
     return layer
@@ -168,10 +170,15 @@ def solve_first_block(src):
     return network.encoder[0].input_quantizer.scale.item() * 255
 
 
-@pytest.mark.parametrize(("sequences", "room"), [(2, 1.5), (30, 1)])
-def test_grids_from_few_scenes_leave_room(sequences, room):
-    reach = solve_first_block(torch.rand(sequences, 1, 3, 64, 64))
-    assert reach == pytest.approx(room, rel=0.01)
+@pytest.mark.parametrize("sequences", [1, 2, 30])
+def test_grids_get_no_room_where_scenes_are_alike(sequences):
+    assert solve_first_block(torch.rand(sequences, 1, 3, 64, 64)) == pytest.approx(1, rel=0.01)
+
+
+def test_grids_get_room_where_a_scene_exceeds_the_others():
+    src = torch.rand(4, 1, 3, 16, 16)
+    src[1:] *= 0.7
+    assert solve_first_block(src) == pytest.approx(1.3, rel=0.05)
 
 
 @pytest.mark.parametrize(
@@ -181,4 +188,4 @@ def test_of_many_large_sequences_only_some_frames_are_read(monkeypatch, sequence
     monkeypatch.setattr(solver, "_ENOUGH_PIXELS", 1)
     src = torch.rand(40, 2, 3, 64, 64)
     src[sequence, frame] *= 10
-    assert solve_first_block(src) == pytest.approx(10 if is_read else 1, rel=0.01)
+    assert (solve_first_block(src) > 9) == is_read

@@ -1,0 +1,105 @@
+"""What the channels of an activation reach in each sequence, and the error of a grid for them."""
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from ptq4vm.quantizers import QuantizedLayer
+
+_SAMPLES = 512
+"""Pixels of a call from which means are taken, about."""
+_CLIPPED_PIXELS = 8
+"""Pixels that are taken to exceed a grid together with the highest one."""
+
+
+class Channels(NamedTuple):
+    """Statistics of the C channels of an activation, on the CPU."""
+
+    reach: Tensor
+    """Highest value and negated lowest value in each sequence, (sequences, 2, C)."""
+    mean: Tensor
+    variance: Tensor
+    zeros: Tensor
+    """Share of exact zeros, (C,) as mean and variance."""
+    pixels: int
+    """Values of a channel in one call."""
+
+
+def measure_channels(
+    readers: Mapping[nn.Module, QuantizedLayer],
+    run: Callable[[], object],
+    sequences: int,
+    gather: Callable[[Any], list[Any]],
+) -> dict[nn.Module, Channels]:
+    """Return the statistics of what some modules read, over the sequences of all processes.
+
+    Args:
+        readers: layers, or their quantizers, each with its layer.
+        run: runs the block over this process's sequences, one after the other.
+        sequences: their number.
+        gather: returns what each process has.
+    """
+    calls: dict[nn.Module, list[Tensor]] = defaultdict(list)
+    pixels = {}
+
+    def keep(reader: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        rows = readers[reader].as_map(inputs[0]).movedim(1, -1).flatten(0, 2)
+        if len(rows) > 0:
+            some = rows[:: len(rows) // _SAMPLES | 1]
+            variance, mean = torch.var_mean(some, 0, correction=0)
+            zeros = (some == 0).float().mean(0)
+            calls[reader].append(torch.stack([rows.amax(0), -rows.amin(0), mean, variance, zeros]))
+            pixels[reader] = len(rows)
+
+    with ExitStack() as hooks:
+        for reader in readers:
+            hooks.enter_context(reader.register_forward_pre_hook(keep))
+        run()
+    own = [torch.stack(calls[reader]).cpu() if calls[reader] else None for reader in readers]
+    measured = {}
+    parts = gather(
+        [(values, sequences, pixels.get(x)) for x, values in zip(readers, own, strict=True)]
+    )
+    for reader, *of_processes in zip(readers, *parts, strict=True):
+        if found := [part for part in of_processes if part[0] is not None]:
+            by_sequence = [x for values, count, _ in found for x in values.tensor_split(count)]
+            measured[reader] = _summarize([x for x in by_sequence if len(x)], found[0][2])
+    return measured
+
+
+def _summarize(sequences: list[Tensor], pixels: int) -> Channels:
+    """Return the statistics of the calls in each sequence, (calls, 5, C)."""
+    reach = torch.stack([calls[:, :2].amax(0) for calls in sequences])
+    means, variances, zeros = torch.cat(sequences)[:, 2:].unbind(1)
+    variance = variances.mean(0) + means.var(0, correction=0)
+    return Channels(reach, means.mean(0), variance, zeros.mean(0), pixels)
+
+
+def expected_errors(channels: Channels, ends: Tensor, steps: Tensor, gains: Tensor) -> Tensor:
+    """Return the mean squared error that each of N grids causes in new scenes, (N,).
+
+    Leave out the sequence in which a channel is loudest, and it exceeds the range of the others. A
+    new scene is taken to exceed the range of all by as much, and as often.
+
+    Args:
+        channels: of the values.
+        ends: highest and negated lowest value of the grids, (N, 2, C or 1).
+        steps: their steps, (N, C or 1).
+        gains: squared error of the output for an error of 1 in each channel, (C,).
+    """
+    sequences = len(channels.reach)
+    loudest = channels.reach.topk(min(2, sequences), dim=0).values
+    excess = (2 * loudest[0] - loudest[-1] - ends).clamp(min=0)
+    clipped_share = min(channels.pixels, _CLIPPED_PIXELS) / (channels.pixels * sequences)
+    return ((clipped_share * excess.square().sum(1) + steps.square() / 12) * gains).sum(1)
+
+
+def input_gains(weight: Tensor, channels: int) -> Tensor:
+    """Return the sum of the squared weights that read each input channel, (channels,)."""
+    groups = channels // weight.shape[1]
+    by_group = weight.reshape(groups, len(weight) // groups, weight.shape[1], -1)
+    return by_group.square().sum((1, 3)).flatten().cpu()

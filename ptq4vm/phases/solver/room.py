@@ -1,0 +1,37 @@
+"""Room in 8-bit grids for scenes that calibration hasn't seen."""
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import nn
+
+from ptq4vm.phases.solver.channels import Channels, expected_errors, input_gains
+from ptq4vm.quantizers import QuantizedLayer
+
+ROOMS = torch.logspace(0, 1, 17, base=2)
+"""Factors by which a grid can be widened, from 1 to 2."""
+
+
+def fine_grids(layers: Sequence[QuantizedLayer]) -> dict[nn.Module, QuantizedLayer]:
+    """Return the 8-bit grids with their layers. Coarser ones gain by clipping, and get no room."""
+    grids = {grid: layer for layer in layers for grid in layer.activation_quantizers}
+    return {grid: layer for grid, layer in grids.items() if grid.spec.bits >= 8}
+
+
+def leave_room_(layers: Sequence[QuantizedLayer], measured: Mapping[nn.Module, Channels]) -> None:
+    """Widen the measured grids in place, as far as less clipping outweighs the coarser steps."""
+    for layer in layers:
+        for grid in layer.activation_quantizers:
+            if grid not in measured:
+                continue
+            channels = measured[grid]
+            gains = torch.ones_like(channels.mean)
+            if grid is layer.input_quantizer:
+                gains = input_gains(layer.weight, len(gains))
+            steps = ROOMS[:, None] * grid.scale.flatten().cpu()
+            zero_point = grid.zero_point.flatten().cpu()
+            codes = torch.stack(
+                [grid.spec.quant_max - zero_point, zero_point - grid.spec.quant_min]
+            )
+            errors = expected_errors(channels, steps[:, None] * codes, steps, gains)
+            grid.log_scale.add_(float(ROOMS[errors.argmin()].log()))

@@ -1,0 +1,203 @@
+"""Input scales for grids of fewer than 8 bits, whose clipping is measured on some frames."""
+
+import math
+from collections.abc import Callable
+from functools import cache
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from ptq4vm.quantizers import Observer, QuantizedLayer, QuantizedLinear, QuantSpec, WeightQuantizer
+from ptq4vm.quantizers.functional import choose_qparams, dequantize_tensor, quantize_tensor
+from ptq4vm.quantizers.observers import find_range
+
+EXPONENTS = (0.0, 0.25, 0.5, 0.75, 1.0)
+_VALUES, _LEAST_FRAMES, _MOST_FRAMES = 2**19, 4, 128
+"""Inputs of a layer that are kept to compare scales: of about so many values."""
+_OUTPUTS = 64
+"""Output channels of a layer that are compared, about: each costs a search for its range."""
+_LEAST_REACH = 1e-3
+_SOLVED_REACH, _SOLVED_POOLED_REACH = 1 / 32, 1 / 4
+"""Least reach before solving, which sees few frames: a channel that is quiet in them may not be."""
+_RANGE_EXPONENT = 0.9
+"""With 4 bits, inputs of solved layers are scaled by this power of each channel's range."""
+_RANGE_SAMPLES, _LEAST_RANGE = 4096, 1 / 64
+"""Samples of a channel, about, and its least range relative to the largest."""
+_SOLVED_ERROR = 0.3
+"""Share of the error of nearest rounding that solved weights are taken to keep."""
+_ABOVE_ZERO = torch.finfo(torch.float32).tiny
+"""Reach of an input that is constant."""
+_LEAST_SCALE = 2.0**-10
+_ZEROS = 0.01
+"""Share of exact zeros from which on a channel is not shifted."""
+GAIN = 0.95
+"""Largest error, relative to the layer's without it, that is worth a scale, or a shift too."""
+
+
+class InputScale(NamedTuple):
+    """Scale and shift of the channels of a layer's input, C values each."""
+
+    scale: Tensor
+    shift: Tensor
+
+
+class ObservedInputs:
+    """Some inputs of a layer, and ranges and shares of zeros of their channels, (C, 1, 1)."""
+
+    def __init__(self) -> None:
+        self.low = torch.tensor(torch.inf)
+        self.high = torch.tensor(-torch.inf)
+        self.frames: list[Tensor] = []
+        """Some inputs, evenly spread over all calls, (1, C, h, w)."""
+        self._zeros = torch.zeros(())
+        self._calls = 0
+        self._every = 1
+
+    @property
+    def zeros(self) -> Tensor:
+        """Share of exact zeros."""
+        return self._zeros / self._calls
+
+    def add(self, x: Tensor) -> None:
+        """Add an input, (B, C, h, w)."""
+        channels = x.transpose(0, 1).reshape(x.shape[1], 1, 1, -1)
+        low, high = channels.aminmax(dim=-1)
+        self.low = torch.minimum(self.low.to(low), low)
+        self.high = torch.maximum(self.high.to(high), high)
+        zeros = (channels == 0).float().mean(-1)
+        self._zeros = self._zeros.to(low) + zeros
+        # A layer may be called for maps of several sizes. Only maps of the first size are compared.
+        has_first_size = not self.frames or x.shape[1:] == self.frames[0].shape[1:]
+        if self._calls % self._every == 0 and has_first_size:
+            self.frames.append(x[:1].clone())
+        self._calls += 1
+        most_frames = min(max(_VALUES // x[0].numel(), _LEAST_FRAMES), _MOST_FRAMES)
+        if len(self.frames) > most_frames:
+            self.frames = self.frames[::2]
+            self._every *= 2
+
+
+def scale_by_range(observer: Observer) -> InputScale:
+    """Return what puts each channel's own best grid nearly onto a common one."""
+    # Without the exact extremes: among so few samples, they would widen every range.
+    samples, spec = torch.cat(observer.samples, 1), observer.spec
+    low, high = find_range(samples[:, :: samples.shape[1] // _RANGE_SAMPLES | 1], spec)
+    steps, zero_points = choose_qparams(low, high, spec.quant_min, spec.quant_max, spec.grid)
+    scale = (steps / steps.max()).clamp(min=_LEAST_RANGE) ** _RANGE_EXPONENT
+    common_steps = scale * steps.max()
+    # By whole steps, which keeps 0 close to the grid.
+    shift = -(zero_points * steps / common_steps).round() * common_steps
+    return InputScale(scale.view(-1, 1, 1), shift.view(-1, 1, 1))
+
+
+def search_scale(
+    layer: QuantizedLayer, weight: Tensor, inputs: ObservedInputs, *, solved: bool
+) -> InputScale | None:
+    """Return the scale and shift with the least error on the kept frames, if that gains enough.
+
+    Args:
+        layer: whose input is scaled.
+        weight: its weight, with those of other layers that get the same scale.
+        inputs: what it has read.
+        solved: the weights will be solved, not rounded to nearest.
+    """
+    x = torch.cat(inputs.frames)
+    low, high = inputs.low, inputs.high
+    if any(layer.input_padding):  # what is padded is shifted too
+        low = low.clamp(max=0)
+        high = high.clamp(min=0)
+    weight = some_outputs(weight, x.shape[1])
+    multiply: Callable[..., Tensor] = layer.multiply
+    if isinstance(layer, QuantizedLinear):  # its inputs are kept as maps
+        weight, multiply = weight[..., None, None], F.conv2d
+
+    @cache
+    def float_output(shift: Tensor) -> Tensor:
+        """Return the float layer's output, which is the same for all scales."""
+        return multiply(x - shift, weight, None)
+
+    @cache
+    def reach(shift: Tensor) -> Tensor:
+        reaches = relative_reach(low, high, shift)
+        if not solved:
+            return reaches
+        return reaches.clamp(min=_SOLVED_POOLED_REACH if x[0, 0].numel() == 1 else _SOLVED_REACH)
+
+    def scale_by_reach(shift: Tensor, exponent: float) -> InputScale:
+        return InputScale(reach(shift).pow(exponent).clamp(min=_LEAST_SCALE), shift)
+
+    def measure_errors(candidates: list[InputScale]) -> list[float]:
+        """Return the squared error of the layer's output for each candidate."""
+        weights = [weight * layer.for_weight(candidate.scale) for candidate in candidates]
+        rounded = _round_weights(weights, layer.weight_quantizer.spec)
+        if solved:
+            rounded = [a.lerp(b, _SOLVED_ERROR) for a, b in zip(weights, rounded, strict=True)]
+        errors = []
+        for candidate, rounded_weight in zip(candidates, rounded, strict=True):
+            rounded_x = _round_input(x, candidate, layer.activation_spec)
+            output = multiply(rounded_x, rounded_weight, None)
+            errors.append(float(F.mse_loss(output, float_output(candidate.shift))))
+        return errors
+
+    # Each output of a depthwise convolution has a weight scale of its own, and loses nothing.
+    exponents = (1.0,) if layer.weight.shape[1] == 1 else EXPONENTS
+    # The shift first, at one exponent: all pairs take twice as long and choose nearly the same.
+    first_exponent = exponents[len(exponents) // 2]
+    no_shift = torch.zeros_like(low)
+    shifts = [no_shift, *centres(low, high, x.mean((0, 2, 3)).view_as(low), inputs.zeros)]
+    shifted = [scale_by_reach(shift, first_exponent) for shift in shifts]
+    best, least_error = shifted[0], math.inf
+    for candidate, error in zip(shifted, measure_errors(shifted), strict=True):
+        if error < GAIN * least_error:
+            best, least_error = candidate, error
+
+    other_exponents = [exponent for exponent in exponents if exponent != first_exponent]
+    scaled = [scale_by_reach(best.shift, exponent) for exponent in other_exponents]
+    unchanged = InputScale(torch.ones_like(no_shift), no_shift)
+    errors = measure_errors([*scaled, unchanged])
+    unchanged_error = errors.pop()
+    for candidate, error in zip(scaled, errors, strict=True):
+        if error < least_error:
+            best, least_error = candidate, error
+    return best if least_error < GAIN * unchanged_error else None
+
+
+def some_outputs(weight: Tensor, channels: int) -> Tensor:
+    """Return the weights of evenly spread outputs; all of them, unless each reads all channels."""
+    return weight[:: max(1, len(weight) // _OUTPUTS)] if weight.shape[1] == channels else weight
+
+
+def centres(low: Tensor, high: Tensor, mean: Tensor, zeros: Tensor) -> list[Tensor]:
+    """Return the shifts to try: middle and mean of the channels that are seldom exactly 0."""
+    return [torch.where(zeros < _ZEROS, centre, 0.0) for centre in ((low + high) / 2, mean)]
+
+
+def relative_reach(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
+    """Return r, the largest magnitude of each channel after the shift, relative to the largest."""
+    reach = torch.maximum(high - shift, shift - low)
+    least_reach = float(reach.max()) * _LEAST_REACH
+    reach = reach.clamp(min=max(least_reach, _ABOVE_ZERO))
+    return reach / reach.max()
+
+
+def _round_weights(weights: list[Tensor], spec: QuantSpec) -> list[Tensor]:
+    """Round weights of the same shape to nearest, each on its own grid."""
+    if spec.granularity != "per_channel" or spec.range_method != "mse":
+        return [WeightQuantizer(weight, spec)(weight) for weight in weights]
+    # This search treats each channel separately. One search for all weights saves kernel launches.
+    joined = torch.cat(weights)
+    return list(WeightQuantizer(joined, spec)(joined).chunk(len(weights)))
+
+
+def _round_input(x: Tensor, input_scale: InputScale, spec: QuantSpec) -> Tensor:
+    """Shift and scale an input, and round it to the grid that suits the result."""
+    x = (x - input_scale.shift) / input_scale.scale
+    observer = Observer(spec)
+    observer.observe(x)
+    scale, zero_point = observer.calculate_qparams()
+    scale = scale.to(x.device)
+    zero_point = zero_point.to(x.device)
+    codes = quantize_tensor(x, scale, zero_point, spec.quant_min, spec.quant_max)
+    return dequantize_tensor(codes, scale, zero_point)
