@@ -122,7 +122,10 @@ def _require_values(parser: ArgumentParser, config: Namespace) -> None:
 def add_network_option(parser: ArgumentParser) -> None:
     """Add ``--network``, the architecture of a weights file."""
     parser.add_argument(
-        "--network", type=str, default="rvm_mobilenetv3", help="network of a file of float weights"
+        "--network",
+        type=str,
+        default="rvm_mobilenetv3",
+        help="network of a file of float weights; or my_file.make, for any model of your own",
     )
 
 

@@ -23,6 +23,7 @@ from ptq4vm.matting import Backend, open_model
 from ptq4vm.metrics import choose_protocol
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.own_network import open_network
 from ptq4vm.phases.callbacks import AlphaWriter
 from ptq4vm.pipeline import evaluate
 from ptq4vm.pipeline.evaluation import cache_noise
@@ -41,6 +42,7 @@ from ptq4vm.types import FrameModel
 
 def run_job(config: Namespace) -> None:
     """Score a model on an evaluation tree, on videos, or on the data sets of a suite."""
+    config.network = open_network(config.network)
     places: dict[str, Path] = {str(config.model): Path(config.data)}
     missing: list[str] = []
     if config.suite is not None:

@@ -51,7 +51,7 @@ def _export(
         out: the file
         size: height x width of the frames, e.g. 288x512; 192x320 with --layout obs
         bits: 32 to fail unless the model is a float model
-        network: network of a file of float weights
+        network: network of a file of float weights; or my_file.make, for any model of your own
         downsample_ratio: fraction of the frame size at which the body of the model works, in
             (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
         clip: video or folder of images for the check; a built-in clip by default
@@ -68,10 +68,11 @@ def _export(
 
     from ptq4vm.deploy import choose_downsample_ratio, export, require_job
     from ptq4vm.graph import load_model
+    from ptq4vm.models.own_network import open_network
 
     # Checks without the network come first, since loading it takes seconds.
     require_job(height, width, out, chosen, clip, frames)
-    opened = load_model(model, network)
+    opened = load_model(model, open_network(network))
     if bits == 32 and opened.qconfig is not None:
         raise PTQ4VMError(
             f"{model} is quantized, but --bits 32 asks for a float model. Name the network or its "

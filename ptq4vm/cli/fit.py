@@ -5,10 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
+from jsonargparse import Namespace
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 
 from ptq4vm.cli.common import TRUST, console
+from ptq4vm.cli.fit_network import open_given_network, use_network
 from ptq4vm.cli.fit_options import (
     join_seeds,
     keep_begun,
@@ -21,6 +23,7 @@ from ptq4vm.cli.fit_summary import FitSummary
 from ptq4vm.cli.mistakes import ShortErrors
 from ptq4vm.cli.own_files import configurations_in, find_classes_beside
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import owned
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
@@ -41,9 +44,11 @@ from ptq4vm.pipeline.fit_folder import (
     remove_requeued,
 )
 from ptq4vm.pipeline.fits import FitRecord
+from ptq4vm.pipeline.own_size import suited_settings
 from ptq4vm.pipeline.trainers import trainer_settings
 from ptq4vm.reporting import WorkBar
 from ptq4vm.reporting.run_folder import read_record
+from ptq4vm.settings.choices import Choice
 
 
 class _Parser(ShortErrors, LightningArgumentParser):
@@ -64,7 +69,13 @@ class _CLI(LightningCLI):
         return super().init_parser(epilog=TRUST, **kwargs)
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
-        """Add ``--recipe``."""
+        """Add ``--network`` and ``--recipe``."""
+        parser.add_argument(
+            "--network",
+            type=Choice | None,
+            help="as for quantize: a name, or the path of a function that returns a network of "
+            "your own, such as my_file.make",
+        )
         parser.add_argument(
             "--recipe",
             type=str | None,
@@ -78,10 +89,12 @@ class _CLI(LightningCLI):
         given = parser.parse_args(words, defaults=False)[self.command]
         root = given.get("trainer.default_root_dir") or "."
         self.resumed = find_resumed(root, given.get("ckpt_path"))
+        self.network = open_given_network(given)  # first, since checkpoints need it
         recipe = recipe_words(given, self.resumed)
         super().parse_arguments(parser, [self.command, *recipe, *args[1:]])
         settings = self.config[self.command]
         join_seeds(settings, given)
+        use_network(settings, self.network)
         require_effect(settings)
         keep_start(settings.model.init_args, self.resumed)
         self.stated = stated_settings(words, given)
@@ -116,9 +129,23 @@ class _CLI(LightningCLI):
             self.model.stated = {path.split(".")[1] for path in paths}
             if self.model.slim is not None:
                 settings.model.init_args.slim = self.model.slim
+        if settings.network is not None and self.network != self.model.network.name:
+            raise PTQ4VMError(
+                f"--network is {self.network}, but the fit starts from a model of "
+                f"{self.model.network.name}. Name another with --model.checkpoint."
+            )
+        if self.resumed is None:  # else the checkpoint has supplied the data's settings
+            self._suit_data(settings)
         # A bar can't be sent to spawned processes.
         if self.trainer.is_global_zero and "spawn" not in str(settings.trainer.strategy):
             self.datamodule.progress = self.bar
+
+    def _suit_data(self, settings: Namespace) -> None:
+        has_gac = not isinstance(self.model, BlockReconstructionModule)
+        changes = suited_settings(self.datamodule, self.model.teacher, self.stated, has_gac=has_gac)
+        if changes:
+            self.datamodule = self.datamodule._with_settings(**changes)
+            settings.data.update(Namespace(**changes))
 
     def before_fit(self) -> None:
         """Check model, data and checkpoint before anything is written; then choose the folder."""

@@ -23,7 +23,7 @@ result with the float model. Run the same command to resume after an interruptio
 
   ptq4vm quantize rvm_mobilenetv3 --data CLIPS --recipe quick
 
-  NETWORK                  rvm_mobilenetv3 (default), rvm_resnet50, modnet or your own
+  NETWORK                  rvm_mobilenetv3 (default), rvm_resnet50, modnet, or yours: my_file.make
   --weights FILE           float weights; by default the official ones are downloaded
   --data CLIPS             a video, a folder of videos or of frames, or builtin for a first try
   --recipe NAME            settings for a purpose, see below; by default {DEFAULT_RECIPE}

@@ -16,10 +16,12 @@ from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
 from ptq4vm.earlier.command_line import help_on_earlier
+from ptq4vm.models.own_network import open_network
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
 from ptq4vm.pipeline.folder import as_begun, describe_run, find_interrupted
+from ptq4vm.pipeline.own_size import suited_data
 from ptq4vm.pipeline.recipe import Recipe, add_data_settings, add_trainer_settings
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
@@ -70,10 +72,10 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     size = None if config.size is None else parse_size(config.size)
     numbered = not any(word.partition("=")[0] == "--output" for word in args)
     output = config.output or Path("runs/quantize")
-    settings, config.data = as_begun(
-        output, numbered, settings, config.data, stated, config.network
-    )
+    config.network = open_network(config.network)
     origin = {name: config[name] for name in ("weights", "downsample_ratio")}
+    data = suited_data(config.data, config.network, settings, stated)
+    settings, config.data = as_begun(output, numbered, settings, data, stated, config.network)
     interrupted = None
     if (output / SETTINGS).is_file():
         job = {"settings": settings, "data": config.data, "trainer": vars(config.trainer)}

@@ -123,7 +123,7 @@ def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
     if folder.path != top and words and words <= _BACKGROUNDS:
         yield from list_backgrounds(folder)
         return
-    layers = {name for name in ("pha", "alpha") if name in below and not _shows_people(below[name])}
+    layers = {name for name in below.keys() & {"pha", "alpha"} if not _shows_people(below[name])}
     paired = set()
     if people := find_alpha(folder):
         layers |= {name for name in people.layers if not _is_held_out(name)}

@@ -9,6 +9,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.download import are_official
+from ptq4vm.models.registry import origin_of
 
 FLOAT_MODEL = "float_model"
 """Key of the float model's description in the header of a checkpoint or an exported model."""
@@ -21,6 +22,8 @@ def describe_float_model(network: MattingModel, weights: str | Path | None) -> d
         network: the float model, before BatchNorm is folded.
         weights: ``official``, a file, or None for a model that was given in memory.
     """
+    if weights == "official" and origin_of(network.name) is not None:
+        weights = None  # those of the user's function, which may change
     if weights is not None and weights != "official":
         weights = str(Path(weights).resolve())
     return {"weights": weights, "checksum": weights_checksum(network)}

@@ -115,6 +115,8 @@ class MattingModel(nn.Module, ABC):
     """None: any downsample ratio can be set."""
     fixed_size: tuple[int, int] | None = None
     """Height and width of the only frames that it takes; None: frames of many sizes."""
+    own_size: tuple[int, int] | None = None
+    """Height and width to which it resizes all frames; None: it works at their size."""
     fixed_batch: int | None = None
     """None: any number of frames can be processed at once."""
     mask: MaskUse | None = None

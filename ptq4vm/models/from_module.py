@@ -117,6 +117,7 @@ def from_module(
     network = ModuleNetwork(
         name or type(unwrapped(net)).__name__, traced, initial, pieces, size, weights, mask
     )
+    network.own_size = function.own_size
     fast_path = torch.backends.mha.get_fastpath_enabled()
     # The fast path of torch's attention rounds otherwise than its trace.
     torch.backends.mha.set_fastpath_enabled(False)

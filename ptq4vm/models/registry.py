@@ -13,11 +13,18 @@ import torch
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.download import Report, fetch_weights
+from ptq4vm.models.download import WEIGHTS, Report, fetch_weights
 from ptq4vm.models.weights import load_weights
+from ptq4vm.settings.choices import Choice
 
 Factory = TypeVar("Factory", bound=Callable[..., MattingModel])
 _FACTORIES: dict[str, Callable[..., MattingModel]] = {}
+_TRAINED: dict[str, tuple[MattingModel, Choice]] = {}
+"""Networks that a function of the user has returned with their weights, and that function."""
+_OWN_NETWORK = (
+    "For a network of your own, give --network my_file.make, a function that returns it by "
+    "from_module (docs/your-network.md), or register it first."
+)
 
 
 def register_model(name: str) -> Callable[[Factory], Factory]:
@@ -55,6 +62,27 @@ def register_copies(network: MattingModel) -> None:
     if getattr(_FACTORIES.get(network.name), "func", None) is _copied:
         del _FACTORIES[network.name]
     register_model(network.name)(partial(_copied, network))
+    _TRAINED.pop(network.name, None)
+
+
+def register_trained(network: MattingModel, origin: Choice) -> None:
+    """Let :func:`float_network` return copies of this network, whose weights are the default.
+
+    Raises:
+        PTQ4VMError: It has the name of a built-in network.
+    """
+    if network.name not in _FACTORIES:
+        register_copies(network)
+    elif _is_built_in(network.name):
+        raise PTQ4VMError(
+            f"{network.name} is built in. Name it as the network, and give its file as weights."
+        )
+    _TRAINED[network.name] = network, origin
+
+
+def origin_of(name: str) -> Choice | None:
+    """Return the user's function that has returned a trained network; None for other networks."""
+    return _TRAINED[name][1] if name in _TRAINED else None
 
 
 def list_models() -> tuple[str, ...]:
@@ -74,7 +102,8 @@ def _is_built_in(name: str) -> bool:
 
 def has_copied_models() -> bool:
     """Return whether a network in memory is registered, as :func:`from_module` does."""
-    return any(getattr(factory, "func", None) is _copied for factory in _FACTORIES.values())
+    makers = [getattr(factory, "func", None) for factory in _FACTORIES.values()]
+    return _copied in makers or bool(_TRAINED)
 
 
 def create_model(
@@ -105,9 +134,8 @@ def create_model(
         (1, 1, 64, 96)
     """
     if name not in _FACTORIES:
-        hint = "Choose one of these, or register your own with register_model or from_module."
-        for close in difflib.get_close_matches(name, _FACTORIES, n=1):
-            hint = f"Did you mean {close}?"
+        close = difflib.get_close_matches(name, _FACTORIES, n=1, cutoff=0.7)
+        hint = f"Did you mean {close[0]}?" if close else _OWN_NETWORK
         raise PTQ4VMError(f"Unknown model {name!r}. Available: {', '.join(list_models())}. {hint}")
     factory = _FACTORIES[name]
     try:
@@ -119,6 +147,11 @@ def create_model(
             "argument."
         ) from error
     network = factory(**kwargs)
+    if weights == "official" and name not in WEIGHTS:
+        raise PTQ4VMError(
+            f"{name!r} has no published weights. Name the file of its weights: with --weights, or "
+            "with --model.weights in a fit."
+        )
     if weights == "official":
         weights = fetch_weights(name, report=report)
     if weights is not None:
@@ -189,6 +222,11 @@ def float_network(
             "Expected weights to be official or a file, got None. Leave it out for the official "
             "ones."
         )
+    if isinstance(network, str) and network in _TRAINED:
+        trained = _copied(float_network(_TRAINED[network][0]), downsample_ratio)
+        if weights != "official":
+            load_weights(trained, weights)
+        return trained.eval().requires_grad_(False)
     if isinstance(network, str):
         refuse_slim(Path(weights))
         return create_model(network, weights=weights, downsample_ratio=downsample_ratio)

@@ -34,7 +34,14 @@ from ptq4vm.phases.optimizers import (
     range_quantizers,
     set_learning_rates,
 )
-from ptq4vm.phases.plan import Stage, choose_parts, has_float_layers, plan_stages, warn_of_settings
+from ptq4vm.phases.plan import (
+    Stage,
+    choose_parts,
+    has_float_layers,
+    plan_stages,
+    warn_of_other_network,
+    warn_of_settings,
+)
 from ptq4vm.phases.reconstruction import (
     BlockReconstruction,
     LayerReconstruction,
@@ -266,6 +273,8 @@ class BlockReconstructionModule(PTQPhase):
             is_usual = self.reconstruction_class is BlockReconstruction
             stated = self.stated if is_usual else {*self.stated, "reconstruction_class"}
             warn_of_settings(self.settings, stated, len(self._retrained))
+            if not self._retrained and "retrain_factor" not in stated and self.qconfig is not None:
+                warn_of_other_network(self.network, self.qconfig, self.settings)
         super().setup(stage)
 
     def configure_optimizers(self) -> torch.optim.Optimizer | None:
@@ -381,13 +390,16 @@ class BlockReconstructionModule(PTQPhase):
             return
         self._has_ended = True
         retraining = self._retraining
+        finished = nn.ModuleList(self.finished_layers.values())
         if retraining is None:
             self._end_block()
-            return
-        retraining.end(self.finished_layers)
-        harden(self.finished_layers.values())
-        for parameter in retraining.parameters():  # later checkpoints needn't carry their moments
-            self.trainer.optimizers[0].state.pop(parameter, None)
+        else:
+            retraining.end(self.finished_layers)
+            harden(self.finished_layers.values())
+            finished.append(retraining)
+        for optimizer in self.trainer.optimizers:
+            for parameter in finished.parameters():  # checkpoints needn't carry their moments
+                optimizer.state.pop(parameter, None)
 
     def _end_block(self) -> None:
         """Round the block's weights for good, and log its losses before and after that."""
@@ -453,6 +465,13 @@ class BlockReconstructionModule(PTQPhase):
     def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
         if self.retrainings:
             place_in_plan(checkpoint, self._stages)
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Leave out the roundings of finished and of waiting blocks."""
+        super().on_save_checkpoint(checkpoint)
+        network = [*self._unfolded, self.network][0]
+        for name, layer in quantized_layers(network).items():
+            layer.shrink_state_(checkpoint["state_dict"], f"network.{name}.")
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Make the roundings of finished blocks hard; without a fit, those of all blocks."""

@@ -98,5 +98,19 @@ def warn_of_settings(
             )
 
 
+def warn_of_other_network(
+    network: MattingModel, qconfig: QConfig, settings: BlockReconstructionSettings
+) -> None:
+    """Say so if a recipe would retrain, but has no parts for this network."""
+    would_retrain = (
+        settings.retrain_factor and settings.solves and qconfig.fewest_activation_bits <= 4
+    )
+    if would_retrain and network.name != "rvm_mobilenetv3":
+        _warn(
+            f"Only RVM MobileNetV3 is retrained, and the documented quality at {qconfig.bits} is "
+            f"its alone. The blocks of {network.name} are solved, which is far further from float."
+        )
+
+
 def _warn(message: str) -> None:
     warnings.warn(message, stacklevel=1)

@@ -9,6 +9,7 @@ import yaml
 from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.files import atomic_write
+from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.contract import TRAINER_OPTIONS, plain
 
@@ -43,8 +44,13 @@ def write_fit_config(
     trainer["callbacks"] = [
         {"class_path": "lightning.pytorch.callbacks.ModelCheckpoint", "init_args": resumable}
     ]
-    model = {"class_path": f"ptq4vm.phases.{type(phase).__name__}", "init_args": phase.hparams}
+    arguments = dict(phase.hparams)
+    if (origin := origin_of(phase.network.name)) is not None and arguments["weights"] is None:
+        del arguments["weights"]  # they come with the network
+    model = {"class_path": f"ptq4vm.phases.{type(phase).__name__}", "init_args": arguments}
     clips = {name: value for name, value in data.hparams.items() if name != "seed"}
     config = {"seed_everything": data.seed, "model": model, "data": clips, "trainer": trainer}
+    if origin is not None:
+        config["network"] = origin
     with atomic_write(folder / CONFIG) as part:
         part.write_text(yaml.safe_dump(plain(config), sort_keys=False), encoding="utf-8")

@@ -5,6 +5,7 @@ from dataclasses import asdict
 from typing import Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models.own_network import is_path
 from ptq4vm.phases.fitting.contract import plain
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.qconfig import QConfig, parse_bits
@@ -33,6 +34,8 @@ def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
     settings = recipe.settings
     names = ["weights"] if phase == "gac" else ["network", "weights", "downsample_ratio"]
     arguments = _changed({key: getattr(recipe, key) for key in names}, vars(Recipe()))
+    if is_path(arguments.get("network")):
+        del arguments["network"]  # the command opens it, for any phase
     if settings.scoring != QuantizeSettings.scoring:
         arguments["scoring"] = settings.scoring
     if phase == "slim":

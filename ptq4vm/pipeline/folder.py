@@ -135,7 +135,7 @@ def _with_stored_data(
     data: VideoMattingDataModule, stored: Mapping[str, Any], stated: Collection[str]
 ) -> VideoMattingDataModule:
     """Return the data with a run's values, except for the stated ones."""
-    today = data_arguments(data.hparams | data.settings())
+    today = data_arguments({**data.hparams, **data.settings()})
     values = {}
     for name, value in data_arguments(stored).items():
         if value != today[name] and not is_stated(f"data.{name}", stated):

@@ -31,6 +31,7 @@ from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_
 from ptq4vm.pipeline.delivery import choose_size, deliver
 from ptq4vm.pipeline.folder import as_begun, choose_folder, claim, describe_run
 from ptq4vm.pipeline.judging import judge_models
+from ptq4vm.pipeline.own_size import suited_data
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
@@ -107,7 +108,7 @@ def quantize(
         given = Recipe() if recipe is None else open_recipe(recipe)
     else:
         given = open_recipe(recipe or DEFAULT_RECIPE, data)
-        data = cast(VideoMattingDataModule, given.data)
+        data = suited_data(given.data, network, settings or given.settings, given.stated)
     stated.update(given.stated)
     of_network = given if isinstance(network, str) else Recipe()
     weights = of_network.weights if weights is None else weights

@@ -13,6 +13,7 @@ from jsonargparse import ArgumentError, ArgumentParser, get_loader, set_loader
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_configuration, read_settings
+from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.resolve import add_job_settings, resolve
 from ptq4vm.settings.sizes import parse_size
@@ -39,7 +40,7 @@ class Recipe:
     export: bool = True
     stated: Collection[str] = ()
     """Paths of the settings that the user's own files give."""
-    network: str = "rvm_mobilenetv3"
+    network: Choice = "rvm_mobilenetv3"
 
 
 def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:

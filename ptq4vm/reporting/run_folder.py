@@ -122,6 +122,8 @@ class Record(TypedDict, total=False):
     """ID of the run in Weights & Biases, which a resumed job continues."""
     weights_checksum: str
     trainer: dict[str, Any]
+    stated: list[str]
+    """Paths of the settings that the user has given."""
 
 
 @dataclass(frozen=True)

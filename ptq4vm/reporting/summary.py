@@ -156,8 +156,8 @@ def _better_start(run: RunFolder, row: ResultRow) -> ResultRow | None:
         return None
     if start.noise_ratio is not None and row.noise_ratio is not None:
         return start if start.noise_ratio <= row.noise_ratio else None
-    is_better = start.fidelity and row.fidelity and start.fidelity.mad <= row.fidelity.mad
-    return start if is_better else None
+    before, after = (each.fidelity and each.fidelity.mad for each in (start, row))
+    return start if before is not None and after is not None and before <= after else None
 
 
 def _checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:

@@ -44,6 +44,17 @@ def find_class(choice: Choice, base: type) -> tuple[type, dict[str, Any]]:
     return found, dict(arguments)
 
 
+def find_callable(setting: str, choice: Choice) -> tuple[str, Any, dict[str, Any]]:
+    """Import the function or class that a choice names; return its path, itself and its arguments.
+
+    Raises:
+        PTQ4VMError: The choice has no path, or that can't be imported.
+    """
+    require_choice(setting, choice, ["a name"])
+    path, arguments = _path_and_arguments(choice)
+    return path, import_class(path), dict(arguments)
+
+
 def import_class(path: str) -> Any:
     """Import a class by its path.
 

@@ -18,6 +18,7 @@ from ptq4vm.recipes import (
     settings_of_run,
     with_bases,
 )
+from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.quantize import AUTO, DEFAULT_ROWS, QuantizeSettings
 
 _BUILTIN = "builtin"
@@ -63,7 +64,7 @@ def add_job_settings(parser: ArgumentParser) -> None:
     )
     for name, kind, default, text in (
         ("base", str | None, None, "in a YAML file: path of the file with its defaults"),
-        ("network", str, "rvm_mobilenetv3", "registry name of the network"),
+        ("network", Choice, "rvm_mobilenetv3", "name, or path of a function that returns it"),
         ("weights", str, "official", "official, or a file of float weights"),
         ("downsample_ratio", float, 1.0, "fraction of the frame size at which the body works"),
         ("output", Path | None, None, "run folder; by default a new one in runs"),

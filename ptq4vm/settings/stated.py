@@ -31,7 +31,8 @@ _DATA = (
 
 def list_stated(words: Sequence[str]) -> set[str]:
     """Return the paths of the settings among options, and in files other than the shipped ones."""
-    stated, recipe = set(), None
+    stated: set[str] = set()
+    recipe = None
     for word, following in pairwise([*words, ""]):
         if not word.startswith("--"):
             continue
