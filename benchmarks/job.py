@@ -60,8 +60,8 @@ def main() -> None:
         score(args.score, args.root)
 
 
-def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> None:
-    """Run one job, and print its CPU seconds and its peak memory."""
+def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> float:
+    """Run one job, print its cost by part and its peak memory, and return its CPU seconds."""
     if output.exists():
         raise SystemExit(f"{output} exists, so the job would only resume. Remove it.")
     command = [sys.executable, "-u", "-m", "ptq4vm", "quantize", "--trainer.devices", "1"]
@@ -81,6 +81,7 @@ def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> Non
     parts = ", ".join(f"{name} {time}" for name, time in seconds.items())
     total = f"{usage.ru_utime + usage.ru_stime:.0f} s, {usage.ru_maxrss / 1e6:.1f} GB"
     CONSOLE.print(f"{output.name}: {total} ({parts})", soft_wrap=True)
+    return usage.ru_utime + usage.ru_stime
 
 
 def time_nncf(root: Path) -> None:

@@ -47,7 +47,16 @@ from ptq4vm.types import FlowEstimator
 
 Feed = dict[str, NDArray[np.float32]]
 """Graph inputs by name."""
-PeerName = Literal["minmax", "minmax_7bit", "percentile", "dynamic", "nncf", "nncf_minmax"]
+PeerName = Literal[
+    "minmax",
+    "minmax_7bit",
+    "percentile",
+    "dynamic",
+    "nncf",
+    "nncf_minmax",
+    "nncf_7bit",
+    "nncf_minmax_7bit",
+]
 PEERS = {
     "minmax": "ONNX Runtime, min-max",
     "minmax_7bit": "ONNX Runtime, min-max, 7-bit weights",
@@ -55,6 +64,8 @@ PEERS = {
     "dynamic": "ONNX Runtime, dynamic",
     "nncf": "NNCF",
     "nncf_minmax": "NNCF, min-max",
+    "nncf_7bit": "NNCF, 7-bit weights",
+    "nncf_minmax_7bit": "NNCF, min-max, 7-bit weights",
 }
 """Row title by tool."""
 _DATA = {"source": "Composites", "evaluation": "evaluation", "height": 288, "width": 512}
@@ -234,7 +245,7 @@ def quantize(
     # Both tools print to standard output, which is reserved for the table.
     with contextlib.redirect_stdout(io.StringIO()):
         if peer.startswith("nncf"):
-            model = _quantize_nncf(graph, feeds, with_extremes=peer == "nncf_minmax")
+            model = _quantize_nncf(graph, feeds, "minmax" in peer, "7bit" in peer)
         elif peer == "dynamic":
             model = _quantize_dynamically(graph)
         else:
@@ -306,15 +317,21 @@ def _quantize_dynamically(graph: Path) -> onnx.ModelProto:
 
     output = graph.with_name(".dynamic.done.onnx")
     try:
-        # ONNX Runtime has no convolution of int8 weights with ranges of this kind.
-        quantize_dynamic(graph, output, per_channel=False, weight_type=QuantType.QUInt8)
+        if _is_transformer(onnx.load(graph)):  # as ONNX Runtime advises
+            quantize_dynamic(graph, output, ["MatMul"], per_channel=True, reduce_range=True)
+        else:  # it has no convolution of int8 weights with ranges of this kind
+            quantize_dynamic(graph, output, per_channel=False, weight_type=QuantType.QUInt8)
         return onnx.load(output)
     finally:
         output.unlink(missing_ok=True)
 
 
+def _is_transformer(model: onnx.ModelProto) -> bool:
+    return any(node.op_type == "Softmax" for node in model.graph.node)
+
+
 def _quantize_nncf(
-    graph: Path, feeds: Sequence[Feed], with_extremes: bool = False
+    graph: Path, feeds: Sequence[Feed], with_extremes: bool, has_7_bits: bool
 ) -> onnx.ModelProto:
     import nncf
     from nncf.quantization.range_estimator import (
@@ -325,13 +342,16 @@ def _quantize_nncf(
     nncf.set_log_level(logging.ERROR)
     # By default, NNCF averages the extremes of the frames, and so clips those of some.
     ranges = RangeEstimatorParametersSet.MINMAX if with_extremes else RangeEstimatorParameters()
+    floats = onnx.load(graph)
     model: onnx.ModelProto = nncf.quantize(
-        onnx.load(graph),
+        floats,
         nncf.Dataset(feeds),
+        model_type=nncf.ModelType.TRANSFORMER if _is_transformer(floats) else None,
         preset=nncf.QuantizationPreset.MIXED,
         subset_size=len(feeds),
         advanced_parameters=nncf.AdvancedQuantizationParameters(
-            activations_range_estimator_params=ranges
+            activations_range_estimator_params=ranges,
+            overflow_fix=nncf.OverflowFix.ENABLE if has_7_bits else None,
         ),
         # The full one fails on ONNX graphs whose inputs several parts read, as the states here.
         fast_bias_correction=True,

@@ -1,6 +1,7 @@
 """Tests of the scripts in benchmarks/ that run networks."""
 
 import json
+import os
 import re
 import sys
 from pathlib import Path
@@ -13,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ptq4vm.deploy import export_onnx
 from ptq4vm.deploy.backends import to_float16, to_tensor
-from ptq4vm.models import create_model
+from ptq4vm.models import create_model, registry
 from ptq4vm.video import open_frames, open_writer
 
 
@@ -148,26 +149,32 @@ def test_both_phases_are_timed_and_compared(script, tmp_path, capsys):
     assert "times faster" in capsys.readouterr().out
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("_coarse_ranges", "_no_report", "_forked_benchmarks")
 def test_a_network_of_ones_own_is_measured(script, tmp_path, capsys, cache, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
-    (tmp_path / "model.py").write_text(
+    monkeypatch.setenv("PYTHONPATH", os.environ.get("PYTHONPATH", ""))  # the script adds to it
+    monkeypatch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
+    monkeypatch.setattr(registry, "_TRAINED", {})
+    Path("measured.py").write_text(
+        "import torch\n"
         "from torch import nn\n"
-        "def make_model():\n"
-        "    return nn.Sequential(nn.Conv2d(3, 4, 3, padding=1), nn.Conv2d(4, 1, 1), nn.Sigmoid())"
+        "from ptq4vm.models import from_module\n"
+        "def make():\n"
+        "    torch.manual_seed(0)\n"
+        "    net = nn.Sequential(nn.Conv2d(3, 4, 3, padding=1), nn.Conv2d(4, 1, 1), nn.Sigmoid())\n"
+        "    nn.init.ones_(net[1].bias)\n"
+        "    return from_module(net, (32, 48), own_size=True, name='measured')"
     )
-    for folder in ("clips", "others"):
-        (tmp_path / folder).mkdir()
-        for name in "ab":
-            write_noise(tmp_path / folder / f"{name}.mp4", 21)
-    line = f"{tmp_path}/model.py 32x48 {tmp_path}/clips {tmp_path}/others --sequences 2 "
-    script("own_network", f"{line}--peers minmax_7bit dynamic --output {tmp_path}/out").main()
-    rows = re.findall(r"\| (.*) \| (.*) \| .* \| .* \| (.*) \|", capsys.readouterr().out)[2:]
-    errors = {(name, runtime): float(error) for name, runtime, error in rows}
-    assert len(errors) == len([*(tmp_path / "out").glob("*.onnx")]) == 8
-    assert errors["– (float)", "OpenVINO"] == errors["– (float)", "ONNX Runtime"] == 0
-    assert 0 < max(errors.values()) < 10
+    for folder, frames in (("data/people", 20), ("data/held_out", 21)):
+        Path(folder).mkdir(parents=True)
+        write_noise(Path(folder, "a.mp4"), frames)
+    line = "--root data --networks measured.make --recipes nearest --seeds 0"
+    script("all_networks", f"{line} --peers minmax_7bit dynamic").main()
+    rows = re.findall(r"\| measured \| (.*) \| .* \| (.*) \| .* \|.*\|", capsys.readouterr().out)
+    errors = [float(error) for _, error in rows]
+    assert [name for name, _ in rows][:2] == ["– (float)", "ptq4vm, `nearest`"]
+    assert len(errors) == 4
+    assert errors[0] == 0 < max(errors) < 10
 
 
 def test_rows_are_scored_on_other_people_once(script, tmp_path, monkeypatch):

@@ -1,0 +1,154 @@
+"""Error, frame time and cost of W8A8 on several networks, by ptq4vm, NNCF and ONNX Runtime.
+
+    python benchmarks/all_networks.py --root DATA --networks trained.dinov2 my_file.make
+
+A network is a name, or the path of a function that returns one, as for `quantize --network`;
+trained.py has two. Each recipe runs as a whole job, with one thread and an empty cache. The other
+tools quantize our float export, on the calibration frames of the last recipe; their cost is that of
+quantizing alone. Errors are mean differences from the float model's alpha, on the frames 0, 20 and
+40 of each held-out clip, averaged over the seeds. Frame times are CPU times of one thread, the
+shortest of ten rounds over all models.
+
+It needs the extra `peers`: pip install -e ".[peers]". The models are kept in --output.
+"""
+
+import json
+import os
+import time
+from argparse import Namespace
+from collections import defaultdict
+from pathlib import Path
+from statistics import mean
+from typing import NamedTuple
+
+import torch
+from common import CONSOLE, make_parser, markdown
+from job import time_job
+from peers import PEERS, make_feeds, no_flow, quantize, require_packages
+from torch import Tensor
+from trained import read_frames
+
+from ptq4vm.calibration import make_teacher
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.models import float_network
+from ptq4vm.models.base import MattingModel
+from ptq4vm.models.own_network import open_network
+from ptq4vm.pipeline.own_size import suited_data
+from ptq4vm.pipeline.recipe import open_recipe
+from ptq4vm.settings.targets import find_target
+from ptq4vm.types import FlowEstimator, FrameModel
+
+HEADINGS = ["network", "W8A8 by", "runtime", "error, ×1000", "ms a frame", "cost, CPU s"]
+USUAL_PEERS = ["nncf_7bit", "nncf_minmax_7bit", "minmax_7bit", "dynamic"]
+"""With weights that don't overflow on CPUs without VNNI, as ours don't."""
+USUAL_SIZE = (288, 512)
+"""Of the frames of a network that has no size of its own."""
+ROUNDS = 10
+
+
+class Made(NamedTuple):
+    """An exported model, and the CPU seconds that it took to make."""
+
+    path: Path
+    seconds: float | None = None
+
+
+def main() -> None:
+    """Quantize each network with each tool, and print the table."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--root", type=Path, required=True, help="folder of `ptq4vm data`")
+    networks = ["trained.dinov2", "trained.is_net", "rvm_mobilenetv3"]
+    parser.add_argument("--networks", nargs="+", default=networks)
+    parser.add_argument("--recipes", nargs="+", default=["nearest", "quick", "w8a8"])
+    parser.add_argument("--peers", nargs="*", choices=PEERS, default=USUAL_PEERS)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
+    parser.add_argument("--output", type=Path, default=Path("runs/all_networks"))
+    args = parser.parse_args()
+    if any(peer.startswith("nncf") for peer in args.peers):
+        require_packages(["nncf"])
+    torch.set_num_threads(1)
+    # The jobs import the networks' functions too.
+    folders = [Path(__file__).parent, Path.cwd(), os.environ.get("PYTHONPATH")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(map(str, filter(None, folders)))
+    rows = []
+    for choice in args.networks:
+        network = float_network(open_network(choice))
+        models = make_models(choice, network, args)
+        rows += [[network.name, *row] for row in measure(network, models, args.root)]
+    CONSOLE.print(markdown(HEADINGS, rows), soft_wrap=True)
+
+
+def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str, list[Made]]:
+    """Return the models of each tool, one for each seed. Finished jobs aren't run again."""
+    folder = args.output.resolve() / network.name
+    size = network.own_size or USUAL_SIZE
+    models = defaultdict(list)
+    floats = export_onnx(network, *size, folder / "float.onnx", ExportOptions(target="openvino"))
+    models["– (float)"].append(Made(floats))
+    for seed in args.seeds:
+        for recipe in args.recipes:
+            output = folder / f"{Path(recipe).stem}_{seed}"
+            cost = output.with_suffix(".json")
+            if not cost.is_file():
+                method = ["--config" if Path(recipe).suffix else "--recipe", recipe]
+                data = ["--data", args.root.resolve(), "--data.seed", str(seed)]
+                seconds = time_job(Path.cwd(), ["--network", choice, *method, *data], output)
+                cost.write_text(json.dumps(seconds))
+            made = Made(output / "w8a8" / "model.onnx", json.loads(cost.read_text()))
+            models[f"ptq4vm, `{Path(recipe).stem}`"].append(made)
+        for peer, made in run_peers(network, seed, folder / f"peers_{seed}", args).items():
+            models[PEERS[peer]].append(made)
+    return models
+
+
+def run_peers(network: MattingModel, seed: int, folder: Path, args: Namespace) -> dict[str, Made]:
+    """Quantize the float export with the other tools."""
+    recipe = open_recipe(args.recipes[-1], args.root)
+    data = suited_data(recipe.data, network, recipe.settings, recipe.stated)
+    height, width = network.own_size or USUAL_SIZE
+    data = data._with_settings(seed=seed, height=height, width=width)
+    data.attach(make_teacher(network), FlowEstimator(no_flow, "no flow"))
+    options = ExportOptions(target="onnxruntime")
+    graph = export_onnx(network, height, width, folder / "float.onnx", options)
+    clips = (data.calibration_set[number].src for number in range(data.num_sequences))
+    feeds = list(make_feeds(graph, network, clips, settled=False))
+    made = {}
+    for peer in args.peers:
+        start = time.process_time()
+        made[peer] = Made(quantize(peer, graph, feeds), time.process_time() - start)
+    return made
+
+
+@torch.no_grad()
+def matte(network: FrameModel, frames: Tensor) -> Tensor:
+    """Return the alpha of frames, each as the first of a clip."""
+    outputs = (network.forward_frame(x, network.initial_state(x)) for x in frames.split(1))
+    return torch.cat([output.pha.clone() for output in outputs])
+
+
+def measure(network: MattingModel, models: dict[str, list[Made]], root: Path) -> list[list[str]]:
+    """Return the row of each tool."""
+    frames = read_frames(root / "held_out", network.own_size or USUAL_SIZE)
+    expected = matte(network, frames)
+    errors, opened = defaultdict(list), {}
+    for title, files in models.items():
+        for made in files:
+            opened[title] = ExportedNetwork(made.path, threads=1)
+            errors[title].append(float((matte(opened[title], frames) - expected).abs().mean()))
+    times = defaultdict(list)
+    for _ in range(ROUNDS):
+        for title, exported in opened.items():
+            start = time.process_time()
+            matte(exported, frames[:1])
+            times[title].append(time.process_time() - start)
+    rows = []
+    for title, files in models.items():
+        costs = [made.seconds for made in files if made.seconds is not None]
+        runtime = find_target(opened[title].runtime).title
+        figures = [f"{1000 * mean(errors[title]):.1f}", f"{1000 * min(times[title]):.0f}"]
+        rows.append([title, runtime, *figures, f"{mean(costs):.0f}" if costs else ""])
+    return rows
+
+
+if __name__ == "__main__":
+    main()
