@@ -96,7 +96,7 @@ def drop_whole_slices(model: onnx.ModelProto) -> None:
 
     With constant sizes, crops to an input's size often keep everything.
     """
-    shapes = _shapes(model)
+    shapes = _shapes(model) if nodes_of(model, "Slice") else {}  # seconds, in a large model
     constants = Links(model).constants
     outputs = {value.name for value in model.graph.output}
     for node in nodes_of(model, "Slice"):
@@ -153,7 +153,7 @@ def scale_before_concat(model: onnx.ModelProto) -> None:
     Runtimes can then quantize each part where it is computed. A part that is upsampled is scaled
     before.
     """
-    shapes = _shapes(model)
+    shapes = _shapes(model) if nodes_of(model, "Mul") else {}
     links = Links(model)
     for node in nodes_of(model, "Mul"):
         concat = links.sole(node.input[0], "Concat")

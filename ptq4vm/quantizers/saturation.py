@@ -19,8 +19,7 @@ def largest_pair(codes: Tensor) -> Tensor:
     Args:
         codes: weight codes of any but a depthwise layer, (out channels, in channels, ...).
     """
-    paired_codes = _inputs_last(codes)[:, _pairs(codes)]
-    return _sums(paired_codes).amax(1)
+    return _sums(_paired(codes)).amax(1)
 
 
 def fit_pairs(codes: Tensor) -> Tensor:
@@ -29,6 +28,8 @@ def fit_pairs(codes: Tensor) -> Tensor:
     Args:
         codes: as for :func:`largest_pair`.
     """
+    if not _sums(_paired(codes)).gt(LARGEST_PAIR).any():
+        return codes
     pairs = _pairs(codes)
     flat = _inputs_last(codes)
     # With an odd number of channels an input is in two pairs, so one pass may not do.
@@ -51,6 +52,12 @@ def _inputs_last(codes: Tensor) -> Tensor:
     return codes.reshape(*codes.shape[:2], -1).movedim(1, -1).flatten(1)
 
 
+def _paired(codes: Tensor) -> Tensor:
+    """Return the paired codes, (out channels, pairs, 2)."""
+    flat = _inputs_last(codes)
+    return flat[:, _pairs(codes)] if codes.shape[1] % 2 else flat.unflatten(1, (-1, 2))
+
+
 def _pairs(codes: Tensor) -> Tensor:
     """Return the indices of the paired inputs, (pairs, 2)."""
     channels = codes.shape[1]
@@ -65,6 +72,5 @@ def _pairs(codes: Tensor) -> Tensor:
 
 def _sums(pairs: Tensor) -> Tensor:
     """Return the larger magnitude of the sums of positive and of negative codes, (..., 2)."""
-    positive_sums = pairs.clamp(min=0).sum(-1)
-    negative_sums = pairs.clamp(max=0).sum(-1)
-    return torch.maximum(positive_sums, -negative_sums)
+    first, second = pairs.unbind(-1)
+    return (first + second).abs_().maximum(first.abs()).maximum(second.abs())

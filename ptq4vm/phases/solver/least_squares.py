@@ -10,7 +10,7 @@ from ptq4vm.quantizers.weights import WeightGrid
 
 _AT_ONCE = 32
 """Inputs whose errors are passed on to all later ones by one matrix product."""
-_FLOAT32_CONDITION = 2e5
+_WHOLE_GRAM, _FLOAT32_CONDITION = 400, 2e5
 _SCALE_FACTORS = (0.8, 1.2)
 """Range of the scales that are searched, relative to the best one for rounding to nearest."""
 
@@ -36,7 +36,17 @@ def measure_moments(x: Tensor, e: Tensor) -> Moments:
     """Return the moments of inputs, (groups, samples, inputs), and errors, (..., outputs)."""
     mean_x, mean_e = x.mean(1, keepdim=True), e.mean(1, keepdim=True)
     x = x - mean_x
-    return Moments(x.shape[1], mean_x, mean_e, x.mT @ x, x.mT @ (e - mean_e))
+    return Moments(x.shape[1], mean_x, mean_e, _gram(x), x.mT @ (e - mean_e))
+
+
+def _gram(x: Tensor) -> Tensor:
+    """Return xᵀx. It is symmetric, so of many inputs little more than half is computed."""
+    if x.shape[2] <= _WHOLE_GRAM:
+        return x.mT @ x
+    left, right = x.chunk(2, 2)
+    corner = left.mT @ right
+    rows = [torch.cat([_gram(left), corner], 2), torch.cat([corner.mT, _gram(right)], 2)]
+    return torch.cat(rows, 1)
 
 
 def add_moments(parts: Iterable[Moments]) -> Moments:
