@@ -22,7 +22,7 @@ from statistics import mean
 from typing import NamedTuple
 
 import torch
-from common import CONSOLE, make_parser, markdown
+from common import make_parser, markdown, publish
 from job import time_job
 from peers import PEERS, make_feeds, no_flow, quantize, require_packages
 from torch import Tensor
@@ -44,6 +44,7 @@ USUAL_PEERS = ["nncf_7bit", "nncf_minmax_7bit", "minmax_7bit", "dynamic"]
 USUAL_SIZE = (288, 512)
 """Of the frames of a network that has no size of its own."""
 ROUNDS = 10
+_CHOICES = ("networks", "recipes", "peers", "seeds")
 
 
 class Made(NamedTuple):
@@ -75,7 +76,9 @@ def main() -> None:
         network = float_network(open_network(choice))
         models = make_models(choice, network, args)
         rows += [[network.name, *row] for row in measure(network, models, args.root)]
-    CONSOLE.print(markdown(HEADINGS, rows), soft_wrap=True)
+    is_usual = all(getattr(args, name) == parser.get_default(name) for name in _CHOICES)
+    name = "all_networks" if is_usual else "trial"  # which is only printed
+    publish("your-network.md", {name: markdown(HEADINGS, rows, names=3)})
 
 
 def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str, list[Made]]:

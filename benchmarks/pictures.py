@@ -1,0 +1,104 @@
+"""The pictures of the docs: mattes for the README, and the curves of its two fits.
+
+    python benchmarks/pictures.py --clip DATA/held_out/grid-woman-h.mpg --runs runs/w8a8 runs/w4a4
+    python benchmarks/pictures.py --fits runs/biq runs/gac
+
+The fits need Lightning's default logger, or logger/csv.yaml.
+"""
+
+import csv
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import islice
+from pathlib import Path
+
+import common
+import numpy as np
+import torch
+from common import make_parser
+from matplotlib.figure import Figure
+
+from ptq4vm import load_model
+from ptq4vm.deploy.backends import to_tensor
+from ptq4vm.settings.frames import auto_downsample_ratio
+from ptq4vm.video import open_frames
+
+FRAME = 30
+"""Number of the frame that is shown; the models have seen those before it."""
+GREEN = torch.tensor([0.13, 0.55, 0.33]).view(3, 1, 1)
+PANELS = {
+    "retraining: loss": ("retrain/first/loss", "retrain/deep/loss", "retrain/last/loss"),
+    "retraining: a learning rate": tuple(
+        f"retrain/{part}/lr_mixing" for part in ("first", "deep", "last")
+    ),
+    "solved blocks": ("biq/rec", "biq/nearest", "biq/hard"),
+    "GAC": ("gac/loss", "gac/teacher"),
+}
+_SMOOTHED = 16
+"""Steps over which a loss is averaged."""
+
+
+def main() -> None:
+    """Draw the pictures for which the command line has the sources."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--clip", type=Path, help="video for the mattes")
+    parser.add_argument("--runs", type=Path, nargs="*", default=[], help="run folders of RVM")
+    parser.add_argument("--fits", type=Path, nargs="*", default=[], help="folders of fits")
+    args = parser.parse_args()
+    if bool(args.clip) != bool(args.runs) or not (args.runs or args.fits):
+        parser.error("Give --clip with --runs, or --fits.")
+    folder = common.DOCUMENTS / "images"
+    folder.mkdir(exist_ok=True)
+    if args.runs:
+        draw_mattes(args.clip, args.runs).savefig(folder / "matting.png", dpi=90)
+    if args.fits:
+        draw_curves(args.fits).savefig(folder / "curves.png", dpi=90)
+
+
+@torch.no_grad()
+def draw_mattes(clip: Path, runs: Sequence[Path]) -> Figure:
+    """Draw a frame, and for the float model and each run its alpha and its composite."""
+    src = torch.stack([to_tensor(frame, "cpu") for frame in islice(open_frames(clip), FRAME + 1)])
+    height, width = src.shape[2:]
+    models = [load_model("rvm_mobilenetv3"), *map(load_model, runs)]
+    columns = len(models) + 1
+    figure = Figure(figsize=(2.6 * columns, 5.2 * height / width + 0.4), layout="constrained")
+    (source, *mattes), (_, *composites) = figure.subplots(2, columns)
+    source.imshow(src[-1].permute(1, 2, 0))
+    source.set_title("source")
+    for model, matte, composite in zip(models, mattes, composites, strict=True):
+        model.downsample_ratio = auto_downsample_ratio(height, width)
+        output = model.unroll(src[None])
+        fgr, pha = output.fgr[0, -1], output.pha[0, -1]
+        matte.imshow(pha[0], cmap="gray", vmin=0, vmax=1)
+        matte.set_title("float" if model.qconfig is None else model.qconfig.bits)
+        composite.imshow(GREEN.lerp(fgr, pha).permute(1, 2, 0))
+    for axes in figure.axes:
+        axes.axis("off")
+    return figure
+
+
+def draw_curves(fits: Sequence[Path]) -> Figure:
+    """Draw what the newest fit in each folder has logged."""
+    curves = defaultdict(list)
+    for fit in fits:
+        with max(fit.rglob("metrics.csv"), key=lambda path: path.stat().st_mtime).open() as file:
+            for row in csv.DictReader(file):
+                for name in filter(row.get, row):
+                    curves[name].append((int(row["step"]), float(row[name])))
+    figure = Figure(figsize=(10, 5.5), layout="constrained")
+    for axes, (title, names) in zip(figure.subplots(2, 2).flat, PANELS.items(), strict=True):
+        for name in filter(curves.get, names):
+            steps, values = np.array(curves[name]).T
+            if name.endswith(("loss", "teacher")) and len(values) > _SMOOTHED:
+                values = np.convolve(values, np.ones(_SMOOTHED) / _SMOOTHED, "valid")
+                steps = steps[_SMOOTHED - 1 :]
+            style = {"biq/nearest": "v", "biq/hard": "o", "biq/rec": "."}.get(name, "-")
+            axes.plot(steps, values, style, label=name)
+        axes.set(title=title, xlabel="step", yscale="linear" if "rate" in title else "log")
+        axes.legend(fontsize=8)
+    return figure
+
+
+if __name__ == "__main__":
+    main()
