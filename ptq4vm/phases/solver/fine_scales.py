@@ -18,6 +18,7 @@ from ptq4vm.phases.solver.scale_search import (
     GAIN,
     InputScale,
     centres,
+    may_shift,
     relative_reach,
     some_outputs,
 )
@@ -45,8 +46,7 @@ def estimate_scale(
     weight = some_outputs(weight, len(high)).cpu()
     unchanged = InputScale(torch.ones_like(high), torch.zeros_like(high))
     shifts = [unchanged.shift]
-    # In runtimes, a shifted input must be padded before: that costs more time than 8 bits gain.
-    if not any(layer.input_padding):
+    if may_shift(layer):
         shifts += centres(-negated_low, high, channels.mean, channels.zeros)
     exponents: Sequence[float] = EXPONENTS
     gains = {_CAUTIOUS_REACH: GAIN, _BOLD_REACH: _BOLD_GAIN}

@@ -43,8 +43,8 @@ def choose_input_scales(
     that are often exactly 0, as the recurrent state before the first frame, keep 0 on the grid.
 
     Exponent and shift with the least squared error of the layer's output are chosen: by
-    ``fine_scales.py`` for 8 bits, and by ``scale_search.py`` for fewer. Before solving with 4-bit
-    activations, a rule replaces the search.
+    ``fine_scales.py`` for solved or linear layers of 8 bits, else by ``scale_search.py``. Before
+    solving with 4-bit activations, a rule replaces the search.
 
     Args:
         layers: of one block, their weights float.
@@ -57,9 +57,7 @@ def choose_input_scales(
     """
     assigned = share(layers)
     scalable = [layer for layer in layers if layer.input_scale is not None]
-    fine: dict[nn.Module, QuantizedLayer] = {
-        layer: layer for layer in scalable if layer.activation_spec.bits >= _FINE_BITS
-    }
+    fine: dict[nn.Module, QuantizedLayer] = {x: x for x in scalable if _is_estimated(x, solved)}
     inputs: dict[QuantizedLayer, ObservedInputs] = defaultdict(ObservedInputs)
     observers: dict[QuantizedLayer, Observer] = {}
 
@@ -86,6 +84,12 @@ def choose_input_scales(
         return scale_by_range(observers[layer]) if layer in observers else None
 
     return [choose(layer) for layer in assigned]
+
+
+def _is_estimated(layer: QuantizedLayer, solved: bool) -> bool:
+    # Learned roundings go on to learn the grids of convolutions, for which the search is tuned.
+    is_linear = isinstance(layer, QuantizedLinear)
+    return layer.activation_spec.bits >= _FINE_BITS and (solved or is_linear)
 
 
 @torch.no_grad()

@@ -1,4 +1,4 @@
-"""Input scales for grids of fewer than 8 bits, whose clipping is measured on some frames."""
+"""Input scales by the error that is measured on some of the calibration frames."""
 
 import math
 from collections.abc import Callable
@@ -146,7 +146,9 @@ def search_scale(
     # The shift first, at one exponent: all pairs take twice as long and choose nearly the same.
     first_exponent = exponents[len(exponents) // 2]
     no_shift = torch.zeros_like(low)
-    shifts = [no_shift, *centres(low, high, x.mean((0, 2, 3)).view_as(low), inputs.zeros)]
+    shifts = [no_shift]
+    if may_shift(layer):
+        shifts += centres(low, high, x.mean((0, 2, 3)).view_as(low), inputs.zeros)
     shifted = [scale_by_reach(shift, first_exponent) for shift in shifts]
     best, least_error = shifted[0], math.inf
     for candidate, error in zip(shifted, measure_errors(shifted), strict=True):
@@ -167,6 +169,11 @@ def search_scale(
 def some_outputs(weight: Tensor, channels: int) -> Tensor:
     """Return the weights of evenly spread outputs; all of them, unless each reads all channels."""
     return weight[:: max(1, len(weight) // _OUTPUTS)] if weight.shape[1] == channels else weight
+
+
+def may_shift(layer: QuantizedLayer) -> bool:
+    """Return False for a padded input of 8 bits: runtimes would lose time by padding it first."""
+    return not any(layer.input_padding) or layer.activation_spec.bits < 8
 
 
 def centres(low: Tensor, high: Tensor, mean: Tensor, zeros: Tensor) -> list[Tensor]:
