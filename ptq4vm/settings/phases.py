@@ -52,8 +52,8 @@ class ReconstructionSettings:
     ``codes`` with an ``affine_lr``, see :class:`~ptq4vm.quantizers.LearnedCodes`.
 
     Args:
-        scale_inputs: scale the input channels of convolutions where that lowers the error of their
-            outputs; see :mod:`ptq4vm.phases.solver.input_scales`.
+        scale_inputs: scale the input channels of convolutions, and of solved linear layers, where
+            that lowers their error; see :mod:`ptq4vm.phases.solver.input_scales`.
         learn_rounding: learn the rounding of the weights, else round to nearest.
         learn_scales: learn scales and zero points of the activations.
         drop_prob: QDrop: share of values that stay float, in the block's input and at each

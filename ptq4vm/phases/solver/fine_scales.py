@@ -1,4 +1,4 @@
-"""Input scales for 8-bit grids, by the error that is expected in new scenes.
+"""Input scales of solved layers with 8-bit grids, by the error that is expected in new scenes.
 
 Such a grid spans all values, so its error follows from the extremes of the channels. Measured on
 the calibration frames instead, the strongest scales would always win, and clip every other scene.
@@ -31,16 +31,13 @@ _SOLVED_ERROR = 0.4
 """Share of the error of nearest rounding that solved weights are taken to keep."""
 
 
-def estimate_scale(
-    layer: QuantizedLayer, weight: Tensor, channels: Channels, *, solved: bool
-) -> InputScale | None:
+def estimate_scale(layer: QuantizedLayer, weight: Tensor, channels: Channels) -> InputScale | None:
     """Return the scale and shift with the least expected error; None if they gain too little.
 
     Args:
         layer: whose input is scaled.
         weight: its weight, with those of other layers that get the same scale.
         channels: of its input.
-        solved: the weights will be solved, and the grid gets room.
     """
     high, negated_low = channels.reach.amax(0)
     weight = some_outputs(weight, len(high)).cpu()
@@ -52,20 +49,20 @@ def estimate_scale(
     gains = {_CAUTIOUS_REACH: GAIN, _BOLD_REACH: _BOLD_GAIN}
     if weight.shape[1] == 1:  # depthwise: each output has its own weight scale, and loses nothing
         exponents, gains = (1.0,), {_BOLD_REACH: GAIN}
-    best, least_error = None, _error(layer, weight, channels, unchanged, solved)
+    best, least_error = None, _error(layer, weight, channels, unchanged)
     for least_reach, gain in gains.items():
         limit = gain * least_error
         for shift, exponent in product(shifts, exponents):
             reach = relative_reach(-negated_low, high, shift).clamp(min=least_reach)
             candidate = InputScale(reach**exponent, shift)
-            error = _error(layer, weight, channels, candidate, solved)
+            error = _error(layer, weight, channels, candidate)
             if error < limit:
                 best, least_error, limit = candidate, error, GAIN * error
     return best
 
 
 def _error(
-    layer: QuantizedLayer, weight: Tensor, channels: Channels, candidate: InputScale, solved: bool
+    layer: QuantizedLayer, weight: Tensor, channels: Channels, candidate: InputScale
 ) -> float:
     """Return the expected squared error of the output, from rounding inputs and weights."""
     scale, shift = candidate
@@ -73,7 +70,7 @@ def _error(
     ends = scaled.reach.amax((0, 2)).clamp(min=0)
     if layer.activation_spec.grid == "symmetric":
         ends = ends.max().expand(2)
-    ends = (ROOMS if solved else ROOMS[:1])[:, None] * ends
+    ends = ROOMS[:, None] * ends
     steps = ends.sum(1, keepdim=True) / (2**layer.activation_spec.bits - 1)
     gains = input_gains(weight, len(scale)) * scale.square()
     error = expected_errors(scaled, ends[..., None], steps, gains).min()
@@ -82,7 +79,6 @@ def _error(
     spec = replace(layer.weight_quantizer.spec, range_method="minmax")
     scaled_weight = weight * scale.view(-1, *[1] * (weight.dim() - 2))
     weight_steps = WeightQuantizer(scaled_weight, spec).scale
-    # The solver's bias takes the error that the mean causes.
-    power = channels.variance if solved else channels.variance + (channels.mean - shift).square()
-    noise = weight_steps.square().sum() / 12 * weight[0, 0].numel() * (power / scale.square()).sum()
-    return float(error + noise * (_SOLVED_ERROR**2 if solved else 1.0))
+    variance = (channels.variance / scale.square()).sum()  # the bias takes the error of the mean
+    noise = weight_steps.square().sum() / 12 * weight[0, 0].numel() * variance
+    return float(error + _SOLVED_ERROR**2 * noise)

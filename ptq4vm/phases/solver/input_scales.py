@@ -43,21 +43,25 @@ def choose_input_scales(
     that are often exactly 0, as the recurrent state before the first frame, keep 0 on the grid.
 
     Exponent and shift with the least squared error of the layer's output are chosen: by
-    ``fine_scales.py`` for solved or linear layers of 8 bits, else by ``scale_search.py``. Before
+    ``fine_scales.py`` for solved layers of 8 bits, else by ``scale_search.py``. Before
     solving with 4-bit activations, a rule replaces the search.
 
     Args:
         layers: of one block, their weights float.
         run: runs the block over all sequences, one after the other.
         share: returns those of the layers that are looked at, by default all.
-        solved: the weights will be solved, not rounded to nearest.
+        solved: the weights will be solved. Otherwise only convolutions are scaled.
         others: by layer, further ones that read its input and get its scale.
         sequences: number of sequences of ``run``.
         gather: returns what each process has.
     """
     assigned = share(layers)
     scalable = [layer for layer in layers if layer.input_scale is not None]
-    fine: dict[nn.Module, QuantizedLayer] = {x: x for x in scalable if _is_estimated(x, solved)}
+    if not solved:  # published and learned roundings keep their results on linear layers
+        scalable = [layer for layer in scalable if not isinstance(layer, QuantizedLinear)]
+    fine: dict[nn.Module, QuantizedLayer] = {
+        layer: layer for layer in scalable if solved and layer.activation_spec.bits >= _FINE_BITS
+    }
     inputs: dict[QuantizedLayer, ObservedInputs] = defaultdict(ObservedInputs)
     observers: dict[QuantizedLayer, Observer] = {}
 
@@ -78,18 +82,12 @@ def choose_input_scales(
     def choose(layer: QuantizedLayer) -> InputScale | None:
         weight = torch.cat([reader.weight for reader in (layer, *others.get(layer, ()))])
         if layer in channels:
-            return estimate_scale(layer, weight, channels[layer], solved=solved)
+            return estimate_scale(layer, weight, channels[layer])
         if layer in inputs:
             return search_scale(layer, weight, inputs[layer], solved=solved)
         return scale_by_range(observers[layer]) if layer in observers else None
 
     return [choose(layer) for layer in assigned]
-
-
-def _is_estimated(layer: QuantizedLayer, solved: bool) -> bool:
-    # Learned roundings go on to learn the grids of convolutions, for which the search is tuned.
-    is_linear = isinstance(layer, QuantizedLinear)
-    return layer.activation_spec.bits >= _FINE_BITS and (solved or is_linear)
 
 
 @torch.no_grad()

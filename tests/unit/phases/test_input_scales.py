@@ -141,8 +141,8 @@ def test_an_input_that_is_constant(value):
     assert error(layer, x, target) < 1e-4
 
 
-@pytest.mark.parametrize("bits", [4, 8])
-def test_one_grid_of_a_depthwise_layer_then_suits_each_channel(bits):
+@pytest.mark.parametrize(("bits", "solved"), [(4, False), (8, False), (8, True)])
+def test_one_grid_of_a_depthwise_layer_then_suits_each_channel(bits, solved):
     layer, x = make_layer(bits, groups=6, outputs=6), make_input()
     with torch.no_grad(), disable_quantization([layer]):
         target = layer(x)
@@ -151,7 +151,7 @@ def test_one_grid_of_a_depthwise_layer_then_suits_each_channel(bits):
         return (errors(layer, x, target) / target.var((0, 2, 3))).max()
 
     before = relative_error(layer)
-    scales = choose_input_scales([layer], lambda: layer(x))
+    scales = choose_input_scales([layer], lambda: layer(x), solved=solved)
     set_input_scales([layer], scales)
     with torch.no_grad(), disable_quantization([layer]):
         torch.testing.assert_close(layer(x), target, atol=1e-5, rtol=1e-5)
@@ -169,15 +169,15 @@ def test_layers_with_a_grid_for_each_channel_have_no_scale():
         assert choose_input_scales([layer], partial(layer, x)) == [None]
 
 
-@pytest.mark.parametrize(("bits", "solved"), [(4, True), (6, False), (8, True)])
-def test_a_linear_layer_gets_the_scales_of_the_same_convolution(bits, solved):
+@pytest.mark.parametrize("bits", [4, 6, 8])
+def test_a_solved_linear_layer_gets_the_scales_of_the_same_convolution(bits):
     plain, x = nn.Linear(6, 12), make_input()[:1]
     conv = nn.Conv2d(6, 12, 1)
     conv.load_state_dict({"weight": plain.weight[..., None, None], "bias": plain.bias})
     specs = QuantSpec(bits, "symmetric", "per_channel"), QuantSpec(bits, "affine")
     layers = QuantizedLinear(plain, *specs), QuantizedConv2d(conv, *specs)
     for layer, inputs in zip(layers, (x.movedim(1, -1), x), strict=True):
-        scales = choose_input_scales([layer], partial(layer, inputs), solved=solved)
+        scales = choose_input_scales([layer], partial(layer, inputs), solved=True)
         set_input_scales([layer], scales)
     assert layers[0].scales_input
     torch.testing.assert_close(*(layer.input_scale.flatten() for layer in layers))
