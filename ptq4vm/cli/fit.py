@@ -39,7 +39,6 @@ from ptq4vm.phases.fitting.trainer_checks import is_trial, require_new_output, u
 from ptq4vm.pipeline.fit_folder import (
     claim_folder,
     find_resumed,
-    is_requeued,
     number_within_job,
     remove_requeued,
 )
@@ -174,8 +173,8 @@ class _CLI(LightningCLI):
 
     def after_fit(self) -> None:
         """Remove the checkpoints of a SLURM job's requeues, which the next job would resume."""
-        if self.trainer.is_global_zero and is_requeued(self.resumed):
-            remove_requeued(self.trainer.default_root_dir)
+        if self.trainer.is_global_zero:
+            remove_requeued(self.trainer.default_root_dir, self.resumed)
 
     def before_predict(self) -> None:
         """Disable the collection of predictions, which would exhaust memory.

@@ -13,7 +13,7 @@ import torch
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.download import WEIGHTS, Report, fetch_weights
+from ptq4vm.models.download import Report, fetch_weights
 from ptq4vm.models.weights import load_weights
 from ptq4vm.settings.choices import Choice
 
@@ -147,11 +147,6 @@ def create_model(
             "argument."
         ) from error
     network = factory(**kwargs)
-    if weights == "official" and name not in WEIGHTS:
-        raise PTQ4VMError(
-            f"{name!r} has no published weights. Name the file of its weights: with --weights, or "
-            "with --model.weights in a fit."
-        )
     if weights == "official":
         weights = fetch_weights(name, report=report)
     if weights is not None:

@@ -80,12 +80,13 @@ def _find_newest(root: str | Path, *names: str) -> str | None:
     return str(max(saved, key=lambda path: path.stat().st_mtime)) if saved else None
 
 
-def is_requeued(resumed: str | None) -> bool:
-    """Return whether a requeue has saved the checkpoint that a fit resumes from."""
-    return resumed is not None and Path(resumed).match(_NAMED["hpc"])
+def remove_requeued(root: str | Path, resumed: str | None) -> None:
+    """Remove the checkpoints that SLURM's requeues have left, if the fit resumed from one."""
+    if resumed is not None and Path(resumed).match(_NAMED["hpc"]):
+        remove_hpc_checkpoints(root)
 
 
-def remove_requeued(root: str | Path) -> None:
+def remove_hpc_checkpoints(root: str | Path) -> None:
     """Remove the checkpoints that SLURM's requeues have left; Lightning would load them."""
     for path in Path(root).glob(_NAMED["hpc"]):
         path.unlink(missing_ok=True)

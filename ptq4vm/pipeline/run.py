@@ -29,7 +29,7 @@ from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run
 from ptq4vm.phases.fitting.scoring import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.seeds import seeded_inside
 from ptq4vm.pipeline.fit_config import write_fit_config
-from ptq4vm.pipeline.fit_folder import find_resumable, remove_requeued
+from ptq4vm.pipeline.fit_folder import find_resumable, remove_hpc_checkpoints
 from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.pipeline.folder import as_json, read_facts, require_row
 from ptq4vm.pipeline.progress import (
@@ -290,7 +290,7 @@ class Run:
         if resume is None:  # a resumed fit measures only its remainder
             write_sorted_json(output.with_suffix(USAGE), usage)
         (folder / "last.ckpt").unlink(missing_ok=True)
-        remove_requeued(folder)
+        remove_hpc_checkpoints(folder)
 
     def load(self, path: Path, start: Path | None, plan: QConfig) -> tuple[MattingModel, QConfig]:
         """Load the quantized network of a row and its quantization settings.
@@ -381,7 +381,8 @@ class Run:
 
     def _test(self, folder: Path, module: MattingModule, **clips: Any) -> dict[str, float]:
         """Score a network on clips, which are an argument of ``Trainer.test``."""
-        distributed.run_on_main(remove_requeued, folder / "evaluation")  # perhaps of another row
+        # They may belong to another row.
+        distributed.run_on_main(remove_hpc_checkpoints, folder / "evaluation")
         trainer = self._make_trainer(folder / "evaluation", logger=False)
         (metrics,) = trainer.test(module, verbose=False, **clips)
         return {key.removeprefix("test/"): value for key, value in metrics.items()}

@@ -115,6 +115,8 @@ def test_a_printed_configuration_is_accepted(options_of, tmp_path, capsys):
     data = options.pop("data")
     expected_data = expected.pop("data")
     assert vars(data._given) == vars(expected_data._given)
+    # The file states what the recipe only supplied.
+    assert "block_steps" in set(options.pop("recipe").stated) - set(expected.pop("recipe").stated)
     assert options == expected
     assert options["gac_epochs"] == 7
 
