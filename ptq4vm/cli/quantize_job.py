@@ -1,8 +1,10 @@
 """Settings and execution of `ptq4vm quantize`."""
 
+import json
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
+from ptq4vm.cli.words import configurations_first
 from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.models.own_network import open_network
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
@@ -66,8 +69,9 @@ def run_job(args: list[str], verbose: bool = False) -> None:
         verbose: also print the table, and where all files are.
     """
     parser = _settings()
-    config = parse_settings(parser, join_row_options(parser, args))
     stated = list_stated(args)
+    words = join_row_options(parser, args)
+    config = parse_settings(parser, [*words, *_printed_rows(parser, words, stated)])
     settings = follow_rounding(built(QuantizeSettings, config), stated)
     size = None if config.size is None else parse_size(config.size)
     numbered = not any(word.partition("=")[0] == "--output" for word in args)
@@ -112,6 +116,23 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     )
     if distributed.is_main_process():
         print_result(result, verbose or not config.export)  # the table is all that it makes
+
+
+def _printed_rows(parser: ArgumentParser, words: list[str], stated: set[str]) -> list[str]:
+    """Return the option with which ``--print_config`` shows the steps and rates of a rounding.
+
+    The printed file states every setting, so they wouldn't follow the rounding when it is run.
+    """
+    others = [word for word in words if not word.startswith("--print_config")]
+    if others == words:
+        return []
+    parsed = parser.parse_args(configurations_first(others))
+    given = built(QuantizeSettings, make_options().instantiate(parsed))  # opens no clips
+    followed = follow_rounding(given, stated)
+    if followed == given:
+        return []
+    rows = {name: asdict(method) for name, method in followed.methods.items()}
+    return [f"--rows={json.dumps(rows, default=str)}"]
 
 
 def _devices(folder: Path | None) -> Any:

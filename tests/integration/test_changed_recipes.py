@@ -138,6 +138,15 @@ def test_another_rounding_gets_steps_and_rates_unless_they_are_given(recipe, own
     assert settings.options(method).affine_lr == (rate and (own_rate or rate))
 
 
+def test_a_printed_configuration_has_the_steps_of_its_rounding(capsys):
+    with pytest.raises(SystemExit):
+        execute("quantize --recipe w4a8 --block_reconstruction.rounding codes --print_config")
+    Path("mine.yaml").write_text(capsys.readouterr().out)
+    settings = open_settings("mine.yaml")
+    (method,) = settings.methods.values()
+    assert (settings.steps(method), settings.options(method).affine_lr) == (300, 1e-3)
+
+
 def test_rows_of_one_run_take_the_steps_of_their_rounding(cache):
     rows = "{solved: {title: S}, codes: {title: C, options: {rounding: codes}}}"
     Path("mine.yaml").write_text(f"base: w4a8\nscale: 1/4\nrows: {rows}")
