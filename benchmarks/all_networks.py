@@ -17,6 +17,7 @@ import os
 import time
 from argparse import Namespace
 from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
@@ -105,21 +106,33 @@ def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str
 
 
 def run_peers(network: MattingModel, seed: int, folder: Path, args: Namespace) -> dict[str, Made]:
-    """Quantize the float export with the other tools."""
+    """Quantize the float export with the other tools, except those that have finished."""
+    costs = {peer: folder / f"{peer}.json" for peer in args.peers}
+    missing = [peer for peer, cost in costs.items() if not cost.is_file()]
+    if missing:
+        size = network.own_size or USUAL_SIZE
+        options = ExportOptions(target="onnxruntime")
+        graph = export_onnx(network, *size, folder / "float.onnx", options)
+        clips = calibration_clips(network, seed, args)
+        feeds = list(make_feeds(graph, network, clips, settled=False))
+        for peer in missing:
+            start = time.process_time()
+            quantize(peer, graph, feeds)
+            costs[peer].write_text(json.dumps(time.process_time() - start))
+    return {
+        peer: Made(cost.with_suffix(".onnx"), json.loads(cost.read_text()))
+        for peer, cost in costs.items()
+    }
+
+
+def calibration_clips(network: MattingModel, seed: int, args: Namespace) -> Iterator[Tensor]:
+    """Return the sequences of the last recipe, at the size at which the network is scored."""
     recipe = open_recipe(args.recipes[-1], args.root)
     data = suited_data(recipe.data, network, recipe.settings, recipe.stated)
     height, width = network.own_size or USUAL_SIZE
     data = data._with_settings(seed=seed, height=height, width=width)
     data.attach(make_teacher(network), FlowEstimator(no_flow, "no flow"))
-    options = ExportOptions(target="onnxruntime")
-    graph = export_onnx(network, height, width, folder / "float.onnx", options)
-    clips = (data.calibration_set[number].src for number in range(data.num_sequences))
-    feeds = list(make_feeds(graph, network, clips, settled=False))
-    made = {}
-    for peer in args.peers:
-        start = time.process_time()
-        made[peer] = Made(quantize(peer, graph, feeds), time.process_time() - start)
-    return made
+    return (data.calibration_set[number].src for number in range(data.num_sequences))
 
 
 @torch.no_grad()
