@@ -1,15 +1,15 @@
 """The pictures of the docs: mattes for the README, and the curves of its two fits.
 
-    python benchmarks/pictures.py --clip DATA/held_out/grid-woman-h.mpg --runs runs/w8a8 runs/w4a4
+    python benchmarks/pictures.py --runs runs/w8a8 runs/w4a4
     python benchmarks/pictures.py --fits runs/biq runs/gac
 
-The fits need Lightning's default logger, or logger/csv.yaml.
+The mattes are of the built-in test person, a photograph in the public domain. The fits need
+Lightning's default logger, or logger/csv.yaml.
 """
 
 import csv
 from collections import defaultdict
 from collections.abc import Sequence
-from itertools import islice
 from pathlib import Path
 
 import common
@@ -17,14 +17,14 @@ import numpy as np
 import torch
 from common import make_parser
 from matplotlib.figure import Figure
+from skimage import data
 
 from ptq4vm import load_model
 from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.settings.frames import auto_downsample_ratio
-from ptq4vm.video import open_frames
 
-FRAME = 30
-"""Number of the frame that is shown; the models have seen those before it."""
+FRAMES = 8
+"""Times that the models see the photograph, so that their states settle."""
 GREEN = torch.tensor([0.13, 0.55, 0.33]).view(3, 1, 1)
 PANELS = {
     "retraining: loss": ("retrain/first/loss", "retrain/deep/loss", "retrain/last/loss"),
@@ -41,24 +41,23 @@ _SMOOTHED = 16
 def main() -> None:
     """Draw the pictures for which the command line has the sources."""
     parser = make_parser(__doc__)
-    parser.add_argument("--clip", type=Path, help="video for the mattes")
     parser.add_argument("--runs", type=Path, nargs="*", default=[], help="run folders of RVM")
     parser.add_argument("--fits", type=Path, nargs="*", default=[], help="folders of fits")
     args = parser.parse_args()
-    if bool(args.clip) != bool(args.runs) or not (args.runs or args.fits):
-        parser.error("Give --clip with --runs, or --fits.")
+    if not (args.runs or args.fits):
+        parser.error("Give --runs or --fits.")
     folder = common.DOCUMENTS / "images"
     folder.mkdir(exist_ok=True)
     if args.runs:
-        draw_mattes(args.clip, args.runs).savefig(folder / "matting.png", dpi=90)
+        draw_mattes(args.runs).savefig(folder / "matting.png", dpi=90)
     if args.fits:
         draw_curves(args.fits).savefig(folder / "curves.png", dpi=90)
 
 
 @torch.no_grad()
-def draw_mattes(clip: Path, runs: Sequence[Path]) -> Figure:
+def draw_mattes(runs: Sequence[Path]) -> Figure:
     """Draw a frame, and for the float model and each run its alpha and its composite."""
-    src = torch.stack([to_tensor(frame, "cpu") for frame in islice(open_frames(clip), FRAME + 1)])
+    src = to_tensor(data.astronaut()[:384], "cpu").expand(FRAMES, -1, -1, -1)
     height, width = src.shape[2:]
     models = [load_model("rvm_mobilenetv3"), *map(load_model, runs)]
     columns = len(models) + 1
