@@ -1,6 +1,5 @@
 """Published weights, downloaded into the cache."""
 
-import difflib
 import subprocess
 import tempfile
 import zipfile
@@ -79,11 +78,10 @@ def fetch_weights(
         PTQ4VMError: The name is unknown, no source gives the file, or the cache cannot be written.
     """
     if name not in WEIGHTS:
-        close = difflib.get_close_matches(name, WEIGHTS, n=1)
-        hint = "Name the file of its weights: with --weights, or with --model.weights in a fit."
-        if close:
-            hint += f" Or did you mean {close[0]}?"
-        raise PTQ4VMError(f"{name!r} has no published weights. {hint}")
+        raise PTQ4VMError(
+            f"{name!r} has no published weights. Choose one of {', '.join(WEIGHTS)}, or give the "
+            "path of a weights file."
+        )
     source = WEIGHTS[name]
     folder = Path(cache_dir).expanduser() if cache_dir is not None else cache_folder()
     sources: dict[str, Attempt] = {source.url: partial(from_url, source.url, report=report)}

@@ -13,7 +13,7 @@ import torch
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.download import Report, fetch_weights
+from ptq4vm.models.download import WEIGHTS, Report, fetch_weights
 from ptq4vm.models.weights import load_weights
 from ptq4vm.settings.choices import Choice
 
@@ -148,7 +148,16 @@ def create_model(
         ) from error
     network = factory(**kwargs)
     if weights == "official":
-        weights = fetch_weights(name, report=report)
+        try:
+            weights = fetch_weights(name, report=report)
+        except PTQ4VMError:
+            if name in WEIGHTS:
+                raise
+            # That error offers the weights of other networks, which this one can't load.
+            raise PTQ4VMError(
+                f"{name!r} has no published weights. Name the file of its weights: with --weights, "
+                "or with --model.weights in a fit."
+            ) from None
     if weights is not None:
         load_weights(network, weights)
     return network.eval().requires_grad_(False)
