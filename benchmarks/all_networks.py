@@ -61,7 +61,7 @@ def main() -> None:
     parser.add_argument("--root", type=Path, required=True, help="folder of `ptq4vm data`")
     networks = ["trained.dinov2", "trained.is_net", "rvm_mobilenetv3"]
     parser.add_argument("--networks", nargs="+", default=networks)
-    parser.add_argument("--recipes", nargs="+", default=["nearest", "quick", "w8a8"])
+    parser.add_argument("--recipes", nargs="+", default=["quick", "w8a8"])
     parser.add_argument("--peers", nargs="*", choices=PEERS, default=USUAL_PEERS)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
     parser.add_argument("--output", type=Path, default=Path("runs/all_networks"))
