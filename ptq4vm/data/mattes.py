@@ -85,4 +85,4 @@ def _shrink(frame: Frame) -> Frame:
 
 
 def _is_grey(frame: Frame) -> bool:
-    return bool(np.ptp(frame, axis=2).max() <= _TINT)
+    return bool(np.all(np.ptp(frame, axis=2) <= _TINT))
