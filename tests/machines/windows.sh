@@ -20,6 +20,8 @@ export WINEPREFIX=$home/prefix WINEARCH=win64 WINEDEBUG=-all LC_ALL=C.UTF-8
 # No dialogs for Mono and Gecko, no menu entries, and Microsoft's C runtime instead of Wine's.
 runtime=ucrtbase,vcruntime140,vcruntime140_1,msvcp140,msvcp140_1,msvcp140_2,msvcp140_atomic_wait
 export WINEDLLOVERRIDES="mscoree=;mshtml=;winemenubuilder.exe=;$runtime,concrt140,vcomp140=n,b"
+# Linux stops a process that uses AMX without asking for it, and Wine doesn't ask.
+export ONEDNN_MAX_CPU_ISA=AVX512_CORE_VNNI
 
 windows() {
   # Wine 8 lacks a NUMA call of PyTorch's OpenMP, and can't start Python with a file as its output.
