@@ -50,6 +50,7 @@ from ptq4vm.phases.reconstruction import (
     prepare_layers,
 )
 from ptq4vm.phases.retraining.stage import Retraining
+from ptq4vm.phases.solver.loud_sequences import find_loud_sequences
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
@@ -314,6 +315,8 @@ class BlockReconstructionModule(PTQPhase):
             float_sequences=None if self.learns else _SCORED_SEQUENCES,
         )
         self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)
+        if self.settings.solves:
+            self._walk.loud_sequences = find_loud_sequences(self._walk)
 
     def on_train_start(self) -> None:
         """Set the first learning rates, before callbacks read them."""

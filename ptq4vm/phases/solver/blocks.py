@@ -85,12 +85,15 @@ class BlockSolver:
         self.block, self.walk, self.gather = block, walk, gather
         self.layers = walk.layers[block.name]
         inputs = walk.inputs(block, "quantized", slice(1))
-        stored = sum(gather(walk.store.num_sequences))
+        loud = walk.loud_sequences.get(block.name, ())
+        self.numbers = [number for number in range(walk.store.num_sequences) if number not in loud]
+        """Of the sequences that can be read. A batch is a slice of them."""
+        stored = sum(gather(len(self.numbers)))
         reads_one_frame = block.state is None and stored >= _MANY_SEQUENCES
         self.length = 1 if reads_one_frame else inputs[0].shape[1]
         pixels = self.length * walk.targets(block, slice(1))[0].shape[3:].numel()
         wanted = min(stored, max(_MANY_SEQUENCES, _ENOUGH_PIXELS // pixels))
-        self.count = count = math.ceil(walk.store.num_sequences * wanted / stored)
+        self.count = count = math.ceil(len(self.numbers) * wanted / stored)
         """Sequences that this process reads."""
         self.sequences = sum(gather(count))
         self.frames = self.sequences * self.length
@@ -129,14 +132,21 @@ class BlockSolver:
         """Widen these grids for new scenes, once their ranges are found."""
         leave_room_(self.layers, self._channels)
 
+    def _index(self, batch: slice) -> Tensor | slice:
+        """Return a batch's places in the store; if possible as a slice, which copies nothing."""
+        numbers = self.numbers[batch]
+        has_gaps = numbers[-1] - numbers[0] >= len(numbers)
+        return torch.tensor(numbers) if has_gaps else slice(numbers[0], numbers[-1] + 1)
+
     def _run(self, side: Side, batch: slice) -> None:
-        inputs = self.walk.inputs(self.block, side, batch)
+        index = self._index(batch)
+        inputs = self.walk.inputs(self.block, side, index)
         time = inputs[0].shape[1]
         if self.length < time:
             # Not always the first frame, which may have a mask, or lack a state.
             frame = batch.start * time // self.count
             inputs = [x[:, frame : frame + 1] for x in inputs]
-        self.walk.run(self.block, "quantized", inputs, batch)
+        self.walk.run(self.block, "quantized", inputs, index)
 
     def _sample_targets(self, batch: slice) -> None:
         generator = Generator().manual_seed(batch.start)
@@ -169,7 +179,7 @@ class BlockSolver:
         names = list(self.walk.blocks["quantized"])
         if "edges" not in self.walk.store or names.index(self.block.name) < 0.8 * len(names):
             return None
-        return self.walk.store.read("edges", batch).repeat_interleave(length, 0)
+        return self.walk.store.read("edges", self._index(batch)).repeat_interleave(length, 0)
 
     def _solve_layer(self, layer: QuantizedLayer) -> None:
         quantizer = layer.weight_quantizer

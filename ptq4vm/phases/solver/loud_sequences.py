@@ -1,0 +1,105 @@
+"""Sequences with huge activations that alpha doesn't need, which would make the grids coarse.
+
+Where a network is sure, as on a plain wall, its activations can grow to fifty times those of other
+scenes. Alpha saturates there, so they can be clipped. But other huge values, as those of
+transformers, must be kept. No layer's own error tells the two apart: only alpha does.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.graph import quantized_layers, run_blocks
+
+_LOUD, _QUIET_SHARE = 4, 0.25
+"""A loud sequence spans so many times the range that this share of the sequences keeps within."""
+_FEWEST_SEQUENCES, _MOST_TRIED = 4, 8
+_BITS = 8
+_CLIPPING_SHARE = 0.25
+"""Share of the narrow grids' error in alpha that may be due to clipping."""
+
+_Hook = Callable[[nn.Module, tuple[Tensor, ...]], Tensor | None]
+
+
+@torch.no_grad()
+def find_loud_sequences(walk: BlockWalk) -> dict[str, list[int]]:
+    """Return the sequences of this process that the solver leaves out, by block.
+
+    There are none unless their alpha survives the grids of the other sequences. Networks with
+    activations of fewer than 8 bits have none either: their grids clip such values anyway.
+    """
+    names = {layer: name for name, layer in quantized_layers(walk.networks["quantized"]).items()}
+    is_coarse = any(layer.activation_spec.bits < _BITS for layer in names)
+    if is_coarse or walk.store.num_sequences < _FEWEST_SEQUENCES:
+        return {}
+    floats = {layer: walk.networks["float"].get_submodule(name) for layer, name in names.items()}
+    reach = _measure_reach(walk, [*floats.values()])
+
+    loud: dict[str, list[int]] = {}
+    narrow: dict[nn.Module, Tensor] = {}
+    # A sequence stays loud: later blocks would spend their weights on undoing the clipping.
+    is_loud = torch.zeros(walk.store.num_sequences, dtype=torch.bool)
+    for block, quantized in walk.layers.items():
+        layers = [floats[layer] for layer in quantized]
+        for layer in layers:
+            spans = reach[layer].sum(1)
+            more = is_loud | (spans > _LOUD * spans.quantile(_QUIET_SHARE))
+            if (~more).float().mean() >= _QUIET_SHARE:
+                is_loud = more
+        if is_loud.any():
+            loud[block] = is_loud.nonzero().flatten().tolist()
+            narrow |= {layer: reach[layer][~is_loud].amax(0) for layer in layers}
+    earliest_first = [*dict.fromkeys(number for numbers in loud.values() for number in numbers)]
+    return loud if _can_clip(walk, narrow, earliest_first[:_MOST_TRIED]) else {}
+
+
+def _measure_reach(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Module, Tensor]:
+    """Return the highest and the negated lowest input of each layer, (sequences, 2), at least 0."""
+    count = walk.store.num_sequences
+    reach = {layer: torch.zeros(count, 2, device=walk.store.device) for layer in layers}
+
+    def keep(number: int, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        if inputs[0].numel() > 0:
+            reach[layer][number].clamp_(min=torch.stack([inputs[0].amax(), -inputs[0].amin()]))
+
+    for number in range(count):
+        _matte(walk, number, layers, partial(keep, number))
+    return {layer: values.cpu() for layer, values in reach.items()}
+
+
+def _can_clip(walk: BlockWalk, reach: Mapping[nn.Module, Tensor], sequences: list[int]) -> bool:
+    """Return whether grids of this reach harm the sequences' alpha by rounding, not by clipping."""
+
+    def clip(layer: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
+        high, negated_low = reach[layer].tolist()
+        return inputs[0].clamp(-negated_low, high)
+
+    def quantize(layer: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
+        step = float(reach[layer].sum()) / (2**_BITS - 1) or 1.0
+        return clip(layer, inputs).div_(step).round_().mul_(step)
+
+    clipping_error = whole_error = 0.0
+    for number in sequences:
+        exact = _matte(walk, number)
+        clipping_error += float((_matte(walk, number, reach, clip) - exact).abs().mean())
+        whole_error += float((_matte(walk, number, reach, quantize) - exact).abs().mean())
+    return clipping_error < _CLIPPING_SHARE * whole_error
+
+
+def _matte(
+    walk: BlockWalk, number: int, layers: Iterable[nn.Module] = (), hook: _Hook = lambda *_: None
+) -> Tensor:
+    """Return the float network's alpha of a sequence, with a hook on the inputs of some layers."""
+    blocks = list(walk.blocks["float"].values())
+    read = partial(walk.store.read, index=slice(number, number + 1))
+    places = sorted(block.state for block in blocks if block.state is not None)
+    state = tuple(read(f"first/state{place}") for place in places)
+    with ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_pre_hook(hook))
+        values, _ = run_blocks(blocks, {"src": read("float/src")}, state)
+    return values["pha"]
