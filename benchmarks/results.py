@@ -49,7 +49,12 @@ from ptq4vm.reporting.results import read_rows
 from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 
-RECIPES = {"quick": 3, "w8a8": 3, "w8a8_onnxruntime": 1, "w4a8": 1, "w4a4_mixed": 1, "w4a4": 3}
+NOT_RETRAINED = "w4a4_not_retrained"
+"""Stands for the recipe `w4a4` with a `retrain_factor` of 0."""
+RECIPES = {
+    "quick": 3, "w8a8": 3, "w8a8_onnxruntime": 1, "w4a8": 3, "w4a4_mixed": 1, "w4a4": 3,
+    NOT_RETRAINED: 1,
+}  # fmt: skip
 """Number of seeds by recipe."""
 WIDTHS = ("w8a8", "w4a8")
 """Recipes whose bits and grids the methods share; each has a table."""
@@ -200,7 +205,10 @@ def compare_recipes(args: Namespace) -> str:
     if others:
         headings += [f"others: {measure}" for measure in MEASURES]
     headings += ["MB", SPREAD]
-    body = [[f"`{recipe}`", *seed_cells(values, 1)] for recipe, values in values_by_recipe.items()]
+    body = []
+    for recipe, seeds in values_by_recipe.items():
+        title = "`w4a4` without retraining" if recipe == NOT_RETRAINED else f"`{recipe}`"
+        body.append([title, *seed_cells(seeds, 1)])
     return markdown(headings, body)
 
 
@@ -229,7 +237,9 @@ def score_others(
 
 def configuration(recipe: str, args: Namespace, **data: Any) -> dict[str, Any]:
     """Return a recipe's configuration for the data of the command line, with changes of its own."""
-    config = read_recipe(find_recipe(recipe))
+    config = read_recipe(find_recipe("w4a4" if recipe == NOT_RETRAINED else recipe))
+    if recipe == NOT_RETRAINED:
+        config["block_reconstruction"]["retrain_factor"] = 0
     # Checkpoints are scored; more devices would share the steps of an epoch.
     config |= {"export": False, "trainer": {"devices": 1}}
     config["data"] |= {"root": str(args.root), "eval_frames": SCORED, **data}

@@ -112,6 +112,14 @@ def test_recipes_replace_the_table_of_the_document(script, document, tmp_path, r
     assert text.read_text() == published, "a trial is only printed"
 
 
+def test_one_row_has_no_retraining(script, document, tmp_path, runs):
+    text = document("results.md", "recipes")
+    line = f"--root data --methods --seed 1 --seeds 1 --output {tmp_path}/runs"
+    script("results", f"{line} --recipes w4a4_not_retrained w4a4").main()
+    assert sorted(config["block_reconstruction"]["retrain_factor"] for config in runs) == [0, 40]
+    assert "| `w4a4` without retraining |" in text.read_text()
+
+
 def test_recipes_are_scored_on_the_folder_held_out(script, document, tmp_path, runs):
     document("results.md", "recipes")
     (tmp_path / "held_out").mkdir()
