@@ -3,6 +3,7 @@
 import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -79,7 +80,12 @@ def _insert_before(model: onnx.ModelProto, reader: NodeProto, node: NodeProto) -
 
 def _shapes(model: onnx.ModelProto) -> dict[str, list[int]]:
     """Return the shapes of all tensors by name, with 0 for dynamic sizes."""
-    graph = onnx.shape_inference.infer_shapes(model, data_prop=True).graph
+    # Without the values of weights, which inference would copy several times.
+    light = deepcopy(model)
+    for tensor in light.graph.initializer:
+        if len(tensor.dims) > 1 and tensor.data_type in (TensorProto.FLOAT, TensorProto.INT8):
+            tensor.ClearField("raw_data")
+    graph = onnx.shape_inference.infer_shapes(light, data_prop=True).graph
     shapes = {
         value.name: [dim.dim_value for dim in value.type.tensor_type.shape.dim]
         for value in (*graph.input, *graph.value_info, *graph.output)
@@ -96,7 +102,7 @@ def drop_whole_slices(model: onnx.ModelProto) -> None:
 
     With constant sizes, crops to an input's size often keep everything.
     """
-    shapes = _shapes(model) if nodes_of(model, "Slice") else {}  # seconds, in a large model
+    shapes = _shapes(model) if nodes_of(model, "Slice") else {}
     constants = Links(model).constants
     outputs = {value.name for value in model.graph.output}
     for node in nodes_of(model, "Slice"):

@@ -4,9 +4,10 @@ import copy
 from functools import cache, partial
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import get_worker_info
 
+from ptq4vm import types
 from ptq4vm.graph.convert import fold_batch_norm_
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.models.base import MattingModel
@@ -16,6 +17,8 @@ from ptq4vm.types import MattingOutput, RecurrentState, Teacher
 
 _FINDER = "rvm_mobilenetv3"
 """Network that finds the people in clips without alpha, for networks that take a mask."""
+_LARGE_KERNEL = 2**18
+"""Weights beyond which it takes long to convert a kernel to the format of each frame."""
 
 
 def teacher_key(network: MattingModel) -> str:
@@ -32,6 +35,16 @@ def device_folder(device: torch.device) -> str:
     return "" if device.type == "cpu" else device.type
 
 
+def folded_copy(network: MattingModel) -> MattingModel:
+    """Return a faster copy of a float network, with BatchNorm folded."""
+    folded = fold_batch_norm_(copy.deepcopy(network))
+    for layer in folded.modules():
+        # Not subclasses, which may take a view of their kernel.
+        if type(layer) is nn.Conv2d and layer.weight.numel() > _LARGE_KERNEL:
+            layer.weight.data = layer.weight.data.contiguous(memory_format=types.IMAGE_FORMAT)
+    return folded
+
+
 def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
     """Wrap a copy of the float network as a :class:`~ptq4vm.types.Teacher` for a datamodule.
 
@@ -42,8 +55,8 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
         key: cache key; by default :func:`teacher_key`.
     """
     key = key or teacher_key(network)
-    folded = fold_batch_norm_(copy.deepcopy(network))
-    folded_on_cpu = copy.deepcopy(folded).cpu()
+    folded = folded_copy(network)
+    folded_on_cpu = folded if network.runs_on.type == "cpu" else copy.deepcopy(folded).cpu()
 
     @full_float32()
     @torch.no_grad()

@@ -1,10 +1,10 @@
 """A network with its float teacher: both are scored on the same clips."""
 
-import copy
 from typing import Any
 
 from ptq4vm.data.masks import frames_for
-from ptq4vm.graph import fold_batch_norm_, require_calibrated
+from ptq4vm.graph import require_calibrated
+from ptq4vm.graph.teacher import folded_copy
 from ptq4vm.metrics import Scoring, matting_metrics
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.plain_clips import scored_clips
@@ -23,7 +23,7 @@ class TaughtModule(MattingModule):
     def __init__(self, network: MattingModel, teacher: MattingModel, scoring: Scoring) -> None:
         super().__init__(network, scoring)
         # In a list, to hide the teacher from Lightning's checkpoints and optimizers.
-        self._teacher = [fold_batch_norm_(copy.deepcopy(teacher))]
+        self._teacher = [folded_copy(teacher)]
         self._teacher_state: RecurrentState | None = None
         self.val_baseline = matting_metrics(scoring, prefix="val/float/")
         self.test_baseline = matting_metrics(scoring, prefix="test/float/")
