@@ -6,7 +6,14 @@ from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 
-from rich.progress import BarColumn, Progress, SpinnerColumn, TimeElapsedColumn, TimeRemainingColumn
+from rich.progress import (
+    BarColumn,
+    Progress,
+    SpinnerColumn,
+    TaskProgressColumn,
+    TimeElapsedColumn,
+    TimeRemainingColumn,
+)
 
 from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
@@ -86,7 +93,7 @@ class RunProgress:
             SpinnerColumn(),
             text_column("{task.description}"),
             BarColumn(),
-            text_column("{task.percentage:>3.0f}%"),
+            TaskProgressColumn(),  # empty without a total
             TimeElapsedColumn(),
             text_column("left:"),
             TimeRemainingColumn(),
