@@ -1,8 +1,8 @@
 """Sequences with huge activations that alpha doesn't need, which would make the grids coarse.
 
-Where a network is sure, as on a plain wall, its activations can grow to fifty times those of other
-scenes. Alpha saturates there, so they can be clipped. But other huge values, as those of
-transformers, must be kept. No layer's own error tells the two apart: only alpha does.
+Where a network is sure, as on a plain wall, its activations can be fifty times as large as usual.
+Alpha saturates there, so they can be clipped. But a transformer's outliers must be kept. Only alpha
+tells the two kinds apart; a layer's own error doesn't.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
