@@ -19,6 +19,8 @@ def largest_pair(codes: Tensor) -> Tensor:
     Args:
         codes: weight codes of any but a depthwise layer, (out channels, in channels, ...).
     """
+    if codes[0].numel() == 1:  # a single input has no partner
+        return codes.flatten().abs()
     return _sums(_paired(codes)).amax(1)
 
 
