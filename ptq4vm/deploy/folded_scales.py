@@ -25,14 +25,15 @@ def fold_input_scales_(network: MattingModel) -> None:
         scale, shift = readers[0].input_scale, readers[0].input_shift
         is_common = all(x.input_scale.equal(scale) and x.input_shift.equal(shift) for x in readers)
         source: Any = network.get_submodule(name)
-        if not is_common or (shift.any() and (is_rectified or source.bias is None)):
+        has_bias = getattr(source, "bias", None) is not None
+        if not is_common or (shift.any() and (is_rectified or not has_bias)):
             continue
         if isinstance(source, QuantizedLinear):
             source.weight_quantizer.scale.div_(scale[:, None])  # its codes stay
         # New parameters, since another module may share them.
         along_outputs = scale[:, None] if source.weight.dim() == 2 else scale
         source.weight = nn.Parameter(source.weight / along_outputs, requires_grad=False)
-        if source.bias is not None:
+        if has_bias:
             source.bias = nn.Parameter((source.bias - shift) / scale, requires_grad=False)
         for reader in readers:
             reader.scales_input = reader.shifts_input = False
@@ -45,7 +46,8 @@ def _is_scaled(module: nn.Module) -> bool:
 def _can_scale_output(module: nn.Module) -> bool:
     if isinstance(module, QuantizedLinear):
         return module.output_quantizer is None and module.activation is None
-    return type(module) is nn.LayerNorm and module.weight is not None and module.weight.dim() == 1
+    is_norm = type(module) in (nn.LayerNorm, nn.RMSNorm)
+    return is_norm and isinstance(module.weight, Tensor) and module.weight.dim() == 1
 
 
 class _Flow(TorchDispatchMode):
@@ -58,7 +60,10 @@ class _Flow(TorchDispatchMode):
         """By scaled layer; None stands for any other operation."""
         self.read_by_others: set[str] = set()
         self.rectified: set[str] = set()
+        self.owners: dict[int, set[str]] = defaultdict(set)
+        """Modules by the ids of their parameters, which folding changes for every reader."""
         self.is_paused = False
+        self._is_in_owner = False
         self._before_relu: str | None = None
 
     def __torch_dispatch__(
@@ -70,12 +75,20 @@ class _Flow(TorchDispatchMode):
 
     def read(self, values: Any) -> None:
         """Note that something other than a scaled layer reads these tensors."""
-        known = self.outputs.keys() & set(map(id, tree_leaves(values)))
-        self.read_by_others |= {self.outputs[key][0] for key in known}
+        for key in map(id, tree_leaves(values)):
+            if key in self.outputs:
+                self.read_by_others.add(self.outputs[key][0])
+            if key in self.owners and not self._is_in_owner:
+                self.read_by_others |= self.owners[key]
+
+    def begin(self, module: nn.Module, inputs: Any) -> None:
+        """Note the call of a module that can scale its output."""
+        self._is_in_owner = True
 
     def write(self, name: str, module: nn.Module, inputs: Any, output: Tensor) -> None:
         """Note the output of a module that can scale it."""
         self.outputs[id(output)] = name, output  # kept, so that its id isn't reused
+        self._is_in_owner = False
 
     def enter(self, name: str, module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         """Note the input of a scaled layer or a ReLU, whose own operations don't count."""
@@ -103,6 +116,9 @@ def _find_readers(network: MattingModel) -> dict[str, tuple[list[str], bool]]:
                 hooks.enter_context(module.register_forward_pre_hook(partial(flow.enter, name)))
                 hooks.enter_context(module.register_forward_hook(flow.leave))
             if _can_scale_output(module):
+                for parameter in module.parameters(recurse=False):
+                    flow.owners[id(parameter)].add(name)
+                hooks.enter_context(module.register_forward_pre_hook(flow.begin))
                 hooks.enter_context(module.register_forward_hook(partial(flow.write, name)))
         output = network.forward_frame(src, network.initial_state(src))
     flow.read((output.fgr, output.pha, output.state))

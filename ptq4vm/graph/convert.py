@@ -56,6 +56,7 @@ def quantize_network(
     layers = _layers_to_quantize(network, qconfig)
     if outputs is None:  # else a checkpoint is read, and the warning was given when it was made
         _warn_of_float_layers(network, qconfig)
+        layers = _without_lenders(layers)
     # By execution, not definition: project_seg is defined after project_mat and never runs.
     edges = {layers[0].name, layers[-1].name}
     inner = [layer.name for layer in layers if layer.name not in edges]
@@ -160,6 +161,8 @@ def _fold(conv: nn.Conv2d, norm: nn.BatchNorm2d) -> None:
     scale = gamma / (exact(norm.running_var) + norm.eps).sqrt()
     bias = 0.0 if conv.bias is None else exact(conv.bias)
     shift = beta + (bias - exact(norm.running_mean)) * scale
+    if isinstance(conv.weight, nn.Parameter):
+        conv.weight = copy.deepcopy(conv.weight)  # another layer may share it
     conv.weight.copy_(exact(conv.weight) * scale.reshape(-1, 1, 1, 1))
     conv.bias = nn.Parameter(shift.to(conv.weight), requires_grad=conv.weight.requires_grad)
 
@@ -179,6 +182,19 @@ def _require_convertible(network: MattingModel, qconfig: QConfig) -> None:
                 "aren't separate layers. Build it from nn.Linear, or add its name to "
                 "ignored_modules."
             )
+
+
+def _without_lenders(layers: Sequence[TracedLayer]) -> list[TracedLayer]:
+    """Leave out the layers whose weights other operations read: calibration rescales weights."""
+    names = ", ".join(layer.name for layer in layers if layer.lends_weights)
+    others = [layer for layer in layers if not layer.lends_weights]
+    problem = f"These layers stay in float, because other operations read their weights: {names}."
+    if not others:
+        raise PTQ4VMError(f"{problem} No layer is left. Give those operations their own weights.")
+    if names:
+        advice = "To hide this warning, add the names to ignored_modules."
+        warnings.warn(f"{problem} {advice}", stacklevel=3)
+    return others
 
 
 def _layers_to_quantize(network: MattingModel, qconfig: QConfig) -> list[TracedLayer]:
@@ -222,8 +238,8 @@ def _warn_of_float_layers(network: MattingModel, qconfig: QConfig) -> None:
     if names:
         warnings.warn(
             "Only nn.Conv2d and nn.Linear are quantized. These layers stay in float: "
-            f"{', '.join(names)}. To quantize everything, train the network with those two "
-            "instead. To hide this warning, add the names to ignored_modules.",
+            f"{', '.join(names)}. This costs no accuracy, and `ptq4vm export` prints the share of "
+            "the multiplications in float. To hide this warning, add the names to ignored_modules.",
             stacklevel=3,
         )
 

@@ -41,6 +41,8 @@ class TracedLayer:
     """True if the output is a single pixel, as after global pooling."""
     plain: bool = True
     """False if its class is a subclass of torch's that computes something else."""
+    lends_weights: bool = False
+    """True if an operation outside of the layers reads its weight or bias."""
     follows_choice: bool = False
     """True if it runs after an operation such as ``topk``, which chooses pixels by their values.
 
@@ -65,18 +67,34 @@ class _Readers(TorchDispatchMode):
         super().__init__()
         self.calls: dict[int, _Call] = {}
         self.has_chosen = False
+        self.depth = 0
+        """Number of recorded modules that are running."""
+        self.read_outside: set[int] = set()
+        """Ids of what is read while none is running."""
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        for read in self.calls.keys() & set(map(id, tree_leaves((args, kwargs)))):
+        arguments = set(map(id, tree_leaves((args, kwargs))))
+        for read in self.calls.keys() & arguments:
             self.calls[read].reads += 1
         name = func._schema.name.removeprefix("aten::")
+        reads_values = not name.startswith("new_") and not name.endswith("_like")
+        if self.depth == 0 and reads_values:
+            self.read_outside |= arguments
         is_masked = name == "index" and any(
             x is not None and x.dtype == torch.bool for x in args[1]
         )
         self.has_chosen |= is_masked or name in _CHOICES
         return func(*args, **(kwargs or {}))
+
+    def enter(self, *_: Any) -> None:
+        """Note that a recorded module begins."""
+        self.depth += 1
+
+    def leave(self, *_: Any) -> None:
+        """Note that it ends."""
+        self.depth -= 1
 
 
 def trace(network: MattingModel, src: Tensor) -> list[TracedLayer]:
@@ -104,7 +122,10 @@ def trace(network: MattingModel, src: Tensor) -> list[TracedLayer]:
                 continue
             hooks.enter_context(module.register_forward_pre_hook(partial(_require_input, name)))
             hooks.enter_context(module.register_forward_hook(partial(record, name)))
+            hooks.enter_context(module.register_forward_pre_hook(recorder.readers.enter))
+            hooks.enter_context(module.register_forward_hook(recorder.readers.leave))
         network.forward_frame(src, network.initial_state(src))
+    recorder.find_lenders(network)
     recorder.assign_norms()
     return list(recorder.layers.values())
 
@@ -183,11 +204,23 @@ class _Recorder:
         layer, _ = self._produced.get(id(inputs[0]), (None, None))
         return layer
 
+    def find_lenders(self, network: MattingModel) -> None:
+        """Note the layers and norms whose tensors must stay, since other operations read them."""
+        for name, module in network.named_modules():
+            tensors = (*module.parameters(recurse=False), *module.buffers(recurse=False))
+            if self.readers.read_outside.isdisjoint(map(id, tensors)):
+                continue
+            self._unfoldable.add(name)
+            if name in self.layers:
+                self.layers[name].lends_weights = True
+
     def assign_norms(self) -> None:
         """Give each layer the BatchNorm that can be folded into it."""
         norms: dict[str, set[str | None]] = {name: set() for name in self.layers}
         for call in self._calls:
             norms[call.layer.name].add(call.batch_norm)
+            if call.layer.lends_weights:
+                self._unfoldable.add(call.batch_norm)
             if call.reads > 1:
                 call.layer.activation = None
                 self._unfoldable.add(call.batch_norm)
