@@ -332,7 +332,7 @@ def network_digest(network: MattingModel) -> str:
     digest = hashlib.sha256(str([str(part) for part in parts]).encode())
     for name, tensor in (*network.named_parameters(), *network.named_buffers()):
         digest.update(str((name, tensor.dtype, tuple(tensor.shape))).encode())
-        values = tensor.detach().cpu().contiguous().reshape(-1)
+        values = tensor.detach().cpu().clone(memory_format=torch.contiguous_format).reshape(-1)
         digest.update(values.view(torch.uint8).numpy().data)
     for module_name in sorted({type(module).__module__ for module in network.modules()}):
         if not module_name.startswith(("torch", "ptq4vm.")):

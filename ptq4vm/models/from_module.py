@@ -3,10 +3,11 @@
 import copy
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
@@ -16,12 +17,13 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel, frame_channels, never_in_place
 from ptq4vm.models.devices import full_float32
 from ptq4vm.models.frame_graph import FrameGraph
+from ptq4vm.models.known_buffers import buffers_as_constants, find_known_buffers
 from ptq4vm.models.lengths import LenCallers
 from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.models.plain_layers import PlainWeights, add_layers, plain_copy, unwrapped
 from ptq4vm.models.registry import register_copies
 from ptq4vm.models.states import InitialState, find_states, initial_state, state_at
-from ptq4vm.models.tracing import FixedBatch, describe_error, trace_frame
+from ptq4vm.models.tracing import FixedBatch, Untraceable, describe_error, trace_frame
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import RecurrentState
 
@@ -105,11 +107,8 @@ def from_module(
     with len_callers:
         with_fgr = _has_fgr(reference, src, initial(src))
     with len_callers.open_lengths():
-        try:
-            two_frames = src.repeat(2, 1, 1, 1)
-            traced = _trace(function, two_frames, initial, with_fgr)
-        except FixedBatch:
-            traced = _trace(copy.deepcopy(reference), src, initial, with_fgr)
+        traced = _trace(function, src, initial, with_fgr)
+    weights.known = function.known_buffers
     weights.moved = add_layers(traced)
     pieces = cut(traced, max_layers)
     for piece in pieces:
@@ -134,8 +133,41 @@ def from_module(
 def _trace(
     function: "_FrameFunction", src: Tensor, initial: InitialState, with_fgr: bool
 ) -> FrameGraph:
-    never_in_place(function)
-    return trace_frame(function, src, tuple(initial(src)), with_fgr)
+    """Trace a copy of the function; if that fails, again with the buffers that its code reads."""
+    try:
+        try:
+            return _trace_batch(function, src, initial, with_fgr)
+        except Untraceable:
+            inputs = (*function.inputs(src), *initial(src))
+            function.known_buffers = find_known_buffers(copy.deepcopy(function.net), inputs)
+            if not function.known_buffers:
+                raise
+            return _trace_batch(function, src, initial, with_fgr)
+    except Untraceable as error:
+        advice = (
+            "If the network works at a single frame size, pass own_size=True. Otherwise rewrite"
+        )
+        if function.own_size is not None:
+            advice = "Rewrite"
+        raise PTQ4VMError(
+            f"torch.export can't trace the network. {error}. {advice} this line with tensor "
+            "operations, or write the blocks yourself (docs/your-network.md, A class of your own)."
+        ) from error.__cause__
+
+
+def _trace_batch(
+    function: "_FrameFunction", src: Tensor, initial: InitialState, with_fgr: bool
+) -> FrameGraph:
+    """Trace a copy of the function for any number of frames, or else for one at a time."""
+
+    def trace(frames: Tensor) -> FrameGraph:
+        root = copy.deepcopy(function)
+        never_in_place(root)
+        return trace_frame(root, frames, tuple(initial(frames)), with_fgr)
+
+    with suppress(FixedBatch, Untraceable):  # converted models often reshape to one frame
+        return trace(src.repeat(2, 1, 1, 1))
+    return trace(src)
 
 
 class _FrameFunction(nn.Module):
@@ -151,12 +183,15 @@ class _FrameFunction(nn.Module):
         self.net = net
         self.takes_mask = takes_mask
         self.outputs = (outputs,)  # in a tuple, so that a module in it isn't a part of the network
+        self.known_buffers: dict[str, np.ndarray] = {}
 
     def forward(self, src: Tensor, states: RecurrentState) -> tuple[Tensor, ...]:
         frame = src
         if self.own_size is not None:
             frame = interpolate(src, self.own_size, mode="bilinear")
-        result = self.net(*self.inputs(frame), *states)
+        known = self.known_buffers
+        with buffers_as_constants(self.net, known) if known else nullcontext():
+            result = self.net(*self.inputs(frame), *states)
         results = self.arrange(result, states)
         count = len(results) - len(states)
         mattes = results[:count]
@@ -311,7 +346,8 @@ def _prove(
     height = src.shape[2] + added[0]
     width = src.shape[3] + added[1]
     generator = torch.Generator().manual_seed(height)
-    batch = 1 if any(added) else 2
+    is_by_frame = isinstance(network.traced.frame_shape[0], int)
+    batch = 1 if any(added) or is_by_frame else 2
     count = 3 if network._initial(src) else 1
     channels = frame_channels(network)
     frames = torch.rand(count, batch, channels, height, width, generator=generator).to(src)

@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING
+from multiprocessing.reduction import ForkingPickler
+from typing import TYPE_CHECKING, NoReturn, Self
 
 import torch
 from torch import Tensor, fx, nn
@@ -65,6 +66,12 @@ class ModuleNetwork(MattingModel):
         if any(isinstance(side, int) for side in traced.frame_shape[2:]):
             self.fixed_size = example_size
         self.eval().requires_grad_(False)
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode without the user's ``train``, which may need layers that are gone."""
+        for module in self.modules():
+            module.training = mode
+        return self
 
     def blocks(self) -> tuple[Block, ...]:
         """Return the blocks."""
@@ -133,6 +140,17 @@ class ModuleNetwork(MattingModel):
             except AssertionError as error:
                 return str(error)
         return None
+
+
+def _refuse_sending(network: ModuleNetwork) -> NoReturn:
+    raise PTQ4VMError(
+        f"{network.name} was traced by from_module, so it can't be sent to another process, as "
+        "ddp_spawn does. Use --trainer.strategy ddp, or call from_module in each process."
+    )
+
+
+# Not by __reduce__, which copies use too.
+ForkingPickler.register(ModuleNetwork, _refuse_sending)
 
 
 def _drop_unused(traced: FrameGraph) -> set[str]:

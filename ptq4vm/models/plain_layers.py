@@ -11,6 +11,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, fx, nn
 from torch.nn.utils import parametrize, prune, remove_spectral_norm, remove_weight_norm
@@ -31,14 +32,20 @@ def plain_copy(net: nn.Module) -> nn.Module:
     Raises:
         PTQ4VMError: The network can't be copied.
     """
-    net = _copy(unwrapped(net)).eval()
+    net = _copy(unwrapped(net))
+    # One call a line: a network may override these methods, and return nothing from them.
+    net.eval()
     for module in list(net.modules()):
         for name, child in list(module.named_children()):
             if unwrapped(child) is not child:
                 setattr(module, name, unwrapped(child))
         _remove_parametrizations(module)
         _use_plain_settings(module)
-    return net.float().requires_grad_(False)
+        if isinstance(module, fx.GraphModule):
+            _forget_graph(module)
+    net.float()
+    net.requires_grad_(False)
+    return net
 
 
 def unwrapped(net: nn.Module) -> nn.Module:
@@ -63,6 +70,13 @@ def _copy(net: nn.Module) -> nn.Module:
             f"The network can't be copied with copy.deepcopy ({type(error).__name__}: {error}). "
             "Create it again and load its weights, or remove what can't be copied."
         ) from error
+
+
+def _forget_graph(module: fx.GraphModule) -> None:
+    """Make a plain module of a GraphModule, whose copies would need the children in its graph."""
+    plain_class = type(type(module).__name__, (nn.Module,), {"forward": type(module).forward})
+    module.graph = fx.Graph()
+    module.__class__ = plain_class
 
 
 def _remove_parametrizations(module: nn.Module) -> None:
@@ -110,6 +124,8 @@ class PlainWeights:
 
     moved: Mapping[str, str] = MappingProxyType({})
     """New names of parameters that :func:`add_layers` moved."""
+    known: Mapping[str, np.ndarray] = MappingProxyType({})
+    """Values of the buffers that are constants of the trace."""
 
     def __init__(self, net: nn.Module, plain: nn.Module) -> None:
         net = unwrapped(net)
@@ -124,6 +140,11 @@ class PlainWeights:
             state = {key.removeprefix("net."): value for key, value in state.items()}
         renamed = {}
         for key, value in self._computed(state).items():
+            if key in self.known and value.tolist() != self.known[key].tolist():
+                raise PTQ4VMError(
+                    f"The network was traced with other values of {key}, which its code reads. "
+                    "Load these weights before you call from_module."
+                )
             module, _, tensor = key.rpartition(".")
             if module:
                 first_name = self._first_names.get(module, module)
@@ -181,7 +202,7 @@ def add_layers(traced: FrameGraph) -> dict[str, str]:
     for node in traced.graph.nodes:
         if node.target in (*_CONVOLUTIONS, _LINEAR):
             sources = [source for source in node.args[1:3] if source is not None]
-            if all(_is_parameter(source, root) and len(source.users) == 1 for source in sources):
+            if all(_is_parameter(x, root) and _has_one_reader(x) for x in sources):
                 operations.append(node)
             elif not learned.isdisjoint(sources):
                 float_layers.append(_module_name(node))
@@ -229,6 +250,13 @@ def _pad_before(traced: FrameGraph) -> None:
 
 def _is_parameter(node: fx.Node, root: nn.Module) -> bool:
     return node.op == "get_attr" and isinstance(attrgetter(str(node.target))(root), nn.Parameter)
+
+
+def _has_one_reader(parameter: fx.Node) -> bool:
+    """Return whether one operation reads a parameter, and its own module isn't called."""
+    owner = str(parameter.target).rpartition(".")[0]
+    calls = parameter.graph.find_nodes(op="call_module", target=owner)
+    return len(parameter.users) == 1 and not calls
 
 
 def _replace(node: fx.Node, root: nn.Module) -> dict[str, str]:

@@ -22,12 +22,16 @@ from ptq4vm.models.graph_passes import call_modules, finish_constants, remove_in
 
 _LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parents[1]))
 """Folders of torch and ptq4vm, whose lines are not the network's."""
-_KNOWN_VALUES = 64
+KNOWN_VALUES = 64
 """Largest number of values of a constant on which the network's code may depend."""
 
 
 class FixedBatch(Exception):
     """The frame function depends on the number of frames, as with a loop over them."""
+
+
+class Untraceable(PTQ4VMError):
+    """``torch.export`` fails on the frame function."""
 
 
 def trace_frame(
@@ -47,7 +51,7 @@ def trace_frame(
 
     Raises:
         FixedBatch: The frame function depends on the number of frames.
-        PTQ4VMError: ``torch.export`` can't trace it.
+        Untraceable: ``torch.export`` can't trace it.
     """
     program = _export(root, src, states)
     frames = next(node for node in program.graph.nodes if node.name == "src")
@@ -97,12 +101,7 @@ def _export(root: nn.Module, src: Tensor, states: tuple[Tensor, ...]) -> Exporte
             )
     # The network's own code may raise anything under the trace.
     except Exception as error:
-        raise PTQ4VMError(
-            f"torch.export can't trace the network. {describe_error(error)}. If the network works "
-            "at a single frame size, pass own_size=True. Otherwise rewrite this line with tensor "
-            "operations, or write the blocks yourself (docs/your-network.md, A class of your "
-            "own)."
-        ) from error
+        raise Untraceable(describe_error(error)) from error
     sys.stderr.write(printed.getvalue())
     return program
 
@@ -127,7 +126,7 @@ def _known_constants() -> Iterator[None]:
     knows only constants of one value.
     """
     limit = fake_tensor.CONSTANT_NUMEL_LIMIT
-    fake_tensor.CONSTANT_NUMEL_LIMIT = _KNOWN_VALUES
+    fake_tensor.CONSTANT_NUMEL_LIMIT = KNOWN_VALUES
     try:
         yield
     finally:

@@ -86,7 +86,8 @@ def weights_checksum(network: nn.Module) -> str:
         if name.endswith((".input_scale", ".input_shift")) and tensor.dim() == 1:
             continue
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
-        values = tensor.detach().cpu().contiguous().reshape(-1)
+        # A copy: a tensor of fewer than two values counts as contiguous with any stride.
+        values = tensor.detach().cpu().clone(memory_format=torch.contiguous_format).reshape(-1)
         # As bytes, since numpy has no bfloat16.
         digest.update(values.view(torch.uint8).numpy().tobytes())
     return digest.hexdigest()[:16]
