@@ -153,7 +153,10 @@ class TFLiteGraph:
         """Return the first version of an operator that has all that is asked of it."""
         if kind == "CONV_2D" and self.shape(inputs[0])[3] != self.shape(inputs[1])[3]:  # groups
             return 6
-        if fields.get("halfPixelCenters"):
+        has_bias = kind == "TRANSPOSE_CONV" and len(inputs) == 4
+        if kind == "TRANSPOSE" and len(self.shape(inputs[0])) > 4:
+            return 4
+        if has_bias or fields.get("halfPixelCenters"):
             return 3
         if self._tensors[inputs[0]].type == self.schema.TensorType.INT8:
             return _INT8_VERSIONS[kind]

@@ -12,6 +12,7 @@ from networks import calibrated, calibrated_network, random_network, without_low
 from safetensors.torch import save_file
 from torch import nn
 from torch.nn import functional as F
+from torchvision.ops import Permute
 
 from ptq4vm import cli
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, is_exported
@@ -106,7 +107,53 @@ class Gated(nn.Module):
         return self.last(x * self.gate(F.adaptive_avg_pool2d(x, 1)).sigmoid()) + 0.5
 
 
+class LinearGate(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.gate = nn.Sequential(nn.Linear(3, 5), prelu(5), nn.Linear(5, 3, bias=False))
+
+    def forward(self, x):
+        gate = self.gate(F.avg_pool2d(x, SIZE).flatten(1))
+        return x * (4 * gate).softmax(1).view(1, 3, 1, 1).expand_as(x)
+
+
+class Shuffle(nn.Module):
+    def forward(self, x):
+        return x.unflatten(1, (2, 3)).transpose(1, 2).flatten(1, 2)
+
+
+def prelu(channels):
+    layer = nn.PReLU(channels)
+    nn.init.uniform_(layer.weight, -1, -0.1)
+    return layer
+
+
+def unsure(x):
+    return (1 - (4 * x).softmax(1).max(1)[0]).unsqueeze(1).expand_as(x) * x
+
+
+def squashed(*layers):
+    return nn.Sequential(*layers, nn.Sigmoid())
+
+
 FUNCTIONS = {
+    "linear gate": LinearGate,
+    "shuffle": lambda: squashed(nn.Conv2d(3, 6, 1), Shuffle(), nn.Conv2d(6, 3, 1)),
+    "slopes": lambda: squashed(nn.Conv2d(3, 3, 3), nn.LeakyReLU(0.7), prelu(3)),
+    "confidence": lambda: unsure,
+    "softmax of rows": lambda: lambda x: 9 * x.softmax(2),
+    "sums": lambda: lambda x: x * x.sum(-1)[..., None] / 40 * x.mean((2, 3))[:, :, None, None],
+    "other colors": lambda: lambda x: x.flip(1) * x[:, [1, 2, 0]] * x[:, -1].unsqueeze(1),
+    "turned": lambda: lambda x: x.transpose(2, 3),
+    "reshaped": lambda: lambda x: x.reshape(1, 3, 66, 23),
+    "channels last": lambda: squashed(
+        Permute([0, 2, 3, 1]), nn.Linear(3, 3), Permute([0, 3, 1, 2])
+    ),
+    "aligned corners": lambda: nn.UpsamplingBilinear2d(scale_factor=2),
+    "transposed": lambda: squashed(nn.ConvTranspose2d(3, 3, 2, 2)),
+    "transposed and padded": lambda: squashed(
+        nn.ConvTranspose2d(3, 3, (3, 4), 2, (1, 0), 1, bias=False)
+    ),
     "stride": lambda: convolutions(kernel_size=5, stride=2, padding=2),
     "no padding": lambda: convolutions(kernel_size=(3, 2), stride=(2, 1)),
     "dilated depthwise": lambda: convolutions(kernel_size=3, padding=2, dilation=2, groups=6),
@@ -139,10 +186,24 @@ def test_an_operator_computes_as_in_pytorch(name, tmp_path):
     (lambda x: F.pad(x, (1, 1, 1, 1), mode="reflect"), "Pad other than with zeros"),
     (lambda x: F.max_pool2d(x - 1, 3, 2, 1), "MaxPool with this padding"),
     (lambda x: x[:, :, ::2], "Slice with a step"),
+    (nn.ConvTranspose2d(3, 3, 2, groups=3), "ConvTranspose with groups"),
+    (lambda x: x.transpose(0, 1).mean(0, keepdim=True) * x, "ReduceMean on a tensor of shape"),
+    (lambda x: x @ x, "MatMul with weights that change"),
 ])  # fmt: skip
 def test_an_operator_that_cannot_be_written_is_named(function, operator):
     with pytest.raises(PTQ4VMError, match=f"wrapped .*LiteRT.* {operator}"):
         require_expressible(Wrapped(function).eval(), OPTIONS)
+
+
+@pytest.mark.parametrize("name", ["linear gate", "shuffle", "slopes", "channels last"])
+def test_operators_of_small_networks_work_between_quantized_layers(name, tmp_path):
+    torch.manual_seed(0)
+    layers = squashed(nn.Conv2d(3, 3, 1), FUNCTIONS[name](), nn.Conv2d(3, 3, 1))
+    config = QConfig("W8A8", placement="full", depthwise_granularity="per_tensor")
+    network = calibrated(Wrapped(layers).eval().requires_grad_(False), config, SIZE)
+    output, expected = run_both(without_lowest_code(network), SIZE, tmp_path / "a.tflite")
+    assert float((output.fgr - (255 * expected.fgr).round() / 255).abs().mean()) < 1e-5
+    assert is_one_partition(tmp_path / "a.tflite")
 
 
 def test_a_quantized_model_and_its_state_equal_pytorch(tmp_path):
