@@ -29,11 +29,11 @@ from ptq4vm.deploy.onnx import (
 )
 from ptq4vm.deploy.operators import fit_options
 from ptq4vm.deploy.parity import (
-    INVISIBLE,
     TOLERANCE,
     WAVERING,
     ParityError,
     measure_parity,
+    measure_wavering,
     require_calibrated_alpha,
 )
 from ptq4vm.deploy.rvm_tail import with_fast_tail
@@ -210,7 +210,7 @@ def _compare(
             difference = measure_parity(network, exported, frames).mean
             if difference <= tolerance:
                 continue
-            by_noise = measure_parity(network, network, frames, noise=INVISIBLE).mean
+            by_noise = measure_wavering(network, frames, difference)
         if not difference <= WAVERING * by_noise:
             raise ParityError(
                 f"The alpha of {network.name} in {exported.runtime} differs from PyTorch's by "

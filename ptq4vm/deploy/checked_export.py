@@ -22,17 +22,18 @@ from ptq4vm.deploy.litert import export_litert
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.deploy.operators import describe_float_operations
 from ptq4vm.deploy.parity import (
-    INVISIBLE,
     TOLERANCE,
     WAVERING,
     Parity,
     ParityError,
     measure_parity,
+    measure_wavering,
     require_calibrated_alpha,
 )
 from ptq4vm.deploy.program import export_program
 from ptq4vm.deploy.rvm_tail import with_fast_tail
 from ptq4vm.deploy.stateful import StatefulModel, weights_path
+from ptq4vm.deploy.trial import without_output
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, require_writable
 from ptq4vm.graph import quantized_layers
@@ -116,7 +117,8 @@ def export(
     network = on_cpu(network)
     with atomic_write(Path(path)) as temporary:
         write = _WRITERS.get(options.graph_target, export_onnx)
-        write(network, height, width, temporary, options)
+        with without_output():
+            write(network, height, width, temporary, options)
         # On Arm, ExportedNetwork would choose ONNX Runtime for OpenVINO's models too.
         runtime = "openvino" if options.graph_target == "openvino" else None
         exported = ExportedNetwork(temporary, runtime)
@@ -136,7 +138,7 @@ def export(
         with cached_weights(quantized_layers(network).values()):
             parity = measure_parity(network, checked, src, report, exported.state_scale)
         if not parity.mean <= tolerance:
-            by_noise = measure_parity(network, network, src, report, noise=INVISIBLE).mean
+            by_noise = measure_wavering(network, src, parity.mean, report)
             if not parity.mean <= WAVERING * by_noise:
                 raise ParityError(_difference(exported, parity, by_noise, tolerance))
         if network is not calibrated:

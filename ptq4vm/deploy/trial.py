@@ -44,7 +44,7 @@ def require_expressible(
         network.downsample_ratio = 0.5  # with the refiner, which large frames need
     with tempfile.TemporaryDirectory() as folder:
         try:
-            with _without_output(), torch.no_grad():
+            with without_output(), torch.no_grad():
                 write(network, *network.example_size, Path(folder) / "trial.onnx", options)
         except PTQ4VMError as error:
             operator = _OPERATOR.search(str(error))
@@ -57,7 +57,7 @@ def require_expressible(
 
 
 @contextmanager
-def _without_output() -> Iterator[None]:
+def without_output() -> Iterator[None]:
     """Discard what PyTorch prints after an error: the whole graph, from C++ too."""
     sys.stdout.flush()
     screen = os.dup(1)

@@ -5,6 +5,7 @@ from jobs import make_data
 from torch import nn
 from torch.nn import functional as F
 
+from ptq4vm.deploy import export
 from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import from_module
@@ -25,6 +26,12 @@ def test_the_operation_is_named(capfd):
     require_expressible(from_module(nn.Conv2d(3, 1, 1), (32, 48), name="plain"))
     with pytest.raises(PTQ4VMError, match=r"folds .*col2im"):
         require_expressible(from_module(Folds(), (32, 48), name="folds"))
+    assert capfd.readouterr().out == ""
+
+
+def test_export_names_it_without_printing_the_graph(capfd, tmp_path):
+    with pytest.raises(PTQ4VMError, match="col2im"):
+        export(from_module(Folds(), (32, 48), name="folds"), 32, 48, tmp_path / "a.onnx")
     assert capfd.readouterr().out == ""
 
 
