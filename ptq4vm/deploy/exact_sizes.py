@@ -1,7 +1,4 @@
-"""Scales of resizing with which ONNX gets PyTorch's sizes.
-
-Both round side × scale down, but ONNX stores the scale in float32. There, 800 × 0.64 is 511.99999.
-"""
+"""Resizing in a trace for one frame size."""
 
 from typing import Any
 
@@ -11,7 +8,11 @@ from torch.overrides import TorchFunctionMode
 
 
 class ExactSizes(TorchFunctionMode):
-    """Context in which a trace for one frame size resizes by :func:`storable_scale`."""
+    """Context in which a trace for one frame size resizes by :func:`storable_scale`.
+
+    PyTorch and ONNX round side × scale down, but ONNX stores the scale in float32. There,
+    800 × 0.64 is 511.99999.
+    """
 
     def __torch_function__(
         self,
@@ -25,6 +26,26 @@ class ExactSizes(TorchFunctionMode):
             sides = args[0].shape[2:]
             options["scale_factor"] = [storable_scale(int(side), scale) for side in sides]
         return func(*args, **options)
+
+
+class SameSizes(TorchFunctionMode):
+    """Context that leaves out resizing to the size that a map has, which OpenVINO would compute."""
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func is F.interpolate:
+            scales = kwargs["scale_factor"]
+        elif getattr(func, "__name__", "").startswith("upsample_"):  # of from_module
+            scales = args[-1]
+        else:
+            return result
+        if result.shape != args[0].shape:
+            return result
+        # A scale of 1.01 may keep the size, but moves the pixels.
+        is_same = scales is None or np.all(np.equal(scales, 1))
+        return args[0].clone() if is_same else result
 
 
 def storable_scale(side: int, scale: float) -> float:

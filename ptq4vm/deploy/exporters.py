@@ -17,8 +17,9 @@ from onnx.helper import find_min_ir_version_for, make_node, make_tensor_value_in
 from torch import Tensor, nn
 from torch.export import Dim
 
-from ptq4vm.deploy.exact_sizes import ExactSizes
+from ptq4vm.deploy.exact_sizes import ExactSizes, SameSizes
 from ptq4vm.deploy.few_channels import FewChannels
+from ptq4vm.deploy.missing_functions import MissingFunctions
 from ptq4vm.deploy.simplify import rename, set_nodes
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.module_network import ModuleNetwork
@@ -67,6 +68,7 @@ def _resizing(options: ExportOptions) -> Iterator[None]:
     with (
         ExactSizes() if fixed_size else nullcontext(),
         FewChannels(fixed_size) if for_openvino else nullcontext(),
+        SameSizes() if fixed_size else nullcontext(),  # the last one sees each call first
     ):
         yield
 
@@ -86,7 +88,7 @@ def _by_torchscript(
         for name in (*input_maps, *outputs):
             if name not in constant:
                 axes[name] = {2: f"{name}_height", 3: f"{name}_width"}
-    with warnings.catch_warnings(), _resizing(options):
+    with warnings.catch_warnings(), _resizing(options), MissingFunctions():
         # Of every size made constant, and of every crop that isn't folded.
         warnings.simplefilter("ignore", torch.jit.TracerWarning)
         warnings.filterwarnings("ignore", "Constant folding", UserWarning)

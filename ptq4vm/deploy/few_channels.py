@@ -43,7 +43,7 @@ class FewChannels(TorchFunctionMode):
             result = _interpolate(args[0], options)
         elif func is torch._C._nn.upsample_bilinear2d and len(args) > 2:  # of from_module
             x, size, align_corners = args[:3]
-            result = None if align_corners else _enlarge_few(x, size)
+            result = _resize_few(x, size, align_corners)
         elif func is Tensor.mean and args[1:] == (1,) and options == {"keepdim": True}:
             result = _average_colors(args[0])
         elif func is F.avg_pool2d and args[1:] == (2, 2):
@@ -56,26 +56,33 @@ class FewChannels(TorchFunctionMode):
 
 def _interpolate(x: Tensor, options: Mapping[str, Any]) -> Tensor | None:
     """Replace :func:`torch.nn.functional.interpolate`."""
-    if options["mode"] != "bilinear" or options["antialias"] or options["align_corners"]:
+    if options["mode"] != "bilinear" or options["antialias"] or x.shape[1] >= _FEW:
         return None
+    align_corners = bool(options["align_corners"])
     if options["size"] is not None:
-        return _enlarge_few(x, options["size"])
+        return _resize_few(x, options["size"], align_corners)
     ratio = options["scale_factor"]
+    down, across = ratio if isinstance(ratio, Sequence) else (ratio, ratio)
+    if down % 1 == across % 1 == 0:
+        return enlarge(x, x.shape[2] * int(down), x.shape[3] * int(across), align_corners)
     shrinks = isinstance(ratio, float) and ratio < 1 and not options["recompute_scale_factor"]
-    if not shrinks or x.shape[1] >= _FEW:
+    if not shrinks or align_corners:
         return None
     height, width = F.interpolate(x, **options).shape[2:]
     return shrink(x, height, width, ratio)
 
 
-def _enlarge_few(x: Tensor, size: Any) -> Tensor | None:
+def _resize_few(x: Tensor, size: Any, align_corners: bool) -> Tensor | None:
     """Replace bilinear interpolation to a size."""
     if not isinstance(size, Sequence) or x.shape[1] >= _FEW:
         return None
     height, width = size
+    is_constant = isinstance(height, int) and isinstance(width, int)
+    if is_constant and not align_corners and height <= x.shape[2] and width <= x.shape[3]:
+        return _pick(_pick(x, 2, height), 3, width)  # as for a network with its own size
     if height < x.shape[2] or width < x.shape[3]:
         return None
-    return enlarge(x, height, width)
+    return enlarge(x, height, width, align_corners)
 
 
 def _average_colors(x: Tensor) -> Tensor | None:
@@ -125,20 +132,47 @@ def _fewer(x: Tensor, axis: int, count: int | Tensor, ratio: float | Tensor) -> 
     return lower_values + weights * (upper_values - lower_values)
 
 
-def enlarge(x: Tensor, height: int, width: int) -> Tensor:
+def _pick(x: Tensor, axis: int, count: int) -> Tensor:
+    """Resize to ``count`` rows (axis 2) or columns (axis 3), each mixed from two.
+
+    If x has as many, both selections keep everything, and OpenVINO removes them.
+    """
+    indices = torch.arange(count, dtype=x.dtype, device=x.device)
+    positions = _positions(indices, x.shape[axis], count, align_corners=False)
+    weights = (positions - positions.floor()).reshape((-1, 1) if axis == 2 else (-1,))
+    lower_values = x.index_select(axis, positions.floor().long())
+    upper_values = x.index_select(axis, positions.ceil().long())
+    return lower_values + weights * (upper_values - lower_values)
+
+
+def _positions(indices: Tensor, rows: int, count: int, align_corners: bool) -> Tensor:
+    """Return where some of ``count`` new rows lie among the old ``rows``."""
+    if align_corners:
+        positions = indices * ((rows - 1) / _gaps(count))
+    else:
+        positions = (indices + 0.5) * (rows / count) - 0.5
+    return positions.clamp(0, rows - 1)
+
+
+def _gaps(count: Any) -> Any:
+    """Return the number of gaps between rows, at least 1. In a trace, a size may be a tensor."""
+    return (count - 1).clamp(min=1) if isinstance(count, Tensor) else torch.sym_max(count - 1, 1)
+
+
+def enlarge(x: Tensor, height: int, width: int, align_corners: bool = False) -> Tensor:
     """Interpolate (B, C, h, w) to (B, C, height, width), bilinearly; neither side may shrink."""
     # Columns first, while there are few rows. They are enlarged as rows, which lie in one piece.
-    return _more_rows(_more_rows(x.transpose(2, 3), width).transpose(2, 3), height)
+    wide = _more_rows(x.transpose(2, 3), width, align_corners).transpose(2, 3)
+    return _more_rows(wide, height, align_corners)
 
 
-def _more_rows(x: Tensor, count: int) -> Tensor:
+def _more_rows(x: Tensor, count: int, align_corners: bool) -> Tensor:
     rows = x.shape[2]
     groups = (count + _ROWS - 1) // _ROWS
     indices = torch.arange(_ROWS * groups, dtype=x.dtype, device=x.device)
-    positions = (indices + 0.5) * (rows / count) - 0.5
-    positions = positions.clamp(0, rows - 1).reshape(-1, _ROWS, 1)
+    positions = _positions(indices, rows, count, align_corners).reshape(-1, _ROWS, 1)
     # The rows from which each group of results is mixed, shares of 0 included.
-    reach = (_ROWS - 1) * rows // count + 3
+    reach = (_ROWS - 1) * rows // (_gaps(count) if align_corners else count) + 3
     first_sources = positions[:, :1].floor()
     sources = first_sources + torch.arange(reach, dtype=x.dtype, device=x.device)
     weights = (1 - (positions - sources).abs()).relu()

@@ -28,6 +28,7 @@ from ptq4vm.deploy.operators import fit_options
 from ptq4vm.deploy.rvm_tail import with_fast_tail
 from ptq4vm.deploy.splitting import split_convolutions
 from ptq4vm.deploy.targets import require_executable
+from ptq4vm.deploy.tiny_values import zero_tiny_values_
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write
 from ptq4vm.graph import fold_batch_norm_, network_facts, quantized_layers, require_calibrated
@@ -113,8 +114,8 @@ def export_onnx(
             onnx.checker.check_model(str(temporary), full_check=True)
     except _NOT_EXPRESSIBLE as error:
         raise PTQ4VMError(
-            f"ONNX opset {options.graph_opset} can't express this model: {error}. Try another "
-            "opset."
+            f"ONNX opset {options.graph_opset} can't express this model: {error}. Replace the "
+            "operation in the network, or choose an --opset that has it."
         ) from error
     return Path(path)
 
@@ -275,6 +276,7 @@ def exportable(
         fold_batch_norm_(body)
     if target and find_target(target).is_runtime:
         drop_idle_channels_(body)
+    zero_tiny_values_(body)
     return body
 
 

@@ -16,10 +16,11 @@ from ptq4vm.models import from_module
     ((27, 48), (101, 180)), ((9, 16), (24, 40)), ((7, 9), (13, 17)), ((1, 1), (5, 9)),
     ((5, 5), (5, 6)), ((100, 100), (101, 103)),
 ])  # fmt: skip
-def test_values_are_those_of_torch(size, to):
+@pytest.mark.parametrize("align_corners", [False, True])
+def test_values_are_those_of_torch(size, to, align_corners):
     x = torch.rand(2, 3, *size, generator=torch.Generator().manual_seed(0))
-    expected = F.interpolate(x, to, mode="bilinear", align_corners=False)
-    torch.testing.assert_close(enlarge(x, *to), expected, rtol=0, atol=1e-5)
+    expected = F.interpolate(x, to, mode="bilinear", align_corners=align_corners)
+    torch.testing.assert_close(enlarge(x, *to, align_corners), expected, rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize("ratio", [0.4, 512 / 1920, 0.375, 0.9])

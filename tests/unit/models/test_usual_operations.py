@@ -7,6 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 from torchvision import transforms
+from torchvision.ops import Permute
 
 from ptq4vm.deploy import ExportOptions, export_onnx
 from ptq4vm.graph import quantize_network, quantized_layers
@@ -62,6 +63,11 @@ OPERATIONS = {
         nn.Conv2d(4, 4, 3, padding=1, padding_mode="circular"),
         nn.Conv2d(4, 4, 3, padding="same", dilation=2),
         *(Call(F.pad, pad=(2, 1, 0, 3), mode=mode) for mode in ("reflect", "circular")),
+    ],
+    "missing in the exporter": [
+        nn.Sequential(Permute([0, 2, 3, 1]), nn.RMSNorm(4), Permute([0, 3, 1, 2])),
+        Call(lambda x: F.rms_norm(x.movedim(1, 3), [4], eps=0.1).movedim(3, 1)),
+        Call(lambda x: torch.hypot(x.exp2(), x.expm1())),
     ],
     "others": [
         nn.ChannelShuffle(2),
