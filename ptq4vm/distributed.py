@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -66,6 +66,11 @@ def gather(value: Result) -> list[Result]:
     values: list[Any] = [None] * count()
     distributed.all_gather_object(values, tree_map_only(Tensor, Tensor.cpu, value))
     return values
+
+
+def merge(values: Mapping[str, Result]) -> dict[str, Result]:
+    """Return the dictionaries of all processes as one; a collective call."""
+    return {name: value for share in gather(values) for name, value in share.items()}
 
 
 def together(work: Callable[[], Result]) -> Result:

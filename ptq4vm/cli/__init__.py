@@ -36,8 +36,8 @@ _HELP = """\
 Post-training quantization for video matting models.
 
 Quantize a model to 8 or 4 bits:
-  ptq4vm fit --config fit/biq.yaml            block reconstruction (BIQ), as a PyTorch Lightning fit
-  ptq4vm fit --config fit/gac.yaml            global calibration (GAC) of that model, the second fit
+  ptq4vm fit --config fit/biq_w4a4.yaml       block reconstruction (BIQ), as a PyTorch Lightning fit
+  ptq4vm fit --config fit/gac_w4a4.yaml       global calibration (GAC) of that model, the second fit
   ptq4vm quantize MODEL --data CLIPS          quantize, then report speed, size and difference
   ptq4vm adapt RUN CLIP                       fine-tune a quantized model on the clip to matte
   ptq4vm sensitivity MODEL                    measure how much each layer loses
@@ -52,7 +52,7 @@ Compare:
   ptq4vm benchmark MODEL... --size 288x512    measure speed and memory
   ptq4vm runs FOLDER                          list the runs in a folder
   ptq4vm compare RUN RUN...                   show runs side by side
-  ptq4vm report RUN                           regenerate the report of a run
+  ptq4vm report RUN                           write the report of a run or fit
 Other commands:
   ptq4vm data FOLDER                          download public clips for calibration and evaluation
   ptq4vm weights MODEL                        download official weights

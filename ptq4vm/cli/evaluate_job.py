@@ -19,6 +19,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model, network_facts
 from ptq4vm.graph.float_model import find_weights
+from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import Backend, open_model
 from ptq4vm.metrics import choose_protocol
 from ptq4vm.models import float_network, weights_checksum
@@ -117,7 +118,8 @@ def _score(
         teacher = make_teacher(reference)
         with WorkBar(console=console) as bar:
             data.attach(teacher, progress=bar)
-            data.add_references(teacher, create_flow("dis"), bar)
+            mattes = make_teacher(scoring_copy(reference), teacher.key)
+            data.add_references(mattes, create_flow("dis"), bar)
     metrics = evaluate(network, data, config.scoring, config.accelerator, callbacks, protocol)
     row = _row(name, described, metrics, height, width)
     noise = None

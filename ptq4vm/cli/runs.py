@@ -46,16 +46,17 @@ def run_adapt(
 
 @command
 def run_report(run: Path, *, out: Path | None = None) -> None:
-    """Regenerate the report of a finished run, with frames of its evaluation clips.
+    """Write the report of a finished run or fit, with frames of its evaluation clips.
 
     Args:
-        run: folder of a finished run
+        run: folder of a run or fit; of a folder with several, the one that finished last
         out: HTML file; by default RUN/report.html
     """
-    require_finished(read_run(run))  # before PyTorch is imported, which takes seconds
+    latest = max(_read_finished([run]), key=lambda found: found.record.get("finished") or "")
+    require_finished(latest)  # before PyTorch is imported, which takes seconds
     from ptq4vm.pipeline import report_run
 
-    path, problem = report_run(run, out)
+    path, problem = report_run(latest.folder, out)
     if problem is not None:
         console.print(f"no frames   {problem}", style="yellow", soft_wrap=True)
     console.print(f"report      {path}", soft_wrap=True)

@@ -4,10 +4,10 @@ _LIGHTNING = """\
 usage: ptq4vm {command} --config FILE [--SETTING VALUE ...]
 
 Run {task} with PyTorch Lightning. Shipped configurations work in any folder:
-fit/biq.yaml, then fit/gac.yaml; the baselines fit/rtn.yaml, adaround, brecq and qdrop;
-fit/slim.yaml for the slim decoder of the recipe fast.
+the full fits fit/biq_w8a8.yaml, biq_w4a8, and biq_w4a4 followed by gac_w4a4; the short trials
+fit/biq.yaml, gac, rtn, adaround, brecq and qdrop; fit/slim.yaml for the decoder of the recipe fast.
 
-  ptq4vm {command} --config fit/biq.yaml --data.root CLIPS
+  ptq4vm {command} --config fit/biq_w8a8.yaml --data.root CLIPS
 
   --config FILE            settings in YAML; may be repeated, later files take precedence
   --recipe NAME            recipe of quantize that gives the model its defaults; auto: by its bits

@@ -250,6 +250,9 @@ class Builtin(LayeredSource):
     def contents(self) -> dict[object, str]:  # noqa: D102
         return dict.fromkeys(PORTRAITS[self.split], "built-in photograph")
 
+    def origin(self, index: int) -> object:  # noqa: D102
+        return self._photographs(index)[0]
+
     def prepare(self) -> None:  # noqa: D102
         self.people()
 

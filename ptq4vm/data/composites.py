@@ -158,6 +158,9 @@ class PeopleSource(LayeredSource):
     def contents(self) -> dict[object, str]:  # noqa: D102
         return self.people.contents()
 
+    def origin(self, index: int) -> object:  # noqa: D102
+        return self.people.origin(self._pairs[index][0])
+
     def cut_out(self, person: MattingClip) -> tuple[Tensor, Tensor]:
         """Return foreground and alpha of a person."""
         return person.src, person.pha  # type: ignore[return-value]  # foregrounds have alpha
@@ -225,6 +228,9 @@ class Foregrounds(ClipSource):
 
     def contents(self) -> dict[object, str]:  # noqa: D102
         return {(self.root, name): "alpha clip" for name in self.names}
+
+    def origin(self, index: int) -> object:  # noqa: D102
+        return self.root, self.names[index]
 
     def num_frames(self, index: int) -> int:
         """Return the number of frames of a clip."""

@@ -16,9 +16,10 @@ from ptq4vm import distributed
 from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.batches import ShuffledPasses, clip_loader
+from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.data.hyperparameters import open_sources, plain_arguments
-from ptq4vm.data.inputs import Builtin, SourceSettings, default_source, list_sources
-from ptq4vm.data.people import describe_sources
+from ptq4vm.data.inputs import Auto, Builtin, SourceSettings, default_source, list_sources
+from ptq4vm.data.people import describe_sequences
 from ptq4vm.data.roles import Roles, describe_roles
 from ptq4vm.data.shared_results import SharedResults
 from ptq4vm.data.sources import DataSettings, Framing, Progress, check_numbers
@@ -40,12 +41,13 @@ class VideoMattingDataModule(pl.LightningDataModule):
     LightningModules call. With several processes, each rank builds and reads its share of the
     sequences, and evaluates whole clips.
 
-    In a fit, the LightningModule may have three attributes: ``keeps_sequences``, true for batches
+    In a fit, the LightningModule may have four attributes: ``keeps_sequences``, true for batches
     of sequence indices instead of clips; ``reached``, the epoch and the number of its finished
-    batches from which the fit resumes; and ``seed``, of the order of batches.
+    batches from which the fit resumes; ``seed``, of the order of batches; and ``fit_clips``, the
+    evaluation clips with the mattes of its teacher.
 
     Args:
-        root: Folder of your clips, which the paths below are relative to.
+        root: Folder of your clips, which the paths below are relative to; ``builtin`` for none.
         source: Source of the calibration set, or several. Classes of `ptq4vm.data`:
             `Auto`, `Builtin`, `Composites`, `Videos`, `CutOuts`, `EvaluationTree`. By default
             `Auto` with a root, and `Builtin` without.
@@ -86,6 +88,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
             shares. By default ``whole``, except to resume such a run.
         colored_light: Share of the sequences that ``augment`` shows in light of a random color, so
             that ranges cover saturated scenes.
+        val_clips: Number of clips on which a fit validates, for quick curves: held-out videos, and
+            one clip with true alpha if there is any. By default all evaluation clips. The result
+            of a fit is scored on all clips either way.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -124,7 +129,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
         public_people: bool = False,
         framing: Framing | None = None,
         colored_light: float = 0.0,
+        val_clips: int | None = None,
     ) -> None:
+        if str(root) == "builtin" and not Path("builtin").exists():
+            root, source = None, None if isinstance(source, Auto) else source
         arguments = dict(locals())
         check_numbers(arguments)
         self._is_source_default = source is None
@@ -162,6 +170,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self._made = SharedResults(settings)
         self.batch_size = batch_size
         self.steps_per_epoch = steps_per_epoch
+        self._val_clips = val_clips
         self.progress: Progress | None = None
         """Default progress callback of long operations; an argument takes precedence."""
 
@@ -249,7 +258,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def describe(self, needs_many: bool = False) -> list[str]:
         """Return lines on the roles of files, with advice if a method ``needs_many`` people."""
         self.setup("fit")
-        return describe_sources(self._made.sources, needs_many) + describe_roles(self._made.roles)
+        made = self._made
+        return describe_sequences(made.sources, made.places, needs_many) + describe_roles(
+            made.roles
+        )
 
     def roles(self) -> Roles:
         """Return the role of each file, with the reason if it is skipped."""
@@ -311,6 +323,15 @@ class VideoMattingDataModule(pl.LightningDataModule):
                 backgrounds, or the float network finds nobody in the videos that are scored.
         """
         self._made.add_references(teacher, flow, self.cache_dir, progress or self.progress)
+
+    def _fit_clips(self, teacher: Teacher, stage: str, limit: int | float) -> FitClips | None:
+        """Return the clips that a phase scores; None if a subclass validates on its own."""
+        if type(self).val_dataloader is not VideoMattingDataModule.val_dataloader:
+            return None
+        has_few = self._val_clips is not None and stage in ("fit", "validate")
+        limit = 1.0 if has_few else limit  # Lightning then limits only those few
+        with_held_out = has_few or stage == "fit"
+        return self._made.fit_clips(teacher, self.cache_dir, self.progress, limit, with_held_out)
 
     def content(self, progress: Progress | None = None) -> dict[str, Any]:
         """Return fingerprints of the frames in use, by purpose; independent of file location.
@@ -404,7 +425,19 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return 0 if self._made.held_out is None else self._made.held_out.num_frames
 
     def val_dataloader(self) -> DataLoader[MattingClip]:
-        """Return a loader of evaluation chunks in order, (1, T, C, H, W), clip by clip."""
-        return self._loader(self.evaluation_set)
+        """Return a loader like :meth:`test_dataloader`; for a phase, of ``val_clips`` clips."""
+        clips = self._clips_of_phase()
+        if clips is not None and self._val_clips is not None:
+            return clips.few_clips(self._val_clips, self.num_workers)
+        return VideoMattingDataModule.test_dataloader(self)
 
-    test_dataloader = predict_dataloader = val_dataloader
+    def test_dataloader(self) -> DataLoader[MattingClip]:
+        """Return a loader of evaluation chunks in order, (1, T, C, H, W), clip by clip."""
+        clips = self._clips_of_phase()
+        return self._loader(self.evaluation_set if clips is None else clips.unlimited)
+
+    predict_dataloader = test_dataloader
+
+    def _clips_of_phase(self) -> FitClips | None:
+        module = None if self.trainer is None else self.trainer.lightning_module
+        return getattr(module, "fit_clips", None)

@@ -1,11 +1,12 @@
 """Clips that are scored: evaluation clips in chunks, and held-out people."""
 
+import copy
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -37,6 +38,8 @@ HELD_OUT_CLIPS, HELD_OUT_FRAMES = 8, 24
 Scenes = tuple[CutOuts, list[SequencePlace], int]
 """Source, locations and length of the sequences of held-out people."""
 _UNSCALED_CHUNK = 6
+_PEOPLE_CLIPS, _PEOPLE_FRAMES = 16, 3
+"""Most held-out videos that a fit scores in addition to an evaluation tree, and their frames."""
 _PROBES = 32
 """Frames of a video that are searched for people if its beginning has none."""
 _CLEAR_ALPHA = 10 * LEAST_ALPHA
@@ -71,6 +74,21 @@ def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "Evaluation
     source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
     frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
     return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
+
+
+def open_other_people(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks | None":
+    """Return the first frames of the held-out videos; None if there are no others to score.
+
+    An evaluation tree has true alpha, but may show the same people as the calibration set.
+    """
+    if isinstance(evaluation, Videos):
+        return None
+    videos = _open_named(settings) if names_videos(settings) else _open_folders(settings)
+    if videos is None:
+        return None
+    clips = settings.eval_clips or _PEOPLE_CLIPS
+    frames = min(settings.eval_frames or _PEOPLE_FRAMES, _PEOPLE_FRAMES)
+    return EvaluationChunks(_at_working_size(videos, settings), settings.eval_chunk, clips, frames)
 
 
 def _open_named(settings: DataSettings) -> Videos:
@@ -120,11 +138,14 @@ class EvaluationChunks(Dataset[MattingClip]):
         frames: Maximum number of frames per clip; None uses all.
     """
 
+    folder: Path
+    """Cache folder of the float mattes, after :meth:`add_mattes`."""
+
     def __init__(
         self, source: ClipSource, chunk: int, clips: int | None = None, frames: int | None = None
     ) -> None:
         self.source = source
-        self._mattes: tuple[Path, CheckedFiles] | None = None
+        self._mattes: dict[Chunk, tuple[Path, CheckedFiles]] = {}
         self.chunks: list[Chunk] = []
         self.skipped: dict[int, int] = {}
         """Frames that are left out at the beginning, by clip; see :meth:`find_people`."""
@@ -136,6 +157,7 @@ class EvaluationChunks(Dataset[MattingClip]):
                 end = min(end, frames)
             for start in range(0, end, chunk):
                 self.chunks.append(Chunk(clip, start, min(start + chunk, end)))
+        self._file_names = {chunk: file_name(index) for index, chunk in enumerate(self.chunks)}
         self._is_cut = CutDetector()
         self._next = (-1, 0)
         self._cuts: set[tuple[int, int]] = set()
@@ -153,10 +175,27 @@ class EvaluationChunks(Dataset[MattingClip]):
         clip = self.source.read(*self._in_source(self.chunks[index]))
         clip = clip._replace(start=self.chunks[index].start)
         self._look_for_cuts(self.chunks[index], clip)
-        if self._mattes is None:
+        if self.chunks[index] not in self._mattes:
             return clip
         stored = self._stored(index)
         return clip._replace(float_pha=stored["pha"], mask=stored.get("mask"))
+
+    @property
+    def has_true_alpha(self) -> bool:
+        """False for plain videos."""
+        return not isinstance(self.source, Videos)
+
+    def select(self, chunks: Iterable[Chunk]) -> Self:
+        """Return a view of some chunks, which shares the mattes. Each clip needs its beginning."""
+        view = copy.copy(self)
+        view.chunks = list(chunks)
+        return view
+
+    def spread(self, count: int) -> Self:
+        """Return a view of up to ``count`` clips, spread evenly."""
+        clips = self.clips()
+        chosen = {clips[(2 * place + 1) * len(clips) // (2 * count)].clip for place in range(count)}
+        return self.select(chunk for chunk in self.chunks if chunk.clip in chosen)
 
     def _in_source(self, chunk: Chunk) -> Chunk:
         skipped = self.skipped.get(chunk.clip, 0)
@@ -187,10 +226,8 @@ class EvaluationChunks(Dataset[MattingClip]):
 
     def _stored(self, index: int) -> dict[str, Tensor]:
         """Return the float network's alpha of a chunk, and its mask if that had to be found."""
-        if self._mattes is None:
-            raise TypeError("The clips have no float mattes yet. Call add_mattes first.")
-        folder, files = self._mattes
-        stored = files.read(folder / file_name(index))
+        path, files = self._mattes[self.chunks[index]]
+        stored = files.read(path)
         return {name: codes.float() / _LEVELS for name, codes in stored.items()}
 
     @torch.no_grad()
@@ -205,15 +242,16 @@ class EvaluationChunks(Dataset[MattingClip]):
             files: Files that this process has written or verified, which are not verified again.
             progress: Called after each clip.
         """
-        make_folder(folder)
+        self.folder = make_folder(folder)
         share = distributed.share(self.by_clip())
         for done, clip in enumerate(share):
-            paths = {index: folder / file_name(index) for index in clip}
+            paths = {index: folder / self._file_names[self.chunks[index]] for index in clip}
             if not all(files.is_whole(path, ["pha"]) for path in paths.values()):
                 self._matte_clip(teacher, paths, files)
             if progress is not None:
                 progress(done + 1, len(share), "matting evaluation clips with the float model")
-        self._mattes = folder, files
+        for chunk in self.chunks:
+            self._mattes[chunk] = folder / self._file_names[chunk], files
 
     def _matte_clip(self, teacher: Teacher, paths: dict[int, Path], files: CheckedFiles) -> None:
         """Write the mattes of a clip's chunks to these paths, with a mask if it must be found."""
@@ -402,7 +440,7 @@ def build_held_out(
     frames; further arguments are as for :func:`build_sequences`.
     """
     source, places, length = scenes
-    source.use(teacher)
+    source.use(teacher.finder or teacher)
     plain = replace(
         settings, seq_length=length, labels=False, augment=False, enlarge=1.0, settle=0, seed=0
     )

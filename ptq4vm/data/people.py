@@ -4,6 +4,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from ptq4vm.data.drawing import SequencePlace
 from ptq4vm.data.files import join_names
 from ptq4vm.data.sources import ClipSource
 from ptq4vm.errors import PTQ4VMError
@@ -12,19 +13,29 @@ _FEW_CLIPS = 30
 """Fewer clips seldom show enough people for a slim decoder or for 4-bit activations."""
 
 
-def describe_sources(sources: Iterable[ClipSource], needs_many: bool) -> list[str]:
-    """Return a line that counts the clips of opened sources by kind.
+def describe_sequences(
+    sources: Iterable[ClipSource], places: Sequence[SequencePlace], needs_many: bool
+) -> list[str]:
+    """Return lines on how many sequences calibration learns from, and from how many of the clips.
 
     Args:
         sources: Sources of the calibration set.
+        places: Its sequences.
         needs_many: Add a line of advice if the clips are few.
     """
     contents = {key: kind for source in sources for key, kind in source.contents().items()}
     counts = Counter(contents.values())
     parts = [f"{count} {kind}{'s' * (count > 1)}" for kind, count in counts.items()]
-    lines = [f"data        calibrating on {', '.join(parts)}"]
+    used = len({place.source.origin(place.clip) for place in places})
+    sequences = f"{len(places)} sequence{'s' * (len(places) > 1)}"
+    clips = f"{used} of {len(contents)} clip{'s' * (len(contents) > 1)}"
+    lines = [f"data        calibrating on {sequences} from {clips} ({', '.join(parts)})"]
     if counts.keys() == {"built-in photograph"}:
         lines[0] += "; use your own clips with --data.root CLIPS"
+    elif 2 * used < len(contents):
+        lines.append(
+            "            Most clips are left out. To use more, raise --data.num_sequences."
+        )
     if needs_many and len(contents) < _FEW_CLIPS:
         lines.append(
             "            These are few for this method. --data.public_people true adds about 35 "

@@ -10,6 +10,7 @@ from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.drawing import SequencePlace, draw_from_all, fingerprint_sequences
 from ptq4vm.data.files import require_matches
+from ptq4vm.data.fit_clips import FitClips, within_limit
 from ptq4vm.data.inputs import Auto
 from ptq4vm.data.own_code import digest_code
 from ptq4vm.data.public import open_public_people, warn_if_incomplete
@@ -154,16 +155,9 @@ class SharedResults:
         self, teacher: Teacher, flow: FlowEstimator, cache: Path, progress: Progress | None
     ) -> None:
         """Build the float network's mattes of the evaluation clips and of held-out people."""
-        chunks = self.chunks()
-        distributed.first_alone(chunks.source.prepare)
         content = self.content(progress)
-        key = {"teacher": teacher.key, "clips": content["evaluation"], "chunks": chunks.chunks}
-        if isinstance(chunks.source, Videos):
-            key |= {"size": chunks.source.kept_size, "skipped": chunks.skipped}
-        name = short_hash(key | {"format": FORMAT_VERSION} | self.settings.framing_key())
-        folder = cache / "references" / teacher.cache_folder / name
-        distributed.together(lambda: chunks.add_mattes(teacher, folder, self.files, progress))
-        if isinstance(chunks.source, Videos):  # without true alpha
+        chunks = self._with_mattes(self.chunks(), content["evaluation"], teacher, cache, progress)
+        if not chunks.has_true_alpha:
             chunks.require_people()
         self.evaluation_set = chunks
         if self.scenes is not None:
@@ -179,3 +173,44 @@ class SharedResults:
                 files=self.files,
             )
             self.held_out = distributed.together(build_held_out)
+
+    def fit_clips(
+        self,
+        teacher: Teacher,
+        cache: Path,
+        progress: Progress | None,
+        limit: int | float,
+        with_held_out: bool,
+    ) -> FitClips:
+        """Return the clips that a fit scores, after building their missing float mattes."""
+        chunks, content = self.chunks(), self.evaluation_content
+        evaluation = self._with_mattes(chunks, content, teacher, cache, progress, limit)
+        people = None
+        if with_held_out:
+            people = scored.open_other_people(self.settings, self.evaluation_source)
+        if people is not None:
+            people.find_people(teacher)
+            content = people.source.fingerprint(people.clips())
+            people = self._with_mattes(people, content, teacher, cache, progress, limit)
+        return FitClips(chunks, evaluation, people)
+
+    def _with_mattes(
+        self,
+        chunks: scored.EvaluationChunks,
+        content: str,
+        teacher: Teacher,
+        cache: Path,
+        progress: Progress | None,
+        limit: int | float = 1.0,
+    ) -> scored.EvaluationChunks:
+        """Return the chunks within a limit, with float mattes; ``content`` is their fingerprint."""
+        distributed.first_alone(chunks.source.prepare)
+        key = {"teacher": teacher.key, "clips": content, "chunks": chunks.chunks}
+        key["composed"] = chunks.source.size
+        if isinstance(chunks.source, Videos):
+            key |= {"size": chunks.source.kept_size, "skipped": chunks.skipped}
+        name = short_hash(key | {"format": FORMAT_VERSION} | self.settings.framing_key())
+        folder = cache / "references" / teacher.cache_folder / name
+        limited = within_limit(chunks, limit)
+        distributed.together(lambda: limited.add_mattes(teacher, folder, self.files, progress))
+        return limited

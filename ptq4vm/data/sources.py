@@ -174,7 +174,7 @@ class DataSettings:
 LEAST = {
     "num_sequences": 1, "seq_length": 1, "batch_size": 1, "steps_per_epoch": 1, "eval_chunk": 1,
     "eval_clips": 1, "eval_frames": 1, "enlarge": 1, "num_workers": 0, "seed": 0, "settle": 0,
-    "height": 16, "width": 16, "colored_light": 0,
+    "height": 16, "width": 16, "colored_light": 0, "val_clips": 1,
 }  # fmt: skip
 """Lowest allowed value of each number."""
 
@@ -234,6 +234,10 @@ class ClipSource(SourceSettings):
     def contents(self) -> dict[object, str]:
         """Return the kind of each clip, such as ``video``, by a key that other sources share."""
         return {(type(self).__name__, name): "clip" for name in self.names}
+
+    def origin(self, index: int) -> object:
+        """Return the key in :meth:`contents` of the clip that a clip of this source is made of."""
+        return type(self).__name__, self.names[index]
 
     def look(self, settings: DataSettings) -> None:
         """List the clips; :meth:`open` calls it once, and raises its errors."""

@@ -167,6 +167,9 @@ class Videos(ClipSource):
     def contents(self) -> dict[object, str]:  # noqa: D102
         return {clip.path: clip.kind for clip in self.used_entries}
 
+    def origin(self, index: int) -> object:  # noqa: D102
+        return self.used_entries[index].path
+
     def _clip(self, index: int) -> list[Path] | VideoReader:
         """Return the frames of a folder or the reader of a video, opened when it is first used."""
         clip = self.used_entries[index]

@@ -35,14 +35,22 @@ def device_folder(device: torch.device) -> str:
     return "" if device.type == "cpu" else device.type
 
 
-def folded_copy(network: MattingModel) -> MattingModel:
+def folded_copy(network: MattingModel, large_kernel: int = _LARGE_KERNEL) -> MattingModel:
     """Return a faster copy of a float network, with BatchNorm folded."""
     folded = fold_batch_norm_(copy.deepcopy(network))
     for layer in folded.modules():
         # Not subclasses, which may take a view of their kernel.
-        if type(layer) is nn.Conv2d and layer.weight.numel() > _LARGE_KERNEL:
+        if type(layer) is nn.Conv2d and layer.weight.numel() > large_kernel:
             layer.weight.data = layer.weight.data.contiguous(memory_format=types.IMAGE_FORMAT)
     return folded
+
+
+def scoring_copy(network: MattingModel) -> MattingModel:
+    """Return a :func:`folded_copy` with all kernels channels last, which saves RVM a fifth.
+
+    It rounds the last bits differently, so calibration would give other models with it.
+    """
+    return folded_copy(network, large_kernel=0)
 
 
 def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
@@ -80,11 +88,11 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
     folder = device_folder(network.runs_on)
     finder = None
     if network.mask is not None:
-        finder = Teacher(partial(_find_people, network.runs_on), _FINDER, folder)
+        finder = Teacher(partial(find_people, network.runs_on), _FINDER, folder)
     return Teacher(forward, key, folder, network.mask, finder)
 
 
-def _find_people(
+def find_people(
     device: torch.device, src: Tensor, state: RecurrentState | None = None
 ) -> MattingOutput:
     """Matte a clip without a mask. The network is loaded when it is first needed."""

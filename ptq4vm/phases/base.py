@@ -15,15 +15,17 @@ from lightning.pytorch.trainer.states import TrainerFn
 from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher, teacher_key
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.earlier.alias import Alias
 from ptq4vm.earlier.stored import with_linear_scales
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, save_quantized
-from ptq4vm.graph.loading import restore_ranges
+from ptq4vm.graph.loading import fold_learned_, restore_ranges
+from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Scoring
 from ptq4vm.model_files import FINAL_CHECKPOINT
-from ptq4vm.models import fetch_weights
+from ptq4vm.models import fetch_weights, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import (
     CONTRACT,
@@ -39,12 +41,14 @@ from ptq4vm.phases.fitting.finishing import FinishingModule
 from ptq4vm.phases.fitting.interruptions import DeferredRequeue, FirstCheckpoint, RecentState
 from ptq4vm.phases.fitting.position import reached, set_position_
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
-from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished
+from ptq4vm.phases.fitting.snapshot import snapshot, substituted
+from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_taken_last_step
 from ptq4vm.phases.fitting.taught import TaughtModule
 from ptq4vm.phases.fitting.trainer_checks import check_callbacks, check_trainer, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
 from ptq4vm.settings.phases import FlowSettings
+from ptq4vm.types import MattingClip, MattingOutput
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 
@@ -90,6 +94,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         """What :func:`retrained_blocks` returns; checkpoints pass it on to later phases."""
         self._draws_by_data = False
         """True if an earlier version began the fit: all its draws depend on the data's seed."""
+        self._as_written: dict[str, MattingModel] = {}
+        """Replacement of ``network`` during the last validation."""
 
     network: MattingModel
     settings: FlowSettings
@@ -99,6 +105,10 @@ class PTQPhase(TaughtModule, FinishingModule):
     """``optimizer`` and ``lr_scheduler`` of a configuration, which replace the phase's own."""
     averaging: L.Callback | None = None
     """The phase's own callback that averages its steps, if it has one."""
+    fit_clips: FitClips | None = None
+    """Clips that the running trainer scores, with the teacher's mattes."""
+    validated_model: str | None = None
+    """Checksum of the model that was validated after the last step, if any was."""
     takes_loader = False
     """True if a plain DataLoader of clips can replace the datamodule."""
     epoch_is = "epoch"
@@ -235,9 +245,20 @@ class PTQPhase(TaughtModule, FinishingModule):
         if self.matting_data is None and (self.takes_loader or stage != "fit"):
             return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
-        self.calibration.attach(
-            make_teacher(teacher, self._teacher_key), self.flow if stage == "fit" else None
-        )
+        targets = make_teacher(teacher, self._teacher_key)
+        self.calibration.attach(targets, self.flow if stage == "fit" else None)
+        self.fit_clips = self._prepare_scoring(teacher, stage)
+
+    def _prepare_scoring(self, teacher: MattingModel, stage: str) -> FitClips | None:
+        limit = self.trainer.limit_val_batches
+        if stage == "test":
+            limit = self.trainer.limit_test_batches
+        elif stage == "predict":  # needs only the masks
+            limit = 0 if teacher.mask is None else self.trainer.limit_predict_batches
+        if not limit:
+            return None
+        reference = make_teacher(scoring_copy(teacher), self._teacher_key)
+        return self.calibration._fit_clips(reference, stage, limit)
 
     def _log_data_apart(self) -> None:
         """Log the data's settings as a group if a subclass has one of the same name."""
@@ -288,9 +309,25 @@ class PTQPhase(TaughtModule, FinishingModule):
             gradient_clip_val = getattr(self.settings, "max_grad_norm", None)
         self.clip_gradients(optimizer, gradient_clip_val, gradient_clip_algorithm)
 
+    def on_validation_epoch_start(self) -> None:
+        """After the last step, validate the model as it will be written, and keep its scores."""
+        super().on_validation_epoch_start()
+        if self.is_fitting and has_taken_last_step(self.trainer):
+            written = snapshot(self.network)
+            fold_learned_(written)
+            self._as_written = {"network": written}
+            self.validated_model = weights_checksum(written)
+            self.pictures = {}
+
+    def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
+        with substituted(self, self._as_written):
+            return super().validation_step(batch, batch_idx)
+
     def teardown(self, stage: str) -> None:
-        """Restore gradient synchronization."""
+        """Restore gradient synchronization, and free what scoring has kept."""
         self._fit.close()
+        self._as_written = {}
+        self.fit_clips = self.validated_model = self.pictures = None
         if stage != "predict":
             distributed.end_joint_work()
 

@@ -26,6 +26,7 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.fitting.snapshot import substituted
 from ptq4vm.phases.fitting.starts import latest_slim, load_slim_of
 from ptq4vm.phases.losses import sum_terms
 from ptq4vm.phases.optimizers import (
@@ -72,7 +73,8 @@ class BlockReconstructionModule(PTQPhase):
     With ``retrain_factor``, the blocks of a part learn together, for several epochs. A step then
     takes ``batch_size`` frames, or four times as many crops.
 
-    Validation during a fit scores the network with the unfinished blocks in float.
+    Validation during a fit scores the network with the later blocks in float. A part that is being
+    retrained has quantized activations, and float weights until its end.
 
     Args:
         network: registry name of the network, or the float network itself.
@@ -452,15 +454,17 @@ class BlockReconstructionModule(PTQPhase):
             super().on_validation_start()
 
     def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
-        """Score the network, with blocks in float that have no quantized weights yet."""
+        """Score the network, with the blocks in float that haven't begun to learn."""
         float_layers: list[QuantizedLayer] = []
+        learners: dict[str, nn.Module] = {}
         if self.is_fitting:
             epoch = -1 if self.trainer.sanity_checking else self.current_epoch
             for stage in self._stages:
-                is_learning = stage.part and self.retrainings[stage.part.name].is_learning
-                if stage.epochs[0] > epoch or is_learning:
+                if stage.epochs[0] > epoch:
                     float_layers += self._layers_of(stage.blocks).values()
-        with disable_quantization(float_layers):
+            if epoch >= 0 and self._retraining is not None and self._retraining.is_learning:
+                learners.update(self._retraining.named_learners())
+        with disable_quantization(float_layers), substituted(self.network, learners):
             return super().validation_step(batch, batch_idx)
 
     # ---- resuming --------------------------------------------------------------------------------

@@ -17,13 +17,14 @@ import numpy as np
 import torch
 import yaml
 from lightning.pytorch.cli import SaveConfigCallback
-from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger, WandbLogger
+from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
 
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.fitting.pictures import PANELS, last_step, log_picture, side_by_side
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.video import open_writer
 
@@ -173,7 +174,7 @@ class WorkProgress(L.Callback):
 
 
 class AlphaStrips(L.Callback):
-    """Log of the first clips' mattes as picture and video: source, float and quantized alpha.
+    """Pictures and videos of the first clips: source, float and quantized alpha, and difference.
 
     Each clip has its own key, ``val/alpha/<set>/<clip>``. Weights & Biases also gets videos, below
     ``val/video``. For a CSV logger, the pictures are files in the folder of its table.
@@ -204,20 +205,15 @@ class AlphaStrips(L.Callback):
         if int(batch.start) != 0 or self._logged >= self.clips:
             return
         self._logged += 1
-        teacher = pl_module.teacher
-        with torch.no_grad():
-            teacher_pha = teacher.unroll(frames_for(teacher, batch)).pha
-        source = batch.src[0]  # (T, 3, H, W)
-        float_alpha = teacher_pha[0].expand_as(source)
-        quantized_alpha = outputs.pha[0].expand_as(source)
-        joined = torch.cat([source, float_alpha, quantized_alpha], dim=3).clamp(0, 1)
-        frames = (joined * 255).round().byte().permute(0, 2, 3, 1).cpu().numpy()
-        caption = "source, float, quantized"
-        _log_picture(trainer, f"val/alpha/{batch.name}", frames[-1], caption)
+        teacher, float_pha = pl_module.teacher, batch.float_pha
+        if float_pha is None:  # from a DataLoader of the user's
+            float_pha = teacher.unroll(frames_for(teacher, batch)).pha
+        frames = side_by_side(batch.src[0], float_pha[0], outputs.pha[0])
+        log_picture(trainer, f"val/alpha/{batch.name}", frames[-1], PANELS)
         for logger in trainer.loggers:
             if isinstance(logger, WandbLogger) and self.video:
                 name = f"val/video/{batch.name}"
-                _log_video(logger, name, frames, _last_step(trainer), [caption])
+                _log_video(logger, name, frames, last_step(trainer), [PANELS])
 
 
 class CalibrationSheet(L.Callback):
@@ -226,26 +222,7 @@ class CalibrationSheet(L.Callback):
     def on_train_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
         data = pl_module.matting_data if isinstance(pl_module, PTQPhase) else None
         if data is not None and trainer.is_global_zero and trainer.loggers:
-            _log_picture(trainer, "calibration/sheet", data.calibration_set.sheet(), "first frames")
-
-
-def _log_picture(trainer: L.Trainer, name: str, picture: np.ndarray, caption: str) -> None:
-    """Log a picture, (H, W, 3) RGB; for a CSV logger, as a file in the folder of its table."""
-    step = _last_step(trainer)
-    for logger in trainer.loggers:
-        if isinstance(logger, TensorBoardLogger):
-            logger.experiment.add_image(name, picture, step, dataformats="HWC")
-        elif isinstance(logger, CSVLogger):
-            path = Path(logger.log_dir, f"{name}.png")
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(cv2.imencode(".png", picture[..., ::-1])[1].tobytes())
-        elif isinstance(logger, WandbLogger):
-            logger.log_image(name, [picture], step, caption=[caption])
-
-
-def _last_step(trainer: L.Trainer) -> int:
-    """Return the number of the last step, at which Lightning logs the metrics of a validation."""
-    return max(0, trainer.global_step - 1)
+            log_picture(trainer, "calibration/sheet", data.calibration_set.sheet(), "first frames")
 
 
 def _log_video(
@@ -285,7 +262,7 @@ class CalibrationHistograms(L.Callback):
                 values["calibration/beta"].append(layer.affine.shift)
         prefix = pl_module.log_prefix
         joined = {f"{prefix}{name}": torch.cat(parts).tolist() for name, parts in values.items()}
-        step = _last_step(trainer)
+        step = last_step(trainer)
         for logger in trainer.loggers:
             if isinstance(logger, TensorBoardLogger):
                 for name, numbers in joined.items():

@@ -5,20 +5,18 @@ from pathlib import Path
 
 import lightning.pytorch as L
 
-from ptq4vm.calibration import teacher_key
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.digests import short_hash
-from ptq4vm.graph.teacher import device_folder
+from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Protocol, Scoring, choose_protocol
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.fitting.scoring import NoisyFrames
 from ptq4vm.phases.fitting.trainer_checks import usable_options
+from ptq4vm.pipeline.scoring import NOISY, cache_path, mean_scores, measure_once
 from ptq4vm.quiet import quiet_lightning
-from ptq4vm.reporting.results import Scores, fidelity_of, write_scores
-from ptq4vm.reporting.row_files import write_sorted_json
-from ptq4vm.reporting.run_folder import FRAMES
+from ptq4vm.reporting.camera_noise import Curves
+from ptq4vm.reporting.results import write_scores
 from ptq4vm.types import FrameModel
 
 
@@ -76,18 +74,14 @@ def cache_noise(
     Returns:
         The file of the scores, which has the values by frame next to it.
     """
-    clips = data.content()["evaluation"]
-    about = {"network": teacher_key(network), "clips": clips, "scoring": scoring}
-    about["framing"] = data.settings().get("framing")
-    about["names"] = list(data.evaluation_set.source.names)
-    trainer = _trainer(accelerator)
-    folder = data.cache_dir / "noise" / device_folder(trainer.strategy.root_device)
-    path = folder / f"{short_hash(about)}.json"
-    if not path.is_file():
-        module = NoisyFrames(network, scoring)
-        metrics = _test(module, data, trainer)
-        write_sorted_json(path.with_suffix(FRAMES), module.per_frame)
-        write_scores(path, Scores({}, fidelity_of(metrics), None), weights_checksum(network))
+
+    def measure() -> Curves:
+        module = NoisyFrames(scoring_copy(network), scoring)
+        _test(module, data, _trainer(accelerator))
+        return module.per_frame
+
+    path = cache_path(data.evaluation_set, NOISY, scoring)
+    write_scores(path, mean_scores(measure_once(path, measure), {}), weights_checksum(network))
     return path
 
 

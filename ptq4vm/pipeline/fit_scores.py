@@ -1,28 +1,15 @@
 """Scores of the model that a fit has written, next to those of its start and of camera noise."""
 
-from collections.abc import Iterable, Mapping
-from itertools import islice
+from collections.abc import Mapping
 from typing import NamedTuple
 
-import lightning.pytorch as L
-import torch
-from lightning.pytorch.utilities import move_data_to_device
-
-from ptq4vm import distributed
-from ptq4vm.data.masks import frames_for
-from ptq4vm.models.base import MattingModel
-from ptq4vm.models.devices import full_float32
-from ptq4vm.phases import GACModule, MattingModule, PTQPhase
-from ptq4vm.phases.fitting.scoring import FloatMattes, NoisyFrames
-from ptq4vm.phases.fitting.starts import load_start
-from ptq4vm.reporting.camera_noise import Curves, fog_without_people, noise_ratio
-from ptq4vm.reporting.results import Scores, fidelity_of, truth_metrics
+from ptq4vm.reporting.camera_noise import Curves, fog_without_people, noise_ratio, worst_first
+from ptq4vm.reporting.results import Scores
 from ptq4vm.reporting.tables import format_number, ratio
-from ptq4vm.types import MattingClip
 
 
 class FitScores(NamedTuple):
-    """Scores on the validation clips."""
+    """Scores on the evaluation clips."""
 
     float_model: Scores
     noise: Scores
@@ -32,10 +19,38 @@ class FitScores(NamedTuple):
     """Scores of the quantized model that the fit started from, if there is one."""
     per_frame: Mapping[str, Curves] = {}
     """Values of each clip and frame, by the names of the fields above."""
+    held_out: Mapping[str, Curves] = {}
+    """The same for held-out videos, unless they are the evaluation clips."""
 
     def noise_ratio(self, model: str = "result") -> float | None:
         """Return the difference of ``result`` or ``start`` in multiples of camera noise."""
         return noise_ratio(self.per_frame.get(model, {}), self.per_frame.get("noise", {}))
+
+    def _of_people(self, model: str) -> tuple[Curves, Curves]:
+        """Return a model's values and those of noise, on held-out videos if there are any."""
+        per_frame = self.held_out or self.per_frame
+        return per_frame.get(model, {}), per_frame.get("noise", {})
+
+    def worst_first(self) -> list[str]:
+        """Return the names of the held-out clips, by the result's difference to float."""
+        return list(worst_first(*self._of_people("result")))
+
+    def change(self) -> float | None:
+        """Return the result's difference to float as a multiple of the start's, if there is one."""
+        after, before = (noise_ratio(*self._of_people(model)) for model in ("result", "start"))
+        return ratio(after, before) or self._mad_change()  # if noise has no effect
+
+    def _mad_change(self) -> float | None:
+        if self.start is None:
+            return None
+        if self.result.held_out and self.start.held_out:
+            return ratio(self.result.held_out.mad, self.start.held_out.mad)
+        return ratio(_mad(self.result), _mad(self.start))
+
+    @property
+    def got_worse(self) -> bool:
+        """Whether the start is closer to float than the result."""
+        return (self.change() or 0) > 1
 
     def times_noise(self, scores: Scores) -> float | None:
         """Divide a model's mean difference by the mean effect of noise; hard clips count most."""
@@ -52,20 +67,24 @@ class FitScores(NamedTuple):
                 values[f"{group}/times_noise"] = times
             if (times := self.noise_ratio(group)) is not None:
                 values[f"{group}/noise_ratio"] = times
+            if self.held_out and (times := noise_ratio(*self._of_people(group))) is not None:
+                values[f"{group}/held_out_noise_ratio"] = times
         return values
 
     def lines(self) -> list[str]:
         """Return the difference to float for the terminal, and what the fit has changed."""
         lines = [f"MAD to float     {self._difference('result')}"]
+        ratios = worst_first(*self._of_people("result"))
+        if sum(times > 0 for times in ratios.values()) > 1:
+            name, times = next(iter(ratios.items()))
+            lines.append(f"worst clip       {format_number(times)} times camera noise, in {name}")
         fog = fog_without_people(self.per_frame.get("result", {}), self.per_frame.get("noise", {}))
         for name, alpha in fog.items():
             lines.append(f"fog              {alpha:.2f} ×10⁻³ in {name}, which shows no person")
         if self.start is None:
             return lines
         lines.append(f"before this fit  {self._difference('start')}")
-        mad_change = ratio(_mad(self.result), _mad(self.start))
-        change = ratio(self.noise_ratio("result"), self.noise_ratio("start"))
-        change = change or mad_change  # if noise has no effect
+        change, mad_change = self.change(), self._mad_change()
         if change is not None and change > 1:
             lines.append(f"The model got worse: {change - 1:.1%} further from float than before.")
         elif change is not None:
@@ -77,67 +96,10 @@ class FitScores(NamedTuple):
     def _difference(self, model: str) -> str:
         scores, times = getattr(self, model), self.noise_ratio(model)
         compared = "" if times is None else f", {format_number(times)} times camera noise"
+        if self.held_out and (times := noise_ratio(*self._of_people(model))) is not None:
+            compared += f"; on held-out people {format_number(times)} times"
         return f"{_mad(scores):.2f} ×10⁻³{compared}"
 
 
 def _mad(scores: Scores) -> float | None:
     return None if scores.fidelity is None else scores.fidelity.mad
-
-
-def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
-    """Score a finished fit on its validation clips, in all of its processes.
-
-    The last validation can't serve: it may come before the last step, or before the weights are
-    averaged and rounded.
-    """
-    networks = {
-        "float_model": (FloatMattes, phase.teacher),
-        "noise": (NoisyFrames, phase.teacher),
-        "result": (MattingModule, phase.network),
-    }
-    if isinstance(phase, GACModule):
-        networks["start"] = (MattingModule, load_start(phase.checkpoint)[0])
-    device = trainer.strategy.root_device
-    modules = {
-        name: kind(network, phase.scoring).to(device).eval()
-        for name, (kind, network) in networks.items()
-    }
-    clips = phase.calibration.val_dataloader()
-    limit = trainer.limit_val_batches
-    count = limit if isinstance(limit, int) else int(limit * len(clips))
-    _test(modules, networks["noise"][1], islice(clips, count), device)
-    scores = {name: _compute(module) for name, module in modules.items()}
-    phase.network.to(phase.device)
-    per_frame = {name: module.gather_per_frame() for name, module in modules.items()}
-    return FitScores(**scores, per_frame=per_frame)
-
-
-@full_float32()
-@torch.no_grad()
-def _test(
-    modules: Mapping[str, MattingModule],
-    teacher: MattingModel,
-    clips: Iterable[MattingClip],
-    device: torch.device,
-) -> None:
-    """Pass the clips through all modules, with the float model's alpha computed once."""
-    state = None
-    for number, clip in enumerate(clips):
-        if clip.src.shape[1] == 0:  # empty batch: this rank has no clip
-            continue
-        clip = move_data_to_device(clip, device)
-        state = state if int(clip.start) > 0 else None
-        _, float_pha, state = teacher.unroll(frames_for(teacher, clip), state)
-        for module in modules.values():
-            module.test_step(clip._replace(float_pha=float_pha), number)
-
-
-def _compute(module: MattingModule) -> Scores:
-    values = {}
-    for metrics in (module.test_metrics, module.test_fidelity):
-        # All ranks or none: compute is a collective operation.
-        is_updated = any(metric.update_called for metric in metrics.values())
-        if any(distributed.gather(is_updated)):
-            for name, value in metrics.compute().items():
-                values[name.removeprefix("test/")] = float(value)
-    return Scores(truth_metrics(values), fidelity_of(values), None)

@@ -19,21 +19,16 @@ from ptq4vm.phases.callbacks import wandb_run_id
 from ptq4vm.phases.fitting.finishing import ReportingCallback
 from ptq4vm.phases.fitting.trainer_checks import is_trial
 from ptq4vm.pipeline.fit_folder import claim_folder
-from ptq4vm.pipeline.fit_scores import FitScores, score_fit
+from ptq4vm.pipeline.fit_scores import FitScores
+from ptq4vm.pipeline.fit_scoring import score_fit
 from ptq4vm.pipeline.folder import FORMAT_VERSION, as_json
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.averages import without_seed
-from ptq4vm.reporting.results import (
-    FLOAT,
-    Scores,
-    fidelity_of,
-    row_values,
-    truth_metrics,
-    write_scores,
-)
+from ptq4vm.reporting.results import FLOAT, Scores, row_values, write_scores
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import (
     FRAMES,
+    HELD_OUT_FRAMES,
     METRICS,
     NOISE,
     now,
@@ -111,18 +106,12 @@ class FitRecord(ReportingCallback):
             self.scores = score_fit(trainer, pl_module)
         if not trainer.is_global_zero:
             return
-        if self.scores is None:
-            _record_model(folder, pl_module, trainer)
-            return
-        for logger in trainer.loggers:
-            logger.log_metrics(self.scores.logged(), step=trainer.global_step)
-        write_scores(folder / NOISE, self.scores.noise, weights_checksum(pl_module.teacher))
-        per_frame = self.scores.per_frame
-        write_sorted_json((folder / NOISE).with_suffix(FRAMES), per_frame["noise"])
-        write_sorted_json(folder / f"{_ROW}{FRAMES}", per_frame["result"])
-        values = {f"val/{name}": value for name, value in self.scores.result.logged()}
-        values |= {f"val/float/{name}": x for name, x in self.scores.float_model.logged()}
-        end_fit_record(folder, pl_module, pl_module.matting_data, trainer, values)
+        if self.scores is not None:
+            for logger in trainer.loggers:
+                logger.log_metrics(self.scores.logged(), step=trainer.global_step)
+                logger.save()  # Lightning has flushed it for the last time
+            _write_scores(folder, pl_module, trainer, self.scores)
+        _record_model(folder, pl_module, trainer, self.scores)
 
 
 def begin_fit_record(
@@ -191,36 +180,19 @@ def _describe_start(phase: PTQPhase) -> str | None:
     return None
 
 
-def end_fit_record(
-    folder: Path,
-    phase: PTQPhase,
-    data: VideoMattingDataModule,
-    trainer: L.Trainer,
-    scores: Mapping[str, Any],
-) -> None:
-    """Write ``metrics.json``, with a row for the float model and one for the fit.
-
-    Args:
-        folder: folder of the fit.
-        phase: what was fitted.
-        data: its data.
-        trainer: its trainer.
-        scores: matting metrics by name, as in ``trainer.callback_metrics``: ``val/mad``,
-            ``val/mad_to_float``, ``val/float/mad``, ...
-    """
-    values = _without_stage(scores)
-    float_values = {
-        name.removeprefix("float/"): value
-        for name, value in values.items()
-        if name.startswith("float/")
-    }
-    own_values = {name: value for name, value in values.items() if "/" not in name}
-    height, width = data.evaluation_set[0].src.shape[-2:]
+def _write_scores(folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores) -> None:
+    """Write the values by frame, and ``metrics.json`` with rows for the float model and the fit."""
+    write_scores(folder / NOISE, scores.noise, weights_checksum(phase.teacher))
+    for suffix, per_frame in ((FRAMES, scores.per_frame), (HELD_OUT_FRAMES, scores.held_out)):
+        if per_frame:
+            write_sorted_json((folder / NOISE).with_suffix(suffix), per_frame["noise"])
+            write_sorted_json(folder / f"{_ROW}{suffix}", per_frame["result"])
+    height, width = phase.calibration.evaluation_set[0].src.shape[-2:]
     float_row = ResultRow(
         name=FLOAT,
         bits="W32A32",
         placement="",
-        metrics=truth_metrics(float_values),
+        metrics=scores.float_model.metrics,
         cost=Cost.of(network_cost(phase.teacher, height, width)),
         fidelity=Fidelity(0.0, 0.0),
         method=FLOAT,
@@ -231,34 +203,29 @@ def end_fit_record(
         name=_title(phase, trainer),
         bits=phase.model_bits if qconfig is None else bits_label(qconfig, cost),
         placement="" if qconfig is None else qconfig.placement,
-        metrics=truth_metrics(own_values),
+        metrics=scores.result.metrics,
         cost=Cost.of(cost),
-        fidelity=fidelity_of(own_values),
+        fidelity=scores.result.fidelity,
+        held_out=scores.result.held_out,
         method=_ROW,
         plan=phase.model_bits,
     )
     write_metrics(folder / METRICS, [float_row, row], {"scoring": phase.scoring})
-    _record_model(folder, phase, trainer)
 
 
-def _record_model(folder: Path, phase: PTQPhase, trainer: L.Trainer) -> None:
+def _record_model(
+    folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores | None
+) -> None:
     """Mark the fit as finished, with the provenance of its model."""
     made = None
     if phase.writes(trainer) and phase.output and phase.qconfig is not None:
         made = read_header(phase.output)["made"]
-    record_finish(folder, {"made": made})
+    facts = {"made": made, "model": str(Path(phase.output or "").resolve())}
+    if scores is not None and scores.got_worse:
+        facts["better_start"] = phase.hparams["checkpoint"]
+    record_finish(folder, facts)
 
 
 def _title(phase: PTQPhase, trainer: L.Trainer) -> str:
     """Return the name of the folder in which the fits are numbered, such as ``qdrop``."""
     return Path(trainer.default_root_dir).resolve().name or type(phase).__name__
-
-
-def _without_stage(scores: Mapping[str, Any]) -> dict[str, float]:
-    """Return the scores of the test, or else of the last validation, by their short names."""
-    stage = "test/" if any(name.startswith("test/") for name in scores) else "val/"
-    return {
-        name.removeprefix(stage): float(value)
-        for name, value in scores.items()
-        if name.startswith(stage)
-    }

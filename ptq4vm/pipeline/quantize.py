@@ -206,7 +206,7 @@ def quantize(
         run.progress.drop_total()
 
         # Export the models, and measure their speed.
-        networks = load_networks(run.folder, list(plans))
+        networks = load_networks(read_run(run.folder))
         played = []
         failure: Exception | None = None
         if export:

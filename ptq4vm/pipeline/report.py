@@ -14,10 +14,12 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.deploy import TARGETS, as_network, is_exported
 from ptq4vm.deploy.targets import misfits
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized
+from ptq4vm.graph import load_model
+from ptq4vm.graph.float_model import find_weights
+from ptq4vm.graph.teacher import find_people
 from ptq4vm.matting.opening import open_model
 from ptq4vm.model_files import MODEL_FILE
-from ptq4vm.models import create_model
+from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.result import QuantizeResult
 from ptq4vm.reporting import draw_strips
@@ -31,7 +33,7 @@ from ptq4vm.reporting.page import (
     write_page,
 )
 from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
-from ptq4vm.reporting.verdict import read_verdict
+from ptq4vm.reporting.summary import rank_clips
 from ptq4vm.types import FrameModel, MattingClip
 
 _MEASURED = 4
@@ -42,7 +44,7 @@ def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]
     """Write the report of a finished run from its folder and some frames of its evaluation clips.
 
     Args:
-        folder: run folder.
+        folder: folder of a run or of a fit.
         out: HTML file; by default ``report.html`` in the run folder.
 
     Returns:
@@ -53,16 +55,15 @@ def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]
     """
     run = read_run(Path(folder))
     require_finished(run)
-    networks = load_networks(run.folder, run.bits)
+    networks = load_networks(run)
     clips: list[PlayedClip] = []
     teacher = problem = None
     try:
-        settings = run.settings
-        if settings["weights"] is None:
+        *_, last = networks.values()
+        if run.settings["weights"] is None and not last.float_model:
             raise PTQ4VMError("the float model was given in memory")
-        teacher = create_model(
-            settings["network"], settings["weights"], downsample_ratio=settings["downsample_ratio"]
-        )
+        weights = run.settings["weights"] or find_weights(last.name, last.float_model)
+        teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
         data = _evaluation_data(run)
         data.attach(make_teacher(teacher))
         clips = play_clips(data, run.folder, teacher, networks)
@@ -100,9 +101,9 @@ def write_report(
     write_page(read_run(result.folder), clips, inside, result.report)
 
 
-def load_networks(folder: Path, bits: list[str]) -> dict[str, MattingModel]:
-    """Load the final quantized networks of a run, by bits."""
-    return {name: load_quantized(folder / name.lower() / FINAL_CHECKPOINT)[0] for name in bits}
+def load_networks(run: RunFolder) -> dict[str, MattingModel]:
+    """Load the final networks of a run or fit, by bits."""
+    return {bits: load_model(run.checkpoint(bits)) for bits in run.bits}
 
 
 def _open_exported(folder: Path, bits: str, network: MattingModel) -> FrameModel:
@@ -148,7 +149,9 @@ def look_inside(
     size = clips[0].src.shape[-2:] if clips else (64, 64)
     insides = {}
     for bits, network in networks.items():
-        qconfig: Any = network.qconfig
+        qconfig = network.qconfig
+        if qconfig is None:  # a slim model
+            continue
         signals = {}
         if teacher is not None and clips:
             first = MattingClip(clips[0].src[:_MEASURED], mask=clips[0].float_alpha[:_MEASURED])
@@ -193,8 +196,8 @@ def play_clips(
     """
     float_model = _open_exported(folder, "W32A32", teacher)
     models = {bits: _open_exported(folder, bits, network) for bits, network in networks.items()}
-    verdict = read_verdict(folder / list(networks)[-1].lower())
-    differences = {clip.name: clip.difference or 0.0 for clip in verdict}
+    run = read_run(folder)
+    differences = rank_clips(run, run.rows[-1])
     chunks = data.evaluation_set
     if differences.keys() - set(chunks.source.names):  # the evaluation set has other clips
         chunks = _held_out_at_working_size(data, teacher)
@@ -203,6 +206,8 @@ def play_clips(
     played = []
     for number in numbers[:count]:
         clip = _beginning(chunks, number)
+        if teacher.mask is not None and clip.pha is None and clip.mask is None:
+            clip = clip._replace(mask=find_people(teacher.runs_on, clip.src[None]).pha[0])
         frames = frames_for(teacher, clip)
         float_alpha = clip.float_pha
         if float_alpha is None:

@@ -4,22 +4,24 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from PIL import Image
 
 from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.evaluation import HELD_OUT_CLIPS
 from ptq4vm.data.videos import working_size
 from ptq4vm.files import atomic_write, owned
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import bits_label, load_quantized, network_cost, trace
+from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.graph.trace import example_frame
 from ptq4vm.metrics import Scoring, choose_protocol
 from ptq4vm.models import weights_checksum
@@ -41,11 +43,13 @@ from ptq4vm.pipeline.progress import (
     work_of_rows,
 )
 from ptq4vm.pipeline.result import QuantizeResult
+from ptq4vm.pipeline.scoring import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.pipeline.tracking import Tracking
 from ptq4vm.pipeline.trainers import Trainers
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
-from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, truth_metrics, write_scores
+from ptq4vm.reporting.camera_noise import Curves
+from ptq4vm.reporting.results import Scores, read_scores, write_scores
 from ptq4vm.reporting.row_files import read_usage, write_sorted_json
 from ptq4vm.reporting.run_folder import (
     FRAMES,
@@ -154,7 +158,8 @@ class Run:
         with self.on_device(teacher):
             sees, flow = make_teacher(teacher), create_flow("dis")
             self.data.attach(sees, flow, self.progress.update)
-            self.data.add_references(sees, flow, self.progress.update)
+            reference = make_teacher(scoring_copy(teacher), sees.key)
+            self.data.add_references(reference, flow, self.progress.update)
         distributed.run_on_main(self._write_sheet)
         height, width = self.data.evaluation_set[0].src.shape[-2:]
         self._size = (height, width)
@@ -362,30 +367,38 @@ class Run:
             return distributed.ask_main(read_scores, path, checksum)
 
         self.progress.say(title)
+        if kind is NoisyFrames:
+            network = scoring_copy(network)  # as in the float mattes
         module = kind(network, self.scoring, choose_protocol(*self._size))
-        held_out = None
+        clips = self.data.evaluation_set
+        measure = partial(self._test, path.parent, module, len(clips.clips()), datamodule=self.data)
+        held_out: Curves = {}
         with self.progress.step(self._scoring_work):
-            metrics = self._test(path.parent, module, datamodule=self.data)
-            per_frame = module.gather_per_frame()
+            if kind is NoisyFrames:
+                per_frame = measure_once(cache_path(clips, NOISY, self.scoring), measure)
+            else:
+                per_frame = measure()
             distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)
 
-            held_out_clips = self.data.held_out_dataloader()
-            if held_out_clips is not None:
-                held_out = fidelity_of(self._test(path.parent, module, dataloaders=held_out_clips))
-                per_frame = module.gather_per_frame()
+            people = self.data.held_out_dataloader()
+            if people is not None:
+                held_out = self._test(path.parent, module, HELD_OUT_CLIPS, dataloaders=people)
                 frames_path = path.with_suffix(HELD_OUT_FRAMES)
-                distributed.run_on_main(write_sorted_json, frames_path, per_frame)
-        scores = Scores(truth_metrics(metrics), fidelity_of(metrics), held_out)
+                distributed.run_on_main(write_sorted_json, frames_path, held_out)
+        scores = mean_scores(per_frame, held_out)
         distributed.run_on_main(write_scores, path, scores, checksum)
         return distributed.ask_main(read_scores, path, checksum)
 
-    def _test(self, folder: Path, module: MattingModule, **clips: Any) -> dict[str, float]:
-        """Score a network on clips, which are an argument of ``Trainer.test``."""
+    def _test(self, folder: Path, module: MattingModule, total: int, **clips: Any) -> Curves:
+        """Score a network on ``total`` clips, which are an argument of ``Trainer.test``."""
         # They may belong to another row.
         distributed.run_on_main(remove_hpc_checkpoints, folder / "evaluation")
-        trainer = self._make_trainer(folder / "evaluation", logger=False)
-        (metrics,) = trainer.test(module, verbose=False, **clips)
-        return {key.removeprefix("test/"): value for key, value in metrics.items()}
+        with self.progress.second_bar() as progress:
+            count = ClipCounter(progress, "scoring", total)
+            counting = LambdaCallback(on_test_batch_start=lambda _, __, chunk, *___: count(chunk))
+            trainer = self._make_trainer(folder / "evaluation", [counting], logger=False)
+            trainer.test(module, verbose=False, **clips)
+        return module.gather_per_frame()
 
 
 class _SpacedCheckpoint(ModelCheckpoint):

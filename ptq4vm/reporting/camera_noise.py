@@ -31,6 +31,12 @@ def noise_ratio(
     return mean_ratio(ratios)
 
 
+def worst_first(errors: Curves, noise: Curves) -> dict[str, float]:
+    """Return each clip's error in multiples of camera noise, sorted; 0 if it doesn't count."""
+    ratios = {name: noise_ratio(errors, {name: noise.get(name, {})}) or 0.0 for name in errors}
+    return dict(sorted(ratios.items(), key=lambda item: -item[1]))
+
+
 def fog_without_people(errors: Curves, noise: Curves) -> dict[str, float]:
     """Return a model's mean difference to float, ×10³, in each clip that the score leaves out."""
     empty = [name for name in errors if not shows_person(noise.get(name, {}))]

@@ -80,7 +80,8 @@ def read_losses(row: RowFiles) -> Losses | None:
     from ptq4vm.video.images import natural_key
 
     losses = Losses(row, {}, {}, [], {})
-    logs = row.stem.glob("version_*/metrics.csv")
+    # The log of a row of `quantize`, or of a fit.
+    logs = [*row.stem.glob("version_*/metrics.csv"), *row.stem.parent.glob("metrics.csv")]
     for path in sorted(logs, key=lambda log: natural_key(log.parent)):
         try:
             with path.open(newline="") as file:

@@ -39,6 +39,7 @@ from ptq4vm.digests import digest_file
 from ptq4vm.earlier.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, read_json, validate, write_json
+from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT
 from ptq4vm.processes import run_program
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
@@ -117,6 +118,10 @@ class Record(TypedDict, total=False):
     """Settings of a Lightning fit."""
     start_experiment: str | None
     """Hash of the settings, without the seed, that made the model from which a fit starts."""
+    model: str
+    """File that a fit has written."""
+    better_start: str
+    """Model that a fit started from, if that is closer to float."""
     seed: int
     wandb_run: str | None
     """ID of the run in Weights & Biases, which a resumed job continues."""
@@ -188,6 +193,13 @@ class RunFolder:
             time = datetime.fromtimestamp(changed, UTC).isoformat()
         date, _, clock = time.partition("T")
         return f"{date} {clock[:5]}"
+
+    def checkpoint(self, bits: str) -> Path:
+        """Return the file of the final model with these bits."""
+        if not self.is_fit:
+            return self.folder / bits.lower() / FINAL_CHECKPOINT
+        usual = self.folder / (SLIM_CHECKPOINT if bits == "W32A32" else FINAL_CHECKPOINT)
+        return usual if usual.is_file() else Path(self.record.get("model", usual))
 
     def row_path(self, row: ResultRow) -> Path:
         """Return the path of a row's files without suffix, which is also the folder of its fit."""

@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.matting.description import is_exported, read_description
-from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio
+from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio, worst_first
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, values_by_frame
-from ptq4vm.reporting.run_folder import GPU, NOISE, RunFolder
+from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, NOISE, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
-from ptq4vm.reporting.verdict import read_verdict, worst_clip
+from ptq4vm.reporting.verdict import read_verdict
 from ptq4vm.terminal import format_command
 from ptq4vm.video.folders import is_video
 
@@ -100,27 +100,44 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
     times = mean_ratio(clip.difference for clip in clips)
     mad = row.fidelity and row.fidelity.mad
     if times is not None:
-        worst = worst_clip(clips)
-        name = worst.name.rpartition("/")[2]
-        of_worst = f", {format_number(worst.difference)} on the worst clip, {name}"
         frames = sum(clip.frames for clip in clips)
         scored = f"exported model, {_count(frames, len(clips))}"
-        names = [clip.name for clip in clips]
     else:
         times = row.noise_ratio
-        of_worst = ""
-        scored = f"checkpoint at its working size, {count_scored(run, row)}"
-        names = list(values_by_frame(run.row_path(row)))
-    if any(name.startswith("builtin_") for name in names):
+        if run.is_fit and row.held_out is not None:
+            times, mad = row.held_out_noise_ratio, row.held_out.mad
+        scored = f"checkpoint at its working size, {count_scored(run, row, _judged_by(run, row))}"
+    ratios = rank_clips(run, row)
+    if any(name.startswith("builtin_") for name in ratios):
         scored += ", made from one built-in photograph"
         if sum(other.plan == row.plan for other in run.rows) > 1:
             scored += ", which is too little to rank the methods"
     if times is None:
         figure = "not measured" if mad is None else f"{format_number(mad / 10)} % of alpha"
         return Fact("difference", figure, scored)
+    of_worst = ""
+    if ratios:
+        name, worst = next(iter(ratios.items()))
+        of_worst = f", {format_number(worst)} on the worst clip, {name.rpartition('/')[2]}"
     compared = "less than" if times < 1 else "more than"
     detail = f"{format_number(times)} times its effect on alpha{of_worst}; {scored}"
     return Fact("difference", f"{compared} camera noise", detail)
+
+
+def _judged_by(run: RunFolder, row: ResultRow) -> str:
+    """Return the suffix of the values by which a checkpoint is judged."""
+    return HELD_OUT_FRAMES if run.is_fit and row.held_out is not None else FRAMES
+
+
+def rank_clips(run: RunFolder, row: ResultRow) -> dict[str, float]:
+    """Return the difference of a final model in times camera noise by clip, the worst first."""
+    verdict = read_verdict(run.folder / row.plan.lower())
+    if verdict:
+        verdict.sort(key=lambda clip: -(clip.difference or 0.0))
+        return {clip.name: clip.difference or 0.0 for clip in verdict}
+    suffix = _judged_by(run, row)
+    errors = values_by_frame(run.row_path(row), suffix)
+    return worst_first(errors, values_by_frame(run.folder / NOISE, suffix))
 
 
 def _fog(run: RunFolder, row: ResultRow) -> list[Fact]:
@@ -140,6 +157,8 @@ def _fog(run: RunFolder, row: ResultRow) -> list[Fact]:
 
 def _no_gain(run: RunFolder, row: ResultRow) -> list[Fact]:
     """Say so if fine-tuning hasn't improved the model that the user has given."""
+    if "better_start" in run.record:
+        return [Fact("no gain", "keep the original model", run.record["better_start"])]
     start = _better_start(run, row)
     if start is None:
         return []
@@ -164,9 +183,9 @@ def _checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:
     return run.settings["rows"][row.method].get("checkpoint")  # type: ignore[no-any-return]
 
 
-def count_scored(run: RunFolder, row: ResultRow) -> str:
+def count_scored(run: RunFolder, row: ResultRow, suffix: str = FRAMES) -> str:
     """Return on how many frames and clips a row was scored, in words."""
-    clips = values_by_frame(run.row_path(row))
+    clips = values_by_frame(run.row_path(row), suffix)
     frames = 0
     for metrics in clips.values():
         frames += max(len(values) for values in metrics.values())
@@ -197,6 +216,8 @@ def next_command(run: RunFolder) -> str:
     row = run.final.get(run.bits[0])
     if row is not None and (start := _better_start(run, row)) is not None:
         model = Path(str(_checkpoint_of(run, start)))
+    if run.is_fit:
+        model = run.record.get("better_start") or run.checkpoint(run.bits[0])
     options = ["--model", model, *_mask_option(run), "--alpha", "alpha.mp4"]
     return format_command("ptq4vm", "matte", _example_clip(run), *options)
 

@@ -28,11 +28,6 @@ class JudgedClip:
     """In a clip without people: MAD to the float model, ×10³."""
 
 
-def worst_clip(clips: Sequence[JudgedClip]) -> JudgedClip:
-    """Return the clip with the largest difference."""
-    return max(clips, key=lambda clip: clip.difference or 0.0)
-
-
 class _File(TypedDict):
     clips: list[dict[str, object]]
 

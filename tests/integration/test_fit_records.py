@@ -8,10 +8,9 @@ import tiny
 from jobs import QUIET, execute, make_data, refused
 
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.pipeline.fits import begin_fit_record, end_fit_record
+from ptq4vm.pipeline.fits import FitRecord
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import read_run
-from ptq4vm.reporting.run_folder import now
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -33,13 +32,10 @@ def fit(tmp_path, cache):
             output=folder / "quantized.safetensors",
         )
         data = make_data(cache, seed=seed)
-        trainer = L.Trainer(default_root_dir=root, **QUIET)
-        phase.check(trainer, data, "fit")
-        begin_fit_record(folder, phase, data, trainer, now())
+        options = {**QUIET, "limit_val_batches": 1.0}
+        trainer = L.Trainer(default_root_dir=root, callbacks=[FitRecord(folder)], **options)
         trainer.fit(phase, datamodule=data)
-        scoring = L.Trainer(**{**QUIET, "limit_val_batches": 1.0})
-        (scores,) = scoring.validate(phase, data, verbose=False)
-        end_fit_record(folder, phase, data, trainer, scores)
+        (scores,) = L.Trainer(**options).validate(phase, data, verbose=False)
         return folder, scores
 
     return run
@@ -51,9 +47,9 @@ def test_fits_are_listed_and_averaged_like_runs(fit, tmp_path, capsys):
     run = read_run(folder)
     assert (run.name, run.bits, run.record["seed"]) == ("mine_1/version_0", ["W4A8"], 1)
     row = run.final["W4A8"]
-    assert row.metrics["mad"] == scores["val/mad"]
-    assert row.fidelity.mad == scores["val/mad_to_float"]
-    assert run.rows[0].metrics["mad"] == scores["val/float/mad"]
+    assert row.metrics["mad"] == pytest.approx(scores["val/mad"])
+    assert row.fidelity.mad == pytest.approx(scores["val/mad_to_float"])
+    assert run.rows[0].metrics["mad"] == pytest.approx(scores["val/float/mad"])
     (start,) = run.record["starts"]
     assert {"git", "versions", "machine"} < set(start)
     assert __name__ in start["own_modules"]

@@ -52,7 +52,7 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     pictures = sorted(version.glob("val/alpha/*/*.png"))
     assert len(pictures) == 2
     height, width = SMALL["height"], SMALL["width"]
-    assert cv2.imread(str(pictures[0])).shape == (height, 3 * width, 3)
+    assert cv2.imread(str(pictures[0])).shape == (height, 4 * width, 3)
 
     gac = command("gac", cache, "tensorboard", flow_weight=0.05)
     assert execute(*gac, "--trainer.max_epochs=2", "--trainer.check_val_every_n_epoch=3") == 0
@@ -60,7 +60,8 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     events = EventAccumulator(str(version)).Reload()
     scalars = events.Tags()["scalars"]
     assert set(scalars) >= SCORES
-    assert [tag.split("/")[0] for tag in events.Tags()["images"]] == ["calibration", "val", "val"]
+    groups = [tag.split("/")[0] for tag in events.Tags()["images"]]
+    assert groups == ["calibration", "val", "val", "result", "result"]
     terms = ("teacher", "fgr", "state", "feature", "flow")
     values = [events.Scalars(f"gac/{name}") for name in ("loss", *terms)]
     for loss, *parts in zip(*values, strict=True):

@@ -24,6 +24,7 @@ class ProgressLines(L.Callback):
     def __init__(self) -> None:
         self._printer: tuple[threading.Thread, threading.Event] | None = None
         self._place = "preparing the fit"
+        self._clips = 0
         self._loss: Tensor | None = None
         self._start: tuple[float, float] | None = None
         """Time of the first step, and the share of the fit that was done before it."""
@@ -70,8 +71,14 @@ class ProgressLines(L.Callback):
             seconds = (monotonic() - start_time) * (1 - share) / (share - start_share)
             self._left = timedelta(seconds=round(seconds))
 
-    def on_validation_start(self, trainer: L.Trainer, phase: Any) -> None:  # noqa: D102
-        self._place = f"{_describe_epoch(trainer, phase)}, validating"
+    def on_validation_batch_start(  # noqa: D102
+        self, trainer: L.Trainer, phase: Any, batch: Any, index: int, loader: int = 0
+    ) -> None:
+        if index == 0:
+            self._clips = 0
+        elif int(getattr(batch, "start", 0)) == 0:
+            self._clips += trainer.world_size
+        self._place = f"{_describe_epoch(trainer, phase)}, validating: {self._clips} clips done"
 
     def on_train_end(self, *_: Any) -> None:  # noqa: D102
         self._place = "finishing the fit"
@@ -85,7 +92,7 @@ class ProgressLines(L.Callback):
             thread.join()
             self._printer = None
 
-    on_exception = teardown
+    on_exception = on_fit_end = teardown  # the scoring of the result has its own lines
 
     def _print_lines(self, stopped: threading.Event) -> None:
         console = plain_console()

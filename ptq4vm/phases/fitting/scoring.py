@@ -13,11 +13,10 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.metrics import Protocol, Scoring, fidelity_metrics, matting_metrics
 from ptq4vm.models.devices import full_float32
+from ptq4vm.phases.fitting.pictures import worst_frame
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState
-
-_CURVES = ("mad", "dtssd", "fog")
 
 
 class _FullFloat32(L.Callback):
@@ -61,12 +60,19 @@ class MattingModule(L.LightningModule):
         self._previous: dict[str, tuple[Tensor, Tensor] | None] = {}
         """Alpha and target of the last scored frame, by comparison; dtSSD compares the next one."""
         self.per_frame: dict[str, dict[str, list[float]]] = {}
-        """Per-frame MAD, dtSSD and fog of the last test, to truth or float, by clip and metric."""
+        """Values of each frame in the last test or validation, by clip and metric."""
+        self.pictures: dict[str, bytes] | None = None
+        """A picture of each scored clip next to the float model; None to keep none."""
 
     def gather_per_frame(self) -> dict[str, dict[str, list[float]]]:
         """Return :attr:`per_frame` with the clips of all processes; a collective call."""
-        shares = distributed.gather(self.per_frame)
-        return {name: curves for share in shares for name, curves in share.items()}
+        joined: dict[str, dict[str, list[float]]] = {}
+        for share in distributed.gather(self.per_frame):
+            for name, curves in share.items():  # scenes of one held-out person may share a name
+                clip = joined.setdefault(name, {})
+                for metric, values in curves.items():
+                    clip.setdefault(metric, []).extend(values)
+        return joined
 
     def configure_callbacks(self) -> list[L.Callback]:
         """Return the callback that keeps GPUs from computing in less than float32."""
@@ -99,9 +105,11 @@ class MattingModule(L.LightningModule):
                 f"{clip.name} has no true alpha to score against. Choose evaluation clips that "
                 "have it."
             )
-        curves = self.per_frame.setdefault(clip.name, {}) if truth is self.test_metrics else {}
+        curves = self.per_frame.setdefault(clip.name, {})
         self._compare("truth", clip, truth, pha, clip.pha, curves)
         self._compare("float", clip, fidelity, pha, clip.float_pha, curves)
+        if self.pictures is not None and clip.float_pha is not None and int(clip.start) == 0:
+            self.pictures[clip.name] = worst_frame(clip.src[0], clip.float_pha[0], pha[0])
 
     def _compare(
         self,
@@ -133,8 +141,7 @@ class MattingModule(L.LightningModule):
         metrics.update(preds, target, previous=self._previous.get(comparison))
         self._previous[comparison] = (preds[-1], target[-1])
         for name, metric in metrics.items(keep_base=True):
-            if name.startswith(_CURVES):
-                curves.setdefault(name, []).extend(metric.latest.tolist())
+            curves.setdefault(name, []).extend(metric.latest.tolist())
 
     def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
         return self._step(batch, self.val_metrics, self.val_fidelity)
@@ -144,6 +151,9 @@ class MattingModule(L.LightningModule):
 
     def predict_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # noqa: D102
         return self._step(batch, None, None)
+
+    def on_validation_epoch_start(self) -> None:  # noqa: D102
+        self.per_frame = {}
 
     def on_test_epoch_start(self) -> None:  # noqa: D102
         self.per_frame = {}

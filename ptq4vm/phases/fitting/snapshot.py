@@ -1,9 +1,11 @@
 """A copy of a network at the end of a fit, whatever the user's code has attached to it."""
 
 import copy
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ptq4vm.models.base import MattingModel
@@ -25,6 +27,19 @@ def snapshot(network: MattingModel) -> MattingModel:
                     shared.append(hook)
     with _DetachedCopies():
         return copy.deepcopy(network, {id(part): part for part in shared})
+
+
+@contextmanager
+def substituted(root: nn.Module, modules: Mapping[str, nn.Module]) -> Iterator[None]:
+    """Replace the submodules of these names inside the context."""
+    originals = {name: root.get_submodule(name) for name in modules}
+    for name, module in modules.items():
+        root.set_submodule(name, module)
+    try:
+        yield
+    finally:
+        for name, module in originals.items():
+            root.set_submodule(name, module)
 
 
 class _DetachedCopies(TorchFunctionMode):

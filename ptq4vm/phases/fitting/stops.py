@@ -58,6 +58,12 @@ class RefuseUnfinished(L.Callback):
         return None
 
 
+def has_taken_last_step(trainer: L.Trainer) -> bool:
+    """Return whether a validation follows the last step of the last epoch."""
+    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    return is_last_epoch and trainer.is_last_batch and not trainer.sanity_checking
+
+
 class LastValidation(L.Callback):
     """Validation after the last epoch, whatever ``check_val_every_n_epoch`` is."""
 
@@ -68,7 +74,7 @@ class LastValidation(L.Callback):
 
     def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: BaseException) -> None:
         """Write the model if only this validation has failed, as it does on a damaged clip."""
-        is_last = trainer.current_epoch + 1 == trainer.max_epochs and trainer.is_last_batch
+        is_last = has_taken_last_step(trainer)
         has_failed = trainer.validating and isinstance(exception, Exception)
         # Other processes may be waiting for scores, and can't join in writing.
         if pl_module.is_fitting and is_last and has_failed and trainer.world_size == 1:

@@ -1,6 +1,8 @@
 """A network with its float teacher: both are scored on the same clips."""
 
-from typing import Any
+from typing import Any, cast
+
+from torch import Tensor
 
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import require_calibrated
@@ -27,6 +29,8 @@ class TaughtModule(MattingModule):
         self._teacher_state: RecurrentState | None = None
         self.val_baseline = matting_metrics(scoring, prefix="val/float/")
         self.test_baseline = matting_metrics(scoring, prefix="test/float/")
+        self.float_per_frame: dict[str, dict[str, list[float]]] = {}
+        """Like :attr:`per_frame`, for the teacher."""
 
     @property
     def teacher(self) -> MattingModel:
@@ -59,14 +63,21 @@ class TaughtModule(MattingModule):
         """Score the float network; return the clip with its alpha, the other network's target."""
         if clip.src.shape[1] == 0:  # empty batch: this rank has no clip
             return clip
-        float_pha = clip.float_pha
-        if float_pha is None:
-            state = self._teacher_state if int(clip.start) > 0 else None
-            _, float_pha, self._teacher_state = self.teacher.unroll(
-                frames_for(self.teacher, clip), state
-            )
-        self._compare("baseline", clip, metrics, float_pha, clip.pha, {})
-        return clip._replace(float_pha=float_pha)
+        clip = self.with_float_alpha(clip)
+        if int(clip.start) == 0:
+            self.float_per_frame[clip.name] = {}
+        curves = self.float_per_frame.setdefault(clip.name, {})
+        self._compare("baseline", clip, metrics, cast(Tensor, clip.float_pha), clip.pha, curves)
+        return clip
+
+    def with_float_alpha(self, clip: MattingClip) -> MattingClip:
+        """Return the next chunk with the teacher's alpha, unless the datamodule has added it."""
+        if clip.float_pha is not None:
+            return clip
+        state = self._teacher_state if int(clip.start) > 0 else None
+        output = self.teacher.unroll(frames_for(self.teacher, clip), state)
+        self._teacher_state = output.state
+        return clip._replace(float_pha=output.pha)
 
     def on_validation_epoch_end(self) -> None:
         """Log the scores of both networks."""

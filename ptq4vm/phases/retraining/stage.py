@@ -72,7 +72,7 @@ class Retraining(nn.Module):
 
     def _grouped(self) -> dict[str, list[nn.Parameter]]:
         groups: dict[str, list[nn.Parameter]] = {name: [] for name in Rates._fields}
-        for name, learner in self._learners().items():
+        for name, learner in self.named_learners().items():
             groups["grids"] += [learner.log_stretch, learner.offset]
             groups["biases"].append(learner.bias)
             if learner.groups > 1:
@@ -122,12 +122,12 @@ class Retraining(nn.Module):
             self.part.prepare_(student)
             convolutions = {name: student.get_submodule(name) for name in self.names}
             inputs = self._record_inputs(convolutions)
-            for name, learner in self._learners().items():
+            for name, learner in self.named_learners().items():
                 learner.start_(convolutions[name], inputs.pop(name))  # type: ignore[arg-type]
             # Devices round differently, but must keep one model.
             self.learners.load_state_dict(distributed.gather(self.learners.state_dict())[0])
             self.is_learning = True
-        for name, learner in self._learners().items():
+        for name, learner in self.named_learners().items():
             student.set_submodule(name, learner)
 
     def run(self, step: int, batch_size: int) -> tuple[Maps, Maps]:
@@ -139,7 +139,7 @@ class Retraining(nn.Module):
     @torch.no_grad()
     def end(self, layers: Mapping[str, QuantizedLayer]) -> None:
         """Give the quantized layers the learned grids, and the learned weights, rounded."""
-        learners = self._learners()
+        learners = self.named_learners()
         own_names = distributed.share(self.names)
         inputs = self._record_inputs({name: learners[name] for name in own_names})
         for name in own_names:
@@ -151,7 +151,8 @@ class Retraining(nn.Module):
         self.is_learning = False
         del self.part, self._student
 
-    def _learners(self) -> dict[str, RetrainedConv2d]:
+    def named_learners(self) -> dict[str, RetrainedConv2d]:
+        """Return the learning layers, by the names of the layers that they replace."""
         return dict(zip(self.names, self.learners, strict=True))  # type: ignore[arg-type]
 
     def _record_inputs(self, modules: Mapping[str, nn.Module]) -> dict[str, Tensor]:

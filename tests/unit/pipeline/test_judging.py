@@ -11,7 +11,7 @@ from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.phases.fitting.scoring import add_noise
 from ptq4vm.pipeline.judging import judge_models
 from ptq4vm.reporting.camera_noise import mean_ratio
-from ptq4vm.reporting.verdict import JudgedClip, read_verdict, worst_clip
+from ptq4vm.reporting.verdict import JudgedClip, read_verdict
 
 
 @pytest.mark.slow
@@ -51,4 +51,3 @@ def test_the_mean_is_geometric_and_skips_clips_without_people():
     clips = [JudgedClip(str(x), 2, (4, 4), x, None) for x in (0.5, None, 8.0)]
     assert mean_ratio(clip.difference for clip in clips) == pytest.approx(2.0)
     assert mean_ratio(clip.flicker for clip in clips) is None
-    assert worst_clip(clips).name == "8.0"

@@ -1,0 +1,148 @@
+"""Scoring of a finished fit. What its last validation or the cache has is not measured again."""
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import islice
+
+import lightning.pytorch as L
+import torch
+from lightning.pytorch.utilities import move_data_to_device
+
+from ptq4vm import distributed
+from ptq4vm.data.evaluation import EvaluationChunks, evaluation_loader
+from ptq4vm.data.sources import Progress
+from ptq4vm.digests import digest_file
+from ptq4vm.graph.teacher import scoring_copy
+from ptq4vm.models import weights_checksum
+from ptq4vm.models.devices import full_float32
+from ptq4vm.phases import GACModule, MattingModule, PTQPhase
+from ptq4vm.phases.fitting.pictures import PANELS, decode_picture, log_picture
+from ptq4vm.phases.fitting.scoring import FloatMattes, NoisyFrames
+from ptq4vm.phases.fitting.starts import load_start
+from ptq4vm.pipeline.fit_scores import FitScores
+from ptq4vm.pipeline.scoring import NOISY, ClipCounter, cache_path, mean_scores, measure_once
+from ptq4vm.progress import WorkBar
+from ptq4vm.reporting.camera_noise import Curves
+from ptq4vm.terminal import plain_console
+from ptq4vm.types import MattingClip
+
+_TITLES = {
+    "float_model": "the float model",
+    "noise": "camera noise",
+    "start": "the start",
+    "result": "the result",
+}
+
+
+def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
+    """Score the model that a fit has written, and log pictures of it; a collective call."""
+    is_shown = trainer.is_global_zero and trainer.progress_bar_callback is not None
+    with WorkBar(console=plain_console(), disable=not is_shown, transient=True) as bar:
+        scorer = _Scorer(trainer, phase, bar)
+        clips, held_out = phase.fit_clips, {}
+        if clips is None:
+            per_frame = scorer.score_own_loader()
+        else:
+            per_frame = scorer.score(clips.evaluation)
+            if clips.held_out is not None:
+                held_out = scorer.score(clips.held_out)
+    phase.network.to(phase.device)
+    means = {name: mean_scores(per_frame[name], held_out.get(name, {})) for name in per_frame}
+    scores = FitScores(**means, per_frame=per_frame, held_out=held_out)
+    _log_pictures(trainer, scores.worst_first(), scorer.modules["result"].pictures or {})
+    return scores
+
+
+def _log_pictures(trainer: L.Trainer, ranked: list[str], pictures: dict[str, bytes]) -> None:
+    if not ranked:
+        return
+    shown = {ranked[-1]: "best", ranked[len(ranked) // 2]: "median", ranked[0]: "worst"}
+    pictures = distributed.merge({name: pictures[name] for name in shown.keys() & pictures.keys()})
+    for name, jpeg in pictures.items() if trainer.is_global_zero else ():
+        key = f"result/alpha/{shown[name]}"
+        log_picture(trainer, key, decode_picture(jpeg), f"{name}: {PANELS}")
+
+
+class _Scorer:
+    """The models of a fit, by the names of their fields in :class:`FitScores`."""
+
+    def __init__(self, trainer: L.Trainer, phase: PTQPhase, progress: Progress) -> None:
+        self.trainer, self.phase, self.progress = trainer, phase, progress
+        self.modules = {
+            "float_model": FloatMattes(phase.teacher, phase.scoring),
+            "noise": NoisyFrames(scoring_copy(phase.teacher), phase.scoring),
+            "result": MattingModule(phase.network, phase.scoring),
+        }
+        self.cached = {"noise": NOISY}
+        if isinstance(phase, GACModule):
+            self.modules["start"] = MattingModule(load_start(phase.checkpoint)[0], phase.scoring)
+            self.cached["start"] = digest_file(phase.checkpoint)
+        self.validated: dict[str, Curves] = {"result": {}}
+        self.modules["result"].pictures = {}
+        # A callback may have changed the model since, or have stopped the fit early.
+        if all(distributed.gather(phase.validated_model == weights_checksum(phase.network))):
+            self.validated["result"] = phase.gather_per_frame()
+            self.validated["float_model"] = distributed.merge(phase.float_per_frame)
+            self.modules["result"].pictures = phase.pictures
+
+    def score(self, clips: EvaluationChunks) -> dict[str, Curves]:
+        """Return the values by frame of each model."""
+        scoring, per_frame = self.phase.scoring, {}
+        for model in self.modules:
+            measure = partial(self._measure, model, clips)
+            if model in self.cached:
+                path = cache_path(clips, self.cached[model], scoring)
+                per_frame[model] = measure_once(path, measure)
+            elif model != "float_model" or clips.has_true_alpha:
+                per_frame[model] = measure()
+            else:
+                per_frame[model] = {}
+        # The result is the start of the next fit.
+        written = distributed.ask_main(digest_file, self.phase.output)
+        measure_once(cache_path(clips, written, scoring), lambda: per_frame["result"])
+        return per_frame
+
+    def _measure(self, model: str, clips: EvaluationChunks) -> Curves:
+        known = {}
+        for clip in clips.clips() if model in self.validated else ():
+            name = clips.source.names[clip.clip]
+            frames = self.validated["result"].get(name, {}).get("mad_to_float", ())
+            if len(frames) == clip.stop:
+                known[name] = self.validated[model][name]
+        names = clips.source.names
+        rest = clips.select(chunk for chunk in clips.chunks if names[chunk.clip] not in known)
+        loader = evaluation_loader(rest, rest.by_clip(), self.phase.calibration.num_workers)
+        count = ClipCounter(self.progress, f"scoring {_TITLES[model]}", len(rest.clips()))
+        return {**known, **self._run([model], self._on_device(loader, count))[model]}
+
+    def score_own_loader(self) -> dict[str, Curves]:
+        """Return the values by frame on a subclass's validation batches, which have no cache."""
+        loader, limit = self.phase.calibration.val_dataloader(), self.trainer.limit_val_batches
+        chunks = islice(loader, limit if isinstance(limit, int) else int(limit * len(loader)))
+        self.phase.to(self.trainer.strategy.root_device)
+        with_targets = map(self.phase.with_float_alpha, self._on_device(chunks))
+        per_frame = self._run(list(self.modules), with_targets)
+        self.phase.cpu()
+        return per_frame
+
+    def _on_device(
+        self, chunks: Iterable[MattingClip], count: ClipCounter | None = None
+    ) -> Iterator[MattingClip]:
+        for chunk in chunks:
+            if chunk.src.shape[1] == 0:  # this rank has no clip
+                continue
+            if count is not None:
+                count(chunk)
+            yield move_data_to_device(chunk, self.trainer.strategy.root_device)
+
+    @full_float32()
+    @torch.no_grad()
+    def _run(self, models: list[str], chunks: Iterable[MattingClip]) -> dict[str, Curves]:
+        """Take the steps of ``Trainer.test``, which can't be called before the fit has returned."""
+        modules = {model: self.modules[model] for model in models}
+        for module in modules.values():
+            module.to(self.trainer.strategy.root_device).eval().on_test_epoch_start()
+        for number, chunk in enumerate(chunks):
+            for module in modules.values():
+                module.test_step(chunk, number)
+        return {model: module.gather_per_frame() for model, module in modules.items()}
