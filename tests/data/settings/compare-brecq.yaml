@@ -1,0 +1,35 @@
+command: quantize --data builtin --config compare/brecq.yaml
+rvm_mobilenetv3:
+  bits:
+  - W4A4
+  target: openvino
+  data:
+    num_sequences: 4
+    seq_length: 3
+    height: 96
+    width: 160
+    enlarge: 2.0
+    settle: 12
+    eval_clips: 2
+    eval_frames: 8
+  row brecq:
+    drop_prob: 0.0
+    rounding_lr: 0.001
+    scale_lr: 4.0e-05
+    absolute_scales: true
+    steps: 300
+    batch_size: 1
+    qconfig:
+      bits: W4A4
+      weight_range: safe
+      depthwise_granularity: per_channel
+stateless:
+  data.seq_length: 1
+  data.settle: 1
+own_size:
+  data.seq_length: 1
+  data.height: 512
+  data.width: default
+  data.enlarge: default
+  data.settle: 1
+  data.eval_frames: 4

@@ -1,0 +1,69 @@
+command: quantize --data builtin --config compare/eight_bits.yaml
+rvm_mobilenetv3:
+  bits:
+  - W8A8
+  target: openvino
+  data:
+    num_sequences: 32
+    seq_length: 3
+    height: 144
+    width: 256
+    enlarge: 2.0
+    settle: 12
+    eval_frames: 6
+  row qdrop:
+    rounding_lr: 0.05
+    scale_lr: 4.0e-05
+    absolute_scales: true
+    steps: 20
+    batch_size: 1
+    qconfig:
+      weight_range: safe
+      depthwise_granularity: per_channel
+  row published:
+    truth_weight: 1.0
+    teacher_weight: 0.0
+    l1_weight: 0.0
+    mse_weight: 1.0
+    fgr_weight: 0.0
+    state_weight: 0.0
+    affine: per_layer
+    lr: 0.0001
+    absolute_scales: true
+    max_grad_norm: 0.0
+    epochs: 3
+    batch_size: 1
+  row no_ofa:
+    truth_weight: 1.0
+    teacher_weight: 0.0
+    l1_weight: 0.0
+    mse_weight: 1.0
+    fgr_weight: 0.0
+    state_weight: 0.0
+    flow_weight: 0.0
+    affine: per_layer
+    lr: 0.0001
+    absolute_scales: true
+    max_grad_norm: 0.0
+    epochs: 3
+    batch_size: 1
+  row no_truth:
+    truth_weight: 0.0
+    teacher_weight: 1.0
+    l1_weight: 0.0
+    mse_weight: 1.0
+    fgr_weight: 0.0
+    state_weight: 0.0
+    flow_weight: 0.0
+    affine: per_layer
+    lr: 0.0001
+    absolute_scales: true
+    max_grad_norm: 0.0
+    epochs: 3
+    batch_size: 1
+stateless: {}
+own_size:
+  data.height: 512
+  data.width: default
+  data.enlarge: default
+  data.eval_frames: 4

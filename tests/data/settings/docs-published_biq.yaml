@@ -1,0 +1,23 @@
+command: fit --config fit/qdrop.yaml --config published/biq.yaml
+rvm_mobilenetv3:
+  model:
+    rounding_lr: 0.001
+    scale_lr: 4.0e-05
+    absolute_scales: true
+  qconfig:
+    bits: W4A8
+    placement: paper
+    activation_grid: symmetric
+    range_method: minmax
+  data:
+    num_sequences: 64
+    augment: false
+    batch_size: 8
+    steps_per_epoch: 20000
+  epochs: one for each block
+stateless:
+  data.seq_length: 1
+own_size:
+  data.num_sequences: 32
+  data.seq_length: 1
+  data.height: 512

@@ -1,0 +1,37 @@
+command: fit --config fit/biq_w4a4.yaml
+rvm_mobilenetv3:
+  model:
+    scale_inputs: true
+    rounding: solved
+    drop_prob: 0.0
+    rounding_lr: 0.015
+    scale_lr: 0.01
+    affine_lr: 0.005
+    retrain_factor: 40
+  qconfig:
+    bits: W4A4
+    weight_grid: affine
+    weight_range: safe
+    depthwise_granularity: per_channel
+  data:
+    num_sequences: 96
+    seq_length: 2
+    width: 384
+    enlarge: 1.5
+    settle: 3
+    steps_per_epoch: 100
+    eval_frames: 8
+    colored_light: 0.1
+    val_clips: 3
+  epochs: one for each block
+stateless:
+  data.seq_length: 1
+  data.settle: 1
+own_size:
+  data.num_sequences: 32
+  data.seq_length: 1
+  data.width: default
+  data.enlarge: default
+  data.settle: 1
+  data.eval_frames: 4
+  data.height: 512

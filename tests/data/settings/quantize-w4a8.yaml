@@ -1,0 +1,38 @@
+command: quantize --data builtin --config quantize/w4a8.yaml
+rvm_mobilenetv3:
+  bits:
+  - W4A8
+  target: openvino
+  data:
+    num_sequences: 192
+    seq_length: 2
+    height: 144
+    width: 256
+    enlarge: 2.0
+    settle: 3
+    eval_frames: 8
+    colored_light: 0.3
+  row biq:
+    scale_inputs: true
+    rounding: solved
+    drop_prob: 0.0
+    rounding_lr: 0.015
+    steps: 8
+    batch_size: 1
+    qconfig:
+      bits: W4A8
+      weight_grid: affine
+      weight_range: safe
+      depthwise_granularity: per_channel
+      small_layers: 0.12
+stateless:
+  data.seq_length: 1
+  data.settle: 1
+own_size:
+  data.num_sequences: 32
+  data.seq_length: 1
+  data.height: 512
+  data.width: default
+  data.enlarge: default
+  data.settle: 1
+  data.eval_frames: 4

@@ -1,0 +1,156 @@
+"""The settings with which each shipped configuration runs, as recorded in tests/data/settings.
+
+A record has what differs from defaults.yaml on RVM, and from RVM on the other networks.
+After an intended change, rewrite them with UPDATE_RECORDS=1, and commit the diff.
+"""
+
+import json
+import os
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+import yaml
+from jobs import JOB, SMALL, execute, flags
+from safetensors.torch import save_file
+from torch import nn
+
+from ptq4vm import QConfig, VideoMattingDataModule
+from ptq4vm.errors import flat_settings
+from ptq4vm.models import from_module, registry
+from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+CONFIGS = Path(__file__).parents[2] / "lightning_configs"
+RECORDS = Path(__file__).parents[1] / "data" / "settings"
+RVM = "rvm_mobilenetv3"
+QUANTIZE = "quantize --data builtin"
+FOLDERS = {"fit": "fit", "quantize": QUANTIZE, "compare": QUANTIZE, "paper": QUANTIZE}
+COMMANDS = {
+    f"{folder}-{path.stem}": f"{command} --config {folder}/{path.name}"
+    for folder, command in FOLDERS.items()
+    for path in sorted(CONFIGS.glob(f"{folder}/*.yaml"))
+} | {
+    "docs-default": QUANTIZE,
+    "docs-tracked": f"{QUANTIZE} --config logger/csv.yaml",
+    "docs-target": f"{QUANTIZE} --target onnxruntime",
+    "docs-rounding": f"{QUANTIZE} --block_reconstruction.rounding codes",
+    "docs-own_rows": f"{QUANTIZE} --config rows.yaml",
+    "docs-chosen_size": f"{QUANTIZE} --recipe w4a8 --data.height 144 --data.width 256 "
+    "--data.enlarge 2 --data.seq_length 2",
+    "docs-fit_w4a4": "fit --config fit/biq.yaml --model.qconfig.bits W4A4 --seed_everything 1",
+    "docs-fit_target": "fit --config fit/biq.yaml --model.target onnxruntime",
+    "docs-fit_rounding": "fit --config fit/biq.yaml --model.rounding codes",
+    "docs-fit_recipe": "fit --config fit/biq.yaml --recipe w8a8",
+    "docs-published_biq": "fit --config fit/qdrop.yaml --config published/biq.yaml",
+    "docs-published_gac": "fit --config fit/gac.yaml --config published/gac.yaml",
+}
+OWN_ROWS = """
+base: compare/methods.yaml
+rows: {mine: {title: Mine, method: brecq, options: {rounding: codes}}}
+"""
+
+
+def defaults():
+    kinds = (QConfig, BlockReconstructionSettings, GACSettings, SlimSettings)
+    values = {kind.__name__: asdict(kind()) for kind in kinds}
+    return values | {"data": dict(VideoMattingDataModule().hparams)}
+
+
+def changed(values, usual):
+    return {name: value for name, value in values.items() if value != usual.get(name)}
+
+
+def describe(settings):
+    return changed(asdict(settings), asdict(type(settings)()))
+
+
+def describe_data(data):
+    return changed(data.hparams, VideoMattingDataModule().hparams)
+
+
+class Reached(Exception):
+    pass
+
+
+def stop_fit(phase, trainer, data, *_):
+    raise Reached(
+        {
+            "model": describe(phase.settings),
+            "qconfig": phase.qconfig and describe(phase.qconfig),
+            "data": describe_data(data),
+            "epochs": trainer.max_epochs or "one for each block",
+        }
+    )
+
+
+def stop_run(name, weights, ratio, settings, data, trainer):
+    values = {"bits": settings.bits, "target": settings.target, "data": describe_data(data)}
+    if settings.slim_steps:
+        values["slim"] = describe(settings.slim) | {"steps": settings.slim_steps}
+    for key, method in settings.methods.items():
+        row = values[f"row {key}"] = describe(settings.options(method))
+        if method.start is None:
+            *_, plan = settings.plans(method).values()
+            row["steps"] = getattr(method, "steps", None) or settings.block_steps
+            row |= {"batch_size": settings.block_batch_size, "qconfig": describe(plan)}
+        else:
+            row |= {"epochs": settings.gac_epochs, "batch_size": settings.gac_batch_size}
+    raise Reached(values)
+
+
+@pytest.fixture(scope="module")
+def weights(tmp_path_factory, cache, official_weights):
+    """Return the weights of each network, in a folder with a quantized model of each."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(tmp_path_factory.mktemp("record"))
+        patch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
+        Path("rows.yaml").write_text(OWN_ROWS)
+        files = {RVM: "official"}
+        for name, size in (("stateless", (32, 48)), ("own_size", (512, 512))):
+            layers = nn.Sequential(nn.Conv2d(3, 2, 1), nn.Conv2d(2, 1, 1), nn.Sigmoid())
+            network = from_module(layers, size, own_size=name == "own_size", name=name)
+            files[name] = f"{name}.safetensors"
+            save_file(network.state_dict(), files[name])
+        for name, file in files.items():
+            line = "fit --config fit/rtn.yaml --model.qconfig.range_method minmax"
+            options = flags("model.", network=name, weights=file)
+            options += flags("trainer.", default_root_dir=f"start/{name}", limit_val_batches=0)
+            assert execute(line, *options, *flags("data.", **SMALL, settle=0, cache_dir=cache)) == 0
+        patch.setattr(PTQPhase, "check", stop_fit)
+        patch.setattr(JOB, "describe_run", stop_run)
+        yield files
+
+
+def settings_of(command, network, weights):
+    if command.startswith("quantize"):
+        options = flags(network=network, weights=weights)
+    elif "gac" in command:
+        options = flags("model.", checkpoint=f"start/{network}")
+    else:
+        options = flags("model.", network=network, weights=weights)
+    with pytest.raises(Reached) as reached:
+        execute(command, *options, "--trainer.accelerator=cpu")
+    return reached.value.args[0]
+
+
+def assert_recorded(name, values):
+    values, path = json.loads(json.dumps(values, default=str)), RECORDS / f"{name}.yaml"
+    if os.environ.get("UPDATE_RECORDS"):
+        path.write_text(yaml.safe_dump(values, sort_keys=False, width=200))
+    assert values == yaml.safe_load(path.read_text())
+
+
+def test_defaults():
+    assert_recorded("defaults", defaults())
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_a_command_runs_as_recorded(name, weights):
+    command = COMMANDS[name]
+    record = {"command": command, RVM: settings_of(command, RVM, weights[RVM])}
+    usual = flat_settings(record[RVM])
+    for network in () if name in ("fit-slim", "quantize-fast") else ("stateless", "own_size"):
+        values = flat_settings(settings_of(command, network, weights[network]))
+        record[network] = changed(dict.fromkeys(usual, "default") | values, usual)
+    assert_recorded(name, record)
