@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -16,7 +16,7 @@ from rich.progress import (
 )
 
 from ptq4vm.processes import peak_memory
-from ptq4vm.terminal import text_column
+from ptq4vm.terminal import plain_console, text_column
 
 if TYPE_CHECKING:  # commands that only matte don't import PyTorch
     import torch
@@ -65,6 +65,14 @@ class SteadyProgress(Progress):
                 share = "" if task.total is None else f", {task.percentage:.0f} %"
                 line = f"{task.description}{share}, after {round(task.elapsed or 0)} s"
                 self.console.print(line, highlight=False, markup=False)
+
+
+def print_notes(notes: Sequence[str]) -> None:
+    """Print lines on the settings; to standard error, since ``--print_config`` has them too."""
+    from ptq4vm import distributed  # it imports torch
+
+    if distributed.is_main_process():
+        plain_console(stderr=True).print("\n".join(notes), soft_wrap=True)
 
 
 class WorkBar:

@@ -1,17 +1,22 @@
 """Commands, and quantization jobs with plain values as settings."""
 
+from dataclasses import replace
 from importlib import import_module
+from pathlib import Path
 
 import cv2
 import numpy as np
 import pytest
 from forked import program
+from tiny import TinyMatting
 
 from ptq4vm import cli
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.pipeline import QuantizeSettings
 from ptq4vm.pipeline import quantize as quantize_network
+from ptq4vm.pipeline.recipe import open_recipe
+from ptq4vm.pipeline.run_settings import decide_run
 
 JOB = import_module("ptq4vm.pipeline.quantize")  # the package has a function of this name
 SMALL = {
@@ -41,6 +46,16 @@ def quantize(data, output, network="rvm_mobilenetv3", weights="official", traine
         return quantize_network(
             network, data, QuantizeSettings(**settings), output, weights, trainer=trainer
         )
+
+
+def decided(recipe, network=None, numbered=True, **changes):
+    """Return a recipe on built-in clips as it runs, by default on a network like RVM."""
+    job = replace(open_recipe(recipe, "builtin"), **{"output": Path("no run"), **changes})
+    return decide_run(job, network or TinyMatting(), numbered)
+
+
+def open_settings(recipe):
+    return decided(recipe).settings
 
 
 def skip_report(replace=setattr):

@@ -10,6 +10,7 @@ block_steps: 100
 gac_epochs: 11  # of 80 steps
 trainer:
   devices: 1  # more would share these steps
+follow_network: true  # a network with its own size or without a state gets clips that suit it
 data:
   num_sequences: 80
   seq_length: 2

@@ -101,6 +101,12 @@ def parse_settings(parser: ArgumentParser, args: list[str]) -> Namespace:
         raise PTQ4VMError(f"Invalid configuration: {error}. Check for empty values.") from error
 
 
+def split_print_config(args: list[str]) -> tuple[list[str], list[str]]:
+    """Return the settings, and ``--print_config``, which must wait until they are decided."""
+    printing = [word for word in args if word.startswith("--print_config")]
+    return [word for word in args if word not in printing], printing
+
+
 def built(kind: type[Options], config: Namespace) -> Options:
     """Return the dataclass whose fields were added to the parser without a group."""
     return kind(**{field.name: config[field.name] for field in fields(kind)})  # type: ignore[arg-type]

@@ -5,27 +5,24 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
-from jsonargparse import Namespace
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 
-from ptq4vm.cli.common import TRUST, console
-from ptq4vm.cli.fit_network import open_given_network, use_network
+from ptq4vm.cli.common import TRUST, console, split_print_config
 from ptq4vm.cli.fit_options import (
+    decide_fit,
     join_seeds,
-    keep_begun,
-    keep_start,
+    open_given_network,
     optimizer_settings,
     require_effect,
 )
-from ptq4vm.cli.fit_recipe import recipe_words, stated_settings
+from ptq4vm.cli.fit_recipe import recipe_words
 from ptq4vm.cli.fit_summary import FitSummary
 from ptq4vm.cli.mistakes import ShortErrors
-from ptq4vm.cli.own_files import configurations_in, find_classes_beside
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import owned
-from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
+from ptq4vm.phases import BlockReconstructionModule, PTQPhase
 from ptq4vm.phases.callbacks import (
     AlphaStrips,
     CalibrationHistograms,
@@ -43,11 +40,14 @@ from ptq4vm.pipeline.fit_folder import (
     remove_requeued,
 )
 from ptq4vm.pipeline.fits import FitRecord
-from ptq4vm.pipeline.own_size import suited_settings
 from ptq4vm.pipeline.trainers import trainer_settings
+from ptq4vm.progress import print_notes
+from ptq4vm.recipes import find_classes_beside
 from ptq4vm.reporting import WorkBar
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.choices import Choice
+from ptq4vm.settings.decide import add_rule_keys
+from ptq4vm.settings.stated import list_stated, read_sources
 
 
 class _Parser(ShortErrors, LightningArgumentParser):
@@ -68,7 +68,8 @@ class _CLI(LightningCLI):
         return super().init_parser(epilog=TRUST, **kwargs)
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
-        """Add ``--network`` and ``--recipe``."""
+        """Add ``--network``, ``--recipe`` and the keys of the rules."""
+        add_rule_keys(parser)
         parser.add_argument(
             "--network",
             type=Choice | None,
@@ -83,21 +84,25 @@ class _CLI(LightningCLI):
         )
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
-        """Parse the settings, with those of the recipe as defaults."""
-        words = [word for word in args if not word.startswith("--print_config")]
+        """Decide the settings, with those of the recipe as defaults; print them if asked to."""
+        words, printing = split_print_config(args)
+        sources = read_sources(words)
+        find_classes_beside(source.file for source in sources if source.file)
         given = parser.parse_args(words, defaults=False)[self.command]
         root = given.get("trainer.default_root_dir") or "."
         self.resumed = find_resumed(root, given.get("ckpt_path"))
-        self.network = open_given_network(given)  # first, since checkpoints need it
-        recipe = recipe_words(given, self.resumed)
-        super().parse_arguments(parser, [self.command, *recipe, *args[1:]])
+        self.network = open_given_network(given, sources)  # first, since checkpoints need it
+        recipe, defaults, of_recipe = recipe_words(given, self.resumed)
+        sources = [*of_recipe, *sources]
+        self.stated = list_stated(sources)
+        super().parse_arguments(parser, [self.command, *defaults, *words[1:]])
         settings = self.config[self.command]
         join_seeds(settings, given)
-        use_network(settings, self.network)
         require_effect(settings)
-        keep_start(settings.model.init_args, self.resumed)
-        self.stated = stated_settings(words, given)
-        keep_begun(settings, self.resumed, self.stated)
+        changes = decide_fit(settings, sources, self.network, self.resumed)
+        print_notes([f"recipe      {recipe}", *changes])
+        if printing:
+            parser.parse_args([self.command, *printing], self.config)
         # Lightning would silently replace the given settings by those in the checkpoint.
         settings.ckpt_path = None
 
@@ -120,9 +125,6 @@ class _CLI(LightningCLI):
         settings = self.config[self.command]
         self.model.arguments = settings.model.init_args.as_dict()
         self.model.optimizer_settings = optimizer_settings(settings)
-        if isinstance(self.model, GACModule):
-            # The newest one in a folder will be another one tomorrow.
-            settings.model.init_args.checkpoint = self.model.checkpoint
         if isinstance(self.model, BlockReconstructionModule):
             paths = [path for path in self.stated if path.startswith("model.")]
             self.model.stated = {path.split(".")[1] for path in paths}
@@ -133,18 +135,9 @@ class _CLI(LightningCLI):
                 f"--network is {self.network}, but the fit starts from a model of "
                 f"{self.model.network.name}. Name another with --model.checkpoint."
             )
-        if self.resumed is None:  # else the checkpoint has supplied the data's settings
-            self._suit_data(settings)
         # A bar can't be sent to spawned processes.
         if self.trainer.is_global_zero and "spawn" not in str(settings.trainer.strategy):
             self.datamodule.progress = self.bar
-
-    def _suit_data(self, settings: Namespace) -> None:
-        has_gac = not isinstance(self.model, BlockReconstructionModule)
-        changes = suited_settings(self.datamodule, self.model.teacher, self.stated, has_gac=has_gac)
-        if changes:
-            self.datamodule = self.datamodule._with_settings(**changes)
-            settings.data.update(Namespace(**changes))
 
     def before_fit(self) -> None:
         """Check model, data and checkpoint before anything is written; then choose the folder."""
@@ -198,7 +191,6 @@ class _CLI(LightningCLI):
 
 def run_lightning(args: list[str]) -> None:
     """Run Lightning's CLI with these arguments."""
-    find_classes_beside(configurations_in(args))
     with ExitStack() as locks, seeded_inside(), WorkBar(console=console) as bar:
         _CLI(
             PTQPhase,

@@ -1,19 +1,127 @@
-"""Options of Lightning's subcommands that depend on each other, and those that are refused."""
+"""The settings of a fit, to and from the plain values on which the rules work."""
 
 import os
-from collections.abc import Collection
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from jsonargparse import Namespace
+from jsonargparse import ArgumentParser, Namespace
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
+from ptq4vm.models.base import MattingModel
+from ptq4vm.models.own_network import is_path, open_network, with_any_weights
+from ptq4vm.models.registry import origin_of
+from ptq4vm.phases import (
+    BlockReconstructionModule,
+    BlockReconstructionSettings,
+    GACSettings,
+    PTQPhase,
+    SlimSettings,
+)
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
-from ptq4vm.phases.fitting.starts import find_start
-from ptq4vm.settings.phases import RETRAINING_RATES
-from ptq4vm.settings.stated import data_arguments, is_stated
+from ptq4vm.phases.fitting.contract import plain
+from ptq4vm.phases.fitting.starts import find_start, latest_checkpoint, load_start
+from ptq4vm.pipeline.recipe import open_recipe
+from ptq4vm.settings.choices import import_class
+from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
+from ptq4vm.settings.network import merge_network
+from ptq4vm.settings.stated import Source, list_stated
+
+
+def open_given_network(given: Namespace, sources: Sequence[Source]) -> str | None:
+    """Open ``--network``, or a path that the phase or the recipe has; return the name."""
+    choice, of_phase = merge_network(sources), given.get("model.init_args.network")
+    if choice is None and isinstance(of_phase, str) and is_path(of_phase):
+        choice = of_phase
+    if choice is None and of_phase is None and given.get("recipe") not in (None, "auto"):
+        of_recipe = open_recipe(given.recipe).network
+        choice = of_recipe if is_path(of_recipe) else None
+    name = None if choice is None else open_network(choice)
+    if name is not None and of_phase not in (None, name, choice):
+        raise PTQ4VMError(f"--network is {name}, but --model.network {of_phase}. Give only one.")
+    return name
+
+
+def decide_fit(
+    settings: Namespace, sources: Sequence[Source], network: str | None, resumed: str | None
+) -> list[str]:
+    """Change the merged settings in place to those that run; return a line on each change.
+
+    Args:
+        settings: settings of the command.
+        sources: their sources, in order.
+        network: result of :func:`open_given_network`.
+        resumed: Lightning checkpoint of the fit.
+    """
+    model = settings.model.init_args
+    if network is not None:
+        settings.network = origin_of(network) or network  # so that config.yaml repeats the fit
+        if "network" in model:  # GAC takes that of its checkpoint
+            model.network = network
+    is_file = resumed is not None and Path(resumed).is_file()
+    stopped = WholeCheckpoints().load_checkpoint(resumed) if is_file else {}
+    if "checkpoint" in model:
+        with suppress(PTQ4VMError):  # the phase reports it; --print_config needs none
+            places = model.checkpoint
+            model.checkpoint = find_start(places, stopped) or latest_checkpoint(places)
+
+    kind = import_class(settings.model.class_path)
+    contract = stopped.get(CONTRACT)
+    is_same = isinstance(contract, dict) and contract.get("phase") == kind.__name__
+
+    def as_begun(values: Values) -> tuple[object, Values] | None:
+        if not is_same:  # a new fit; or the phase says what is wrong
+            return None
+        return resumed, keep_stored(values, _stored_values(stopped, values), list_stated(sources))
+
+    # Without a contract, nothing would restore the data with which the fit began.
+    known = _find_network(settings.model) if resumed is None or is_same else None
+    job = Job(sources, known, issubclass(kind, BlockReconstructionModule), as_begun)
+    groups = {"model": model, "data": settings.data, "trainer": settings.trainer}
+    given = plain({name: group.as_dict() for name, group in groups.items()})
+    values, notes = decide(given, job)
+    for name, group in groups.items():
+        for key, value in changed(given[name], values[name]).items():
+            group[key] = Namespace(**value) if key == "qconfig" else value
+    settings.follow_network = settings.follow_rounding = None  # the values are final
+    return notes
+
+
+def _find_network(model: Namespace) -> MattingModel | None:
+    """Return the phase's network; None if the phase can't be created, which it reports itself."""
+    arguments = model.init_args
+    with suppress(PTQ4VMError, TypeError, ValueError):
+        if isinstance(arguments.get("network"), str):
+            return with_any_weights(arguments.network, arguments.get("downsample_ratio", 1.0))
+        if "checkpoint" in arguments and not isinstance(arguments.get("weights"), Namespace):
+            return load_start(latest_checkpoint(arguments.checkpoint))[0]
+        parser = ArgumentParser()  # only the user's code knows it
+        parser.add_subclass_arguments(PTQPhase, "model", fail_untyped=False)
+        return parser.instantiate(Namespace(model=model)).model.teacher  # type: ignore[no-any-return]
+    return None
+
+
+def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
+    """Return today's values, with a checkpoint's for all that recipes and shipped files give."""
+    contract = checkpoint[CONTRACT]
+    model = {"qconfig": today["model"].get("qconfig", {}) | contract["qconfig"]}
+    for kind in (BlockReconstructionSettings, GACSettings, SlimSettings):
+        for field in fields(kind):
+            # A setting of a later version is None, but the rates of retraining may be chosen later.
+            is_later = field.default is None and not field.name.endswith("_lr")
+            if field.name not in ("flow", "flow_weights") and (field.name in contract or is_later):
+                model[field.name] = contract.get(field.name)
+    if "target" in checkpoint.get("hyper_parameters", {}):
+        model["target"] = checkpoint["hyper_parameters"]["target"]
+    # Block reconstruction sets its own epochs.
+    trainer = {} if "granularity" in contract else {"max_epochs": contract.get("max_epochs")}
+    return {
+        "model": {name: model.get(name, value) for name, value in today["model"].items()},
+        "data": today["data"] | (data_arguments(contract["data"]) if contract.get("data") else {}),
+        "trainer": today["trainer"] | trainer,
+    }
 
 
 def join_seeds(settings: Namespace, given: Namespace) -> None:
@@ -41,60 +149,6 @@ def require_effect(settings: Namespace) -> None:
                 f"{name} is {value}, but configurations have no interpolation. Write the value "
                 "itself, or give it as an option."
             )
-
-
-def keep_start(model: Namespace, resumed: str | None) -> None:
-    """Let a resumed global calibration start from the same checkpoint as before."""
-    if resumed is None or "checkpoint" not in model or not Path(resumed).is_file():
-        return
-    content = WholeCheckpoints().load_checkpoint(resumed)
-    model.checkpoint = find_start(model.checkpoint, content) or model.checkpoint
-
-
-def keep_begun(settings: Namespace, resumed: str | None, stated: Collection[str]) -> None:
-    """Let a checkpoint supply what the user hasn't stated, whatever the shipped files say by now.
-
-    Args:
-        settings: settings of the command; they are changed in place.
-        resumed: Lightning checkpoint of the fit.
-        stated: paths of the settings that the user has given, without ``init_args``.
-    """
-    if resumed is None or not Path(resumed).is_file():
-        return
-    content = WholeCheckpoints().load_checkpoint(resumed)
-    contract = content.get(CONTRACT)
-    phase = settings.model.class_path.rpartition(".")[2]
-    if not isinstance(contract, dict) or contract.get("phase") != phase:
-        return  # the phase says what is wrong
-    for path, value in _stored_arguments(content).items():
-        key = path.replace("model.", "model.init_args.", 1)
-        if key in settings and not is_stated(path, stated):
-            settings[key] = value
-
-
-def _stored_arguments(checkpoint: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of a fit that recipes and shipped files give, by path."""
-    contract = checkpoint[CONTRACT]
-    arguments = {}
-    for kind in (BlockReconstructionSettings, GACSettings, SlimSettings):
-        for field in fields(kind):
-            # A setting of a later version is None, but the rates of retraining may be chosen later.
-            is_later = (
-                field.default is None
-                and field.name.removeprefix("retrain_") not in RETRAINING_RATES
-            )
-            if field.name not in ("flow", "flow_weights") and (field.name in contract or is_later):
-                arguments[f"model.{field.name}"] = contract.get(field.name)
-    arguments |= {f"model.qconfig.{name}": value for name, value in contract["qconfig"].items()}
-    if "target" in checkpoint.get("hyper_parameters", {}):
-        arguments["model.target"] = checkpoint["hyper_parameters"]["target"]
-    if contract.get("data"):
-        arguments |= {
-            f"data.{name}": value for name, value in data_arguments(contract["data"]).items()
-        }
-    if "granularity" not in contract:  # block reconstruction sets its own epochs
-        arguments["trainer.max_epochs"] = contract.get("max_epochs")
-    return arguments
 
 
 def optimizer_settings(settings: Namespace) -> dict[str, Any]:

@@ -2,20 +2,21 @@
 
 import json
 import warnings
+from dataclasses import replace
 from typing import Any
 
 from jsonargparse import Namespace
 
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
+from ptq4vm.phases.fitting.contract import plain
 from ptq4vm.phases.fitting.starts import bits_of_start, latest_checkpoint
-from ptq4vm.pipeline.fit_recipe import Phase, phase_defaults, recipe_arguments, rows_of
-from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.recipes import find_configuration, read_recipe
+from ptq4vm.pipeline.fit_recipe import Phase, choose_recipe, recipe_arguments, rows_of
+from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.quantize import AUTO
-from ptq4vm.settings.stated import UNSOLVED_AFFINE_LR, list_stated
+from ptq4vm.settings.stated import Source
 from ptq4vm.settings.targets import find_target
 
 _PHASES: dict[type, Phase] = {
@@ -23,10 +24,11 @@ _PHASES: dict[type, Phase] = {
     BlockReconstructionModule: "block_reconstruction",
     SlimModule: "slim",
 }
+_NONE: tuple[str, list[str], list[Source]] = ("none: the given settings, and the defaults", [], [])
 
 
-def recipe_words(given: Namespace, resumed: str | None = None) -> list[str]:
-    """Return the settings of the ``recipe`` as a configuration, which precedes the user's own.
+def recipe_words(given: Namespace, resumed: str | None) -> tuple[str, list[str], list[Source]]:
+    """Return the name of the ``recipe``, its settings as a first ``--config``, and their sources.
 
     Args:
         given: the user's settings, without defaults.
@@ -36,54 +38,44 @@ def recipe_words(given: Namespace, resumed: str | None = None) -> list[str]:
         PTQ4VMError: There is no such recipe, a fit can't run it, or it has no model to start from.
     """
     if given.get("recipe") is None or "model.class_path" not in given:
-        return []
+        return _NONE
     kind = import_class(given.model.class_path)
     phase = next((name for base, name in _PHASES.items() if issubclass(kind, base)), None)
     stated = flat_settings(given.get("model.init_args", Namespace()).as_dict())
     if phase is None:
         if given.recipe == "auto":
-            return []
+            return _NONE
         raise PTQ4VMError(f"Recipes have no settings for {kind.__name__}. Leave --recipe out.")
     bits = stated.get("qconfig.bits", QConfig().bits)
     if phase == "gac":
         if "checkpoint" not in stated:  # the parser asks for it
-            return []
+            return _NONE
         bits = bits_of_start(latest_checkpoint(given.model.init_args.checkpoint))
+    name = choose_recipe(phase, bits) if given.recipe == "auto" else given.recipe
+    recipe = open_recipe(name)
     if given.recipe == "auto":
-        arguments = phase_defaults("auto", phase, bits)
-        target = arguments.get("target")
-        if target and _is_for_another_runtime(stated, target):
+        arguments = recipe_arguments(recipe, name, phase)
+        if "target" in arguments and _is_for_another_runtime(stated, arguments["target"]):
             del arguments["target"]
-    elif resumed is not None and _has_several_rows(given.recipe, phase):
-        arguments = _without_rows(given.recipe, phase)
+    elif resumed is not None and phase != "slim" and len(rows_of(recipe.settings, phase)) > 1:
+        arguments = _without_rows(recipe, name, phase)
     else:
-        arguments = _named_recipe(given.recipe, phase, stated, bits)
-    has_other_rounding = (
-        stated.get("rounding", stated.get("rounding.class_path", "solved")) != "solved"
-    )
-    if (
-        has_other_rounding
-        and arguments.get("rounding") == "solved"
-        and stated.get("learn_rounding", True)
-    ):
-        arguments.setdefault("affine_lr", UNSOLVED_AFFINE_LR)
-    model = {"class_path": given.model.class_path, "init_args": arguments}
-    return [f"--config={json.dumps({'model': model})}"]
+        arguments = _named_recipe(recipe, name, phase, stated, bits)
+    model = {"class_path": given.model.class_path, "init_args": plain(arguments)}
+    sources = [_as_fit(source, phase) for source in recipe.sources]
+    return f"{name}, for the method alone", [f"--config={json.dumps({'model': model})}"], sources
 
 
-def stated_settings(words: list[str], given: Namespace) -> set[str]:
-    """Return the paths that the user's options, files and recipe set, without ``init_args``."""
-    paths = {path.replace(".init_args.", ".") for path in list_stated(words)}
-    if given.get("recipe") not in (None, "auto"):
-        for path in open_recipe(given.recipe).stated:
-            group, _, name = path.partition(".")
-            if group == "rows":
-                name = path.partition(".options.")[2]
-            if group in ("qconfig", "target"):
-                paths.add(f"model.{path}")
-            elif name and group in ("rows", *_PHASES.values()):
-                paths.add(f"model.{name}")
-    return paths - {"model"}  # which names the class
+def _as_fit(source: Source, phase: Phase) -> Source:
+    """Return what a recipe's file states of a fit's settings."""
+    model = {key: source.settings[key] for key in source.settings.keys() & {"qconfig", "target"}}
+    model |= source.settings.get(phase) or {}
+    for row in (source.settings.get("rows") or {}).values():
+        if row.get("method"):  # a published one has its own rates
+            model["affine_lr"] = None
+        model |= row.get("options", {})
+    follows = source.settings.get("follow_rounding")
+    return Source({"model": model, "follow_rounding": follows}, source.file)
 
 
 def _is_for_another_runtime(stated: dict[str, Any], target: str) -> bool:
@@ -93,26 +85,21 @@ def _is_for_another_runtime(stated: dict[str, Any], target: str) -> bool:
     return is_symmetric or placement not in find_target(target).placements
 
 
-def _has_several_rows(name: str, phase: Phase) -> bool:
-    return phase != "slim" and len(rows_of(open_recipe(name).settings, phase)) > 1
-
-
-def _without_rows(name: str, phase: Phase) -> dict[str, Any]:
+def _without_rows(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
     """Return the arguments that version 0.2 took from a recipe, so that its fits resume."""
     warnings.warn(
         f"This fit runs the general settings of the recipe {name}, and none of its rows.",
         stacklevel=1,
     )
-    settings = read_recipe(find_configuration(name))
-    arguments = dict(settings.get(phase, {}))
-    if phase == "block_reconstruction":
-        arguments |= {key: settings[key] for key in ("qconfig", "target") if key in settings}
-    return arguments
+    return recipe_arguments(
+        replace(recipe, settings=replace(recipe.settings, rows=None)), name, phase
+    )
 
 
-def _named_recipe(name: str, phase: Phase, stated: dict[str, Any], bits: str) -> dict[str, Any]:
+def _named_recipe(
+    recipe: Recipe, name: str, phase: Phase, stated: dict[str, Any], bits: str
+) -> dict[str, Any]:
     """Return the arguments of a recipe that the user has named, and say what the fit keeps."""
-    recipe = open_recipe(name)
     arguments = recipe_arguments(recipe, name, phase)
     planned = recipe.settings.bits
     if phase == "slim" and not recipe.settings.slim_steps:
@@ -130,7 +117,7 @@ def _named_recipe(name: str, phase: Phase, stated: dict[str, Any], bits: str) ->
         if "qconfig.bits" not in stated and len(planned) == 1 and AUTO not in planned:
             bits = arguments["qconfig"]["bits"] = planned[0]
     kept = [] if phase == "slim" or bits in planned else [f"{bits} instead of {', '.join(planned)}"]
-    for key, value in flat_settings(arguments).items():
+    for key, value in flat_settings(plain(arguments)).items():
         if key in stated and stated[key] != value:
             kept.append(f"{key} {stated[key]} instead of {value}")
     warnings.warn(

@@ -3,15 +3,15 @@
 import argparse
 import sys
 from pathlib import Path
-from typing import Any
 
 from ptq4vm.cli import tell_notes
 from ptq4vm.cli.common import TRUST, parse_size
 from ptq4vm.cli.early_check import check_options
 from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
-from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes, read_settings, with_bases
+from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes
 from ptq4vm.settings.resolve import add_job_settings, resolve
+from ptq4vm.settings.stated import read_sources
 
 GROUPS = ("data", "qconfig", "slim", "block_reconstruction", "gac", "trainer")
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--SETTING VALUE ...]"
@@ -47,6 +47,8 @@ recipes:
 All settings: --help=all, or one group: --help={"|".join(GROUPS)}
 --config FILE reads settings from a YAML file. It can run any installed code: use files you trust.
 """
+_NO_METHOD = {"base", "trainer", "network", "weights"}
+"""Keys of a file that adds to the default recipe."""
 _BEFORE_NETWORK = ("target", "weights", "output", "size", "tolerance", "export")
 """Settings that may stand before the network's name."""
 
@@ -67,15 +69,19 @@ def run_quantize(args: list[str]) -> None:
         return
     files = [] if named.recipe is None else [find_recipe(named.recipe)]
     files += map(Path, named.config)
-    if not files and named.data is not None:
-        files = [find_recipe(DEFAULT_RECIPE)]
+    without_recipe = None
+    keys = {key for source in read_sources(resolve(files)[0]) for key in source.settings}
+    if named.data is not None and keys <= _NO_METHOD:
+        if files:
+            without_recipe, _ = resolve(files, named.data, _as_options(named, rest))
+        files = [find_recipe(DEFAULT_RECIPE), *files]
     if named.size is not None:
         parse_size(named.size)  # a mistake is told at once
     if named.help:
         words, notes = resolve(files)
     else:
         words, notes = resolve(files, named.data, _as_options(named, rest))
-        _require_runtime(named, files)
+        _require_runtime(words)
     tell_notes(notes)
     check_options(make_options(), words)
     from ptq4vm.cli import quantize_job  # Lightning takes seconds to import
@@ -83,7 +89,7 @@ def run_quantize(args: list[str]) -> None:
     if named.help:
         quantize_job.print_settings(named.help, words)
     else:
-        quantize_job.run_job(words, named.verbose)
+        quantize_job.run_job(words, named.verbose, without_recipe)
 
 
 def make_options() -> ArgumentParser:
@@ -93,16 +99,11 @@ def make_options() -> ArgumentParser:
     return parser
 
 
-def _require_runtime(named: argparse.Namespace, files: list[Path]) -> None:
+def _require_runtime(words: list[str]) -> None:
     """Check that the runtime for which models are exported is installed, before slow imports."""
-    settings: dict[str, Any] = {}
-    for configuration in files:
-        for file in with_bases(configuration):
-            settings |= read_settings(file)
-    target = named.target or settings.get("target")
-    export = settings.get("export", True) if named.export is None else named.export
-    if target in RUNTIMES and str(export).lower() != "false":
-        require_runtime(target)
+    settings = {key: x for source in read_sources(words) for key, x in source.settings.items()}
+    if settings.get("target") in tuple(RUNTIMES) and settings.get("export", True):
+        require_runtime(settings["target"])
 
 
 def _as_options(named: argparse.Namespace, rest: list[str]) -> list[str]:

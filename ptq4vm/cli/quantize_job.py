@@ -4,7 +4,8 @@ import json
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict
+from contextlib import suppress
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,25 +13,27 @@ import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
 from ptq4vm import distributed
-from ptq4vm.cli.common import built, console, parse_settings, parse_size
+from ptq4vm.cli.common import console, parse_settings, split_print_config
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.quantize import GROUPS, make_options
 from ptq4vm.cli.row_options import join_row_options
-from ptq4vm.cli.words import configurations_first
 from ptq4vm.earlier.command_line import help_on_earlier
-from ptq4vm.models.own_network import open_network
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models.own_network import open_network, with_any_weights
+from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.fitting.trainer_checks import usable_options
-from ptq4vm.pipeline import QuantizeResult, QuantizeSettings, quantize
-from ptq4vm.pipeline.folder import as_begun, describe_run, find_interrupted
-from ptq4vm.pipeline.own_size import suited_data
-from ptq4vm.pipeline.recipe import Recipe, add_data_settings, add_trainer_settings
+from ptq4vm.pipeline import QuantizeResult, quantize
+from ptq4vm.pipeline.folder import describe_run, find_interrupted
+from ptq4vm.pipeline.recipe import Recipe, add_data_settings, add_trainer_settings, read_job
+from ptq4vm.pipeline.run_settings import decide_run
 from ptq4vm.pipeline.trainers import can_fork, fork_ranks
+from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
-from ptq4vm.settings.stated import follow_rounding, list_stated
+from ptq4vm.settings.decide import data_arguments
 
 
 def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
@@ -60,79 +63,74 @@ def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
     sys.stdout.write(help_on_earlier("quantize"))
 
 
-def run_job(args: list[str], verbose: bool = False) -> None:
+def run_job(
+    args: list[str], verbose: bool = False, without_recipe: list[str] | None = None
+) -> None:
     """Quantize and print what that gains.
 
     Args:
         args: settings, as words of the command line. Without ``--output``, a run with other
             settings gets a new folder.
         verbose: also print the table, and where all files are.
+        without_recipe: the same words without the default recipe, as version 0.5 has read them.
+            They resume a run that began so.
     """
     parser = _settings()
-    stated = list_stated(args)
-    words = join_row_options(parser, args)
-    config = parse_settings(parser, [*words, *_printed_rows(parser, words, stated)])
-    settings = follow_rounding(built(QuantizeSettings, config), stated)
-    size = None if config.size is None else parse_size(config.size)
-    numbered = not any(word.partition("=")[0] == "--output" for word in args)
-    output = config.output or Path("runs/quantize")
-    config.network = open_network(config.network)
-    origin = {name: config[name] for name in ("weights", "downsample_ratio")}
-    data = suited_data(config.data, config.network, settings, stated)
-    settings, config.data = as_begun(output, numbered, settings, data, stated, config.network)
-    interrupted = None
-    if (output / SETTINGS).is_file():
-        job = {"settings": settings, "data": config.data, "trainer": vars(config.trainer)}
-        described = describe_run(config.network, **origin, **job)
-        interrupted = find_interrupted(output, numbered, described)
+    words, printing = split_print_config(args)
+    numbered = not any(word.partition("=")[0] == "--output" for word in words)
+    job, interrupted = _decide(parser, words, numbered)
+    earlier_output = Recipe.output if numbered else job.output
+    if without_recipe and interrupted is None and (earlier_output / SETTINGS).is_file():
+        earlier_words, _ = split_print_config(without_recipe)
+        earlier, folder = _decide(parser, earlier_words, numbered)
+        if folder is not None and not (numbered and read_record(folder).get("finished")):
+            words, job, interrupted = earlier_words, earlier, folder
+    print_notes(job.notes)
+    if printing:
+        parser.parse_args([*join_row_options(parser, words), *_as_options(job), *printing])
 
-    trainer = usable_options(vars(config.trainer))  # before forking
+    trainer = usable_options(job.trainer)  # before forking
     device = trainer_device(trainer["accelerator"])
     if distributed.is_main_process():
         print_device(device)
     is_open = trainer["devices"] in (None, "auto") and trainer["num_nodes"] == 1
     if device.type == "cpu" and is_open:
         trainer["devices"] = 1
-        if all(method.start is None for method in settings.methods.values()):
-            trainer["devices"] = _cpu_processes(interrupted, config.data.num_sequences)
+        if all(method.start is None for method in job.settings.methods.values()):
+            trainer["devices"] = _cpu_processes(interrupted, job.data.num_sequences)
         if trainer["devices"] > 1:
             fork_ranks(trainer["devices"])
     elif trainer["devices"] is None:
         trainer["devices"] = _devices(interrupted)
         _tell_of_more_gpus(device, trainer["devices"])
 
-    result = quantize(
-        config.network,
-        config.data,
-        settings,
-        recipe=Recipe(stated=stated),
-        output=output,
-        **origin,
-        trainer=trainer,
-        size=size,
-        tolerance=config.tolerance,
-        numbered=numbered,
-        export=config.export,
-    )
+    options: dict[str, Any] = {"output": job.output, "numbered": numbered, "trainer": trainer}
+    result = quantize(str(job.network), job.data, job.settings, recipe=job, **options)
     if distributed.is_main_process():
-        print_result(result, verbose or not config.export)  # the table is all that it makes
+        print_result(result, verbose or not job.export)  # the table is all that it makes
 
 
-def _printed_rows(parser: ArgumentParser, words: list[str], stated: set[str]) -> list[str]:
-    """Return the option with which ``--print_config`` shows the steps and rates of a rounding.
+def _decide(parser: ArgumentParser, words: list[str], numbered: bool) -> tuple[Recipe, Path | None]:
+    """Return the job with the settings that run, and the folder that it probably resumes."""
+    job = read_job(parse_settings(parser, join_row_options(parser, words)), words)
+    name, ratio = open_network(job.network), job.downsample_ratio
+    job = decide_run(replace(job, network=name), with_any_weights(name, ratio), numbered)
+    with suppress(PTQ4VMError):  # the job itself reports missing clips; --print_config needs none
+        if (job.output / SETTINGS).is_file():
+            described = describe_run(name, job.weights, ratio, job.settings, job.data, job.trainer)
+            return job, find_interrupted(job.output, numbered, described)
+    return job, None
 
-    The printed file states every setting, so they wouldn't follow the rounding when it is run.
-    """
-    others = [word for word in words if not word.startswith("--print_config")]
-    if others == words:
-        return []
-    parsed = parser.parse_args(configurations_first(others))
-    given = built(QuantizeSettings, make_options().instantiate(parsed))  # opens no clips
-    followed = follow_rounding(given, stated)
-    if followed == given:
-        return []
-    rows = {name: asdict(method) for name, method in followed.methods.items()}
-    return [f"--rows={json.dumps(rows, default=str)}"]
+
+def _as_options(job: Recipe) -> list[str]:
+    """Return the options that state all that the rules may have changed."""
+    data = data_arguments(job.data.hparams)
+    del data["batch_size"], data["steps_per_epoch"]  # each phase has its own
+    data |= {name: job.data.hparams[name] for name in ("height", "width", "framing")}
+    network = origin_of(str(job.network)) or job.network
+    values = {**asdict(job.settings), "data": data, "network": network}
+    values |= {"follow_network": None, "follow_rounding": None}
+    return [f"--config={json.dumps(values, default=str)}"]
 
 
 def _devices(folder: Path | None) -> Any:

@@ -29,8 +29,7 @@ def join_row_options(parser: ArgumentParser, words: list[str]) -> list[str]:
     changes, others = _split(words)
     if not changes:
         return words
-    without_output = [word for word in others if not word.startswith("--print_config")]
-    given = parser.parse_args(configurations_first(without_output)).as_dict()["rows"]
+    given = parser.parse_args(configurations_first(others)).as_dict()["rows"]
     rows = given or {name: asdict(method) for name, method in DEFAULT_ROWS.items()}
     for name, text in changes.items():
         method, *levels = name.split(".")

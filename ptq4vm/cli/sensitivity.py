@@ -7,14 +7,14 @@ from typing import Any
 from ptq4vm.cli.common import TRUST, console, make_parser, parse_settings
 from ptq4vm.cli.early_check import check_options
 from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.cli.own_files import configurations_in
 from ptq4vm.files import owned
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
 
 
 def run_sensitivity(args: list[str]) -> None:
     """Measure the sensitivity of each layer, and write a table and a chart."""
-    if not ({"-h", "--help"} & set(args) or configurations_in(args)):  # which may name the model
+    names = {word.partition("=")[0] for word in args}
+    if not names & {"-h", "--help", "--config"}:  # a file may name the model
         check_options(make_options(), args)
     from ptq4vm.data import VideoMattingDataModule
 

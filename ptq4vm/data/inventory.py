@@ -1,5 +1,7 @@
 """What each file of a data folder is. The rules are the table in docs/recipes.md."""
 
+import re
+import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -200,6 +202,12 @@ def _people_without_alpha(folder: Folder, top: Path, paired: set[Path]) -> Itera
     if frames and is_matte(frames):
         yield Entry("skipped", folder.path, frames, note=_MATTE)
     elif frames:
+        if len({re.sub("[0-9]+", "0", frame.stem) for frame in frames}) > 1:
+            warnings.warn(
+                f"The {len(frames)} numbered images in {folder.path} look alike, and count as one "
+                "video. If they are photographs, remove the numbers from their names.",
+                stacklevel=1,
+            )
         yield Entry("video", folder.path, frames)
     taken = set(frames)
     for image in images:

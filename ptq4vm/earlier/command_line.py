@@ -48,6 +48,7 @@ _SIDE = 512
 """Longer side, in pixels, from which ``auto`` chooses a ratio below 1."""
 _ALWAYS_SAVED = {"eval_chunk", "num_workers", "cache_dir", "augment", "labels"}
 """Settings of ``data`` that every saved configuration has, and hardly any written by hand."""
+_RATES_OF_0_4 = {"rounding_lr": 0.015, "scale_lr": 1e-2, "affine_lr": 5e-3}
 _SUFFIXES = (".yaml", ".yml", ".json")
 
 
@@ -74,6 +75,7 @@ def _translate(command: str, args: Sequence[str]) -> tuple[list[str], list[str]]
     for option in options:
         option.todays = renamed(option.settings, notes)
         data += _data_groups(option.todays)
+        _keep_retraining_rates(option.todays, notes)
     source_option = []
     if any(map(has_earlier_source, data)):
         source = _text(_take_source(data))
@@ -198,6 +200,19 @@ def _keep_framing(groups: list[dict[str, Any]], notes: dict[str, str]) -> None:
                 "This configuration was saved by an earlier version, and keeps its cropped frames. "
                 "For whole people, add --data.framing whole."
             )
+
+
+def _keep_retraining_rates(settings: Any, notes: dict[str, str]) -> None:
+    """Let a configuration that version 0.4 has saved retrain at that version's constant rates."""
+    if not isinstance(settings, dict):
+        return
+    for name in ("model", "init_args", "block_reconstruction"):
+        _keep_retraining_rates(settings.get(name), notes)
+    is_saved = {"warmup", "granularity", "flow"} <= settings.keys()
+    lacks_rates = settings.get("retrain_factor") and "retrain_scale_lr" not in settings
+    if is_saved and lacks_rates and not _RATES_OF_0_4.items() <= settings.items():
+        settings |= {f"retrain_{name}": rate for name, rate in _RATES_OF_0_4.items()}
+        notes["rates"] = "This configuration was saved by version 0.4, and retrains at its rates."
 
 
 def _check_job(options: list[_Option], notes: dict[str, str]) -> None:

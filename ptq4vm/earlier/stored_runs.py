@@ -4,7 +4,8 @@ Those of the second have its names already, and pass as they are.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from ptq4vm.earlier.settings import BESIDE_SOURCE, SOURCES, todays_qconfig
@@ -158,3 +159,23 @@ def stated_in_command(record: Mapping[str, Any]) -> set[str]:
     if "config" not in stated and (recipe := re.search(r"--recipe[ =](\w+)", command)):
         stated.add(f"recipe.{recipe[1]}")
     return stated - {"data", "recipe"}  # these options name no group of settings
+
+
+def is_from_other_files(record: Mapping[str, Any], files: Iterable[Path | None]) -> bool:
+    """Return whether a run of up to version 0.4 began with a file that isn't among these.
+
+    Such a run hasn't recorded what the file stated.
+    """
+    first, *_ = record.get("starts") or [{}]
+    named = re.findall(r"--config[ =].*?([^/\\'\"]+?\.ya?ml)", first.get("command", ""))
+    return "stated" not in record and bool(set(named) - {file.name for file in files if file})
+
+
+def with_later_rates(stored: Mapping[str, Any], today: Mapping[str, Any]) -> dict[str, Any]:
+    """Give a run of version 0.4 today's rates of retraining, which were constants then."""
+    group = stored.get("block_reconstruction")
+    if not isinstance(group, dict) or not group.get("retrain_factor"):
+        return dict(stored)
+    options = today["block_reconstruction"]
+    rates = {name: options[name] for name in options if re.fullmatch("retrain_.*_lr", name)}
+    return {**stored, "block_reconstruction": rates | group}

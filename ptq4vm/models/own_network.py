@@ -2,12 +2,21 @@
 
 from collections.abc import Mapping
 
+import torch
+
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.registry import list_models, register_trained
+from ptq4vm.models.registry import (
+    create_model,
+    float_network,
+    list_models,
+    origin_of,
+    register_trained,
+)
 from ptq4vm.models.tracing import describe_error
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import Choice, find_callable
+from ptq4vm.settings.network import typed_arguments
 
 
 def is_path(network: object) -> bool:
@@ -31,7 +40,10 @@ def open_network(choice: Choice) -> str:
     find_classes_beside([])  # in the working directory
     path, make, arguments = find_callable("network", choice)
     try:
-        network = make(**arguments)
+        # Layers that the function leaves random are then the same in every command and process.
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(0)
+            network = make(**typed_arguments(make, arguments))
     except PTQ4VMError:
         raise
     except Exception as error:  # whatever the user's code raises
@@ -43,3 +55,14 @@ def open_network(choice: Choice) -> str:
         )
     register_trained(network, choice)
     return network.name
+
+
+def with_any_weights(name: str, downsample_ratio: float) -> MattingModel:
+    """Return a network for its size and blocks. On one thread, so that forks stay possible."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        create = float_network if origin_of(name) else create_model
+        return create(name, downsample_ratio=downsample_ratio)
+    finally:
+        torch.set_num_threads(threads)

@@ -1,53 +1,41 @@
 """A recipe of ``quantize`` as the defaults of a fit, so that each method is defined once."""
 
-from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.own_network import is_path
-from ptq4vm.phases.fitting.contract import plain
-from ptq4vm.pipeline.recipe import Recipe, open_recipe
+from ptq4vm.pipeline.recipe import Recipe
+from ptq4vm.settings.decide import changed
 from ptq4vm.settings.qconfig import QConfig, parse_bits
 from ptq4vm.settings.quantize import Method, QuantizeSettings, with_changes
 
 Phase = Literal["slim", "block_reconstruction", "gac"]
 
 
-def phase_defaults(recipe: str, phase: Phase, bits: str) -> dict[str, Any]:
+def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
     """Return the arguments that a recipe gives a phase, except those with their usual values.
 
-    Args:
-        recipe: name or file of a recipe; ``auto`` for the one that suits the bits.
-        phase: the recipe's group of settings for the phase.
-        bits: bits of the model, such as ``W4A8``.
-
     Raises:
-        PTQ4VMError: There is no such recipe, it is invalid, or it has several rows for the phase.
+        PTQ4VMError: It has several rows for the phase.
     """
-    name = choose_recipe(phase, bits) if recipe == "auto" else recipe
-    return recipe_arguments(open_recipe(name), name, phase)
-
-
-def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
-    """Return what :func:`phase_defaults` does, of a recipe that is open."""
     settings = recipe.settings
     names = ["weights"] if phase == "gac" else ["network", "weights", "downsample_ratio"]
-    arguments = _changed({key: getattr(recipe, key) for key in names}, vars(Recipe()))
+    arguments = changed(vars(Recipe()), {key: getattr(recipe, key) for key in names})
     if is_path(arguments.get("network")):
         del arguments["network"]  # the command opens it, for any phase
     if settings.scoring != QuantizeSettings.scoring:
         arguments["scoring"] = settings.scoring
     if phase == "slim":
-        return arguments | _changed(asdict(settings.slim), asdict(QuantizeSettings.slim))
+        return arguments | changed(asdict(QuantizeSettings.slim), asdict(settings.slim))
     method = _method_of(settings, name, phase)
     options = settings.options(method)
-    arguments |= _changed(asdict(options), asdict(type(options)()))
+    arguments |= changed(asdict(type(options)()), asdict(options))
     if phase == "block_reconstruction":
         qconfig = with_changes(settings.qconfig, method)
-        arguments["qconfig"] = _changed(qconfig.to_dict(), QConfig().to_dict())
-        if settings.target is not None:
-            arguments["target"] = settings.target
+        arguments["qconfig"] = changed(QConfig().to_dict(), qconfig.to_dict())
+        if recipe.target is not None:
+            arguments["target"] = recipe.target
     return arguments
 
 
@@ -69,10 +57,6 @@ def _method_of(settings: QuantizeSettings, name: str, phase: Phase) -> Method:
             "Run it with `ptq4vm quantize --config`, or leave one row for this phase."
         )
     return next(iter(rows.values()), Method(name, start="biq" if phase == "gac" else None))
-
-
-def _changed(values: Mapping[str, Any], usual: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: plain(value) for name, value in values.items() if value != usual[name]}
 
 
 def choose_recipe(phase: Phase, bits: str) -> str:

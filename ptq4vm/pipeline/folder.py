@@ -2,7 +2,8 @@
 
 import json
 import warnings
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from itertools import count, takewhile
 from pathlib import Path
@@ -12,7 +13,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
 from ptq4vm.earlier.stored import upgrade
-from ptq4vm.earlier.stored_runs import stated_in_command
+from ptq4vm.earlier.stored_runs import with_later_rates
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
@@ -23,7 +24,7 @@ from ptq4vm.pipeline.trainers import list_callbacks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings
-from ptq4vm.settings.stated import chosen_recipe, data_arguments, is_stated, with_stored
+from ptq4vm.settings.targets import find_target
 
 FORMAT_VERSION = 2
 """Format of the settings."""
@@ -79,73 +80,23 @@ def describe_run(
     return {"format_version": FORMAT_VERSION, **as_json(described)}
 
 
-def as_begun(
-    output: Path,
-    numbered: bool,
-    settings: QuantizeSettings,
-    data: VideoMattingDataModule,
-    stated: Collection[str] = (),
-    network: str | None = None,
-) -> tuple[QuantizeSettings, VideoMattingDataModule]:
-    """Return the settings and data with which this job began, whatever its recipe says by now.
-
-    A run supplies each value that the user has stated neither then nor now. If anything else
-    differs, it is another job's, and the given settings and data are returned.
-
-    Args:
-        output: the folder that was asked for.
-        numbered: look at ``output_2``, ``output_3`` and so on too.
-        settings: as the command gives them.
-        data: likewise.
-        stated: paths of the settings that the user has given.
-        network: name of the network; None for any.
-    """
+def list_runs(output: Path, numbered: bool) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield the runs that a job may resume, with their settings; see :func:`choose_folder`."""
     for folder in takewhile(_read_settings, _candidates(output, numbered)):
-        stored, record = _read_settings(folder), read_record(folder)
-        stated_then = record["stated"] if "stated" in record else stated_in_command(record)
-        is_other_recipe = chosen_recipe(stated_then) not in (None, chosen_recipe(stated))
-        if is_other_recipe or network not in (None, stored.get("network")):
-            continue
-        kept = {*stated, *stated_then}
-        if chosen_recipe(stated_then) is None:
-            kept |= {"bits", "target"}  # which tell most recipes apart
-        try:
-            begun = (
-                with_stored(settings, stored, kept),
-                _with_stored_data(data, stored["data"], kept),
-            )
-        except PTQ4VMError:  # its values contradict the stated ones
-            continue
-        now = stored | as_json({**begun[0].plain(), "data": begun[1].settings()})
-        if differences(_without_places(stored, _CHOSEN), _without_places(now, _CHOSEN)):
-            continue
-        today = as_json({**settings.plain(), "data": data.settings()})
-        changed = differences({name: now.get(name) for name in today}, today)
-        if changed and (not numbered or _has_same_clips(stored, begun[1])):
-            warnings.warn(
-                f"{folder} keeps the earlier recipe and data that it was started with ({changed}). "
-                "For the present ones, choose another --output",
-                stacklevel=2,
-            )
-            return begun
-    return settings, data
+        yield folder, _read_settings(folder)
 
 
-def _with_stored_data(
-    data: VideoMattingDataModule, stored: Mapping[str, Any], stated: Collection[str]
-) -> VideoMattingDataModule:
-    """Return the data with a run's values, except for the stated ones."""
-    today = data_arguments({**data.hparams, **data.settings()})
-    values = {}
-    for name, value in data_arguments(stored).items():
-        if value != today[name] and not is_stated(f"data.{name}", stated):
-            values[name] = value
-    if "framing" not in stored and data.hparams["framing"] is None:
-        values["framing"] = "center"
-    return data._with_settings(**values) if values else data
+def is_alike(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+    """Return whether two runs have the same settings, whatever their clips are."""
+    return not _compare(stored, now, _CHOSEN)
 
 
-def _has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
+def _compare(stored: Mapping[str, Any], now: Mapping[str, Any], ignored: Sequence[str]) -> str:
+    stored = with_later_rates(stored, now)
+    return differences(_without_places(stored, ignored), _without_places(now, ignored))
+
+
+def has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
     """Return whether a run was made from these clips; the first release stored only their place."""
     if not stored.get("content"):
         return stored["data"].get("root") == str(data.root.resolve()) or _is_builtin(stored["data"])
@@ -196,10 +147,7 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
 
     See :func:`choose_folder` for the arguments. Weights and clips may have changed since.
     """
-    for folder in _candidates(output, numbered):
-        stored = _read_settings(folder)
-        if not stored:
-            return None
+    for folder, stored in list_runs(output, numbered):
         names = (*settings, "trainer", "callbacks", "slim_steps")  # these are left out if unused
         if all(stored.get(name) == settings.get(name) for name in names):
             return folder
@@ -214,10 +162,8 @@ def find_interrupted(output: Path, numbered: bool, settings: Mapping[str, Any]) 
     same = find_same_run(output, numbered, settings)
     if same is not None:
         return same
-    for folder in takewhile(_read_settings, _candidates(output, numbered)):
-        stored = _without_places(_read_settings(folder), _CHOSEN)
-        is_alike = not differences(stored, _without_places(settings, _CHOSEN))
-        if is_alike and not read_record(folder).get("finished"):
+    for folder, stored in list_runs(output, numbered):
+        if is_alike(stored, settings) and not read_record(folder).get("finished"):
             return folder
     return None
 
@@ -279,7 +225,11 @@ def _read_settings(folder: Path) -> dict[str, Any]:
         return {}
     # Runs of version 0.1 have their trainer's options in the record alone.
     trainer = _describe_trainer(read_record(folder).get("trainer", {}))
-    return {**trainer, **upgrade("run", read_json(path), path)}
+    stored = {**trainer, **upgrade("run", read_json(path), path)}
+    if stored.get("target") is not None:  # up to version 0.5, they lack what the target has chosen
+        with suppress(KeyError, TypeError, PTQ4VMError):  # damaged: it counts as another run
+            stored["qconfig"] = find_target(stored["target"]).fitted(stored["qconfig"])
+    return stored
 
 
 def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
@@ -297,7 +247,7 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
 
     # If the clips are others, what the program chose among them says nothing to the user.
     ignored = _CHOSEN if has_moved and content else ()
-    changed = differences(_without_places(before, ignored), _without_places(now, ignored))
+    changed = _compare(before, now, ignored)
     if changed:
         return changed
     if content is None:

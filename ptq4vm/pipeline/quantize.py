@@ -20,6 +20,7 @@ from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, SLIM_CHECKPOINT
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, on_cpu
+from ptq4vm.models.own_network import with_any_weights
 from ptq4vm.phases import (
     BlockReconstructionModule,
     BlockReconstructionSettings,
@@ -29,20 +30,21 @@ from ptq4vm.phases import (
 from ptq4vm.phases.slim.slimming import require_slimmable
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
-from ptq4vm.pipeline.folder import as_begun, choose_folder, claim, describe_run
+from ptq4vm.pipeline.folder import choose_folder, claim, describe_run
 from ptq4vm.pipeline.judging import judge_models
-from ptq4vm.pipeline.own_size import suited_data
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run import Run
+from ptq4vm.pipeline.run_settings import decide_run, stated_options
+from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.quiet import quiet_lightning
 from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting.run_folder import read_run, record_end
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
-from ptq4vm.settings.stated import stated_options
+from ptq4vm.settings.stated import Source
 from ptq4vm.video import require_size
 
 _SLIM_EPOCH = 100
@@ -100,20 +102,18 @@ def quantize(
         {'W8A8': PosixPath('runs/quick/w8a8/quantized.safetensors')}
     """
     # Arguments override the recipe, as options do on the command line.
-    stated = set() if settings is None else set(vars(settings))
-    if isinstance(recipe, Recipe):  # of the command line, which knows what the user has typed
-        given, data, stated = recipe, cast(VideoMattingDataModule, data), set()
-    elif isinstance(data, VideoMattingDataModule):
-        stated.add("data")
-        given = Recipe() if recipe is None else open_recipe(recipe)
-    else:
-        given = open_recipe(recipe or DEFAULT_RECIPE, data)
-        data = suited_data(given.data, network, settings or given.settings, given.stated)
-    stated.update(given.stated)
+    given = recipe if isinstance(recipe, Recipe) else _with_arguments(recipe, data, settings)
     of_network = given if isinstance(network, str) else Recipe()
     weights = of_network.weights if weights is None else weights
     downsample_ratio = of_network.downsample_ratio if downsample_ratio is None else downsample_ratio
-    settings = settings or given.settings
+    if output is None:
+        output, numbered = given.output, True
+    output = Path(output)
+    if not given.notes:  # the command line has decided its settings already
+        known = with_any_weights(network, downsample_ratio) if isinstance(network, str) else network
+        given = decide_run(replace(given, output=output), known, numbered)
+        print_notes(given.notes)
+    settings, data, stated = given.settings, cast(VideoMattingDataModule, given.data), given.stated
     trainer = {**given.trainer, **(trainer or {})}
     size = size or given.size
     tolerance = given.tolerance if tolerance is None else tolerance
@@ -123,11 +123,6 @@ def quantize(
     for options in map(settings.options, settings.methods.values()):
         if isinstance(options, BlockReconstructionSettings):
             find_rounding(options.rounding)  # a mistake in the user's file is told before any work
-    if output is None:
-        output, numbered = given.output, True
-    output = Path(output)
-    name = network if isinstance(network, str) else network.name
-    settings, data = as_begun(output, numbered, settings, data, stated, name)
     if size is not None:
         require_size(*size)
     if export:
@@ -243,6 +238,20 @@ def quantize(
 
 
 # ---- steps ---------------------------------------------------------------------------------------
+
+
+def _with_arguments(
+    recipe: str | None, data: VideoMattingDataModule | str | Path, settings: QuantizeSettings | None
+) -> Recipe:
+    if isinstance(data, VideoMattingDataModule):
+        job = Recipe() if recipe is None else open_recipe(recipe)
+        job = replace(job, data=data, sources=[*job.sources, Source({"data": None})])
+    else:
+        job = open_recipe(recipe or DEFAULT_RECIPE, data)
+    if settings is None:
+        return job
+    stated = Source(dict.fromkeys(vars(settings)))
+    return replace(job, settings=settings, target=settings.target, sources=[*job.sources, stated])
 
 
 def _require_runtime(target: TargetName | None, size: tuple[int, int] | None) -> None:

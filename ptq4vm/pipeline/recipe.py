@@ -1,23 +1,27 @@
 """Recipes as objects, read by the same parser as the options of `ptq4vm quantize`."""
 
 import warnings
-from collections.abc import Collection
-from dataclasses import dataclass, field, fields
+from collections.abc import Sequence
+from dataclasses import dataclass, field, fields, replace
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
 import yaml
-from jsonargparse import ArgumentError, ArgumentParser, get_loader, set_loader
+from jsonargparse import ArgumentError, ArgumentParser, Namespace, get_loader, set_loader
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_configuration, read_settings
 from ptq4vm.settings.choices import Choice
+from ptq4vm.settings.decide import changed
+from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.resolve import add_job_settings, resolve
 from ptq4vm.settings.sizes import parse_size
-from ptq4vm.settings.stated import follow_rounding, list_stated
+from ptq4vm.settings.stated import Source, list_stated, read_sources
 from ptq4vm.yaml_files import parse_yaml
 
 # Under a name of its own, so that other parsers of the caller's program stay as they are.
@@ -38,9 +42,36 @@ class Recipe:
     size: tuple[int, int] | None = None
     tolerance: float = 5e-4
     export: bool = True
-    stated: Collection[str] = ()
-    """Paths of the settings that the user's own files give."""
     network: Choice = "rvm_mobilenetv3"
+    target: TargetName | None = None
+    """Joins ``settings`` when the rules have fitted the quantizers to it."""
+    sources: Sequence[Source] = ()
+    notes: Sequence[str] = ()
+    """Lines on the recipe and on what the rules have changed; empty until they are applied."""
+
+    @cached_property
+    def stated(self) -> set[str]:
+        """Paths of the settings that the user has given."""
+        return list_stated(self.sources)
+
+
+def read_job(config: Namespace, words: Sequence[str]) -> Recipe:
+    """Return the job of a command line, given its parsed and instantiated settings."""
+    sources = read_sources(words)
+    names = [item.name for item in fields(QuantizeSettings) if item.name != "target"]
+    return Recipe(
+        QuantizeSettings(**{name: config[name] for name in names}),
+        output=config.output or Recipe.output,
+        weights=config.weights or Recipe.weights,  # a run of a model in memory names none
+        trainer=vars(config.trainer),
+        size=None if config.size is None else parse_size(config.size),
+        network=merge_network(sources) or config.network,
+        sources=sources,
+        **{
+            key: config[key]
+            for key in ("data", "downsample_ratio", "tolerance", "export", "target")
+        },
+    )
 
 
 def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
@@ -48,7 +79,7 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
 
     Args:
         recipe: name of a recipe, a YAML file, or ``settings.json`` of a run.
-        clips: a video or a folder of clips; None to leave out the data.
+        clips: a video or a folder of clips; None for the default data.
 
     Raises:
         PTQ4VMError: There is no such recipe, or it has invalid settings.
@@ -57,10 +88,7 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
     words, notes = resolve([path], None if clips is None else str(clips))
     for note in notes:
         warnings.warn(note, DeprecationWarning, stacklevel=2)
-    parser = ArgumentParser(exit_on_error=False, parser_mode="ptq4vm")
-    add_job_settings(parser)
-    add_data_settings(parser)
-    add_trainer_settings(parser)
+    parser = _parser()
     try:
         parsed = parser.parse_args(words)
         if clips is None:
@@ -68,36 +96,21 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
         config = parser.instantiate(parsed)
     except (ArgumentError, TypeError, ValueError) as error:
         raise PTQ4VMError(f"{recipe} has an invalid setting: {error}") from error
-    usual = vars(parser.get_defaults().trainer)
+    job = read_job(config, words)
     # A file that only inherits a run folder gets one of its own name.
     names_output = path.suffix == ".json" or "output" in read_settings(path)
-    settings = QuantizeSettings(
-        **{item.name: config[item.name] for item in fields(QuantizeSettings)}
-    )
-    stated = list_stated(words)
-    return Recipe(
-        follow_rounding(settings, stated),
-        data=None if clips is None else config.data,
-        output=config.output if names_output and config.output else Path("runs", path.stem),
-        weights=config.weights or Recipe.weights,  # a run of a model in memory names none
-        downsample_ratio=config.downsample_ratio,
-        trainer={key: value for key, value in vars(config.trainer).items() if value != usual[key]},
-        size=None if config.size is None else parse_size(config.size),
-        tolerance=config.tolerance,
-        export=config.export,
-        stated=stated,
-        network=config.network,
-    )
+    output = config.output if names_output and config.output else Path("runs", path.stem)
+    trainer = changed(vars(parser.get_defaults().trainer), job.trainer)
+    return replace(job, output=output, trainer=trainer)
 
 
-def open_settings(recipe: str | Path) -> QuantizeSettings:
-    """Return the bits, methods and steps of a recipe; see :func:`open_recipe`."""
-    return open_recipe(recipe).settings
-
-
-def open_clips(recipe: str | Path, clips: str | Path) -> VideoMattingDataModule:
-    """Return calibration and evaluation clips as a recipe chooses them; see :func:`open_recipe`."""
-    return open_recipe(recipe, clips).data  # type: ignore[no-any-return]
+@cache
+def _parser() -> ArgumentParser:
+    parser = ArgumentParser(exit_on_error=False, parser_mode="ptq4vm")
+    add_job_settings(parser)
+    add_data_settings(parser)
+    add_trainer_settings(parser)
+    return parser
 
 
 def add_data_settings(parser: ArgumentParser) -> None:

@@ -4,6 +4,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from importlib import import_module
 from inspect import signature
+from pkgutil import resolve_name
 from traceback import extract_tb
 from typing import Any
 
@@ -56,14 +57,19 @@ def find_callable(setting: str, choice: Choice) -> tuple[str, Any, dict[str, Any
 
 
 def import_class(path: str) -> Any:
-    """Import a class by its path.
+    """Import a class, a function or a classmethod by its path.
 
     Raises:
         PTQ4VMError: The module or the class doesn't exist, or its code fails; with Python's reason.
     """
-    module_name, _, name = path.rpartition(".")
+    owner, _, name = path.rpartition(".")
     try:
-        return getattr(import_module(module_name), name)
+        try:
+            return getattr(import_module(owner), name)
+        except ModuleNotFoundError as error:
+            if error.name != owner or "." not in owner:
+                raise
+            return resolve_name(path)  # a method of a class
     except Exception as error:  # any that a user's file raises
         raise PTQ4VMError(f"Can't import {path}: {_reason(error)}.") from error
 

@@ -19,6 +19,7 @@ from ptq4vm.recipes import (
     with_bases,
 )
 from ptq4vm.settings.choices import Choice
+from ptq4vm.settings.decide import add_rule_keys
 from ptq4vm.settings.quantize import AUTO, DEFAULT_ROWS, QuantizeSettings
 
 _BUILTIN = "builtin"
@@ -73,6 +74,7 @@ def add_job_settings(parser: ArgumentParser) -> None:
         ("tolerance", float, 5e-4, "largest mean difference of an exported model's alpha"),
     ):
         parser.add_argument(f"--{name}", type=kind, default=default, help=text)
+    add_rule_keys(parser)
     parser.add_class_arguments(QuantizeSettings)
 
 

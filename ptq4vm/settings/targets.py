@@ -69,6 +69,11 @@ class Target:
                 )
         return replace(qconfig, **scheme)
 
+    def fitted(self, qconfig: Mapping[str, Any]) -> dict[str, Any]:
+        """Return what :meth:`fit` does, for a configuration in plain values."""
+        fitted = self.fit(QConfig(**qconfig))
+        return {**qconfig, **{name: x for name, x in vars(fitted).items() if isinstance(x, str)}}
+
     def require(self, qconfig: QConfig, what: str) -> None:
         """Check that this target executes a configuration as integers.
 

@@ -8,11 +8,10 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import yaml
-from jobs import execute, flags, refused
+from jobs import execute, flags, open_settings, refused
 
 from ptq4vm import recipes
 from ptq4vm.pipeline.progress import RunProgress
-from ptq4vm.pipeline.recipe import open_settings
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -75,13 +74,13 @@ def change_recipe():
     )
 
 
-def test_a_stopped_run_keeps_its_recipe_and_a_new_one_gets_the_present(cache):
+def test_a_stopped_run_keeps_its_recipe_and_a_new_one_gets_the_present(cache, capsys):
     line = f"{QUANTIZE} --recipe w4a8"
     run(line, cache, "--output=whole")
     stop(line, cache)
     change_recipe()
-    with pytest.warns(UserWarning, match="block_steps: 8 there, 3 now"):
-        run(line, cache)
+    run(line, cache)
+    assert "block_steps is 8, not 3 (w4a8.yaml): runs/w4a8 " in capsys.readouterr().err
     assert model("runs/w4a8") == model("whole")
     run(line, cache, "--data.seed=1")
     assert json.loads(Path("runs/w4a8_2/settings.json").read_text())["block_steps"] == 3

@@ -20,6 +20,7 @@ from ptq4vm.data import Auto, Builtin, Composites, CutOuts, VideoMattingDataModu
 from ptq4vm.phases import PTQPhase
 from ptq4vm.pipeline import Method
 from ptq4vm.recipes import read_recipe
+from ptq4vm.settings.decide import add_rule_keys
 
 CONFIGS = Path(__file__).parents[2] / "lightning_configs"
 TO_NEAREST = f"--config {CONFIGS}/fit/rtn.yaml --model.init_args.network tiny"
@@ -198,6 +199,7 @@ def test_fit_configurations_name_what_exists():
     parser = LightningArgumentParser()
     parser.add_argument("--config", action="config")
     parser.add_argument("--recipe")
+    add_rule_keys(parser)
     parser.add_lightning_class_args(PTQPhase, "model", subclass_mode=True)
     parser.add_lightning_class_args(VideoMattingDataModule, "data")
     parser.add_lightning_class_args(L.Trainer, "trainer")

@@ -17,14 +17,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import skip_report
+from jobs import open_settings, skip_report
 
 from ptq4vm import VideoMattingDataModule, evaluate, quantize
 from ptq4vm.data import Builtin
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.graph import load_model
-from ptq4vm.pipeline.recipe import open_settings
 
 REFERENCE = Path(__file__).parents[1] / "data" / "quality.json"
 CPU = torch.backends.cpu.get_cpu_capability()

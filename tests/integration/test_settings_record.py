@@ -4,6 +4,7 @@ A record has what differs from defaults.yaml on RVM, and from RVM on the other n
 After an intended change, rewrite them with UPDATE_RECORDS=1, and commit the diff.
 """
 
+import functools
 import json
 import os
 from dataclasses import asdict
@@ -16,6 +17,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from ptq4vm import QConfig, VideoMattingDataModule
+from ptq4vm.cli import quantize_job
 from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
@@ -105,6 +107,11 @@ def weights(tmp_path_factory, cache, official_weights):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(tmp_path_factory.mktemp("record"))
         patch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
+        # Most of the time would go into parsers, and into the ranges of weights.
+        patch.setattr(quantize_job, "_settings", functools.cache(quantize_job._settings))
+        patch.setattr("ptq4vm.cli.quantize.make_options", lambda: None)
+        patch.setattr("ptq4vm.cli.quantize.check_options", lambda *_: None)
+        patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
         Path("rows.yaml").write_text(OWN_ROWS)
         files = {RVM: "official"}
         for name, size in (("stateless", (32, 48)), ("own_size", (512, 512))):

@@ -68,6 +68,10 @@ def assert_among(stated, running):
     for name, value in stated.items():
         if name == "data.source" or name.endswith("class_path"):
             assert running[name.removesuffix(".class_path") + ".class_path"].endswith(value)
+        elif name.startswith("follow_"):
+            assert running[name] is None, "printed values are final"
+        elif name == "model.init_args.checkpoint" and "runs/biq" in list(value):
+            assert Path(running[name]).is_file()
         elif name != "trainer.callbacks":  # whose defaults are printed too
             assert running[name] == value, name
 

@@ -24,6 +24,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.devices import usable_accelerator, usable_devices
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
+from ptq4vm.progress import print_notes
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
@@ -162,6 +163,8 @@ def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
         trainer.check_val_every_n_epoch = epochs
         trainer.fit_loop.max_epochs = epochs
     elif max_epochs(trainer) in (-1, _NOT_GIVEN, *phase.accepted_epochs):
+        if max_epochs(trainer) not in (-1, _NOT_GIVEN, epochs):
+            _note(f"max_epochs is {epochs}, not {trainer.max_epochs}: retrained parts take several")
         trainer.fit_loop.max_epochs = epochs
     else:
         raise PTQ4VMError(
@@ -214,4 +217,9 @@ def _validate_for_monitors(trainer: L.Trainer) -> None:
     watchers = [each for each in callbacks if isinstance(each, EarlyStopping | ModelCheckpoint)]
     is_watched = any(str(each.monitor).startswith("val/") for each in watchers)
     if is_watched and (trainer.check_val_every_n_epoch or 0) > max_epochs(trainer) > 0:
+        _note("check_val_every_n_epoch is 1: a callback monitors the validation scores")
         trainer.check_val_every_n_epoch = 1
+
+
+def _note(change: str) -> None:
+    print_notes([f"changed     trainer.{change}"])

@@ -25,9 +25,5 @@ rvm_mobilenetv3:
       weight_range: safe
       depthwise_granularity: per_channel
       small_layers: 0.12
-stateless:
-  data.settle: 1
-own_size:
-  data.num_sequences: 32
-  data.settle: 1
-  data.eval_frames: 4
+stateless: {}
+own_size: {}

@@ -18,7 +18,7 @@ rvm_mobilenetv3:
     rounding_lr: 0.001
     scale_lr: 4.0e-05
     absolute_scales: true
-    steps: 300
+    steps: 4
     batch_size: 1
     qconfig:
       bits: W4A4

@@ -15,9 +15,5 @@ rvm_mobilenetv3:
     batch_size: 8
     steps_per_epoch: 20000
   epochs: one for each block
-stateless:
-  data.seq_length: 1
-own_size:
-  data.num_sequences: 32
-  data.seq_length: 1
-  data.height: 512
+stateless: {}
+own_size: {}

@@ -24,6 +24,4 @@ rvm_mobilenetv3:
     batch_size: 4
   epochs: 55
 stateless: {}
-own_size:
-  data.num_sequences: 32
-  data.height: 512
+own_size: {}

@@ -2,26 +2,33 @@ command: quantize --data builtin --config logger/csv.yaml
 rvm_mobilenetv3:
   bits:
   - W8A8
-  target: null
-  data: {}
-  row rtn:
-    learn_rounding: false
-    learn_scales: false
-    steps: 100
-    batch_size: 1
-    qconfig: {}
+  target: openvino
+  data:
+    num_sequences: 48
+    seq_length: 2
+    height: 144
+    width: 256
+    enlarge: 2.0
+    settle: 3
+    eval_frames: 8
+    colored_light: 0.3
   row biq:
-    steps: 100
+    scale_inputs: true
+    rounding: solved
+    drop_prob: 0.0
+    steps: 8
     batch_size: 1
-    qconfig: {}
-  row gac:
-    flow_weight: 0.0
-    epochs: 10
-    batch_size: 1
-  row ofa:
-    epochs: 10
-    batch_size: 1
-stateless: {}
+    qconfig:
+      weight_range: safe
+      depthwise_granularity: per_channel
+stateless:
+  data.seq_length: 1
+  data.settle: 1
 own_size:
-  data: default
+  data.num_sequences: 32
+  data.seq_length: 1
   data.height: 512
+  data.width: default
+  data.enlarge: default
+  data.settle: 1
+  data.eval_frames: 4

@@ -24,14 +24,10 @@ rvm_mobilenetv3:
     colored_light: 0.1
     val_clips: 3
   epochs: one for each block
-stateless:
-  data.seq_length: 1
-  data.settle: 1
+stateless: {}
 own_size:
   data.num_sequences: 32
-  data.seq_length: 1
   data.width: default
   data.enlarge: default
-  data.settle: 1
   data.eval_frames: 4
   data.height: 512

@@ -19,9 +19,5 @@ rvm_mobilenetv3:
       placement: paper
       activation_grid: symmetric
       range_method: minmax
-stateless:
-  data.seq_length: 1
-own_size:
-  data.num_sequences: 32
-  data.seq_length: 1
-  data.height: 512
+stateless: {}
+own_size: {}

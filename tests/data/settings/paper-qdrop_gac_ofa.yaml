@@ -33,6 +33,4 @@ rvm_mobilenetv3:
     epochs: 55
     batch_size: 4
 stateless: {}
-own_size:
-  data.num_sequences: 32
-  data.height: 512
+own_size: {}

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from jobs import open_settings
 from torch import nn
 from torch.nn import functional
 
@@ -18,7 +19,6 @@ from ptq4vm.phases.plan import plan_stages
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
 from ptq4vm.phases.retraining.rvm import PARTS, CropSampler
 from ptq4vm.phases.solver.least_squares import search_scales
-from ptq4vm.pipeline.recipe import open_settings
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec, temporary_rounding
 from ptq4vm.quantizers.weights import NoRounding, WeightGrid
 from ptq4vm.settings.phases import RETRAINING_RATES

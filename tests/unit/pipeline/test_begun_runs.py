@@ -1,21 +1,23 @@
 """Tests of runs that began with another version of their recipe."""
 
 import json
+import re
 import shutil
 from contextlib import suppress
 
 import pytest
 import torch
 import yaml
-from jobs import make_data, write_clips
+from jobs import decided, make_data, write_clips
+from tiny import TinyMatting
 
 from ptq4vm.cli import main
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.pipeline import QuantizeSettings
-from ptq4vm.pipeline.folder import as_begun, describe_run
-from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.recipes import find_recipe
-from ptq4vm.settings.resolve import list_stated, resolve
+from ptq4vm.pipeline.folder import claim, describe_run
+from ptq4vm.pipeline.recipe import Recipe
+from ptq4vm.pipeline.run_settings import decide_run
+from ptq4vm.settings.stated import read_sources
 
 EARLIER = """
 base: w4a4
@@ -67,13 +69,23 @@ data: {num_sequences: 320, height: 288, width: 512}
 
 
 def described(settings, data):
-    return describe_run("rvm_mobilenetv3", "official", 1.0, settings, data)
+    return describe_run("tiny", "official", 1.0, settings, data)
+
+
+def as_begun(folder, numbered, settings, data, sources=(), name="tiny"):
+    network = TinyMatting()
+    network.name = name
+    given = Recipe(settings, data, folder, target=settings.target, sources=sources)
+    job = decide_run(given, network, numbered)
+    is_told = any(f"{folder} was started with" in note for note in job.notes)
+    assert is_told == ((job.settings, job.data) != (settings, data))
+    return job.settings, job.data
 
 
 def begin(folder, version, earlier=EARLIER):
     """Write what a run of the earlier recipe leaves at its start; return its settings."""
     (folder / "earlier.yaml").write_text(earlier)
-    recipe = open_recipe(str(folder / "earlier.yaml"), "builtin")
+    recipe = decided(folder / "earlier.yaml")
     stored = described(recipe.settings, recipe.data)
     (folder / "settings.json").write_text(json.dumps(stored))
     start = {"time": "2026-12-23T05:53:50+00:00", "versions": {"ptq4vm": version}}
@@ -96,10 +108,9 @@ def test_the_same_command_gets_the_settings_of_the_start(
     tmp_path, numbered, recipe, version, earlier
 ):
     stored = begin(tmp_path, version, earlier)
-    today = open_recipe(recipe, "builtin")
+    today = decided(recipe)
     assert described(today.settings, today.data) != stored
-    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
-        settings, data = as_begun(tmp_path, numbered, today.settings, today.data)
+    settings, data = as_begun(tmp_path, numbered, today.settings, today.data)
     assert described(settings, data) == stored
 
 
@@ -112,6 +123,7 @@ def test_the_same_command_gets_the_settings_of_the_start(
             "w4a4",
         ),
         ({"starts": [{"time": "", "command": "ptq4vm quantize --gac-epochs 5"}]}, "w4a4"),
+        ({"starts": [{"time": "", "command": "ptq4vm quantize --config 'a b/few.yaml'"}]}, "w4a4"),
         ({"stated": ["recipe.full"]}, "w4a4"),
         ({"stated": ["recipe.w4a4", "gac.lr"]}, "w4a4"),
     ],
@@ -119,27 +131,26 @@ def test_the_same_command_gets_the_settings_of_the_start(
 def test_the_run_of_another_command_is_left_alone(tmp_path, record, recipe):
     begin(tmp_path, "0.1.0")
     (tmp_path / "run.json").write_text(json.dumps(record))
-    today = open_recipe(recipe, "builtin")
-    same = as_begun(tmp_path, True, today.settings, today.data, today.stated)
+    today = decided(recipe)
+    same = as_begun(tmp_path, True, today.settings, today.data, today.sources)
     assert same == (today.settings, today.data)
 
 
 def test_the_run_of_another_network_is_left_alone(tmp_path):
     begin(tmp_path, "0.1.0")
-    today = open_recipe("w4a4", "builtin")
-    same = as_begun(tmp_path, True, today.settings, today.data, today.stated, "modnet")
+    today = decided("w4a4")
+    same = as_begun(tmp_path, True, today.settings, today.data, today.sources, "modnet")
     assert same == (today.settings, today.data)
 
 
 @pytest.mark.parametrize("option", ["--gac.flow_weight=0", "--data.framing=whole"])
 def test_a_typed_option_is_not_replaced(tmp_path, option):
     begin(tmp_path, "0.1.0")
-    words, _ = resolve([find_recipe("w4a4")], "builtin", [option])
-    today = open_recipe("w4a4", "builtin")
+    today = decided("w4a4")
     data = today.data
     if "framing" in option:
         data = type(data)(**{**data.hparams, "framing": "whole"})
-    same = as_begun(tmp_path, True, today.settings, data, list_stated(words))
+    same = as_begun(tmp_path, True, today.settings, data, read_sources([option]))
     assert same == (today.settings, data)
 
 
@@ -154,8 +165,7 @@ def test_a_run_keeps_its_framing_for_clips_that_have_moved_but_not_for_others(tm
     stored = described(settings, earlier) | {"content": {"weights": "0", **earlier.content()}}
     (tmp_path / "settings.json").write_text(json.dumps(stored))
     (tmp_path / "here").rename(tmp_path / "there")
-    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
-        _, data = as_begun(tmp_path, True, settings, data_of("there"))
+    _, data = as_begun(tmp_path, True, settings, data_of("there"))
     assert data.hparams["framing"] == "center"
     for frame in (tmp_path / "there/judged/set/two/com").iterdir():
         shutil.copy(frame, tmp_path / "there/clips/set/one/com")
@@ -170,8 +180,7 @@ def test_a_datamodule_with_its_own_constructor_resumes(tmp_path):
     settings, data = QuantizeSettings(), MyData()
     stored = described(settings, VideoMattingDataModule(num_sequences=3, framing="center"))
     (tmp_path / "settings.json").write_text(json.dumps(stored))
-    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
-        _, resumed = as_begun(tmp_path, True, settings, data)
+    _, resumed = as_begun(tmp_path, True, settings, data)
     assert isinstance(resumed, MyData)
     assert described(settings, resumed) == stored != described(settings, data)
 
@@ -211,6 +220,19 @@ block_reconstruction: {{rounding: codes, affine_lr: 1.0e-3}}
 data: {{colored_light: 0.0, {data}}}
 """
     stored = begin(tmp_path, "0.3.0", earlier)
-    today = open_recipe(recipe, "builtin")
-    with pytest.warns(UserWarning, match="keeps the earlier recipe"):
-        assert described(*as_begun(tmp_path, True, today.settings, today.data)) == stored
+    today = decided(recipe)
+    assert described(*as_begun(tmp_path, True, today.settings, today.data)) == stored
+
+
+@pytest.mark.parametrize("options", [[], ["--block_reconstruction.retrain_scale_lr=0.01"]])
+@pytest.mark.filterwarnings("ignore:This configuration was saved")
+def test_a_run_of_version_0_4_keeps_its_rates_of_retraining(tmp_path, options):
+    today = decided("full")
+    now = begin(tmp_path, "0.4.0", "base: full") | {"content": {}}
+    group = {k: x for k, x in now["block_reconstruction"].items() if not re.match("retr.*_lr", k)}
+    (tmp_path / "settings.json").write_text(json.dumps(now | {"block_reconstruction": group}))
+    same = as_begun(tmp_path, False, today.settings, today.data, read_sources(options))
+    assert same == (today.settings, today.data)
+    repeated = decided(tmp_path / "settings.json").settings
+    assert repeated.block_reconstruction == today.settings.block_reconstruction
+    claim(tmp_path, now)  # raises for another run

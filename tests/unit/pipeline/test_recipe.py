@@ -4,12 +4,12 @@ import json
 from pathlib import Path
 
 import pytest
-from jobs import write_clips
+from jobs import decided, open_settings, write_clips
 
 from ptq4vm import cli
 from ptq4vm.cli import quantize_job
 from ptq4vm.pipeline.folder import claim, describe_run
-from ptq4vm.pipeline.recipe import open_recipe, open_settings
+from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.recipes import recipes_folder
 
 CONFIGS = recipes_folder().parent
@@ -27,7 +27,7 @@ class Called(Exception):
 @pytest.fixture
 def job_of_command(monkeypatch):
     def called(network, data, settings, **options):
-        raise Called({"data": data, "settings": settings, **options})
+        raise Called(vars(options["recipe"]))
 
     def run(*words):
         with pytest.raises(Called) as end:
@@ -47,7 +47,7 @@ def write_run(folder, recipe):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SHIPPED)
 def test_python_the_command_and_the_stored_run_have_equal_settings(name, job_of_command, tmp_path):
-    recipe = open_recipe(name, "builtin")
+    recipe = decided(name)
     job = job_of_command("--config", name, "--data", "builtin")
     for key in ("settings", "weights", "downsample_ratio", "size", "tolerance", "export"):
         assert job[key] == getattr(recipe, key)

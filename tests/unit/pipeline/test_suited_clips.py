@@ -1,17 +1,11 @@
 """A recipe's clips suit the network, unless the user has chosen them."""
 
 import pytest
-import tiny
+from jobs import decided
 from torch import nn
 
 from ptq4vm.models import from_module, registry
-from ptq4vm.pipeline.own_size import suited_settings
-from ptq4vm.pipeline.recipe import open_clips
-
-
-@pytest.fixture(scope="module")
-def data():
-    return open_clips("w8a8", "builtin")
+from ptq4vm.pipeline.recipe import open_recipe
 
 
 @pytest.fixture(scope="module")
@@ -23,17 +17,20 @@ def network():
 @pytest.mark.parametrize(
     ("side", "sequences", "scored"), [(224, 48, 8), (512, 32, 4), (2048, 8, 2)]
 )
-def test_large_networks_get_fewer_frames(data, network, monkeypatch, side, sequences, scored):
+def test_large_networks_get_fewer_frames(network, monkeypatch, side, sequences, scored):
     monkeypatch.setattr(network, "own_size", (side, side))
-    suited = {**data.hparams, **suited_settings(data, network, (), has_gac=False)}
+    suited = decided("w8a8", network).data.hparams
     names = ("height", "width", "num_sequences", "eval_frames", "seq_length")
     assert [suited[name] for name in names] == [side, side, sequences, scored, 1]
 
 
-def test_stated_settings_and_the_frames_of_gac_stay(data, network):
-    assert suited_settings(data, network, ["data.width"], has_gac=True) == {}
-    assert suited_settings(data, network, ["data"], has_gac=False) == {}
+@pytest.mark.parametrize(
+    "text", ["base: w4a4\ndata: {width: 64}", "base: w8a8\nfollow_network: false"]
+)
+def test_stated_settings_and_the_frames_of_gac_stay(network, tmp_path, text):
+    (path := tmp_path / "mine.yaml").write_text(text)
+    assert decided(path, network).data.hparams == open_recipe(path, "builtin").data.hparams
 
 
-def test_a_recurrent_network_of_any_size_keeps_the_recipe(data):
-    assert suited_settings(data, tiny.TinyMatting(), (), has_gac=False) == {}
+def test_a_recurrent_network_of_any_size_keeps_the_recipe():
+    assert decided("w8a8").data.hparams == open_recipe("w8a8", "builtin").data.hparams

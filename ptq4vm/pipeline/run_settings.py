@@ -1,0 +1,117 @@
+"""The settings of a run of `quantize`, to and from the plain values on which the rules work."""
+
+from collections.abc import Collection
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from ptq4vm.earlier.stored_runs import is_from_other_files, stated_in_command, with_later_rates
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models.base import MattingModel
+from ptq4vm.pipeline.folder import as_json, has_same_clips, is_alike, list_runs
+from ptq4vm.pipeline.recipe import Recipe
+from ptq4vm.reporting.run_folder import read_record
+from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
+from ptq4vm.settings.phases import BlockReconstructionSettings
+from ptq4vm.settings.quantize import Method, QuantizeSettings
+from ptq4vm.settings.stated import chosen_recipe, is_stated
+
+
+def decide_run(recipe: Recipe, network: MattingModel, numbered: bool = True) -> Recipe:
+    """Return a job with the settings and data that run, and with notes on them.
+
+    Args:
+        recipe: the job as its sources give it.
+        network: its network, with any weights.
+        numbered: it may also resume ``output_2``, ``output_3`` and so on.
+    """
+    only_biq = all(method.start is None for method in recipe.settings.methods.values())
+    job = Job(recipe.sources, network, only_biq, partial(_as_begun, recipe, network.name, numbered))
+    values, notes = decide(_values_of(recipe) | {"target": recipe.target}, job)
+    name = (
+        chosen_recipe(recipe.stated) or "none: the given settings, and the defaults of --help=all"
+    )
+    return replace(_with_values(recipe, values), notes=[f"recipe      {name}", *notes])
+
+
+def _values_of(recipe: Recipe) -> Values:
+    return as_json({**recipe.settings.plain(), "data": dict(recipe.data.hparams)})  # type: ignore[no-any-return]
+
+
+def _with_values(recipe: Recipe, values: Values) -> Recipe:
+    given, settings, data = _values_of(recipe), recipe.settings, recipe.data
+    changes = changed(given, values)
+    if "data" in changes:
+        data = data._with_settings(**changed(given["data"], changes.pop("data")))
+    for group in changes.keys() & {"qconfig", "block_reconstruction", "gac", "slim"}:
+        changes[group] = type(getattr(settings, group))(**changes[group])
+    if "rows" in changes:
+        changes["rows"] = {
+            key: settings.methods[key] if row == given["rows"].get(key) else _open_row(row)
+            for key, row in changes["rows"].items()
+        }
+    return replace(recipe, settings=replace(settings, **changes), data=data)
+
+
+def _open_row(row: Values) -> Method:
+    checkpoint = row.get("checkpoint")
+    return Method(**{**row, "checkpoint": checkpoint and Path(checkpoint)})
+
+
+def _as_begun(
+    recipe: Recipe, network: str, numbered: bool, values: Values
+) -> tuple[Path, Values] | None:
+    """Find the run that differs only in values which the user has stated neither then nor now."""
+    for folder, stored in list_runs(recipe.output, numbered):
+        record = read_record(folder)
+        stated_then = record["stated"] if "stated" in record else stated_in_command(record)
+        is_other_recipe = chosen_recipe(stated_then) not in (None, chosen_recipe(recipe.stated))
+        files = [source.file for source in recipe.sources]
+        if (
+            is_other_recipe
+            or stored.get("network") != network
+            or is_from_other_files(record, files)
+        ):
+            continue
+        kept = {*recipe.stated, *stated_then}
+        # A published method is stored as its options.
+        kept |= {path.replace(".method", ".options") for path in kept if path.endswith(".method")}
+        if chosen_recipe(stated_then) is None:
+            kept |= {"bits", "target"}  # which tell most recipes apart
+        try:
+            begun = keep_stored(values, _stored_values(stored, recipe, values), kept)
+            if is_stated("rows", kept):
+                begun["rows"] = {
+                    key: begun["rows"].get(key, x) for key, x in values["rows"].items()
+                }
+            run = _with_values(recipe, begun)
+            now = stored | as_json({**run.settings.plain(), "data": run.data.settings()})
+        except PTQ4VMError:  # its values contradict the stated ones
+            continue
+        is_changed = begun != values and is_alike(stored, now)
+        if is_changed and (not numbered or has_same_clips(stored, run.data)):
+            return folder, begun
+    return None
+
+
+def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
+    """Return ``settings.json`` in the form of ``values``; its data has what `Auto` has chosen."""
+    today = data_arguments(values["data"] | _with_values(recipe, values).data.settings())
+    data = values["data"] | changed(today, data_arguments(stored["data"]))
+    if "framing" not in stored["data"]:
+        data["framing"] = data["framing"] or "center"
+    stored = with_later_rates(stored, values)
+    return {name: stored[name] for name in vars(recipe.settings) if name in stored} | {"data": data}
+
+
+def stated_options(stated: Collection[str], row: str, settings: QuantizeSettings) -> set[str]:
+    """Return the names of the options that the user has given to a row of block reconstruction."""
+    method = settings.methods[row]
+    names = {name for name in method.options if is_stated(f"rows.{row}.options.{name}", stated)}
+    for name, value in vars(settings.options(method)).items():
+        # Of a whole object, the user has given what differs from its defaults.
+        is_changed = value != getattr(BlockReconstructionSettings, name)
+        path = f"block_reconstruction.{name}"
+        if path in stated or (is_changed and is_stated(path, stated)):
+            names.add(name)
+    return names

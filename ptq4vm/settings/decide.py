@@ -1,0 +1,186 @@
+"""The four rules that change settings after their sources are merged, for fits and `quantize`.
+
+docs/experiments.md describes them. A fit has its method in the group ``model``, a run in ``rows``.
+"""
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import deepcopy
+from typing import Any, Literal, NamedTuple
+
+from jsonargparse import ArgumentParser
+
+from ptq4vm.errors import flat_settings
+from ptq4vm.settings.qconfig import QConfig
+from ptq4vm.settings.stated import Source, is_covered, is_stated
+from ptq4vm.settings.targets import TARGETS, find_target
+
+Values = dict[str, Any]
+"""Nested settings as JSON has them, without ``init_args``."""
+_UNSOLVED_STEPS, _UNSOLVED_AFFINE_LR = 300, 1e-3
+"""What a rounding needs that starts at the float weights. Solved weights need neither."""
+_MOST_PIXELS = 2**23
+"""Of one frame from each sequence, or from each scored clip: time and disk grow with them."""
+_FEWEST_SEQUENCES, _FEWEST_SCORED, _SCORED_CLIPS = 8, 2, 8
+_DATA = (
+    "num_sequences", "seq_length", "enlarge", "settle", "augment", "labels", "eval_clips",
+    "eval_frames", "batch_size", "steps_per_epoch",
+)  # fmt: skip
+"""Arguments of the datamodule that a recipe can set, and that are stored as they are."""
+
+
+class Job(NamedTuple):
+    """What the rules know of a job."""
+
+    sources: Sequence[Source]
+    network: Any
+    """The network, with any weights; None if it isn't known."""
+    only_biq: bool
+    """False if the clips are for another phase too, which may compare frames."""
+    as_begun: Callable[[Values], tuple[object, Values] | None]
+    """Returns the place of the stopped job with these settings, and :func:`keep_stored` of it."""
+
+    def permits(self, key: str, path: str, default: bool = False) -> Any:
+        """Return the last value of a rule's key; False if a later source states the setting."""
+        for source in reversed(self.sources):
+            if source.settings.get(key) is not None:
+                return source.settings[key]
+            if is_stated(path, source.paths):
+                return False
+        return default
+
+
+def add_rule_keys(parser: ArgumentParser) -> None:
+    """Add the keys by which a file lets a rule change its values, and those of earlier files."""
+    text = "let the data settings so far follow a network's own size and missing state"
+    parser.add_argument("--follow_network", type=bool | Literal["size"] | None, help=text)
+    text = "raise the steps and affine_lr so far for a rounding other than solved"
+    parser.add_argument("--follow_rounding", type=bool | None, help=text)
+
+
+def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
+    """Return the settings that run, and a line on each value that differs from the given one."""
+    values, reasons = deepcopy(given), {}
+    first = before = flat_settings(given)
+    for rule in (_follow_rounding, _follow_network, _follow_target, _follow_stopped):
+        reason = rule(values, job)
+        after = flat_settings(values)
+        reasons |= {path: reason for path in before | after if before.get(path) != after.get(path)}
+        before = after
+    lines = []
+    for path, reason in reasons.items():
+        if first.get(path) != after.get(path):
+            files = [each.file for each in job.sources if is_stated(path, each.paths)]
+            origin = "default" if not files else files[-1].name if files[-1] else "given"
+            change = f"{path} is {after.get(path)}, not {first.get(path)} ({origin})"
+            lines.append(f"changed     {change}: {reason}")
+    return values, lines
+
+
+def _follow_rounding(values: Values, job: Job) -> str:
+    def needs(options: Values, steps: int | None, group: str, steps_path: str) -> tuple[bool, bool]:
+        """Return whether a block reconstruction needs more steps, and whether it needs a rate."""
+        if options.get("rounding", "solved") == "solved" or not options.get("learn_rounding"):
+            return False, False
+        is_short = (steps or _UNSOLVED_STEPS) < _UNSOLVED_STEPS
+        return (
+            is_short and job.permits("follow_rounding", steps_path),
+            options.get("affine_lr") == 0 and job.permits("follow_rounding", f"{group}.affine_lr"),
+        )
+
+    if "model" in values:
+        model, data = values["model"], values["data"]
+        steps, rate = needs(model, data["steps_per_epoch"], "model", "data.steps_per_epoch")
+        if steps:
+            data["steps_per_epoch"] = _UNSOLVED_STEPS
+        if rate:
+            model["affine_lr"] = _UNSOLVED_AFFINE_LR
+    for row in values.get("rows", {}).values():
+        if row["start"] or row["checkpoint"]:
+            continue
+        options = values["block_reconstruction"] | row["options"]
+        steps, rate = needs(options, values["block_steps"], "block_reconstruction", "block_steps")
+        if steps:
+            row.setdefault("steps", _UNSOLVED_STEPS)
+        if rate:
+            row["options"].setdefault("affine_lr", _UNSOLVED_AFFINE_LR)
+    return "this rounding is learned, not solved"
+
+
+def _follow_network(values: Values, job: Job) -> str:
+    network, data = job.network, values["data"]
+    if network is None:
+        return ""
+    permitted = {name: job.permits("follow_network", f"data.{name}", True) for name in data}
+    suited: Values = {}
+    reasons = []
+    if size := network.own_size or network.fixed_size:
+        reasons.append(f"works at {size[0]}x{size[1]}")
+        pixels = math.prod(size)
+        if permitted["height"] and permitted["width"]:
+            # It sees whole frames at this size, whatever theirs is, so no crops are needed.
+            suited |= {"height": size[0], "width": size[1], "enlarge": 1.0}
+        else:
+            pixels = min(pixels, max(1, data["height"] * data["width"]))
+        frames = _MOST_PIXELS // pixels
+        suited["num_sequences"] = min(data["num_sequences"], max(frames, _FEWEST_SEQUENCES))
+        if scored := data["eval_frames"]:
+            suited["eval_frames"] = min(scored, max(frames // _SCORED_CLIPS, _FEWEST_SCORED))
+    has_state = any(block.state is not None for block in network.blocks())
+    if job.only_biq and not has_state and permitted["seq_length"] is True:
+        reasons.append("has no state")  # further frames would show it nearly the same again
+        suited |= {"seq_length": 1, "settle": min(data["settle"], 1)}
+    data |= {name: value for name, value in suited.items() if permitted[name]}
+    return f"the network {' and '.join(reasons)}"
+
+
+def _follow_target(values: Values, job: Job) -> str:
+    group, prefix = (values["model"], "model.") if "model" in values else (values, "")
+    target, qconfig, usual = group.get("target"), group.get("qconfig"), QConfig().to_dict()
+    if target is None or qconfig is None:
+        return ""
+    for name in qconfig:  # a saved configuration has what its own target chose
+        stating = [each.paths for each in job.sources if f"{prefix}qconfig.{name}" in each.paths]
+        earlier = stating[-1].get(f"{prefix}target") if stating else None
+        if earlier not in (None, target) and qconfig[name] == TARGETS[earlier].fitted(usual)[name]:
+            qconfig[name] = usual[name]
+    qconfig |= find_target(target).fitted(qconfig)
+    if prefix:  # rows may have other bits
+        qconfig["weight_grid"] = QConfig(**qconfig).used().weight_grid
+    return f"the target is {target}"
+
+
+def _follow_stopped(values: Values, job: Job) -> str:
+    place, begun = job.as_begun(values) or (None, {})
+    values |= begun
+    return f"{place} was started with it"
+
+
+def keep_stored(today: Values, stored: Values, stated: Collection[str], prefix: str = "") -> Values:
+    """Return the stated values of today, and all others as a job has stored them."""
+    merged = {}
+    for key in {**today, **stored}:
+        path = f"{prefix}{key}"
+        are_groups = isinstance(today.get(key), dict) and isinstance(stored.get(key), dict)
+        source = today if is_stated(path, stated) else stored
+        if are_groups and not is_covered(path, stated):
+            merged[key] = keep_stored(today[key], stored[key], stated, f"{path}.")
+        elif key in source:
+            merged[key] = source[key]
+    return merged
+
+
+def changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> Values:
+    """Return the entries that have another value."""
+    return {name: value for name, value in after.items() if value != before.get(name)}
+
+
+def data_arguments(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the numbers and flags among a datamodule's stored settings, as its arguments."""
+    arguments = {name: stored[name] for name in _DATA if name in stored}
+    if "size" in stored:
+        arguments["height"], arguments["width"] = stored["size"]
+    # These are stored only where they are set.
+    arguments["colored_light"] = stored.get("colored_light") or 0.0
+    arguments["public_people"] = bool(stored.get("public_people"))
+    return arguments

@@ -1,0 +1,143 @@
+"""What is printed is what runs, and no rule changes a value in silence."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import tiny
+import yaml
+from jobs import SMALL, execute, flags
+from torch import nn
+
+from ptq4vm import load_model
+from ptq4vm.cli import quantize
+from ptq4vm.errors import flat_settings
+from ptq4vm.models import from_module, registry
+from ptq4vm.models.own_network import open_network
+from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.recipes import recipes_folder
+from ptq4vm.settings.network import merge_network
+from ptq4vm.settings.stated import read_sources
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.usefixtures("_coarse_ranges", "_no_report"),
+]
+TINY = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
+MADE = []
+
+
+def make(weights: Path = Path(), head: nn.Module | None = None, mean: float = 0.0, **others):
+    MADE.append((weights, head, mean, others))
+    layers = nn.Sequential(nn.Conv2d(3, 4, 1), nn.Conv2d(4, 1, 1), nn.Sigmoid())
+    return from_module(layers, (32, 48), own_size=True, name="sized")
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch, cache):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
+    monkeypatch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
+    monkeypatch.setattr(registry, "_TRAINED", {})
+    tiny.save_weights(Path("tiny.pth"))
+
+
+@pytest.fixture
+def printed(capsys):
+    def read(line, *more):
+        capsys.readouterr()
+        with pytest.raises(SystemExit, match="0"):
+            execute(line, *more, "--print_config")
+        said = capsys.readouterr()
+        return yaml.safe_load(said.out), said.err
+
+    return read
+
+
+def test_a_fit_prints_and_saves_what_runs_and_names_each_change(printed):
+    line = f"fit --config fit/biq.yaml --network {__name__}.make --data.eval_frames 2"
+    line += " --model.rounding codes --model.qconfig.depthwise_granularity per_tensor"
+    config, notes = printed(line)
+    assert "recipe      w4a8" in notes
+    assert "depthwise_granularity is per_channel, not per_tensor (given): the target" in notes
+    assert "data.height is 32, not 144 (biq.yaml): the network works at 32x48" in notes
+    assert "model.affine_lr is 0.001, not 0.0 (w4a8.yaml)" in notes
+    assert execute(line) == 0
+    (path,) = Path("runs").rglob("config.yaml")
+    saved = yaml.safe_load(path.read_text())
+    assert (saved["model"], saved["data"] | {"seed": 0}) == (config["model"], config["data"])
+    qconfig = json.loads(json.dumps(load_model(path.parent).qconfig.to_dict()))
+    assert qconfig == config["model"]["init_args"]["qconfig"]
+    assert "changed" not in printed(f"fit --config {path}")[1]
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "rounding"),
+    [
+        ("fit", "fit/biq_w8a8.yaml", "model.rounding"),
+        ("quantize", "quantize/quick.yaml", "block_reconstruction.rounding"),
+    ],
+)
+def test_a_file_means_the_same_in_any_folder(command, name, rounding, printed):
+    shutil.copytree(recipes_folder().parent, "copies")
+    line = f"{command} --network {__name__}.make --{rounding} codes --config"
+    shipped, _ = printed(line, name)
+    assert printed(line, f"copies/{name}")[0] == shipped
+    assert shipped["data"]["height"] == 32
+    assert 300 in flat_settings(shipped).values()
+
+
+@pytest.mark.parametrize(
+    ("line", "option"), [(TINY, "model.target"), ("quantize --recipe quick", "target")]
+)
+def test_a_printed_file_takes_another_target(line, option, printed):
+    Path("printed.yaml").write_text(yaml.safe_dump(printed(line)[0], sort_keys=False))
+    again, _ = printed(f"{line.split()[0]} --config printed.yaml --{option} litert")
+    assert again == printed(f"{line} --{option} litert")[0]
+
+
+def test_a_resumed_fit_prints_what_it_began_with(printed):
+    data = flags("data.", **SMALL)
+    assert execute(TINY, *data, "--model.qconfig.bits=W8A8", "--trainer.max_steps=2") == 2
+    config, notes = printed(TINY, *data, "--ckpt_path=last")
+    assert config["model"]["init_args"]["qconfig"]["bits"] == "W8A8"
+    assert "bits is W8A8, not W4A8 (biq.yaml): runs/biq/" in notes
+
+
+def test_a_value_may_begin_with_a_brace(printed):
+    config, _ = printed(TINY, "--trainer.callbacks.filename", "{epoch}-{step}")
+    assert config["trainer"]["callbacks"][0]["init_args"]["filename"] == "{epoch}-{step}"
+
+
+def test_a_file_without_a_method_keeps_the_recipe_unless_its_run_began_without(printed):
+    Path("mine.yaml").write_text("network: tiny\nweights: tiny.pth")
+    line = f"quantize --data builtin --config mine.yaml {' '.join(flags('data.', **SMALL))}"
+    assert "recipe      w8a8" in printed(line)[1]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(quantize, "_NO_METHOD", {"base"})  # as in version 0.5
+        patch.setattr(BlockReconstructionModule, "training_step", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            execute(line)
+    assert "recipe      none" in printed(line)[1]
+    assert "recipe      w8a8" in printed(line, "--data.seed=1")[1]
+
+
+def test_a_class_may_need_its_downsample_ratio(printed):
+    registry.register_model("strict")(lambda downsample_ratio: tiny.TinyMatting(downsample_ratio))
+    assert printed("quantize strict --data builtin")[0]["network"] == "strict"
+
+
+def test_the_arguments_of_a_network_are_merged_and_typed():
+    head = {"class_path": "torch.nn.Hardtanh", "init_args": {"min_val": 0.0}}
+    arguments = {"weights": "best.pth", "head": head, "mean": [0.4, 0.5], "width": 3}
+    first = {"network": {"class_path": f"{__name__}.make", "init_args": arguments}}
+    second = {"network": {"class_path": f"{__name__}.make", "init_args": {"width": 4}}}
+    words = [f"--config={json.dumps(file)}" for file in (first, second)]
+    words += ["--network.eps", "1e-3", "--network.init_args.head.init_args.max_val=2"]
+    with pytest.warns(UserWarning, match="mean is no .*float"):
+        open_network(merge_network(read_sources(words)))
+    weights, head, mean, others = MADE[-1]
+    assert (weights, head.min_val, head.max_val) == (Path("best.pth"), 0, 2)
+    assert (mean, others) == ([0.4, 0.5], {"width": 4, "eps": 1e-3})
+    assert merge_network(read_sources([*words, "--network=modnet"])) == "modnet"
