@@ -7,7 +7,7 @@ trained.py has two. Each recipe runs as a whole job, with one thread and an empt
 tools quantize our float export, on the calibration frames of the last recipe; their cost is that of
 quantizing alone. Errors are mean differences from the float model's alpha, on the frames 0, 20 and
 40 of each held-out clip, averaged over the seeds. Frame times are CPU times of one thread, the
-shortest of ten rounds over all models.
+shortest of 40 rounds over all models.
 
 It needs the extra `peers`: pip install -e ".[peers]". The models are kept in --output.
 """
@@ -33,6 +33,7 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.models.own_network import open_network
 from ptq4vm.pipeline.own_size import suited_data
 from ptq4vm.pipeline.recipe import open_recipe
@@ -44,7 +45,7 @@ USUAL_PEERS = ["nncf_7bit", "nncf_minmax_7bit", "minmax_7bit", "dynamic"]
 """With weights that don't overflow on CPUs without VNNI, as ours don't."""
 USUAL_SIZE = (288, 512)
 """Of the frames of a network that has no size of its own."""
-ROUNDS = 10
+ROUNDS = 40
 _CHOICES = ("networks", "recipes", "peers", "seeds")
 
 
@@ -102,6 +103,9 @@ def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str
             models[f"ptq4vm, `{Path(recipe).stem}`"].append(made)
         for peer, made in run_peers(network, seed, folder / f"peers_{seed}", args).items():
             models[PEERS[peer]].append(made)
+    if "w8a8_onnxruntime" in args.recipes:
+        floats = export_onnx(network, *size, folder / "ort.onnx", ExportOptions("onnxruntime"))
+        models["– (float, for ONNX Runtime)"].append(Made(floats))
     return models
 
 
@@ -111,11 +115,13 @@ def run_peers(network: MattingModel, seed: int, folder: Path, args: Namespace) -
     missing = [peer for peer, cost in costs.items() if not cost.is_file()]
     if missing:
         size = network.own_size or USUAL_SIZE
-        options = ExportOptions(target="onnxruntime")
-        graph = export_onnx(network, *size, folder / "float.onnx", options)
-        clips = calibration_clips(network, seed, args)
-        feeds = list(make_feeds(graph, network, clips, settled=False))
+        clips = list(calibration_clips(network, seed, args))
         for peer in missing:
+            # NNCF gets our quick resizes, but not the layers that we rewrite in built-in models.
+            for_openvino = peer.startswith("nncf") and isinstance(network, ModuleNetwork)
+            options = ExportOptions("openvino" if for_openvino else "onnxruntime")
+            graph = export_onnx(network, *size, folder / "float.onnx", options)
+            feeds = list(make_feeds(graph, network, iter(clips), settled=False))
             start = time.process_time()
             quantize(peer, graph, feeds)
             costs[peer].write_text(json.dumps(time.process_time() - start))
@@ -161,7 +167,7 @@ def measure(network: MattingModel, models: dict[str, list[Made]], root: Path) ->
     for title, files in models.items():
         costs = [made.seconds for made in files if made.seconds is not None]
         runtime = find_target(opened[title].runtime).title
-        figures = [f"{1000 * mean(errors[title]):.1f}", f"{1000 * min(times[title]):.0f}"]
+        figures = [f"{1000 * mean(errors[title]):.1f}", f"{1000 * min(times[title]):.1f}"]
         rows.append([title, runtime, *figures, f"{mean(costs):.0f}" if costs else ""])
     return rows
 

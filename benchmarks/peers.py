@@ -327,7 +327,26 @@ def _quantize_dynamically(graph: Path) -> onnx.ModelProto:
 
 
 def _is_transformer(model: onnx.ModelProto) -> bool:
-    return any(node.op_type == "Softmax" for node in model.graph.node)
+    """Return whether a model has attention: a softmax whose result enters a matrix product."""
+    weights: set[str] = set()
+    for node in model.graph.node:
+        reads_weights = not weights.isdisjoint(node.input)
+        if reads_weights and node.op_type in ("MatMul", "Einsum"):
+            return True
+        passes_on = node.op_type in ("Cast", "Identity", "Reshape", "Transpose", "Where")
+        if node.op_type == "Softmax" or (reads_weights and passes_on):
+            weights.update(node.output)
+    return False
+
+
+def _resizing_products(model: onnx.ModelProto) -> list[str]:
+    """Return the names of the products with fixed left factors, by which ptq4vm resizes maps."""
+    changing = {value.name for value in model.graph.input}
+    for node in model.graph.node:
+        if node.op_type != "Shape" and not changing.isdisjoint(node.input):
+            changing.update(node.output)
+    products = [node for node in model.graph.node if node.op_type == "MatMul"]
+    return [node.name for node in products if node.input[0] not in changing]
 
 
 def _quantize_nncf(
@@ -349,6 +368,7 @@ def _quantize_nncf(
         model_type=nncf.ModelType.TRANSFORMER if _is_transformer(floats) else None,
         preset=nncf.QuantizationPreset.MIXED,
         subset_size=len(feeds),
+        ignored_scope=nncf.IgnoredScope(names=_resizing_products(floats)),  # float in ours too
         advanced_parameters=nncf.AdvancedQuantizationParameters(
             activations_range_estimator_params=ranges,
             overflow_fix=nncf.OverflowFix.ENABLE if has_7_bits else None,

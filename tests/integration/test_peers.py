@@ -136,3 +136,10 @@ def test_a_missing_package_is_told_before_any_work(peers, tmp_path, capsys, monk
     assert "nncf" in message
     assert ".[peers]" in message
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("reader", "expected"), [("MatMul", True), ("Mul", False)])
+def test_a_softmax_alone_makes_no_transformer(peers, reader, expected):
+    nodes = f"a = MatMul(x, x) b = Softmax(a) c = Identity(b) y = {reader}(c, x)"
+    graph = onnx.parser.parse_graph(f"g (float[2, 2] x) => (float[2, 2] y) {{ {nodes} }}")
+    assert peers._is_transformer(onnx.helper.make_model(graph)) == expected
