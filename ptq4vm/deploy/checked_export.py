@@ -18,6 +18,7 @@ from ptq4vm.data.masks import with_any_mask
 from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.deploy.compilers import encodings_path, split_encodings
 from ptq4vm.deploy.exported import ExportedNetwork, may_saturate
+from ptq4vm.deploy.integer import with_xnnpack_codes
 from ptq4vm.deploy.litert import export_litert
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.deploy.operators import describe_float_operations
@@ -80,8 +81,8 @@ def export(
 
     The file is kept only if the mean absolute difference of alpha is within ``tolerance``, or not
     above twice that which invisible noise on the frames makes in PyTorch: some clips make a network
-    waver by itself. If the export rewrites the last layers of RVM, the file is compared with both
-    the rewritten and the calibrated network.
+    waver by itself. If the export rewrites the last layers of RVM, or weights for LiteRT, the file
+    is compared with both the rewritten and the calibrated network.
 
     Args:
         network: float or quantized network.
@@ -135,6 +136,8 @@ def export(
 
         calibrated = network
         network = with_fast_tail(calibrated, options.graph_target)  # as it was written
+        if options.graph_target == "litert":
+            network = with_xnnpack_codes(network)
         with cached_weights(quantized_layers(network).values()):
             parity = measure_parity(network, checked, src, report, exported.state_scale)
         if not parity.mean <= tolerance:

@@ -132,7 +132,7 @@ def require_calibrated_alpha(
     tolerance: float,
     state_scale: float | None = None,
 ) -> None:
-    """Compare an exported model whose last layers were rewritten with the calibrated model.
+    """Compare an exported model whose layers were rewritten with the calibrated model.
 
     Rewritten layers round in other places. So the difference may exceed ``tolerance`` by twice the
     effect of camera noise, which changes the roundings of the calibrated model too.
@@ -140,7 +140,7 @@ def require_calibrated_alpha(
     Args:
         calibrated: network before the rewrite.
         exported: exported model.
-        src: frames (T, 3, H, W), RGB in [0, 1]. A few are enough: those layers have no state.
+        src: frames (T, 3, H, W), RGB in [0, 1]. A few are enough.
         tolerance: mean |Δα| that is always accepted.
         state_scale: as for :func:`measure_parity`.
 

@@ -15,7 +15,7 @@ from torch.nn import functional as F
 from torchvision.ops import Permute
 
 from ptq4vm import cli
-from ptq4vm.deploy import ExportedNetwork, ExportOptions, is_exported
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, is_exported
 from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.litert import export_litert
 from ptq4vm.deploy.trial import require_expressible
@@ -274,6 +274,13 @@ def test_the_file_keeps_the_specification_and_suits_gpus_and_npus(name, bits, tm
         if kind == "CONV_2D" and graph.tensors[operator.inputs[1]].shape[3] < x.shape[3]:
             versions = {"CONV_2D": 6}
         assert code.version == versions.get(kind, 2 if x.type == schema.TensorType.INT8 else 1)
+
+
+@pytest.mark.slow
+def test_parity_is_measured_with_the_weights_that_are_written(tmp_path):
+    config = QConfig("W8A8", placement="full", depthwise_granularity="per_tensor")
+    network = calibrated(tiny_network(), config, SIZE)
+    assert export(network, *SIZE, tmp_path / "a.tflite", OPTIONS).parity.mean < 1e-6
 
 
 def test_an_app_finds_bytes_with_channels_last_by_their_names(path):
