@@ -13,6 +13,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.trace import TracedLayer, example_frame, is_constant_norm, trace, without_values
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.frame_graph import LAYERS
+from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantizedLayer, QuantizedLinear, QuantSpec
 from ptq4vm.types import FrameModel, NetworkFacts
 
@@ -103,6 +104,7 @@ def quantize_network(
             activation=activation,
             source=source,
         )
+        quantized.trusts_few_sequences = isinstance(network, RobustVideoMatting)
         network.set_submodule(layer.name, quantized)
     network.qconfig = qconfig
     return network
