@@ -68,6 +68,12 @@ def gather(value: Result) -> list[Result]:
     return values
 
 
+def gather_shares(items: Sequence[Result]) -> list[Result]:
+    """Return the items of all processes in their order before :func:`share`; a collective call."""
+    shares = gather(list(items))
+    return [own[turn] for turn in range(len(shares[0])) for own in shares if turn < len(own)]
+
+
 def merge(values: Mapping[str, Result]) -> dict[str, Result]:
     """Return the dictionaries of all processes as one; a collective call."""
     return {name: value for share in gather(values) for name, value in share.items()}

@@ -57,7 +57,7 @@ class RetrainedConv2d(nn.Module):
     def start_(self, conv: nn.Conv2d, x: Tensor) -> None:
         """Compute as a float layer does, on grids for this sample of its input, (B, C, h, w)."""
         observer = Observer(self.spec)
-        for frame in x.split(1):
+        for frame in x.cpu().split(1):  # one copy: the observer would wait for a GPU in each frame
             observer.observe(frame)
         step, zero_point = observer.calculate_qparams()
         self.first_step.copy_(step.view(-1, 1, 1))

@@ -192,7 +192,7 @@ class LastPart(_RVMPart):
     def _gather_crops(self, walk: BlockWalk, generator: Generator) -> Batch:
         """Return crops of the blocks' inputs and first state, (N, T, C, h, w), most on an edge."""
         store, block = walk.store, walk.blocks["quantized"][self.blocks[0]]
-        count = math.ceil(self._CROPS / distributed.count() / store.num_sequences)
+        count = math.ceil(self._CROPS / sum(distributed.gather(store.num_sequences)))
         crops = []
         for number in range(store.num_sequences):
             sequence = slice(number, number + 1)

@@ -94,7 +94,7 @@ class BlockSolver:
         pixels = self.length * walk.targets(block, slice(1))[0].shape[3:].numel()
         wanted = min(stored, max(_MANY_SEQUENCES, _ENOUGH_PIXELS // pixels))
         self.count = count = math.ceil(len(self.numbers) * wanted / stored)
-        """Sequences that this process reads."""
+        """Sequences that this process reads; none if all of its own are loud."""
         self.sequences = sum(gather(count))
         self.frames = self.sequences * self.length
         values = self.length * sum(x[0, 0].numel() for x in inputs)
@@ -110,11 +110,13 @@ class BlockSolver:
         with disable_quantization(self.layers):
             for batch in self.batches:
                 self._sample_targets(batch)
+        orders = self.gather([self.layers.index(layer) for layer in self.calls])
+        called = [self.layers[place] for place in max(orders, key=len)]
         # Solved weights need no rounding, and float ones stand in for those to come.
         with temporary_rounding(self.layers, NoRounding):
-            for layer in self.calls:
+            for layer in called:
                 self._solve_layer(layer)
-        for layer in self.calls:
+        for layer in called:
             layer.weight_quantizer.restart_rounding_(layer.weight)
 
     def run_each(self) -> None:
@@ -184,16 +186,16 @@ class BlockSolver:
     def _solve_layer(self, layer: QuantizedLayer) -> None:
         quantizer = layer.weight_quantizer
         inputs = layer.weight[0].numel()
-        batches = self.calls[layer].values()
+        batches = list(self.calls.get(layer, {}).values())
         samples = sum(self.gather(sum(call.places.shape[1] for each in batches for call in each)))
         if inputs > min(MOST_INPUTS, max(samples, _FEW_INPUTS)):
             _set_codes(layer, quantize_tensor(layer.weight, *quantizer.grid))
             return
-        pixels = max(call.pixels for call in self.calls[layer][0])
+        pixels = max(self.gather(max(call.pixels for call in batches[0]) if batches else 0))
         observations = self.sequences * max(1, pixels / _RELATED_PIXELS)
         measure = self._measure_alone if layer in self.walk.after_choice else self._measure
-        own = add_moments(measure(layer, batch) for batch in self.batches)
-        solve_layer_(layer, add_moments(self.gather(own)), observations)
+        own = add_moments(measure(layer, batch) for batch in self.batches) if batches else None
+        solve_layer_(layer, add_moments(filter(None, self.gather(own))), observations)
         # Processes on different machines may round otherwise, but must keep one model.
         solved = [layer.weight, layer.bias, quantizer.scale, quantizer.zero_point]
         for tensor, of_first in zip(solved, self.gather([x.data for x in solved])[0], strict=True):

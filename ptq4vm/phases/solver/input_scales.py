@@ -16,6 +16,7 @@ from ptq4vm.phases.solver.scale_search import EXPONENTS as EXPONENTS
 from ptq4vm.phases.solver.scale_search import InputScale as InputScale
 from ptq4vm.phases.solver.scale_search import ObservedInputs, scale_by_range, search_scale
 from ptq4vm.quantizers import Observer, QuantizedLayer, QuantizedLinear, disable_quantization
+from ptq4vm.quantizers.observers import merge_observers
 
 _FEW_BITS, _FINE_BITS = 4, 8
 
@@ -49,45 +50,52 @@ def choose_input_scales(
     Args:
         layers: of one block, their weights float.
         run: runs the block over all sequences, one after the other.
-        share: returns those of the layers that are looked at, by default all.
+        share: returns the layers that this process chooses for, from the inputs of all.
         solved: the weights will be solved. Otherwise only convolutions are scaled.
         others: by layer, further ones that read its input and get its scale.
         sequences: number of sequences of ``run``.
         gather: returns what each process has.
     """
-    assigned = share(layers)
     scalable = [layer for layer in layers if layer.input_scale is not None]
     if not solved:  # published and learned roundings keep their results on linear layers
         scalable = [layer for layer in scalable if not isinstance(layer, QuantizedLinear)]
     fine: dict[nn.Module, QuantizedLayer] = {
         layer: layer for layer in scalable if solved and layer.activation_spec.bits >= _FINE_BITS
     }
-    inputs: dict[QuantizedLayer, ObservedInputs] = defaultdict(ObservedInputs)
+    inputs: dict[QuantizedLayer, ObservedInputs] = {}
     observers: dict[QuantizedLayer, Observer] = {}
+    for layer in scalable:
+        if solved and layer.activation_spec.bits <= _FEW_BITS:
+            observers[layer] = Observer(replace(layer.activation_spec, granularity="per_channel"))
+        elif layer not in fine:
+            inputs[layer] = ObservedInputs()
 
     def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...]) -> None:
-        if solved and layer.activation_spec.bits <= _FEW_BITS:
-            spec = replace(layer.activation_spec, granularity="per_channel")
-            observers.setdefault(layer, Observer(spec)).observe(layer.as_map(arguments[0]))
+        if layer in observers:
+            observers[layer].observe(layer.as_map(arguments[0]))
         else:
             inputs[layer].add(layer.as_map(arguments[0]))
 
     every_layer = [*layers, *(other for layer in layers for other in others.get(layer, ()))]
     with disable_quantization(every_layer), ExitStack() as hooks:
-        for layer in scalable:
-            if layer in assigned and layer not in fine:
-                hooks.enter_context(layer.register_forward_pre_hook(keep))
+        for layer in (*inputs, *observers):
+            hooks.enter_context(layer.register_forward_pre_hook(keep))
         channels = measure_channels(fine, run, sequences, gather)
+    observers = {layer: merge_observers(gather(own)) for layer, own in observers.items()}
+    for layer, observed in inputs.items():
+        observed.join_(gather, layer.weight.device)
 
     def choose(layer: QuantizedLayer) -> InputScale | None:
         weight = torch.cat([reader.weight for reader in (layer, *others.get(layer, ()))])
         if layer in channels:
             return estimate_scale(layer, weight, channels[layer])
-        if layer in inputs:
+        if layer in inputs and inputs[layer].frames:
             return search_scale(layer, weight, inputs[layer], solved=solved)
-        return scale_by_range(observers[layer]) if layer in observers else None
+        if layer in observers and observers[layer].samples:
+            return scale_by_range(observers[layer])
+        return None
 
-    return [choose(layer) for layer in assigned]
+    return [choose(layer) for layer in share(layers)]
 
 
 @torch.no_grad()

@@ -12,6 +12,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.graph import quantized_layers, run_blocks
 
@@ -29,12 +30,15 @@ _Hook = Callable[[nn.Module, tuple[Tensor, ...]], Tensor | None]
 def find_loud_sequences(walk: BlockWalk) -> dict[str, list[int]]:
     """Return the sequences of this process that the solver leaves out, by block.
 
+    All processes decide together, on all sequences.
+
     There are none unless their alpha survives the grids of the other sequences. Networks with
     activations of fewer than 8 bits have none either: their grids clip such values anyway.
     """
     names = {layer: name for name, layer in quantized_layers(walk.networks["quantized"]).items()}
     is_coarse = any(layer.activation_spec.bits < _BITS for layer in names)
-    if is_coarse or walk.store.num_sequences < _FEWEST_SEQUENCES:
+    count = sum(distributed.gather(walk.store.num_sequences))
+    if is_coarse or count < _FEWEST_SEQUENCES:
         return {}
     floats = {layer: walk.networks["float"].get_submodule(name) for layer, name in names.items()}
     reach = _measure_reach(walk, [*floats.values()])
@@ -42,7 +46,7 @@ def find_loud_sequences(walk: BlockWalk) -> dict[str, list[int]]:
     loud: dict[str, list[int]] = {}
     narrow: dict[nn.Module, Tensor] = {}
     # A sequence stays loud: later blocks would spend their weights on undoing the clipping.
-    is_loud = torch.zeros(walk.store.num_sequences, dtype=torch.bool)
+    is_loud = torch.zeros(count, dtype=torch.bool)
     for block, quantized in walk.layers.items():
         layers = [floats[layer] for layer in quantized]
         for layer in layers:
@@ -54,7 +58,15 @@ def find_loud_sequences(walk: BlockWalk) -> dict[str, list[int]]:
             loud[block] = is_loud.nonzero().flatten().tolist()
             narrow |= {layer: reach[layer][~is_loud].amax(0) for layer in layers}
     earliest_first = [*dict.fromkeys(number for numbers in loud.values() for number in numbers)]
-    return loud if _can_clip(walk, narrow, earliest_first[:_MOST_TRIED]) else {}
+    if not _can_clip(walk, narrow, _own(earliest_first[:_MOST_TRIED])):
+        return {}
+    return {block: _own(numbers) for block, numbers in loud.items()}
+
+
+def _own(numbers: list[int]) -> list[int]:
+    """Return the places in this process's share of those sequences that belong to it."""
+    rank, count = distributed.rank(), distributed.count()
+    return [number // count for number in numbers if number % count == rank]
 
 
 def _measure_reach(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Module, Tensor]:
@@ -68,7 +80,9 @@ def _measure_reach(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Modu
 
     for number in range(count):
         _matte(walk, number, layers, partial(keep, number))
-    return {layer: values.cpu() for layer, values in reach.items()}
+    by_sequence = torch.stack([*reach.values()], 1).tolist()
+    of_all = torch.tensor(distributed.gather_shares(by_sequence))
+    return dict(zip(reach, of_all.unbind(1), strict=True))
 
 
 def _can_clip(walk: BlockWalk, reach: Mapping[nn.Module, Tensor], sequences: list[int]) -> bool:
@@ -87,7 +101,7 @@ def _can_clip(walk: BlockWalk, reach: Mapping[nn.Module, Tensor], sequences: lis
         exact = _matte(walk, number)
         clipping_error += float((_matte(walk, number, reach, clip) - exact).abs().mean())
         whole_error += float((_matte(walk, number, reach, quantize) - exact).abs().mean())
-    return clipping_error < _CLIPPING_SHARE * whole_error
+    return sum(distributed.gather(clipping_error - _CLIPPING_SHARE * whole_error)) < 0
 
 
 def _matte(

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -73,10 +73,27 @@ class ObservedInputs:
         if self._calls % self._every == 0 and has_first_size:
             self.frames.append(x[:1].clone())
         self._calls += 1
-        most_frames = min(max(_VALUES // x[0].numel(), _LEAST_FRAMES), _MOST_FRAMES)
-        if len(self.frames) > most_frames:
+        if len(self.frames) > _most_frames(x):
             self.frames = self.frames[::2]
             self._every *= 2
+
+    def join_(self, gather: Callable[[Any], list[Any]], device: torch.device) -> None:
+        """Add what the other processes have observed, and keep as many frames as one would."""
+        parts = gather((self._calls, self.low, self.high, self._zeros, self.frames))
+        if len(parts) == 1 or not any(part[0] for part in parts):
+            return
+        calls, lows, highs, zeros, frames = zip(*(part for part in parts if part[0]), strict=True)
+        self._calls = sum(calls)
+        self.low = torch.stack(lows).amin(0).to(device)
+        self.high = torch.stack(highs).amax(0).to(device)
+        self._zeros = torch.stack(zeros).sum(0).to(device)
+        joined = [x for own in frames for x in own if x.shape == frames[0][0].shape]
+        every = math.ceil(len(joined) / _most_frames(joined[0]))
+        self.frames = [x.to(device) for x in joined[::every]]
+
+
+def _most_frames(x: Tensor) -> int:
+    return min(max(_VALUES // x[0].numel(), _LEAST_FRAMES), _MOST_FRAMES)
 
 
 def scale_by_range(observer: Observer) -> InputScale:

@@ -1,15 +1,23 @@
 """A network whose activations are huge in a corner of some scenes."""
 
+import lightning.pytorch as L
 import pytest
 import torch
+from forked import Forked, ranks
+from jobs import QUIET, make_data
+from safetensors.torch import load, save_file
 from torch import nn
 
+from ptq4vm import distributed
 from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.data.sources import ClipSource
 from ptq4vm.graph import SequenceStore, partition, quantize_network, quantized_layers
 from ptq4vm.models import from_module, registry
+from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.phases.reconstruction import BlockReconstruction, ReconstructionSettings, prepare_layers
 from ptq4vm.phases.solver.loud_sequences import find_loud_sequences
 from ptq4vm.quantizers import QConfig
+from ptq4vm.types import MattingClip
 
 SIZE, LOUD = (16, 16), [1, 2, 5, 7]
 
@@ -71,3 +79,55 @@ def test_values_that_alpha_does_not_need_set_no_grid(make_walk):
 @pytest.mark.parametrize("options", [{"saturates": False}, {"loud": []}, {"bits": "W4A4"}])
 def test_otherwise_all_sequences_are_kept(make_walk, options):
     assert find_loud_sequences(make_walk(**options)) == {}
+
+
+class Scenes(ClipSource):
+    """The scenes in order, so that some processes get only loud ones."""
+
+    names = tuple(f"scenes/{number}" for number in range(8))
+
+    def num_frames(self, index):
+        return 1
+
+    def read(self, index, start, stop):
+        return MattingClip(scenes(1)[index], name=self.names[index])
+
+    def files(self, index, start, stop):
+        return []
+
+    def draw_order(self, generator):
+        return list(range(8))
+
+
+def fit_scenes(processes, sequences, bits):
+    torch.manual_seed(0)
+    floats = from_module(Sure(True), SIZE, name="sure", own_size=True)
+    qconfig = QConfig(bits, first_last_bits=int(bits[-1]))
+    settings = {"rounding": "solved", "scale_inputs": True, "drop_prob": 0.0}
+    phase = BlockReconstructionModule(floats, qconfig=qconfig, **settings)
+    size = {"height": 16, "width": 16, "seq_length": 1, "num_sequences": sequences}
+    data = make_data("cache", source=Scenes(), augment=False, steps_per_epoch=2, **size)
+    L.Trainer(**QUIET | {"devices": processes}).fit(phase, data)
+    error = (floats.unroll(scenes(2)).pha - phase.network.unroll(scenes(2)).pha).abs().mean()
+    scales = [layer.input_scale.flatten() for layer in quantized_layers(phase.network).values()]
+    if distributed.rank() == 0:
+        save_file({"error": error, "scales": torch.cat(scales)}, "result.safetensors")
+
+
+@pytest.mark.slow
+@pytest.mark.posix
+@pytest.mark.parametrize(
+    ("sequences", "bits"), [(8, "W8A8"), (7, "W8A8"), (4, "W8A8"), (4, "W6A6"), (5, "W4A4")]
+)
+def test_several_processes_decide_as_one_does(sequences, bits, tmp_path):
+    results = []
+    for count in (1, 2, 4):
+        job = Forked(ranks, count, fit_scenes, count, sequences, bits, folder=tmp_path)
+        _, errors = job.communicate()
+        assert job.returncode == 0, errors
+        results.append(load((tmp_path / "result.safetensors").read_bytes()))
+    alone, *several = results
+    assert bits != "W8A8" or alone["error"] < 0.01
+    for result in several:
+        assert result["error"] <= 1.2 * alone["error"]
+        torch.testing.assert_close(result["scales"], alone["scales"])
