@@ -31,10 +31,13 @@ from ptq4vm.phases.callbacks import (
     PromptStop,
     continue_wandb_run,
 )
+from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.seeds import seeded_inside
 from ptq4vm.phases.fitting.trainer_checks import is_trial, require_new_output, usable_options
 from ptq4vm.pipeline.fit_folder import (
     claim_folder,
+    experiment_key,
+    find_requeued,
     find_resumed,
     number_within_job,
     remove_requeued,
@@ -90,7 +93,9 @@ class _CLI(LightningCLI):
         find_classes_beside(source.file for source in sources if source.file)
         given = parser.parse_args(words, defaults=False)[self.command]
         root = given.get("trainer.default_root_dir") or "."
-        self.resumed = find_resumed(root, given.get("ckpt_path"))
+        self.experiment = experiment_key(sources)
+        requeued = find_requeued(root, self.experiment) if self.command == "fit" else None
+        self.resumed = requeued or find_resumed(root, given.get("ckpt_path"), self.experiment)
         self.network = open_given_network(given, sources)  # first, since checkpoints need it
         recipe, defaults, of_recipe = recipe_words(given, self.resumed)
         sources = [*of_recipe, *sources]
@@ -112,6 +117,7 @@ class _CLI(LightningCLI):
         kwargs |= {name: options[name] for name in ("accelerator", "devices")}
         with trainer_settings():
             trainer = super().instantiate_trainer(**kwargs)
+        self.locks.enter_context(requeue_on_signal(options))
         callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
         # A configuration can name them too, with settings of its own.
         pictures = (AlphaStrips, CalibrationHistograms, CalibrationSheet)
@@ -167,7 +173,7 @@ class _CLI(LightningCLI):
     def after_fit(self) -> None:
         """Remove the checkpoints of a SLURM job's requeues, which the next job would resume."""
         if self.trainer.is_global_zero:
-            remove_requeued(self.trainer.default_root_dir, self.resumed)
+            remove_requeued(self.trainer.default_root_dir, self.resumed, self.experiment)
 
     def before_predict(self) -> None:
         """Disable the collection of predictions, which would exhaust memory.
@@ -179,12 +185,15 @@ class _CLI(LightningCLI):
 
     def _use_folder(self, folder: Path) -> None:
         """Let configuration, record, checkpoints and quantized model be written to one folder."""
+        self.model.requeue_folder = folder / "checkpoints"
         if self.command == "fit" and self.model.output is None:
             self.model.output = folder / self.model.output_name
             require_new_output(self.model, self.trainer)
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LoggedConfig | FitRecord) and callback.folder is None:
                 callback.folder = folder
+            if isinstance(callback, FitRecord):
+                callback._experiment = self.experiment
             if isinstance(callback, ModelCheckpoint) and callback.dirpath is None:
                 callback.dirpath = str(folder / "checkpoints")
 

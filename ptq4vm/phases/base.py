@@ -30,6 +30,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import (
     CONTRACT,
     FORMAT_VERSION,
+    INTERRUPTED,
     RETRAINED,
     describe_resumption,
     has_earlier_framing,
@@ -38,9 +39,10 @@ from ptq4vm.phases.fitting.checkpoints import (
 )
 from ptq4vm.phases.fitting.contract import plain, trainer_contract
 from ptq4vm.phases.fitting.finishing import FinishingModule
-from ptq4vm.phases.fitting.interruptions import DeferredRequeue, FirstCheckpoint, RecentState
+from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, LastGoodCheckpoint
 from ptq4vm.phases.fitting.position import reached, set_position_
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
+from ptq4vm.phases.fitting.requeue import DeferredRequeue
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
 from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_taken_last_step
 from ptq4vm.phases.fitting.taught import TaughtModule
@@ -109,6 +111,8 @@ class PTQPhase(TaughtModule, FinishingModule):
     """Clips that the running trainer scores, with the teacher's mattes."""
     validated_model: str | None = None
     """Checksum of the model that was validated after the last step, if any was."""
+    requeue_folder: Path | None = None
+    """Folder of the checkpoint of SLURM's requeue; by default where Lightning looks for it."""
     takes_loader = False
     """True if a plain DataLoader of clips can replace the datamodule."""
     epoch_is = "epoch"
@@ -190,7 +194,7 @@ class PTQPhase(TaughtModule, FinishingModule):
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # before their own setup
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
-        resuming = [FirstCheckpoint(), RecentState(), DeferredRequeue()]
+        resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
         ending = [LastValidation(), unfinished]
         return [*super().configure_callbacks(), *resuming, *ending, ProgressLines()]
 
@@ -391,6 +395,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         super().on_save_checkpoint(checkpoint)
         contract = self.contract(self.trainer, self.matting_data, "fit")
         checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
+        if self.trainer.interrupted and not self._is_finished:
+            checkpoint[INTERRUPTED] = True
         if self._retrained:
             checkpoint[RETRAINED] = self._retrained
         add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)

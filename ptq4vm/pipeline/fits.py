@@ -17,6 +17,7 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
 from ptq4vm.phases.fitting.finishing import ReportingCallback
+from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_trial
 from ptq4vm.pipeline.fit_folder import claim_folder
 from ptq4vm.pipeline.fit_scores import FitScores
@@ -70,6 +71,7 @@ class FitRecord(ReportingCallback):
         self.folder = folder
         self.scores: FitScores | None = None
         self._began = now()
+        self._experiment: str | None = None
 
     def results(self) -> dict[str, Any]:
         """Return folder and scores, for the original of a copy in another process."""
@@ -94,7 +96,12 @@ class FitRecord(ReportingCallback):
         """Write the settings."""
         if self.folder is not None and trainer.is_global_zero and not is_trial(trainer):
             begin_fit_record(
-                Path(self.folder), pl_module, pl_module.matting_data, trainer, self._began
+                Path(self.folder),
+                pl_module,
+                pl_module.matting_data,
+                trainer,
+                self._began,
+                self._experiment,
             )
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
@@ -120,6 +127,7 @@ def begin_fit_record(
     data: VideoMattingDataModule | None,
     trainer: L.Trainer,
     began: str,
+    experiment: str | None = None,
 ) -> None:
     """Write ``run.json``: commit, versions, and the phase's contract with the settings of scoring.
 
@@ -129,6 +137,7 @@ def begin_fit_record(
         data: its data; None for a DataLoader of the user's.
         trainer: its trainer.
         began: when the command began, from :func:`ptq4vm.reporting.run_folder.now`.
+        experiment: :func:`~ptq4vm.pipeline.fit_folder.experiment_key` of the command.
     """
     contract = phase.contract(trainer, data, "fit")
     qconfig = contract.pop("qconfig")
@@ -161,6 +170,8 @@ def begin_fit_record(
         "settings": settings,
         "start_experiment": _describe_start(phase),
         "wandb_run": wandb_run_id(trainer.loggers),
+        "slurm_job": slurm_job(),
+        "experiment": experiment,
         "finished": None,
     }
     record_start(folder, as_json(facts), began)

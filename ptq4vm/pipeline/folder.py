@@ -1,6 +1,7 @@
 """Run folder: which one a run gets, and checks that its files belong to this run."""
 
 import json
+import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -8,6 +9,8 @@ from datetime import datetime
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
+
+from filelock import FileLock
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import FOLDERS, without_folders
@@ -139,7 +142,13 @@ def choose_folder(
         data.setup("fit", progress.update)
         content = {"weights": weights, **data.content(progress.update)}
     settings = {**settings, "content": content}
-    return _find_folder(output, numbered, settings), settings
+    if not numbered or "SLURM_ARRAY_TASK_ID" not in os.environ:
+        return _find_folder(output, numbered, settings), settings
+    # The tasks of an array start together, and would all choose the same free folder.
+    with FileLock(output.with_name(f".{output.name}.choice")):
+        folder = _find_folder(output, numbered, settings)
+        claim(folder, settings)
+    return folder, settings
 
 
 def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> Path | None:

@@ -27,6 +27,7 @@ from ptq4vm.phases import (
     GACModule,
     SlimModule,
 )
+from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.slim.slimming import require_slimmable
 from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
 from ptq4vm.pipeline.delivery import choose_size, deliver
@@ -142,7 +143,8 @@ def quantize(
     threads = torch.get_num_threads()
 
     checksum = weights_checksum(teacher)
-    folder, described = choose_folder(output, numbered, described, checksum, data, run.progress)
+    with requeue_on_signal(trainer):
+        folder, described = choose_folder(output, numbered, described, checksum, data, run.progress)
     run.use(folder)
     finished = read_result(run.folder, size, export)
     if finished is not None and not run.has_loggers:
@@ -153,7 +155,7 @@ def quantize(
         run.progress.announce(f"{output} has another run: this one is in {run.folder}")
 
     run.launch()
-    with run.owned(), run.progress.show(), teacher.evaluating():
+    with requeue_on_signal(trainer), run.owned(), run.progress.show(), teacher.evaluating():
         if export and settings.target is not None:
             require_expressible(teacher, ExportOptions(settings.target))
         distributed.run_on_main(claim, run.folder, described)

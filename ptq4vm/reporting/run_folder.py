@@ -122,6 +122,9 @@ class Record(TypedDict, total=False):
     """File that a fit has written."""
     better_start: str
     """Model that a fit started from, if that is closer to float."""
+    slurm_job: str | None
+    experiment: str | None
+    """Hash of the settings that the user has given to a fit, by which it finds its checkpoints."""
     seed: int
     wandb_run: str | None
     """ID of the run in Weights & Biases, which a resumed job continues."""

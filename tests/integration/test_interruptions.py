@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -14,13 +15,12 @@ import torch
 from forked import Forked, program
 from jobs import QUIET, SMALL, flags, make_data
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
-from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, OnExceptionCheckpoint
 from tiny_parts import use_tiny_parts
 
 from ptq4vm import QConfig, distributed
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.fitting import interruptions
 from ptq4vm.quantizers import observers
 
 pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -151,7 +151,6 @@ def fail():
 @pytest.mark.parametrize("name", ["biq", "gac"])
 def test_a_checkpoint_after_an_exception_is_whole(name, cache, monkeypatch):
     use_tiny_parts(monkeypatch.setattr)
-    monkeypatch.setattr(interruptions, "_COPY_SECONDS", 0.0)
     fit(make_biq(output=Path("biq.safetensors")), cache)
     make = make_biq if name == "biq" else lambda: GACModule(Path("biq.safetensors"), average=0.5)
     options = {"limit_val_batches": 1, "accumulate_grad_batches": 2}
@@ -168,7 +167,7 @@ def test_a_checkpoint_after_an_exception_is_whole(name, cache, monkeypatch):
         calls.number = None
         steps.add(torch.load("on_exception.ckpt")["global_step"])
         assert fit(make(), cache, "on_exception.ckpt", **options) == expected, number
-    assert len(steps) > 3
+    assert len(steps) >= 3  # the beginnings of epochs
 
 
 def requeue_by_second_process(cache):
@@ -185,16 +184,73 @@ def requeue_by_second_process(cache):
     for path in distributed.ask_main(lambda: sorted(Path().glob("hpc_ckpt_*"))):
         steps.append(torch.load(path)["global_step"])
         assert fit(make_biq(), cache, path, devices=2) == expected
-    assert steps == [7]  # each part has one layer, which the first process rounds
+    # They agree when the next epoch begins.
+    assert steps == [9]  # each part has one layer, which the first process rounds
 
 
-def test_a_requeue_waits_for_all_processes(cache, monkeypatch):
+def run_two_tasks(function, cache, monkeypatch):
     use_slurm(monkeypatch, "echo $@ >> requeued")
     monkeypatch.setenv("SLURM_NTASKS", "2")
     monkeypatch.setenv("SLURM_NTASKS_PER_NODE", "2")
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     monkeypatch.setenv("MASTER_PORT", str(find_free_network_port()))
-    both = Forked(requeue_by_second_process, cache, folder=Path.cwd())
+    both = Forked(function, cache, folder=Path.cwd())
     _, errors = both.communicate()
     assert both.returncode == 0, errors
+
+
+def test_a_requeue_waits_for_all_processes(cache, monkeypatch):
+    run_two_tasks(requeue_by_second_process, cache, monkeypatch)
     assert Path("requeued").read_text() == "requeue 7\n"
+
+
+@pytest.mark.usefixtures("_coarse_ranges")
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_the_last_good_checkpoint_stays_after_an_exception(by_hand, cache, capsys):
+    def fail_in_last_block(trainer, *_):
+        if trainer.global_step == 7:
+            fail()
+
+    hooks = {"on_train_batch_start": fail_in_last_block}
+    if by_hand:
+        hooks["on_exception"] = lambda trainer, *_: trainer.save_checkpoint("last.ckpt")
+    callbacks = [LambdaCallback(**hooks), ModelCheckpoint(".", save_on_exception=not by_hand)]
+    with pytest.raises(MemoryError):
+        fit(make_biq(), cache, enable_checkpointing=True, callbacks=callbacks)
+    assert "last checkpoint is of step 6" in capsys.readouterr().err
+    assert fit(make_biq(), cache, "last.ckpt") == fit(make_biq(), cache)
+
+
+def count_collectives(cache):
+    """Fit as the two tasks of a job, until both fail."""
+    rank = int(os.fork() == 0)
+    os.environ.update(SLURM_PROCID=str(rank), SLURM_LOCALID=str(rank))
+    calls, steps = [], []
+
+    def note(collective, *args, **kwargs):
+        calls.append(collective.__name__)
+        return collective(*args, **kwargs)
+
+    def begin_step(trainer, *_):
+        steps.append(len(calls))
+        calls.clear()
+        if trainer.global_step == 2:
+            fail()
+
+    for name in (
+        "barrier",
+        "all_reduce",
+        "broadcast",
+        "all_gather_object",
+        "broadcast_object_list",
+    ):
+        setattr(torch.distributed, name, partial(note, getattr(torch.distributed, name)))
+    callbacks = [OnExceptionCheckpoint("."), ModelCheckpoint(save_on_exception=True)]
+    callbacks.append(LambdaCallback(on_train_batch_start=begin_step))
+    with pytest.raises(MemoryError):
+        fit(make_biq(), cache, devices=2, enable_checkpointing=True, callbacks=callbacks)
+    assert (steps[1:], calls) == ([3, 3], [])
+
+
+def test_a_step_has_three_collectives_and_an_exception_none(cache, monkeypatch):
+    run_two_tasks(count_collectives, cache, monkeypatch)

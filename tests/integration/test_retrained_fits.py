@@ -1,6 +1,5 @@
 """Fits that retrain some of RVM's blocks; the others stay float, to save time."""
 
-import math
 from dataclasses import replace
 
 import lightning.pytorch as L
@@ -18,7 +17,6 @@ from torchvision.transforms.functional import ten_crop, to_tensor
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.phases.callbacks import WorkProgress
-from ptq4vm.phases.fitting import interruptions
 from ptq4vm.quantizers import QConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("official_weights")]
@@ -145,9 +143,7 @@ def test_two_processes_keep_one_model(tmp_path, cache):
     torch.testing.assert_close(first, second, atol=0, rtol=0)
 
 
-def test_a_step_of_the_first_part_takes_few_kernels_and_never_waits(tmp_path, cache, monkeypatch):
-    monkeypatch.setattr(interruptions, "_COPY_SECONDS", math.inf)
-
+def test_a_step_of_the_first_part_takes_few_kernels_and_never_waits(tmp_path, cache):
     class SecondStep(L.Callback):
         def on_train_batch_start(self, trainer, *_):
             if trainer.global_step == 1:

@@ -82,9 +82,9 @@ def test_a_stopped_run_keeps_its_processes_when_its_clips_have_moved(go, monkeyp
 def test_a_finished_job_leaves_no_checkpoint_for_the_next_job_of_slurm(tmp_path):
     for name in ("hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt", "last.ckpt"):
         (tmp_path / name).touch()
-    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"))
+    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"), "")
     assert len(list(tmp_path.iterdir())) == 3
-    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"))
+    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"), "")
     assert [path.name for path in tmp_path.iterdir()] == ["last.ckpt"]
 
 

@@ -1,6 +1,8 @@
 """Checkpoints of a fit: atomic writing, safe reading and contract checks."""
 
 import io
+import shutil
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,6 +27,8 @@ RETRAINING = "retrainings."
 """Prefix of the tensors that a checkpoint has only while their part is retrained."""
 RESULTS = "ptq4vm_results"
 """Key of the results in the tensors that Lightning brings back from forked or spawned processes."""
+INTERRUPTED = "ptq4vm_interrupted"
+"""Key of a state that the user's code saves after an exception, perhaps within a step."""
 FORMAT_VERSION = 3
 """Format of the contract."""
 
@@ -36,10 +40,12 @@ class WholeCheckpoints(TorchCheckpointIO):
     leaves a partial file if the process is killed meanwhile.
     """
 
+    _last_good: Path | None = None
+
     def save_checkpoint(
         self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None
     ) -> None:
-        """Write the checkpoint atomically.
+        """Write the checkpoint atomically; in place of an interrupted state, the last good one.
 
         Raises:
             PTQ4VMError: it can't be written; an existing file is kept.
@@ -47,12 +53,26 @@ class WholeCheckpoints(TorchCheckpointIO):
         if "://" in str(path):
             super().save_checkpoint(checkpoint, path, storage_options)
             return
+        if INTERRUPTED in checkpoint:
+            self._copy_last_good(Path(path))
+            return
         # Through memory: torch.save reports a full disk with an exception of its own. Not by
         # getbuffer, after which Python 3.12.1 crashes if that can't be written.
         buffer = io.BytesIO()
         torch.save(checkpoint, buffer)
         with atomic_write(Path(path)) as part:
             part.write_bytes(buffer.getvalue())
+        if "optimizer_states" in checkpoint:
+            self._last_good = Path(path)
+
+    def _copy_last_good(self, path: Path) -> None:
+        problem = "The state after an exception can't be resumed"
+        if self._last_good is None or not self._last_good.is_file():
+            warnings.warn(f"{problem}, so {path} is not written.", stacklevel=1)
+            return
+        warnings.warn(f"{problem}, so {path} is a copy of the last checkpoint.", stacklevel=1)
+        with atomic_write(path) as part:
+            shutil.copyfile(self._last_good, part)
 
     def load_checkpoint(
         self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None
@@ -101,6 +121,10 @@ def require_contract(
     Raises:
         PTQ4VMError: the contract differs or is missing.
     """
+    if fitting and INTERRUPTED in checkpoint:  # written by another plugin
+        raise PTQ4VMError(
+            f"{path} was saved after an exception. Resume from an earlier checkpoint."
+        )
     if fitting and "optimizer_states" not in checkpoint:
         raise PTQ4VMError(
             f"{path} can't be resumed: it was saved with save_weights_only, and lacks the state of "
