@@ -13,6 +13,8 @@ from ptq4vm.yaml_files import read_yaml
 
 DEFAULT_RECIPE = "w8a8"
 _HERE = Path(__file__).parent
+CODE_FOLDERS: list[str] = []
+"""Folders that :func:`find_classes_beside` has added to ``sys.path``."""
 
 
 def recipes_folder() -> Path:
@@ -103,10 +105,14 @@ def find_classes_beside(configurations: Iterable[str | Path]) -> None:
         configurations: paths of YAML files; anything else is ignored.
     """
     folders = [Path(path).parent for path in configurations if _is_file(path)]
+    # The record next to a fit's config.yaml says where the classes were found.
+    records = [read_settings(folder / "run.json") for folder in folders]
+    folders += [Path(name) for record in records for name in record.get("code_folders", ())]
     for folder in (*folders, Path()):
         name = str(folder.resolve())
         if name not in sys.path:
             sys.path.append(name)
+            CODE_FOLDERS.append(name)
 
 
 def _is_file(path: str | Path) -> bool:
@@ -154,7 +160,8 @@ def read_recipe(path: Path) -> dict[str, Any]:
             group = merged.get(key)
             both = isinstance(group, dict) and isinstance(value, dict) and key != "rows"
             merged[key] = {**group, **value} if both else value  # type: ignore[dict-item]
-    merged.pop("base", None)
+    for key in ("base", "follow_network", "follow_rounding"):  # these are about single files
+        merged.pop(key, None)
     return merged
 
 

@@ -110,6 +110,8 @@ class Teacher(NamedTuple):
     """As of :class:`ptq4vm.models.MattingModel`."""
     finder: "Teacher | None" = None
     """Network that finds the people to mask, if this one takes a mask."""
+    probe: Callable[[], dict[str, Any] | None] | None = None
+    """Returns what tells it from other networks of the same key; see ``graph/probe.py``."""
 
 
 class FlowEstimator(NamedTuple):

@@ -14,9 +14,10 @@ from typing_extensions import TypedDict
 from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import Progress
+from ptq4vm.data.teachers import PROBED
 from ptq4vm.earlier.stored import read_stored
 from ptq4vm.errors import PTQ4VMError, differences
-from ptq4vm.files import write_json
+from ptq4vm.files import read_json, write_json
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import (
     SequenceStore,
@@ -27,6 +28,7 @@ from ptq4vm.graph import (
     run_blocks,
     trace,
 )
+from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
 from ptq4vm.graph.teacher import make_teacher, teacher_key
 from ptq4vm.graph.trace import example_frame
 from ptq4vm.metrics import dtssd, mad
@@ -165,7 +167,7 @@ def measure_sensitivity(
         del shared_qconfig[name]
     settings = {
         "network": teacher_key(network),
-        "calibration": data.calibration_set.folder.name,
+        "calibration": data.calibration_set.folder.name.partition(PROBED)[0],
         "sequences": count,
         "qconfig": shared_qconfig,
     }
@@ -174,6 +176,7 @@ def measure_sensitivity(
     sensitivity = quantizable_layers(network, qconfig, *data.size)
     if path is not None:
         read_errors(path, settings, sensitivity)
+        _keep_network(network, path)
     todo: set[tuple[str, str]] = set()
     for layer in sensitivity.layers:
         todo.update((layer.name, option) for option in options if option not in layer.errors)
@@ -188,6 +191,17 @@ def measure_sensitivity(
         if path is not None:
             write_sensitivity(path, sensitivity, settings)
     return sensitivity
+
+
+def _keep_network(network: MattingModel, path: Path) -> None:
+    """Store the probe of a user's network next to new measurements, or compare it."""
+    stored = path.with_suffix(f".{PROBE}.json")
+    if not path.is_file():
+        stored.unlink(missing_ok=True)
+        if (probe := take_probe(network)) is not None:
+            write_json(stored, probe)
+    elif stored.is_file():
+        require_same_network(network, read_json(stored), path)
 
 
 def quantizable_layers(

@@ -161,13 +161,18 @@ def _run(args: list[str]) -> None:
     words = with_shipped_configurations(with_home(with_underscores(words)))
     if args[0] != "quantize":  # which translates its options together with its recipe
         words = by_todays_names(args[0], words)
+    from ptq4vm.cli import network_option
+
+    opens_model = args[0] in network_option.COMMANDS
+    if opens_model:
+        words = network_option.with_opened_network(args[0], words)
     module, function = _COMMANDS[args[0]][0].split(".")
     command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
     try:
         command([args[0], *words] if args[0] in _LIGHTNING else words)
     except SystemExit as end:
         if not end.code and {"-h", "--help"} & set(words):  # a parser has printed its help
-            sys.stdout.write(help_on_earlier(args[0]))
+            sys.stdout.write(network_option.HELP if opens_model else help_on_earlier(args[0]))
         raise
 
 

@@ -128,10 +128,7 @@ def _require_values(parser: ArgumentParser, config: Namespace) -> None:
 def add_network_option(parser: ArgumentParser) -> None:
     """Add ``--network``, the architecture of a weights file."""
     parser.add_argument(
-        "--network",
-        type=str,
-        default="rvm_mobilenetv3",
-        help="network of a file of float weights; or my_file.make, for any model of your own",
+        "--network", type=str, default="rvm_mobilenetv3", help="network of a file of float weights"
     )
 
 

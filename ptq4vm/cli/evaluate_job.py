@@ -19,12 +19,12 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model, network_facts
 from ptq4vm.graph.float_model import find_weights
+from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import Backend, open_model
 from ptq4vm.metrics import choose_protocol
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.own_network import open_network
 from ptq4vm.phases.callbacks import AlphaWriter
 from ptq4vm.pipeline import evaluate
 from ptq4vm.pipeline.evaluation import cache_noise
@@ -43,7 +43,6 @@ from ptq4vm.types import FrameModel
 
 def run_job(config: Namespace) -> None:
     """Score a model on an evaluation tree, on videos, or on the data sets of a suite."""
-    config.network = open_network(config.network)
     places: dict[str, Path] = {str(config.model): Path(config.data)}
     missing: list[str] = []
     if config.suite is not None:
@@ -52,6 +51,8 @@ def run_job(config: Namespace) -> None:
     # Scores of a float model are those of float32, also where a GPU mattes with it in float16.
     backend = open_model(config.model, config.network, config.runtime, device, "float32")
     described = _describe(config)
+    if isinstance(described, MattingModel):
+        require_alpha(take_probe(described), described.name)
     scored = [_score(backend, described, name, folder, config) for name, folder in places.items()]
     rows = [scores.row for scores in scored]
     render_table(rows, console, noise=scored[0].noise)

@@ -51,7 +51,7 @@ def _export(
         out: the file
         size: height x width of the frames, e.g. 288x512; 192x320 with --layout obs
         bits: 32 to fail unless the model is a float model
-        network: network of a file of float weights; or my_file.make, for any model of your own
+        network: network of a file of float weights
         downsample_ratio: fraction of the frame size at which the body of the model works, in
             (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
         clip: video or folder of images for the check; a built-in clip by default
@@ -68,11 +68,10 @@ def _export(
 
     from ptq4vm.deploy import choose_downsample_ratio, export, require_job
     from ptq4vm.graph import load_model
-    from ptq4vm.models.own_network import open_network
 
     # Checks without the network come first, since loading it takes seconds.
     require_job(height, width, out, chosen, clip, frames)
-    opened = load_model(model, open_network(network))
+    opened = load_model(model, network)
     if bits == 32 and opened.qconfig is not None:
         raise PTQ4VMError(
             f"{model} is quantized, but --bits 32 asks for a float model. Name the network or its "
@@ -127,14 +126,14 @@ def run_web(
     from ptq4vm.graph import find_checkpoint, load_quantized, network_facts
     from ptq4vm.graph.float_model import find_weights
     from ptq4vm.graph.slim_checkpoint import is_slim_checkpoint, load_slim
-    from ptq4vm.models import create_model
+    from ptq4vm.models import float_network
     from ptq4vm.models.download import are_official
 
     path = find_checkpoint(model)
     quantized = load_slim(path) if is_slim_checkpoint(path) else load_quantized(path)[0]
     weights = find_weights(quantized.name, quantized.float_model, weights)
     bits = "slim" if quantized.qconfig is None else network_facts(quantized, *frame).bits
-    networks = {bits: quantized, "float": create_model(quantized.name, weights=weights)}
+    networks = {bits: quantized, "float": float_network(quantized.name, weights=weights)}
     for network in networks.values():
         network.downsample_ratio = choose_downsample_ratio(network, downsample_ratio, *frame)
     say = partial(console.print, soft_wrap=True)

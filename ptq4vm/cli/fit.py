@@ -1,5 +1,6 @@
 """Lightning's subcommands: fit, validate, test and predict."""
 
+import warnings
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from ptq4vm.cli.fit_recipe import recipe_words
 from ptq4vm.cli.fit_summary import FitSummary
 from ptq4vm.cli.mistakes import ShortErrors
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import owned
 from ptq4vm.phases import BlockReconstructionModule, PTQPhase
@@ -50,6 +52,7 @@ from ptq4vm.reporting import WorkBar
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import add_rule_keys
+from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.stated import list_stated, read_sources
 
 
@@ -107,7 +110,7 @@ class _CLI(LightningCLI):
         changes = decide_fit(settings, sources, self.network, self.resumed)
         print_notes([f"recipe      {recipe}", *changes])
         if printing:
-            parser.parse_args([self.command, *printing], self.config)
+            parser.parse_args([self.command, *printing], self.config, defaults=False)
         # Lightning would silently replace the given settings by those in the checkpoint.
         settings.ckpt_path = None
 
@@ -158,6 +161,7 @@ class _CLI(LightningCLI):
         number_within_job(self.trainer)
         self._use_folder(claim_folder(self.trainer))
         if self.command == "fit":
+            self._try_export()
             # A resumed fit of version 0.2 keeps its framing.
             self.config["fit"].data.framing = self.datamodule.hparams["framing"]
             for line in self.datamodule.describe(self.model.needs_many_people):
@@ -182,6 +186,13 @@ class _CLI(LightningCLI):
         """
         self.config_init["predict"]["return_predictions"] = False
         self.before_fit()
+
+    def _try_export(self) -> None:
+        try:
+            require_expressible(self.model.teacher, ExportOptions(self.model.hparams.get("target")))
+        except Exception as error:  # also any that a user's network raises
+            reason = str(error).partition("\n")[0].removesuffix(", or add --export false.")
+            warnings.warn(f"The model of this fit will run only in PyTorch. {reason}", stacklevel=1)
 
     def _use_folder(self, folder: Path) -> None:
         """Let configuration, record, checkpoints and quantized model be written to one folder."""

@@ -11,6 +11,8 @@ from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.trainer_checks import is_trial
 from ptq4vm.pipeline.fits import FitRecord
+from ptq4vm.reporting import read_run
+from ptq4vm.reporting.summary import network_option, next_command
 from ptq4vm.terminal import format_command
 
 
@@ -27,21 +29,24 @@ class FitSummary(L.Callback):
         kind = "slim" if pl_module.qconfig is None else "quantized"
         scores, files = [], [f"{kind + ' model':17}{pl_module.output}"]
         files += [f"checkpoint       {path}" for path in saved_checkpoints(trainer)]
-        advice, model = "To use the model", pl_module.output
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
-            if isinstance(callback, FitRecord) and callback.scores is not None:
-                scores = callback.scores.lines()
-                report = format_command("ptq4vm", "report", str(callback.folder))
-                files.append(f"for a report     {report}")
-                if callback.scores.got_worse:
-                    advice, model = "Use the model that this fit started from", pl_module.checkpoint
+            if isinstance(callback, FitRecord) and callback.folder is not None:
+                run = read_run(callback.folder)
+                scores = [] if callback.scores is None else callback.scores.lines()
             if isinstance(callback, LoggedConfig):
                 files.append(f"configuration    {callback.path}")
         former = Path(trainer.default_root_dir, FINAL_CHECKPOINT)  # its place in ptq4vm 0.1
         if former.is_file() and former.resolve() != Path(pl_module.output).resolve():
             files.append(f"{former} is the model of an earlier fit")
-        matte = ("ptq4vm", "matte", "VIDEO", "--model", model, "--alpha", "alpha.mp4")
-        for line in (*scores, *files, f"{advice}: {format_command(*matte)}"):
+        if scores:
+            report = format_command("ptq4vm", "report", run.folder, *network_option(run))
+            files.append(f"for a report     {report}")
+        advice = (
+            "Use the model that this fit started from"
+            if "better_start" in run.record
+            else "To use the model"
+        )
+        for line in (*scores, *files, f"{advice}: {next_command(run, 'VIDEO')}"):
             console.print(line, soft_wrap=True)
 
     def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: Any) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from jsonargparse import get_loader
 
 from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.cli.words import configurations_first
+from ptq4vm.cli.words import configurations_first, split_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.pipeline import DEFAULT_ROWS
 
@@ -26,12 +26,14 @@ def join_row_options(parser: ArgumentParser, words: list[str]) -> list[str]:
     Raises:
         PTQ4VMError: There is no method of a name.
     """
-    changes, others = _split(words)
+    options, others = split_options(words, "--rows")
+    others += [word for word in options if not word.startswith(_PREFIX)]
+    changes = [word.removeprefix(_PREFIX).split("=", 1) for word in options if word not in others]
     if not changes:
         return words
     given = parser.parse_args(configurations_first(others)).as_dict()["rows"]
     rows = given or {name: asdict(method) for name, method in DEFAULT_ROWS.items()}
-    for name, text in changes.items():
+    for name, text in changes:
         method, *levels = name.split(".")
         if method not in rows:
             raise PTQ4VMError(
@@ -39,20 +41,6 @@ def join_row_options(parser: ArgumentParser, words: list[str]) -> list[str]:
             )
         _set(rows[method], levels, get_loader("yaml")(text))
     return [*others, f"--rows={json.dumps(rows, default=str)}"]
-
-
-def _split(words: list[str]) -> tuple[dict[str, str], list[str]]:
-    """Return the values of options below ``--rows.`` by name, and all other words."""
-    changes: dict[str, str] = {}
-    others = []
-    rest = iter(words)
-    for word in rest:
-        if not word.startswith(_PREFIX):
-            others.append(word)
-            continue
-        name, has_value, value = word.removeprefix(_PREFIX).partition("=")
-        changes[name] = value if has_value else next(rest, "")
-    return changes, others
 
 
 def _set(settings: dict[str, Any], levels: list[str], value: Any) -> None:

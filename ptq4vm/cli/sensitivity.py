@@ -7,12 +7,18 @@ from typing import Any
 from ptq4vm.cli.common import TRUST, console, make_parser, parse_settings
 from ptq4vm.cli.early_check import check_options
 from ptq4vm.cli.mistakes import ArgumentParser
+from ptq4vm.cli.network_option import open_named_network
+from ptq4vm.cli.words import split_options
 from ptq4vm.files import owned
+from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
 
 
 def run_sensitivity(args: list[str]) -> None:
     """Measure the sensitivity of each layer, and write a table and a chart."""
+    if name := open_named_network(args):
+        files, options = split_options(split_options(args, "--network")[1], "--config")
+        args = [*files, f"--config=network: {name}", *options]
     names = {word.partition("=")[0] for word in args}
     if not names & {"-h", "--help", "--config"}:  # a file may name the model
         check_options(make_options(), args)
@@ -38,7 +44,7 @@ def make_options() -> ArgumentParser:
 
 
 def _sensitivity(
-    network: str,
+    network: Choice,
     data: Any,
     qconfig: QConfig,
     *,
@@ -54,7 +60,7 @@ def _sensitivity(
     Rerun the same command to resume after an interruption.
 
     Args:
-        network: name of a model, e.g. rvm_mobilenetv3
+        network: name of a model, e.g. rvm_mobilenetv3, or a function of yours: my_file.make
         data: calibration clips
         qconfig: other settings of quantization than the bits
         weights: official, or a file of float weights
@@ -68,14 +74,15 @@ def _sensitivity(
     from ptq4vm.calibration.sensitivity import measure_sensitivity
     from ptq4vm.cli.devices import print_device
     from ptq4vm.flow import create_flow
-    from ptq4vm.models import create_model
+    from ptq4vm.models import float_network
     from ptq4vm.models.devices import pick_device
+    from ptq4vm.models.own_network import open_network
     from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
 
     several = [bits] if isinstance(bits, str) else bits
     # A configuration refuses bits before the calibration set is built.
     widths = [replace(qconfig, bits=canonical_bits(name)).bits for name in several]
-    model = create_model(network, weights=weights, downsample_ratio=downsample_ratio)
+    model = float_network(open_network(network), weights=weights, downsample_ratio=downsample_ratio)
     model.to(pick_device(device))
     print_device(model.runs_on)
     path = output / "sensitivity.json"

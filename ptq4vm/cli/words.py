@@ -99,6 +99,19 @@ def with_shipped_configurations(words: Sequence[str]) -> list[str]:
     return found
 
 
+def split_options(words: Sequence[str], *groups: str) -> tuple[list[str], list[str]]:
+    """Return the options of these names or below them, as ``--name=value``, and all other words."""
+    chosen, others = [], []
+    rest = iter(words)
+    for word in rest:
+        name, has_value, _ = word.partition("=")
+        if name.partition(".")[0] in groups:
+            chosen.append(word if has_value else f"{word}={next(rest, '')}")
+        else:
+            others.append(word)
+    return chosen, others
+
+
 def configurations_first(words: Sequence[str]) -> list[str]:
     """Return the words with configurations in front, so that options win wherever they stand.
 

@@ -20,6 +20,7 @@ from ptq4vm.data.files import cover_crop_clip, fitted_size, ping_pong
 from ptq4vm.data.masks import add_mask
 from ptq4vm.data.sources import DataSettings, LayeredSource, Progress, compose, derive_seed
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
+from ptq4vm.data.teachers import PROBED
 from ptq4vm.data.transforms import CameraAugmentation, ClipAugmentation, color_light, cut_or_shrink
 from ptq4vm.data.workers import worker_options
 from ptq4vm.digests import short_hash
@@ -157,8 +158,9 @@ def build_sequences(
         PTQ4VMError: A source can't be read or the folder can't be written.
     """
     flow_key = "exact" if has_exact_flow(places, settings) else flow.key
-    key = {**key, "teacher": teacher.key, "flow": flow_key, "format": FORMAT_VERSION}
-    folder = make_folder(folder / teacher.cache_folder / short_hash(key))
+    weights, mark, probe = teacher.key.partition(PROBED)
+    key = {**key, "teacher": weights, "flow": flow_key, "format": FORMAT_VERSION}
+    folder = make_folder(folder / teacher.cache_folder / f"{short_hash(key)}{mark}{probe}")
     sequences = CalibrationSet(folder, len(places), files)
     share = distributed.share(range(len(places)))
     missing = []

@@ -23,6 +23,7 @@ from ptq4vm.data.people import describe_sequences
 from ptq4vm.data.roles import Roles, describe_roles
 from ptq4vm.data.shared_results import SharedResults
 from ptq4vm.data.sources import DataSettings, Framing, Progress, check_numbers
+from ptq4vm.data.teachers import identified
 from ptq4vm.earlier.stored import saved_framing
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
@@ -295,6 +296,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             PTQ4VMError: Files can't be read or written.
         """
         progress = progress or self.progress
+        teacher = identified(teacher, self.cache_dir)
 
         def prepare() -> None:
             self.setup("test" if flow is None else "fit", progress)
@@ -322,6 +324,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             PTQ4VMError: Files can't be read or written, ``held_out`` matches no videos or no
                 backgrounds, or the float network finds nobody in the videos that are scored.
         """
+        teacher = identified(teacher, self.cache_dir)
         self._made.add_references(teacher, flow, self.cache_dir, progress or self.progress)
 
     def _fit_clips(self, teacher: Teacher, stage: str, limit: int | float) -> FitClips | None:
@@ -331,6 +334,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         has_few = self._val_clips is not None and stage in ("fit", "validate")
         limit = 1.0 if has_few else limit  # Lightning then limits only those few
         with_held_out = has_few or stage == "fit"
+        teacher = identified(teacher, self.cache_dir)
         return self._made.fit_clips(teacher, self.cache_dir, self.progress, limit, with_held_out)
 
     def content(self, progress: Progress | None = None) -> dict[str, Any]:

@@ -157,7 +157,7 @@ class EvaluationChunks(Dataset[MattingClip]):
                 end = min(end, frames)
             for start in range(0, end, chunk):
                 self.chunks.append(Chunk(clip, start, min(start + chunk, end)))
-        self._file_names = {chunk: file_name(index) for index, chunk in enumerate(self.chunks)}
+        self._file_names = {chunk[:2]: file_name(index) for index, chunk in enumerate(self.chunks)}
         self._is_cut = CutDetector()
         self._next = (-1, 0)
         self._cuts: set[tuple[int, int]] = set()
@@ -213,16 +213,27 @@ class EvaluationChunks(Dataset[MattingClip]):
     @torch.no_grad()
     def find_people(self, teacher: Teacher) -> dict[int, int]:
         """Skip the beginning of videos that show people only later, as after a title."""
+        needs_first = teacher.mask == "first"  # its mask must show them, also after a fade
         for clip, _, length in self.clips() if isinstance(self.source, Videos) else ():
             count = self.source.num_frames(clip)
             later = range(length, count, count // _PROBES + 1)
-            for frame in (0, length // 2, *later) if later and clip not in self.skipped else ():
+            is_open = (later or needs_first) and clip not in self.skipped
+            for frame in (0, length // 2, *later) if is_open else ():
                 src = self.source.read(clip, frame, frame + 1).src
                 src = cover_crop_clip(src, working_size(*src.shape[-2:]))
                 if (teacher.finder or teacher).forward(src[None]).pha.mean() > _CLEAR_ALPHA:
-                    self.skipped[clip] = min(frame, count - length) if frame in later else 0
+                    start = min(frame, count - length) if frame in later else 0
+                    self.skip({clip: frame if needs_first else start})
                     break
         return self.skipped
+
+    def skip(self, frames: dict[int, int]) -> None:
+        """Begin these clips so many frames later; they may get shorter."""
+        self.skipped = self.skipped | frames
+        left = {clip: self.source.num_frames(clip) - count for clip, count in frames.items()}
+        ends = [min(chunk.stop, left.get(chunk.clip, chunk.stop)) for chunk in self.chunks]
+        shortened = [chunk._replace(stop=end) for chunk, end in zip(self.chunks, ends, strict=True)]
+        self.chunks = [chunk for chunk in shortened if chunk.start < chunk.stop]
 
     def _stored(self, index: int) -> dict[str, Tensor]:
         """Return the float network's alpha of a chunk, and its mask if that had to be found."""
@@ -245,13 +256,13 @@ class EvaluationChunks(Dataset[MattingClip]):
         self.folder = make_folder(folder)
         share = distributed.share(self.by_clip())
         for done, clip in enumerate(share):
-            paths = {index: folder / self._file_names[self.chunks[index]] for index in clip}
+            paths = {index: folder / self._file_names[self.chunks[index][:2]] for index in clip}
             if not all(files.is_whole(path, ["pha"]) for path in paths.values()):
                 self._matte_clip(teacher, paths, files)
             if progress is not None:
                 progress(done + 1, len(share), "matting evaluation clips with the float model")
         for chunk in self.chunks:
-            self._mattes[chunk] = folder / self._file_names[chunk], files
+            self._mattes[chunk] = folder / self._file_names[chunk[:2]], files
 
     def _matte_clip(self, teacher: Teacher, paths: dict[int, Path], files: CheckedFiles) -> None:
         """Write the mattes of a clip's chunks to these paths, with a mask if it must be found."""

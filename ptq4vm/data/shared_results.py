@@ -87,7 +87,7 @@ class SharedResults:
         """Return the parts of evaluation clips that are read at a time, within the limits."""
         limits = self.settings.eval_chunk, self.settings.eval_clips, self.settings.eval_frames
         chunks = scored.EvaluationChunks(self.evaluation_source, *limits)
-        chunks.skipped = self.skipped or {}
+        chunks.skip(self.skipped or {})
         return chunks
 
     @cached_property
@@ -205,7 +205,7 @@ class SharedResults:
     ) -> scored.EvaluationChunks:
         """Return the chunks within a limit, with float mattes; ``content`` is their fingerprint."""
         distributed.first_alone(chunks.source.prepare)
-        key = {"teacher": teacher.key, "clips": content, "chunks": chunks.chunks}
+        key: dict[str, Any] = {"teacher": teacher.key, "clips": content, "chunks": chunks.chunks}
         key["composed"] = chunks.source.size
         if isinstance(chunks.source, Videos):
             key |= {"size": chunks.source.kept_size, "skipped": chunks.skipped}

@@ -21,6 +21,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, parse_json, validate
 from ptq4vm.graph.convert import quantize_network, quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
+from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
 from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
@@ -66,6 +67,9 @@ def save_quantized(
         codes = layer.weight_quantizer.codes(layer.weight).contiguous()
         tensors[f"{name}.weight"] = _pack(codes, layer.weight_quantizer.spec.bits)
     header = {**describe_quantized(network, qconfig), "made": made}
+    # Of the quantized weights, so that a network can be checked without its float weights.
+    if (probe := take_probe(network)) is not None:
+        header[PROBE] = probe
     with atomic_write(path) as part:
         save_file(tensors, part, metadata={_HEADER: json.dumps(header)})
 
@@ -207,6 +211,7 @@ def load_quantized(path: Path) -> tuple[MattingModel, QConfig]:
         quantizer.rounding = FixedRounding()
     network.load_state_dict(tensors)
     network.qconfig = qconfig
+    require_same_network(network, header.get(PROBE), path)
     return network.eval().requires_grad_(False), qconfig
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.download import are_official
@@ -16,7 +17,7 @@ FLOAT_MODEL = "float_model"
 
 
 def describe_float_model(network: MattingModel, weights: str | Path | None) -> dict[str, Any]:
-    """Return where the weights of a float model are, and their checksum.
+    """Return where the weights of a float model are, their checksum, and its probe.
 
     Args:
         network: the float model, before BatchNorm is folded.
@@ -26,7 +27,9 @@ def describe_float_model(network: MattingModel, weights: str | Path | None) -> d
         weights = None  # those of the user's function, which may change
     if weights is not None and weights != "official":
         weights = str(Path(weights).resolve())
-    return {"weights": weights, "checksum": weights_checksum(network)}
+    described = {"weights": weights, "checksum": weights_checksum(network)}
+    probe = take_probe(network)
+    return described if probe is None else {**described, PROBE: probe}
 
 
 def without_path(recorded: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
@@ -53,24 +56,39 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
         return weights or "official"
     stored = recorded.get("weights")
     if weights is not None:
-        if not _are_recorded(name, weights, recorded):
+        if _are_recorded(name, weights, recorded):
+            _require_same_code(name, weights, recorded)
+        else:
             warnings.warn(
                 f"This model was quantized from {stored or 'other weights'}, not from {weights}.",
                 stacklevel=2,
             )
         return weights
     candidate = str(stored or "official")
+    problem: str | None = "which have changed since"
     try:
         if _are_recorded(name, candidate, recorded):
-            return candidate
-        problem = "which have changed since"
+            problem = None
     except PTQ4VMError:
         problem = "which can't be read here"
+    if problem is None:
+        _require_same_code(name, candidate, recorded)
+        return candidate
+    if stored is None and origin_of(name) is not None:
+        raise PTQ4VMError(
+            f"The function that makes {name} returns other weights than this model was quantized "
+            "from. Give it the same arguments and files, or quantize again."
+        )
     origin = "weights of its own" if stored is None else f"the weights {stored}, {problem}"
     raise PTQ4VMError(
         f"This model was quantized from {origin}. Name their file with --weights, or with "
         "--model.weights in a fit."
     )
+
+
+def _require_same_code(name: str, weights: str, recorded: Mapping[str, Any]) -> None:
+    if PROBE in recorded:
+        require_same_network(float_network(name, weights), recorded[PROBE], "This model")
 
 
 def _are_recorded(name: str, weights: str, recorded: Mapping[str, Any]) -> bool:

@@ -1,6 +1,8 @@
 """Loading of networks from weights, quantized or Lightning checkpoints, and run folders."""
 
+import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,8 @@ from ptq4vm.graph.checkpoint import (
     require_calibrated,
 )
 from ptq4vm.graph.convert import quantized_layers
+from ptq4vm.graph.float_model import FLOAT_MODEL
+from ptq4vm.graph.probe import PROBE, require_same_network
 from ptq4vm.graph.slim_checkpoint import (
     SLIM_HEADER,
     build_slim,
@@ -25,9 +29,9 @@ from ptq4vm.graph.slim_checkpoint import (
     load_slim,
 )
 from ptq4vm.model_files import FINAL_CHECKPOINT, find_checkpoint
-from ptq4vm.models import create_model, list_models
+from ptq4vm.models import create_model, float_network, list_models, weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.registry import create_described
+from ptq4vm.models.registry import create_described, origin_of
 from ptq4vm.quantizers import ROUNDINGS, AdaRound, LearnedCodes, QConfig, QuantizedLayer, Rounding
 from ptq4vm.settings.choices import find_imported
 from ptq4vm.torch_files import load_plain
@@ -64,7 +68,11 @@ def load_model(model: str | Path, network: str = "rvm_mobilenetv3") -> MattingMo
         torch.Size([1, 2, 1, 64, 96])
     """
     if str(model) in list_models():
-        return create_model(str(model), weights="official")
+        return (
+            float_network(str(model))
+            if origin_of(str(model))
+            else create_model(str(model), "official")
+        )
     path = find_checkpoint(Path(model))
     if not path.is_file():
         raise ModelError(
@@ -140,6 +148,7 @@ def load_fit(path: Path) -> MattingModel | None:
     scale_bias = bool(description.pop("scale_bias", False))
     header = checked_header(description, path)
     plain = create_described(header["network"], header["arguments"], path)
+    _check_network(plain, header.get(FLOAT_MODEL) or {}, path)
     network, qconfig = quantize_described(plain, header, tensors)
     network.qconfig = qconfig
     layers = quantized_layers(network)
@@ -154,6 +163,22 @@ def load_fit(path: Path) -> MattingModel | None:
     require_calibrated(network)
     fold_learned_(network)
     return network.eval().requires_grad_(False)
+
+
+def _check_network(plain: MattingModel, recorded: Mapping[str, Any], path: Path) -> None:
+    """Compare a user's network with that of a fit, which takes its float weights."""
+    if PROBE not in recorded:
+        return
+    with suppress(PTQ4VMError):
+        plain = float_network(plain.name, recorded.get("weights") or "official")
+    if weights_checksum(plain) == recorded.get("checksum"):
+        require_same_network(plain, recorded[PROBE], path)
+    else:
+        warnings.warn(
+            f"Without the float weights of {path}, it can't be checked that {plain.name} is the "
+            f"network of its fit. The fit's {FINAL_CHECKPOINT} needs none for that.",
+            stacklevel=1,
+        )
 
 
 def fold_learned_(network: MattingModel) -> None:

@@ -9,6 +9,7 @@ from torch.utils.data import get_worker_info
 
 from ptq4vm import types
 from ptq4vm.graph.convert import fold_batch_norm_
+from ptq4vm.graph.probe import take_probe
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
@@ -79,7 +80,7 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
             output = network.forward_frame(frame, state)
             state = output.state
             fgr.append(output.fgr)
-            pha.append(output.pha)
+            pha.append(output.pha.clamp(0, 1))  # a slight overshoot is ordinary
             states.append(state)
         # Unlike unroll, all states are returned: losses and windows need them.
         all_states = tuple(torch.stack(steps, 1) for steps in zip(*states, strict=True))
@@ -89,7 +90,9 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
     finder = None
     if network.mask is not None:
         finder = Teacher(partial(find_people, network.runs_on), _FINDER, folder)
-    return Teacher(forward, key, folder, network.mask, finder)
+    return Teacher(
+        forward, key, folder, network.mask, finder, cache(partial(take_probe, folded_on_cpu))
+    )
 
 
 def find_people(

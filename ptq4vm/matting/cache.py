@@ -1,13 +1,14 @@
 """Exported models and compiled ones, kept on this machine after their first use."""
 
 import hashlib
+import sys
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from ptq4vm.digests import digest_file
 from ptq4vm.files import cache_folder
-from ptq4vm.model_files import find_checkpoint
+from ptq4vm.model_files import FINAL_CHECKPOINT, find_checkpoint
 
 _PUBLISHED = ("rvm_mobilenetv3", "rvm_resnet50")
 """Models whose weights are downloaded by name."""
@@ -48,4 +49,8 @@ def cache_key(model: Path, network: str) -> str | None:
     if str(model) in _PUBLISHED:
         return str(model)
     path = find_checkpoint(model)
+    # The user's function may have changed. A quantized checkpoint is checked against it on export.
+    registry = sys.modules.get("ptq4vm.models.registry")
+    if registry is not None and registry.origin_of(network) and path.name != FINAL_CHECKPOINT:
+        return None
     return f"{network}-{digest_file(path)}" if path.is_file() else None

@@ -22,6 +22,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, save_quantized
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
+from ptq4vm.graph.probe import require_alpha, require_same_network, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Scoring
 from ptq4vm.model_files import FINAL_CHECKPOINT
@@ -32,6 +33,7 @@ from ptq4vm.phases.fitting.checkpoints import (
     FORMAT_VERSION,
     INTERRUPTED,
     RETRAINED,
+    TEACHER,
     describe_resumption,
     has_earlier_framing,
     require_contract,
@@ -83,6 +85,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         self.scoring = scoring
         self.qconfig: QConfig | None = qconfig
         self._teacher_key = teacher_key(teacher)
+        self._probe = take_probe(teacher)
+        require_alpha(self._probe, teacher.name)
         self.output = output
         weights = settings.flow_weights
         if weights is not None and str(weights) in _PUBLISHED_FLOW:
@@ -395,6 +399,8 @@ class PTQPhase(TaughtModule, FinishingModule):
         super().on_save_checkpoint(checkpoint)
         contract = self.contract(self.trainer, self.matting_data, "fit")
         checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
+        if self._probe is not None:
+            checkpoint[TEACHER] = self._probe
         if self.trainer.interrupted and not self._is_finished:
             checkpoint[INTERRUPTED] = True
         if self._retrained:
@@ -449,6 +455,7 @@ class PTQPhase(TaughtModule, FinishingModule):
             initial=initial,
             learned=[name for name, value in self.named_parameters() if value.requires_grad],
         )
+        require_same_network(self._teacher[0], checkpoint.get(TEACHER), path)
         for key in checkpoint.keys() & {"state_dict", "current_model_state"}:
             checkpoint[key] = with_linear_scales(checkpoint[key], initial)
         require_shapes(checkpoint, initial, path, type(self).__name__)

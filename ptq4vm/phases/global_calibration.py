@@ -188,8 +188,8 @@ def loss_terms(
             targets, target_states = run_blocks(teacher.blocks(), frames, batch.first_state)
     # A loss against a target in [0, 1] then has no gradient where the clamp already gives the
     # target, and a helpful one where it doesn't.
-    unclamped = values.get("pha_unclamped")
-    pha = values["pha"] if unclamped is None else clamp_ste(unclamped, 0.0, 1.0)
+    unclamped = values.get("pha_unclamped", values["pha"])
+    pha = clamp_ste(unclamped, 0.0, 1.0)
 
     terms = {}
     if settings.truth_weight > 0:

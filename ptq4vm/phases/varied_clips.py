@@ -12,6 +12,7 @@ import torch
 from torch import Generator, Tensor
 from torch.nn import functional
 
+from ptq4vm.data.masks import add_mask
 from ptq4vm.models.devices import send
 from ptq4vm.types import CalibrationClip, Teacher
 
@@ -30,6 +31,8 @@ def vary_clips(clips: CalibrationClip, teacher: Teacher, random: Random) -> Cali
     """
     camera, light = _Camera(clips.src, random), _draw_light(clips.src, random)
     src = light(camera.move(clips.src))
+    if teacher.mask == "first":  # the state that held the mask is emptied below
+        src = add_mask(src[:, :, :3], camera.move(clips.pha), "first")
     output = teacher.forward(src, None)
     return clips._replace(
         src=src,

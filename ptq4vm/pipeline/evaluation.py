@@ -6,6 +6,7 @@ from pathlib import Path
 import lightning.pytorch as L
 
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Protocol, Scoring, choose_protocol
 from ptq4vm.models import weights_checksum
@@ -59,6 +60,8 @@ def evaluate(
         >>> sorted(metrics)
         ['conn', 'dtssd', 'grad', 'mad', 'mse']
     """
+    if isinstance(network, MattingModel):
+        require_alpha(take_probe(network), network.name)
     if protocol is None:
         data.setup("test")
         protocol = choose_protocol(*data.evaluation_set[0].src.shape[-2:])

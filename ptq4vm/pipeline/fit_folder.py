@@ -70,7 +70,7 @@ def number_within_job(trainer: L.Trainer) -> None:
 def experiment_key(sources: Sequence[Source]) -> str:
     """Return a hash of the user's settings that tell apart the fits in one folder."""
     groups = ("model", "data", "network", "recipe", "seed_everything", "optimizer", "lr_scheduler")
-    values = {}
+    values: dict[str, object] = {}
     for source in sources:
         if not source.is_in(recipes_folder().parent):
             values |= {path: x for path, x in source.paths.items() if path.startswith(groups)}

@@ -1,5 +1,6 @@
 """The record of a fit, which `ptq4vm runs` and `compare` read like a run of `quantize`."""
 
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from ptq4vm.pipeline.fit_folder import claim_folder
 from ptq4vm.pipeline.fit_scores import FitScores
 from ptq4vm.pipeline.fit_scoring import score_fit
 from ptq4vm.pipeline.folder import FORMAT_VERSION, as_json
+from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.averages import without_seed
 from ptq4vm.reporting.results import FLOAT, Scores, row_values, write_scores
@@ -172,6 +174,8 @@ def begin_fit_record(
         "wandb_run": wandb_run_id(trainer.loggers),
         "slurm_job": slurm_job(),
         "experiment": experiment,
+        "mask": phase.network.mask,
+        "code_folders": [name for name in CODE_FOLDERS if name in sys.path],
         "finished": None,
     }
     record_start(folder, as_json(facts), began)

@@ -20,6 +20,7 @@ from ptq4vm.earlier.stored_runs import with_later_rates
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
+from ptq4vm.graph.probe import Probe, are_alike
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.contract import describe_callbacks
 from ptq4vm.pipeline.progress import RunProgress
@@ -31,6 +32,8 @@ from ptq4vm.settings.targets import find_target
 
 FORMAT_VERSION = 2
 """Format of the settings."""
+_PROBE = "probe.json"
+"""File with the probe of the float network, if it is the user's own."""
 _KINDS = {
     "weights": "weights",
     "calibration": "calibration clips",
@@ -117,6 +120,7 @@ def choose_folder(
     weights: str,
     data: VideoMattingDataModule,
     progress: RunProgress,
+    probe: Probe | None = None,
 ) -> tuple[Path, dict[str, Any]]:
     """Return the folder of the run with these settings, weights and clips, or of a new run.
 
@@ -127,6 +131,7 @@ def choose_folder(
         weights: checksum of the float weights.
         data: calibration and evaluation clips.
         progress: progress bar, shown if clips have to be read.
+        probe: probe of the float network.
 
     Returns:
         The folder, and the settings together with the content of weights and clips.
@@ -135,7 +140,7 @@ def choose_folder(
         PTQ4VMError: ``output`` has another run, and isn't numbered.
     """
     folder = find_same_run(output, numbered, settings)
-    if folder is not None and _is_unchanged(folder, weights):
+    if folder is not None and _is_unchanged(folder, weights) and not _other_network(folder, probe):
         return folder, _read_settings(folder)
     # Calibration sequences are drawn for this, since only their frames are compared.
     with progress.show():
@@ -143,11 +148,11 @@ def choose_folder(
         content = {"weights": weights, **data.content(progress.update)}
     settings = {**settings, "content": content}
     if not numbered or "SLURM_ARRAY_TASK_ID" not in os.environ:
-        return _find_folder(output, numbered, settings), settings
+        return _find_folder(output, numbered, settings, probe), settings
     # The tasks of an array start together, and would all choose the same free folder.
     with FileLock(output.with_name(f".{output.name}.choice")):
-        folder = _find_folder(output, numbered, settings)
-        claim(folder, settings)
+        folder = _find_folder(output, numbered, settings, probe)
+        claim(folder, settings, probe)
     return folder, settings
 
 
@@ -202,10 +207,12 @@ def _is_unchanged(folder: Path, weights: str) -> bool:
     return True
 
 
-def _find_folder(output: Path, numbered: bool, settings: Mapping[str, Any]) -> Path:
+def _find_folder(
+    output: Path, numbered: bool, settings: Mapping[str, Any], probe: Probe | None
+) -> Path:
     """Compare weights and clips by content, since their paths may have changed."""
     for folder in _candidates(output, numbered):
-        changed = _find_changes(folder, settings)
+        changed = _find_changes(folder, settings) or _other_network(folder, probe)
         if not changed:
             break
         if not numbered:
@@ -216,13 +223,22 @@ def _find_folder(output: Path, numbered: bool, settings: Mapping[str, Any]) -> P
     return folder
 
 
-def claim(folder: Path, settings: Mapping[str, Any]) -> None:
+def _other_network(folder: Path, probe: Probe | None) -> str:
+    path = folder / _PROBE
+    if probe is None or not path.is_file() or are_alike(read_json(path), probe):
+        return ""
+    return "since then, the arguments or the code of the network have changed"
+
+
+def claim(folder: Path, settings: Mapping[str, Any], probe: Probe | None = None) -> None:
     """Write the settings to a new run folder, or update the paths in one of the same run.
 
     Raises:
         PTQ4VMError: the folder has another run.
     """
-    _find_folder(folder, False, settings)
+    _find_folder(folder, False, settings, probe)
+    if probe is not None and not (folder / SETTINGS).is_file():
+        write_json(folder / _PROBE, probe)
     if _read_settings(folder) != settings:
         write_json(folder / SETTINGS, settings, default=str)  # unsorted: rows have an order
 

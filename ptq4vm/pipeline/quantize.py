@@ -16,6 +16,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
+from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, SLIM_CHECKPOINT
 from ptq4vm.models import float_network, weights_checksum
@@ -133,6 +134,8 @@ def quantize(
 
     # Load the float model. On the CPU, where Lightning moves it after scoring.
     teacher = on_cpu(float_network(network, weights, downsample_ratio))
+    probe = take_probe(teacher)
+    require_alpha(probe, teacher.name)
     origin = str(weights) if isinstance(network, str) else None
     if settings.slim_steps:
         require_slimmable(teacher, settings.slim)
@@ -144,7 +147,9 @@ def quantize(
 
     checksum = weights_checksum(teacher)
     with requeue_on_signal(trainer):
-        folder, described = choose_folder(output, numbered, described, checksum, data, run.progress)
+        folder, described = choose_folder(
+            output, numbered, described, checksum, data, run.progress, probe
+        )
     run.use(folder)
     finished = read_result(run.folder, size, export)
     if finished is not None and not run.has_loggers:
@@ -158,7 +163,7 @@ def quantize(
     with requeue_on_signal(trainer), run.owned(), run.progress.show(), teacher.evaluating():
         if export and settings.target is not None:
             require_expressible(teacher, ExportOptions(settings.target))
-        distributed.run_on_main(claim, run.folder, described)
+        distributed.run_on_main(claim, run.folder, described, probe)
         distributed.run_on_main(run.begin, teacher, settings, stated)
 
         # Build the calibration set, with mattes of the float model and optical flow.

@@ -131,6 +131,7 @@ class Run:
             "data": self.data.settings(),
             "trainer": options,
             "qconfig": qconfig,
+            "mask": teacher.mask,
         }
         record = read_record(self.folder)
         facts["stated"] = record.get("stated", sorted(stated))  # at the first start

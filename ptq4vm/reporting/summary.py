@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.matting.description import is_exported, read_description
+from ptq4vm.recipes import read_settings
 from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio, worst_first
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, values_by_frame
@@ -17,6 +18,9 @@ from ptq4vm.video.folders import is_video
 
 if TYPE_CHECKING:  # run folders are read without torch
     from ptq4vm.deploy import Speed
+
+_CLEARLY_FASTER = 1.03
+"""Smaller gains are within the noise of a run's few timed frames."""
 
 
 class Fact(NamedTuple):
@@ -36,6 +40,7 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
         quantized = speeds.get(bits.lower())
         summary[bits] = [
             _speed(run, quantized, float_model),
+            *_no_faster(run, quantized, float_model),
             *_speed_on_gpu(quantized, speeds.get(GPU)),
             _file_size(run, row, quantized, float_model),
             _difference(run, row),
@@ -56,6 +61,19 @@ def _speed(run: RunFolder, quantized: Speed | None, float_model: Speed | None) -
         f"{faster:.2f} times as fast as float",
         f"{times}; {height}x{width} in {quantized.runtime} on this CPU",
     )
+
+
+def _no_faster(run: RunFolder, quantized: Speed | None, float_model: Speed | None) -> list[Fact]:
+    """Name the float export if quantization gains no speed, and say what it still saves."""
+    if quantized is None or float_model is None:
+        return []
+    if float_model.median_ms >= _CLEARLY_FASTER * quantized.median_ms:
+        return []
+    path = run.folder / "w32a32" / Path(float_model.model).name
+    saved = float_model.size_mb - quantized.size_mb
+    saving = f"still saves {format_number(saved)} MB of" if saved > 0 else "saves no"
+    detail = f"for speed, use the float export {path}; quantization {saving} file size"
+    return [Fact("advice", "the quantized model is no faster than float on this CPU", detail)]
 
 
 def _why_not_measured(run: RunFolder) -> str:
@@ -210,7 +228,7 @@ def summary_lines(run: RunFolder) -> list[str]:
     return lines
 
 
-def next_command(run: RunFolder) -> str:
+def next_command(run: RunFolder, clip: str | None = None) -> str:
     """Return the command that mattes one of the run's clips, or any clip, with its first model."""
     model = run.folder if len(run.bits) == 1 else run.folder / run.bits[0].lower()
     row = run.final.get(run.bits[0])
@@ -218,14 +236,26 @@ def next_command(run: RunFolder) -> str:
         model = Path(str(_checkpoint_of(run, start)))
     if run.is_fit:
         model = run.record.get("better_start") or run.checkpoint(run.bits[0])
-    options = ["--model", model, *_mask_option(run), "--alpha", "alpha.mp4"]
-    return format_command("ptq4vm", "matte", _example_clip(run), *options)
+    options = ["--model", model, *network_option(run), *_mask_option(run), "--alpha", "alpha.mp4"]
+    return format_command("ptq4vm", "matte", clip or _example_clip(run), *options)
+
+
+def network_option(run: RunFolder) -> list[str]:
+    """Return the option that names a user's network; nothing if the model opens without."""
+    if run.record.get("exported") and not any(
+        _better_start(run, row) for row in run.final.values()
+    ):
+        return []
+    for path in sorted(run.folder.glob("config.yaml" if run.is_fit else "*/*/config.yaml")):
+        if read_settings(path).get("network") not in (None, run.settings["network"]):
+            return ["--config", str(path)]
+    return []
 
 
 def _mask_option(run: RunFolder) -> list[str]:
     """Return the option for the mask of the people, if the model takes one."""
     path = run.folder / run.record.get("exported", {}).get(run.bits[0], "")
-    mask = read_description(path).get("mask") if is_exported(path) else None
+    mask = read_description(path).get("mask") if is_exported(path) else run.record.get("mask")
     return {None: [], "first": ["--mask", "first.png"], "each": ["--mask", "masks.mp4"]}[mask]
 
 

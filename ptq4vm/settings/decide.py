@@ -60,7 +60,8 @@ def add_rule_keys(parser: ArgumentParser) -> None:
 
 def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
     """Return the settings that run, and a line on each value that differs from the given one."""
-    values, reasons = deepcopy(given), {}
+    values = deepcopy(given)
+    reasons: dict[str, str] = {}
     first = before = flat_settings(given)
     for rule in (_follow_rounding, _follow_network, _follow_target, _follow_stopped):
         reason = rule(values, job)
@@ -104,7 +105,7 @@ def _follow_rounding(values: Values, job: Job) -> str:
             row.setdefault("steps", _UNSOLVED_STEPS)
         if rate:
             row["options"].setdefault("affine_lr", _UNSOLVED_AFFINE_LR)
-    return "this rounding is learned, not solved"
+    return "this rounding is learned, not solved (follow_rounding)"
 
 
 def _follow_network(values: Values, job: Job) -> str:
@@ -131,7 +132,7 @@ def _follow_network(values: Values, job: Job) -> str:
         reasons.append("has no state")  # further frames would show it nearly the same again
         suited |= {"seq_length": 1, "settle": min(data["settle"], 1)}
     data |= {name: value for name, value in suited.items() if permitted[name]}
-    return f"the network {' and '.join(reasons)}"
+    return f"the network {' and '.join(reasons)} (follow_network)"
 
 
 def _follow_target(values: Values, job: Job) -> str:

@@ -17,7 +17,7 @@ def merge_network(sources: Sequence[Source]) -> Choice | None:
     """Return the ``network`` of the sources; a later one changes only the arguments it states."""
     path, given = None, dict[str, list[Any]]()
     for source in sources:
-        choice = source.settings.get("network", {})
+        choice = source.settings.get("network") or {}
         choice = dict(choice) if isinstance(choice, dict) else {"class_path": choice}
         if (named := choice.pop("class_path", path)) != path:
             path, given = named, {}

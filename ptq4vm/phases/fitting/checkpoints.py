@@ -27,6 +27,8 @@ RETRAINING = "retrainings."
 """Prefix of the tensors that a checkpoint has only while their part is retrained."""
 RESULTS = "ptq4vm_results"
 """Key of the results in the tensors that Lightning brings back from forked or spawned processes."""
+TEACHER = "ptq4vm_teacher"
+"""Key of the probe of the float network, if it is the user's own."""
 INTERRUPTED = "ptq4vm_interrupted"
 """Key of a state that the user's code saves after an exception, perhaps within a step."""
 FORMAT_VERSION = 3

@@ -91,6 +91,7 @@ class MattingModule(L.LightningModule):
         with cached_weights(quantized_layers(self).values()):  # none in an exported network
             output = self(frames, self._state if int(clip.start) > 0 else None)
         self._state = output.state
+        output = output._replace(pha=output.pha.clamp(0, 1))  # as in any written matte
         self._score_alpha(clip, output.pha, truth, fidelity)
         return output
 

@@ -77,7 +77,7 @@ class TaughtModule(MattingModule):
         state = self._teacher_state if int(clip.start) > 0 else None
         output = self.teacher.unroll(frames_for(self.teacher, clip), state)
         self._teacher_state = output.state
-        return clip._replace(float_pha=output.pha)
+        return clip._replace(float_pha=output.pha.clamp(0, 1))
 
     def on_validation_epoch_end(self) -> None:
         """Log the scores of both networks."""

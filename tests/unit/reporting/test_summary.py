@@ -71,6 +71,14 @@ def test_the_summary_says_what_is_faster_on_a_machine_with_a_gpu(tmp_path, on_gp
     assert faster in gpu
 
 
+@pytest.mark.parametrize(("milliseconds", "warns"), [(11.0, True), (10.0, True), (8.0, False)])
+def test_a_model_that_is_no_faster_gets_the_float_export_named(tmp_path, milliseconds, warns):
+    run = write_run(tmp_path / "run", ["W8A8"])
+    write_speeds_of(run, w8a8=milliseconds, w32a32=10.0)
+    line = summary_lines(read_run(run))[1]
+    assert ("no faster than float" in line and str(run / "w32a32/model.onnx") in line) == warns
+
+
 def test_a_speed_in_another_runtime_than_the_chosen_one_is_not_told(tmp_path):
     run = write_run(tmp_path / "run", ["W8A8"], target="tensorrt")
     record_end(run, {"W8A8": run / "w8a8" / "model.onnx"}, (64, 96))

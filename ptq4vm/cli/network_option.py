@@ -1,0 +1,51 @@
+"""``--network PATH`` and ``--config FILE`` of the commands that open a stored model."""
+
+from collections.abc import Sequence
+
+from ptq4vm.cli.words import split_options
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.recipes import find_classes_beside, with_bases
+from ptq4vm.settings.network import merge_network
+from ptq4vm.settings.stated import read_sources
+
+_TAKE_WEIGHTS = ("matte", "export", "evaluate", "benchmark")
+"""Commands whose model may be a file of float weights, which needs the network's name."""
+COMMANDS = (*_TAKE_WEIGHTS, "web", "adapt", "report")
+HELP = """
+a network of your own:
+  --network PATH        function that returns it, such as my_file.make
+  --config FILE         YAML file with the key network, such as the config.yaml of a fit. It can
+                        run any installed code: use files you trust.
+"""
+
+
+def open_named_network(words: Sequence[str]) -> str | None:
+    """Open the network that files and options name, and return its name; None if they name none."""
+    sources = read_sources(words)
+    find_classes_beside(source.file for source in sources if source.file)
+    choice = merge_network(sources)
+    if choice is None or (isinstance(choice, str) and "." not in choice):
+        return choice
+    from ptq4vm.models.own_network import open_network  # `matte` needs no PyTorch without it
+
+    return open_network(choice)
+
+
+def with_opened_network(command: str, words: list[str]) -> list[str]:
+    """Return a command's words with the network's name in place of its path and its files."""
+    naming, others = split_options(words, "--config", "--network")
+    if not naming:
+        return words
+    bases = [file for each in read_sources(naming) if each.file for file in with_bases(each.file)]
+    naming = [*(f"--config={file}" for file in bases), *naming]
+    stated = {path: x for source in read_sources(naming) for path, x in source.paths.items()}
+    name = open_named_network(naming) or stated.get("model.network")
+    if name is None:
+        raise PTQ4VMError(
+            f"Found no network in {naming[-1]}. `{command}` reads only the key network of a file: "
+            "check its path and its content."
+        )
+    weights = stated.get("weights", stated.get("model.weights"))
+    if weights not in (None, "official") and {name, f"--model={name}"} & set(others):
+        raise PTQ4VMError(f"For the weights {weights}, give that file as the model, not {name}.")
+    return [*others, f"--network={name}"] if command in _TAKE_WEIGHTS else others

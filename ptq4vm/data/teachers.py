@@ -1,0 +1,34 @@
+"""Cache keys that tell apart networks with the same name and weights."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from ptq4vm import distributed
+from ptq4vm.data.storage import make_folder
+from ptq4vm.digests import short_hash
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.files import read_json, write_json
+from ptq4vm.graph.probe import are_alike
+from ptq4vm.types import Teacher
+
+PROBED = "@"
+"""Stands before the name of the probe, in a key and in the folder of a calibration set."""
+
+
+def identified(teacher: Teacher, cache: Path) -> Teacher:
+    """Return the teacher with a key that also depends on what it computes; a collective call."""
+    return teacher._replace(key=distributed.ask_main(_find_key, teacher, cache))
+
+
+def _find_key(teacher: Teacher, cache: Path) -> str:
+    """Name the first probe that was like this one: its hash alone would differ between CPUs."""
+    probe = None if teacher.probe is None else teacher.probe()
+    if probe is None:
+        return teacher.key
+    folder = make_folder(cache / "probes" / short_hash({"teacher": teacher.key}))
+    for path in sorted(folder.glob("[!.]*.json")):
+        with suppress(PTQ4VMError):  # a damaged one matches nothing
+            if are_alike(read_json(path), probe):
+                return f"{teacher.key}{PROBED}{path.stem}"
+    write_json(folder / f"{short_hash(probe)}.json", probe)
+    return f"{teacher.key}{PROBED}{short_hash(probe)}"

@@ -1,0 +1,99 @@
+"""A network's mattes of a fixed clip, by which it is recognized.
+
+Name and weights don't show other arguments, constants or operations. Probes are compared with a
+tolerance, since other CPUs and versions of PyTorch round differently.
+"""
+
+from collections.abc import Mapping
+from copy import copy
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn import functional
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph.convert import quantized_layers
+from ptq4vm.models.base import MattingModel, on_cpu
+from ptq4vm.models.registry import callers_models
+
+Probe = dict[str, Any]
+"""Frame ``size`` and downsample ``ratio``, the ``means`` of cells, and the ``range`` of alpha."""
+PROBE = "probe"
+"""Key of a probe in stored files. Those of built-in networks and of earlier versions have none."""
+_ALPHA_CELLS, _COLOR_CELLS, _TOLERANCE = 8, 2, 2e-4
+_OVERSHOOT = 0.5
+"""How far resizing or a linear head may take alpha beyond [0, 1]; logits go much further."""
+
+
+def take_probe(network: MattingModel) -> Probe | None:
+    """Return the probe of a user's network; None for a built-in one, whose code is known."""
+    if network.name not in callers_models():
+        return None
+    return _measure(network, network.example_size, network.downsample_ratio)
+
+
+def are_alike(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return whether two probes are of one network."""
+    one, other = first.get("means", ()), second.get("means", ())
+    return len(one) == len(other) and np.allclose(one, other, 0, _TOLERANCE, equal_nan=True)
+
+
+def require_same_network(network: MattingModel, stored: Any, what: object) -> None:
+    """Raise a PTQ4VMError unless a network gives the probe that ``what`` has stored, if any."""
+    if stored is None:
+        return
+    try:
+        is_same = are_alike(stored, _measure(network, stored["size"], stored["ratio"]))
+    except (LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):  # of other frames
+        is_same = False
+    if not is_same:
+        raise PTQ4VMError(
+            f"{what} was made from a network that gives other mattes than this {network.name}: its "
+            "arguments or its code differ. Name the same network, for example with --config and "
+            "the config.yaml of its fit, or quantize again."
+        )
+
+
+def require_alpha(probe: Probe | None, name: str) -> None:
+    """Raise a PTQ4VMError if the network of a probe returns something other than alpha."""
+    low, high = (0, 1) if probe is None else probe["range"]
+    if not -_OVERSHOOT <= low <= high <= 1 + _OVERSHOOT:
+        raise PTQ4VMError(
+            f"Expected alpha in [0, 1] from {name}, got {low:.3g} to {high:.3g}. For logits, give "
+            "from_module outputs=torch.sigmoid. Otherwise scale or clamp alpha there, and check "
+            "that the network takes RGB in [0, 1]."
+        )
+
+
+@torch.no_grad()
+def _measure(network: MattingModel, size: tuple[int, int], ratio: float) -> Probe:
+    from skimage.data import astronaut  # a person: most networks find nothing in noise
+
+    network = copy(on_cpu(network))
+    network.downsample_ratio = ratio
+    picture = torch.from_numpy(astronaut()).permute(2, 0, 1)[None] / 255
+    frame = functional.adaptive_avg_pool2d(picture, size)
+    if network.mask is not None:
+        mask = functional.adaptive_avg_pool2d((picture[:, :1] > 0.5).float(), size)
+        frame = torch.cat([frame, mask], 1)
+    frames = [frame, frame.flip(3)] if network.initial_state(frame) else [frame]
+    # Quantized activations would turn the smallest difference into a whole step.
+    layers = quantized_layers(network).values()
+    grids = [grid for layer in layers for grid in layer.activation_quantizers if grid.enabled]
+    try:
+        for grid in grids:
+            grid.enabled = False
+        with network.evaluating():
+            output = network.unroll(torch.stack(frames, 1))
+    finally:
+        for grid in grids:
+            grid.enabled = True
+    means = functional.adaptive_avg_pool2d(output.pha[0], _ALPHA_CELLS).flatten().tolist()
+    means += functional.adaptive_avg_pool2d(output.fgr[0], _COLOR_CELLS).flatten().tolist()
+    return {
+        "size": list(size),
+        "ratio": ratio,
+        "means": [round(mean, 5) for mean in means],
+        "range": [round(float(end), 3) for end in output.pha.aminmax()],
+    }
