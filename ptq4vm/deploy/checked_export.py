@@ -18,8 +18,7 @@ from ptq4vm.data.masks import with_any_mask
 from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.deploy.compilers import encodings_path, split_encodings
 from ptq4vm.deploy.exported import ExportedNetwork, may_saturate
-from ptq4vm.deploy.integer import with_xnnpack_codes
-from ptq4vm.deploy.litert import export_litert
+from ptq4vm.deploy.litert import export_litert, with_written_codes
 from ptq4vm.deploy.onnx import export_onnx
 from ptq4vm.deploy.operators import describe_float_operations
 from ptq4vm.deploy.parity import (
@@ -137,7 +136,7 @@ def export(
         calibrated = network
         network = with_fast_tail(calibrated, options.graph_target)  # as it was written
         if options.graph_target == "litert":
-            network = with_xnnpack_codes(network)
+            network = with_written_codes(network)
         with cached_weights(quantized_layers(network).values()):
             parity = measure_parity(network, checked, src, report, exported.state_scale)
         if not parity.mean <= tolerance:

@@ -1,6 +1,5 @@
 """Quantized layers in ONNX's QDQ format: QuantizeLinear, DequantizeLinear and float operators."""
 
-import copy
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -10,25 +9,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy.exporters import in_torch_export
-from ptq4vm.graph import quantized_layers
-from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer
 from ptq4vm.quantizers.convolution import pad_and_shift
 
 LOWEST_XNNPACK_CODE = -127
 """Of weights. On Arm, XNNPACK adds two products in 16 bits, where twice -128 × -128 wraps."""
-
-
-@torch.no_grad()
-def with_xnnpack_codes(network: MattingModel) -> MattingModel:
-    """Return a network whose integer layers have the weights that are written for XNNPACK."""
-    if not quantized_layers(network):
-        return network
-    network = copy.deepcopy(network)
-    for layer in quantized_layers(network).values():
-        if isinstance(layer, QuantizedConv2d) and layer.output_quantizer is not None:
-            layer.weight.clamp_(min=LOWEST_XNNPACK_CODE * layer.weight_quantizer.scale)
-    return network
 
 
 class IntegerGrid(nn.Module):

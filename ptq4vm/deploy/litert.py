@@ -5,6 +5,7 @@ Qualcomm's NPU take. LiteRT's converters aren't used: litert-torch installs JAX 
 and onnx2tf TensorFlow.
 """
 
+import copy
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -15,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import onnx
+import torch
 
 from ptq4vm.deploy.integer import LOWEST_XNNPACK_CODE
 from ptq4vm.deploy.litert_layout import (
@@ -32,9 +34,12 @@ from ptq4vm.deploy.static_graph import Node, StaticGraph
 from ptq4vm.deploy.tflite import Grid, TFLiteGraph
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write
+from ptq4vm.graph import quantized_layers
+from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.matting.description import METADATA
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel
+from ptq4vm.quantizers import QuantizedConv2d
 from ptq4vm.settings.export import ExportOptions
 
 _PIXELS = dict.fromkeys(("src", "fgr", "pha"), Grid(1 / 255, 0, "uint8"))
@@ -87,6 +92,20 @@ def export_litert(
     with atomic_write(Path(path)) as temporary:
         temporary.write_bytes(content)
     return Path(path)
+
+
+@torch.no_grad()
+def with_written_codes(network: MattingModel) -> MattingModel:
+    """Return a network without the code -128 in the layers whose codes a .tflite file stores."""
+    if not quantized_layers(network):
+        return network
+    network = copy.deepcopy(network)
+    gates = {layer.name for layer in trace(network, example_frame(network)) if layer.pooled}
+    for name, layer in quantized_layers(network).items():
+        has_codes = layer.output_quantizer is not None or name in gates
+        if isinstance(layer, QuantizedConv2d) and has_codes:
+            layer.weight.clamp_(min=LOWEST_XNNPACK_CODE * layer.weight_quantizer.scale)
+    return network
 
 
 def _refusal(network: MattingModel, operators: str) -> PTQ4VMError:
@@ -291,8 +310,8 @@ class _Translator:
             tensors = [first, second, *tensors[2 * half :]]
         shape = self.graph.shape(tensors[0])
         shape[axis] = sum(self.graph.shape(tensor)[axis] for tensor in tensors)
-        options = "ConcatenationOptions"
-        return self.graph.operator("CONCATENATION", tensors, shape, options=options, axis=axis)
+        grid, options = self.graph.grids.get(tensors[0]), "ConcatenationOptions"
+        return self.graph.operator("CONCATENATION", tensors, shape, grid, options, axis=axis)
 
     def _concat(self, node: Node) -> int:
         inputs = [self._floats(name) for name in node.inputs]
@@ -313,7 +332,7 @@ class _Translator:
         if shape == self.graph.shape(tensor):
             return tensor
         inputs = [tensor, self.graph.integers(begin), self.graph.integers(shape)]
-        return self.graph.operator("SLICE", inputs, shape)
+        return self.graph.operator("SLICE", inputs, shape, self.graph.grids[tensor])
 
     def _select(self, tensor: int, axis: int, indices: Sequence[int]) -> int:
         """Return the values at some indices of an axis, as of colors in another order."""
@@ -500,9 +519,19 @@ class _Translator:
         float_bias = self.source.constants[bias[0]] if bias else zeros
         if is_integer:
             codes, scales = self._codes(weight, order)
-            stored = self.graph.constant(codes, scales, order.index(0))
-            tensors = [x, stored, self.graph.constant(*self.source.codes[bias[0]])]
-            y = self._write(node, kind, tensors, grid=grid, **options, **activation)
+            # LiteRT's GPU computes groups of int8 wrongly (seen in 2.4), so each is a layer.
+            count = groups if kind == "CONV_2D" else 1
+            arrays = [np.split(a, count) for a in (codes, scales, *self.source.codes[bias[0]])]
+            channels = np.arange(self.graph.shape(x)[3]).reshape(count, -1).tolist()
+            shape, parts = [*self._shape(result)[:3], outputs // count], []
+            for read, codes, scales, bias_codes, bias_scales in zip(channels, *arrays, strict=True):
+                stored = self.graph.constant(codes, scales, order.index(0))
+                stored_bias = self.graph.constant(bias_codes, bias_scales)
+                tensors = [self._select(x, 3, read), stored, stored_bias]
+                parts.append(
+                    self.graph.operator(kind, tensors, shape, grid, **options, **activation)
+                )
+            y = self._join(parts, 3)
         elif weight in self.source.codes and self.source.shape(result)[2:] == [1, 1]:
             # Gates on pooled features have a third of RVM's weights, so they are stored as codes.
             # Qualcomm's NPU makes floats of codes only by one scale: the others follow the layer.

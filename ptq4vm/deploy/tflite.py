@@ -9,7 +9,15 @@ from numpy.typing import NDArray
 
 _ALIGNMENT = 16
 """Bytes to which the schema aligns stored values, so that they can be used where they lie."""
-_INT8_VERSIONS = {"CONV_2D": 3, "DEPTHWISE_CONV_2D": 3, "DEQUANTIZE": 2, "MAX_POOL_2D": 2, "PAD": 2}
+_INT8_VERSIONS = {
+    "CONV_2D": 3,
+    "DEPTHWISE_CONV_2D": 3,
+    "DEQUANTIZE": 2,
+    "MAX_POOL_2D": 2,
+    "PAD": 2,
+    "SLICE": 2,
+    "CONCATENATION": 2,
+}
 """First versions of operators that read int8."""
 
 

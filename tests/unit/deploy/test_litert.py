@@ -195,7 +195,7 @@ def test_an_operator_that_cannot_be_written_is_named(function, operator):
         require_expressible(Wrapped(function).eval(), OPTIONS)
 
 
-@pytest.mark.parametrize("name", ["linear gate", "shuffle", "slopes", "channels last"])
+@pytest.mark.parametrize("name", ["linear gate", "shuffle", "slopes", "channels last", "groups"])
 def test_operators_of_small_networks_work_between_quantized_layers(name, tmp_path):
     torch.manual_seed(0)
     layers = squashed(nn.Conv2d(3, 3, 1), FUNCTIONS[name](), nn.Conv2d(3, 3, 1))
@@ -272,6 +272,7 @@ def test_the_file_keeps_the_specification_and_suits_gpus_and_npus(name, bits, tm
         elif kind == "CONV_2D":
             versions = {"CONV_2D": 1}
         if kind == "CONV_2D" and graph.tensors[operator.inputs[1]].shape[3] < x.shape[3]:
+            assert x.type != schema.TensorType.INT8, "LiteRT's GPU computes such groups wrongly"
             versions = {"CONV_2D": 6}
         assert code.version == versions.get(kind, 2 if x.type == schema.TensorType.INT8 else 1)
 
