@@ -1,7 +1,7 @@
 """Export for LiteRT: the ONNX graph of one frame size, translated operator by operator.
 
-Codes, scales and zero points are copied. All operators are ones that XNNPACK, LiteRT's GPU and
-Qualcomm's NPU take. LiteRT's converters aren't used: litert-torch installs JAX and Transformers,
+Codes, scales and zero points are copied. Operators are chosen to suit XNNPACK, LiteRT's GPU and
+Qualcomm's NPU. LiteRT's converters aren't used: litert-torch installs JAX and Transformers,
 and onnx2tf TensorFlow.
 """
 
