@@ -13,6 +13,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.trace import TracedLayer, example_frame, is_constant_norm, trace, without_values
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.frame_graph import LAYERS
+from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantizedLayer, QuantizedLinear, QuantSpec
 from ptq4vm.types import FrameModel, NetworkFacts
@@ -104,10 +105,18 @@ def quantize_network(
             activation=activation,
             source=source,
         )
-        quantized.trusts_few_sequences = isinstance(network, RobustVideoMatting)
+        quantized.enough_sequences = _enough_sequences(network)
         network.set_submodule(layer.name, quantized)
     network.qconfig = qconfig
     return network
+
+
+def _enough_sequences(network: MattingModel) -> int:
+    """Return the number of calibration sequences from which on input scales need no margin."""
+    if isinstance(network, RobustVideoMatting):
+        return 1  # the scales were tuned on it
+    # Other classes keep the results of the shipped fits, which have 8 sequences or more.
+    return 16 if isinstance(network, ModuleNetwork) else 8
 
 
 def fold_batch_norm_(network: MattingModel) -> MattingModel:

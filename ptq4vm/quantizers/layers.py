@@ -68,8 +68,8 @@ class QuantizedLayer(nn.Module, ABC):
     """Subtracted from the input's channels, (C, 1, 1) or (C,); None if each has its own grid."""
     input_scale: Tensor | None
     """Divides the input's channels after the shift, shaped as that."""
-    trusts_few_sequences = False
-    """Whether input scales need no margin for a small calibration set: they were tuned on RVM."""
+    enough_sequences = 1
+    """Input scales from fewer calibration sequences leave a margin for other scenes."""
 
     def __init__(
         self,

@@ -27,8 +27,8 @@ from ptq4vm.quantizers import QuantizedLayer, WeightQuantizer
 _CAUTIOUS_REACH, _BOLD_REACH, _BOLD_GAIN = 1 / 8, 1 / 64, 1 / 4
 """A channel that is quiet in all sequences may not be in others, and nothing shows by how much. So
 it counts as reaching an eighth of the loudest, unless less would quarter the squared error."""
-_ENOUGH_SEQUENCES, _MOST_MARGIN = 16, 2.0
-"""Fewer sequences may all be alike. A channel then counts as reaching further, by a margin."""
+_MOST_MARGIN = 2.0
+"""A few sequences may all be alike. A channel then counts as reaching further, by a margin."""
 _SOLVED_ERROR = 0.4
 """Share of the error of nearest rounding that solved weights are taken to keep."""
 
@@ -51,7 +51,7 @@ def estimate_scale(layer: QuantizedLayer, weight: Tensor, channels: Channels) ->
     gains = {_CAUTIOUS_REACH: GAIN, _BOLD_REACH: _BOLD_GAIN}
     if weight.shape[1] == 1:  # depthwise: each output has its own weight scale, and loses nothing
         exponents, gains = (1.0,), {_BOLD_REACH: GAIN}
-    margin = 1.0 if layer.trusts_few_sequences else _margin(len(channels.reach))
+    margin = min(max(layer.enough_sequences / len(channels.reach), 1.0), _MOST_MARGIN)
     best, least_error = None, _error(layer, weight, channels, unchanged)
     for least_reach, gain in gains.items():
         limit = gain * least_error
@@ -62,10 +62,6 @@ def estimate_scale(layer: QuantizedLayer, weight: Tensor, channels: Channels) ->
             if error < limit:
                 best, least_error, limit = candidate, error, GAIN * error
     return best
-
-
-def _margin(sequences: int) -> float:
-    return min(max(_ENOUGH_SEQUENCES / sequences, 1.0), _MOST_MARGIN)
 
 
 def _error(

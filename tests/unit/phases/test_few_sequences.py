@@ -8,15 +8,15 @@ from ptq4vm.phases.solver.input_scales import choose_input_scales
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec
 
 
-@pytest.mark.parametrize(("sequences", "trusts", "room"), [
-    (4, False, 2), (8, False, 2), (16, False, 1), (4, True, 1),
+@pytest.mark.parametrize(("sequences", "enough", "room"), [
+    (4, 16, 2), (8, 16, 2), (16, 16, 1), (4, 1, 1),
 ])  # fmt: skip
-def test_a_quiet_channel_gets_room_to_grow(sequences, trusts, room):
+def test_a_quiet_channel_gets_room_to_grow(sequences, enough, room):
     torch.manual_seed(0)
     weights = QuantSpec(8, "symmetric", "per_channel", "minmax")
     inputs = QuantSpec(8, "affine", "per_tensor", "minmax")
     layer = QuantizedConv2d(nn.Conv2d(2, 2, 3, padding=1, groups=2), weights, inputs)
-    layer.trusts_few_sequences = trusts
+    layer.enough_sequences = enough
     x = torch.rand(1, 1, 8, 8) * torch.tensor([1.0, 0.1]).view(2, 1, 1)
 
     def run():
