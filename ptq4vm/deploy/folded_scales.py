@@ -45,7 +45,8 @@ def _is_scaled(module: nn.Module) -> bool:
 
 def _can_scale_output(module: nn.Module) -> bool:
     if isinstance(module, QuantizedLinear):
-        return module.output_quantizer is None and module.activation is None
+        is_per_channel = module.weight_quantizer.spec.granularity == "per_channel"
+        return is_per_channel and module.output_quantizer is None and module.activation is None
     is_norm = type(module) in (nn.LayerNorm, nn.RMSNorm)
     return is_norm and isinstance(module.weight, Tensor) and module.weight.dim() == 1
 

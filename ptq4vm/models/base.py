@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -143,6 +143,11 @@ class MattingModel(nn.Module, ABC):
         """Device of the first parameter or buffer; the CPU for a network without any."""
         tensor = next(chain(self.parameters(), self.buffers()), None)
         return torch.device("cpu") if tensor is None else tensor.device
+
+    def eval(self) -> Self:
+        """Switch to evaluation mode, also if a subclass's ``train`` returns nothing."""
+        self.train(False)
+        return self
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:

@@ -113,6 +113,7 @@ class QuantizedLayer(nn.Module, ABC):
         self.scales_input = self.shifts_input = False
         """True if ``input_scale`` isn't 1, ``input_shift`` isn't 0 throughout."""
         self.register_load_state_dict_pre_hook(_restore_rounding)
+        self.register_load_state_dict_pre_hook(_default_scaling)
         self.register_load_state_dict_post_hook(_find_scaling)
         self.activation = activation
         self._source = (source,)  # in a tuple: it belongs to another layer
@@ -352,6 +353,15 @@ def _restore_rounding(layer: QuantizedLayer, state: dict[str, Any], prefix: str,
     grid = quantizer.grid._replace(scale=scale, zero_point=zero_point)
     rounding = quantizer.rounding.from_float(weight, grid)
     state.update(rounding.state_dict(prefix=f"{prefix}weight_quantizer.rounding."))
+
+
+def _default_scaling(layer: QuantizedLayer, state: dict[str, Any], prefix: str, *_: Any) -> None:
+    """Read a weight that is stored without input scale and shift as that of an unscaled input."""
+    scale, shift = f"{prefix}input_scale", f"{prefix}input_shift"
+    is_unscaled = f"{prefix}weight" in state and scale not in state and shift not in state
+    if is_unscaled and layer.input_scale is not None:
+        state[scale] = torch.ones_like(layer.input_scale)
+        state[shift] = torch.zeros_like(layer.input_scale)
 
 
 def _find_scaling(layer: QuantizedLayer, *_: object) -> None:

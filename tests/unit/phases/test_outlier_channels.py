@@ -62,8 +62,8 @@ def floats():
     del registry._FACTORIES["outliers"]
 
 
-def calibrate(floats, count=8, **settings):
-    network, src = quantize_network(floats, QCONFIG), scenes(count, seed=1)
+def calibrate(floats, count=8, qconfig=QCONFIG, **settings):
+    network, src = quantize_network(floats, qconfig), scenes(count, seed=1)
     block, *_ = partition(network)
     with torch.no_grad():
         targets = [x[:, None] for x in floats.blocks()[0].forward(src[:, 0])]
@@ -102,6 +102,15 @@ def test_scales_are_folded_only_where_nothing_else_reads_the_tensor(solved):
     assert difference(folded, solved) < 1e-5
 
 
+def test_folding_leaves_one_weight_scale_per_tensor(floats):
+    qconfig = QConfig("W8A8", weight_granularity="per_tensor")
+    network = calibrate(floats, qconfig=qconfig, rounding="solved", scale_inputs=True)
+    fold_input_scales_(network)
+    layers = quantized_layers(network)
+    assert layers["net.down"].scales_input
+    assert len(layers["net.up"].weight_quantizer.scale.unique()) == 1
+
+
 def test_the_checkpoint_and_the_export_compute_the_same(solved, tmp_path):
     save_quantized(solved, QCONFIG, tmp_path / "q.safetensors", {})
     assert difference(load_quantized(tmp_path / "q.safetensors")[0], solved) < 1e-6
@@ -123,3 +132,12 @@ def test_a_checkpoint_of_format_2_has_no_scales_of_linear_layers(floats, tmp_pat
     }
     save_file(tensors, path, {"ptq4vm": header})
     assert weights_checksum(load_quantized(path)[0]) == weights_checksum(network)
+
+
+def test_a_state_dict_without_scales_of_linear_layers_loads(floats, solved):
+    network, other = calibrate(floats, rounding="solved"), copy.deepcopy(solved)
+    scaling = ("input_scale", "input_shift")
+    other.load_state_dict(
+        {k: x for k, x in network.state_dict().items() if not k.endswith(scaling)}
+    )
+    assert difference(other, network) == 0
