@@ -35,8 +35,8 @@ from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.models.own_network import open_network
-from ptq4vm.pipeline.own_size import suited_data
 from ptq4vm.pipeline.recipe import open_recipe
+from ptq4vm.pipeline.run_settings import decide_run
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import FlowEstimator, FrameModel
 
@@ -134,7 +134,7 @@ def run_peers(network: MattingModel, seed: int, folder: Path, args: Namespace) -
 def calibration_clips(network: MattingModel, seed: int, args: Namespace) -> Iterator[Tensor]:
     """Return the sequences of the last recipe, at the size at which the network is scored."""
     recipe = open_recipe(args.recipes[-1], args.root)
-    data = suited_data(recipe.data, network, recipe.settings, recipe.stated)
+    data = decide_run(recipe, network).data
     height, width = network.own_size or USUAL_SIZE
     data = data._with_settings(seed=seed, height=height, width=width)
     data.attach(make_teacher(network), FlowEstimator(no_flow, "no flow"))

@@ -1,8 +1,8 @@
 """Translation of what earlier versions stored and called to today's names.
 
-No other code knows an earlier name. ``import ptq4vm`` puts a finder before Python's own, which
-answers for moved modules and names, each with one ``DeprecationWarning``; a command prints the line
-instead. Whatever is renamed gets its line in a table here.
+``import ptq4vm`` puts a finder before Python's own, which answers for moved modules and names, each
+with one ``DeprecationWarning``; a command prints the line instead. Whatever is renamed gets its
+line in a table here.
 
 Stored files have the number of their format, ``FORMAT_VERSION`` in the module that writes them. To
 change a format, raise the number, add the translation from the last format at the end of the kind's

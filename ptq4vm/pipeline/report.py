@@ -60,7 +60,7 @@ def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]
     teacher = problem = None
     try:
         *_, last = networks.values()
-        if run.settings["weights"] is None and not last.float_model:
+        if run.settings["weights"] is None and not (last.float_model or {}).get("weights"):
             raise PTQ4VMError("the float model was given in memory")
         weights = run.settings["weights"] or find_weights(last.name, last.float_model)
         teacher = float_network(last.name, weights, run.settings["downsample_ratio"])

@@ -80,6 +80,8 @@ def _as_begun(
             kept |= {"bits", "target"}  # which tell most recipes apart
         try:
             begun = keep_stored(values, _stored_values(stored, recipe, values), kept)
+            if "framing" not in stored["data"] and begun["data"]["framing"] is None:
+                begun["data"] = begun["data"] | {"framing": "center"}  # which isn't stored
             if is_stated("rows", kept):
                 begun["rows"] = {
                     key: begun["rows"].get(key, x) for key, x in values["rows"].items()
@@ -98,8 +100,6 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
     """Return ``settings.json`` in the form of ``values``; its data has what `Auto` has chosen."""
     today = data_arguments(values["data"] | _with_values(recipe, values).data.settings())
     data = values["data"] | changed(today, data_arguments(stored["data"]))
-    if "framing" not in stored["data"]:
-        data["framing"] = data["framing"] or "center"
     stored = with_later_rates(stored, values)
     return {name: stored[name] for name in vars(recipe.settings) if name in stored} | {"data": data}
 
