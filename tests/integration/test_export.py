@@ -214,10 +214,9 @@ def test_all_quantized_layers_of_rvm_run_as_integers(random_rvm, tmp_path):
 def test_mattes_may_differ_as_far_as_the_network_wavers(
     tmp_path, monkeypatch, by_noise, is_written
 ):
-    parities = iter([Parity(30, 1e-2, 0.5, 0.1), Parity(30, by_noise, 0.1, 0.0)])
-    monkeypatch.setattr(
-        "ptq4vm.deploy.checked_export.measure_parity", lambda *_, **__: next(parities)
-    )
+    of_export, of_noise = Parity(30, 1e-2, 0.5, 0.1), Parity(30, by_noise, 0.1, 0.0)
+    monkeypatch.setattr("ptq4vm.deploy.checked_export.measure_parity", lambda *_, **__: of_export)
+    monkeypatch.setattr("ptq4vm.deploy.parity.measure_parity", lambda *_, **__: of_noise)
     network = tiny.TinyMatting().eval()
     path = tmp_path / "q.onnx"
     if is_written:

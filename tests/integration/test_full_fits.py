@@ -14,6 +14,7 @@ import torch
 import yaml
 from forked import Forked, program, ranks
 from jobs import execute, flags, write_clips
+from pretend_device import pretend_gpus
 from safetensors.torch import load_file
 
 from ptq4vm import VideoMattingDataModule, load_model
@@ -99,11 +100,21 @@ def test_a_full_fit_has_the_settings_of_its_recipe(name):
     assert full["data"] == recipe["data"]
 
 
+def test_the_full_fits_validate_and_score_on_a_pretended_gpu():
+    with pretend_gpus():
+        for line in (f"{BIQ} --data.steps_per_epoch 1", GAC):
+            assert execute(line, *DATA, "--trainer.accelerator=gpu") == 0
+    for name in ("biq_w4a4", "gac_w4a4"):
+        assert len(curve(name, "val/mad_to_float")) > 1
+        assert len(read_run(folder_of(name)).rows) > 1
+
+
 def test_no_model_is_scored_twice_on_a_frame(monkeypatch):
     frames, unroll = Counter(), tiny.TinyMatting.unroll
 
     def count(network, src, *state):
-        frames["float" if network.qconfig is None else "quantized"] += src.shape[1]
+        if src.shape[-2:] != (64, 64):  # the probe's size
+            frames["float" if network.qconfig is None else "quantized"] += src.shape[1]
         return unroll(network, src, *state)
 
     monkeypatch.setattr(tiny.TinyMatting, "unroll", count)

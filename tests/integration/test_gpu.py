@@ -202,9 +202,9 @@ def test_noise_is_cached_for_the_device_that_measures_it(tmp_path):
     with pretend_gpus():
         for accelerator in ("gpu", "cpu"):
             measure_noise(network, data, accelerator=accelerator)
-    folder = data.cache_dir / "noise"
-    assert len(list(folder.glob("cuda/*.frames.json"))) == 1
-    assert len(list(folder.glob("*.frames.json"))) == 1
+    folder = data.cache_dir / "references"
+    assert len(list(folder.glob("cuda/*/*.frames.json"))) == 1
+    assert len(list(folder.glob("*/*.frames.json"))) == 1
 
 
 def test_a_converted_network_lies_where_the_float_one_does():

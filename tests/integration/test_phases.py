@@ -87,6 +87,7 @@ def test_windows_differ_by_step_process_and_seed(folder, tmp_path, monkeypatch):
         return clips
 
     monkeypatch.setattr("ptq4vm.phases.gac.draw_window", draw)
+    monkeypatch.setattr("ptq4vm.distributed.ask_main", lambda function, *args: function(*args))
     for seed, rank in ((0, 0), (1, 0), (0, 1)):
         trainer = L.Trainer(
             fast_dev_run=2, limit_val_batches=0, default_root_dir=tmp_path, **TRAINER

@@ -281,7 +281,7 @@ def test_a_fit_is_tracked_by_weights_and_biases_offline(fit_with, tmp_path):
     assert list(media.glob("images/val/alpha/**/*.png"))
     (video,) = media.glob("videos/val/video/**/*.mp4")
     frame = next(iter(open_frames(video)))
-    assert frame.shape[1] == 3 * 96  # source, float and quantized side by side
+    assert frame.shape[1] == 4 * 96  # source, float, quantized and their difference
     assert load_model(tmp_path / "gac.safetensors").name == "tiny"
 
 
@@ -294,7 +294,11 @@ def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys):
     events = EventAccumulator(str(folder)).Reload().Tags()
     names = {f"calibration/{name}" for name in ("activation range, log2", "gamma", "beta")}
     assert set(events["histograms"]) == names
-    assert events["images"] == ["calibration/sheet", "val/alpha/builtin_test/0000"]
+    assert events["images"] == [
+        "calibration/sheet",
+        "val/alpha/builtin_test/0000",
+        "result/alpha/worst",
+    ]
     assert {"gac/loss", "val/mad"} <= set(events["scalars"])
 
 

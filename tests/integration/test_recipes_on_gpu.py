@@ -23,7 +23,9 @@ REPEATED = {
 
 OTHERS = ("base", "fast", "slim")
 """Files that the tiny network can't run: the base of others, and those in test_slim.py."""
-FITS = sorted({path.stem for path in (CONFIGS / "fit").glob("*.yaml")} - {"gac", *OTHERS})
+FITS = sorted(
+    {path.stem for path in (CONFIGS / "fit").glob("*.yaml")} - {"gac", "gac_w4a4", *OTHERS}
+)
 
 
 class _Done(Exception):

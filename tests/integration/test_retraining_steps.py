@@ -233,12 +233,11 @@ def test_the_number_of_blocks_is_taken_for_max_epochs(cache):
         fit(cache, max_epochs=4)
 
 
-def test_validation_has_an_unfinished_part_in_float(cache):
+def test_validation_follows_a_part_while_it_learns(cache):
     fit(cache, logger=CSVLogger("logs"), limit_val_batches=1)
     differences = list(curves()["val/mad_to_float"].values())
-    assert differences[:2] == pytest.approx([0, 0], abs=1e-3)
-    assert differences[2] > 0.01
-    assert differences[3] == differences[4] != differences[5]
+    assert len(set(differences)) == 6
+    assert min(differences) > 0.01
 
 
 @pytest.mark.parametrize(

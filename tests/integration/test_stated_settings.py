@@ -102,7 +102,10 @@ def test_a_recipe_runs_as_stated_in_quantize_and_in_fits(path, printed, capsys):
             expected["target"] = stated.get("target")
             if len(stated["bits"]) == 1 and stated["bits"] != ["auto"]:
                 expected["qconfig.bits"] = stated["bits"][0]
-        assert_among(expected, printed(line)["model"]["init_args"])
+        running = printed(line)["model"]["init_args"]
+        if model == BIQ and not QConfig(**running["qconfig"]).uses_weight_grid:
+            expected["qconfig.weight_grid"] = "symmetric"
+        assert_among(expected, running)
 
 
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("fit/*")), ids=lambda path: path.stem)

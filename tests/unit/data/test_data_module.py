@@ -578,6 +578,7 @@ def test_a_loader_process_does_not_wait_for_the_threads_of_an_abandoned_video(tm
 def test_each_process_makes_its_share_and_the_first_the_portrait(make, monkeypatch):
     monkeypatch.setattr(distributed, "count", lambda: 2)
     monkeypatch.setattr(distributed, "gather", lambda value: [value])
+    monkeypatch.setattr(distributed, "ask_main", lambda function, *args: function(*args))
     shares = []
     for rank in range(2):
         monkeypatch.setattr(distributed, "rank", lambda rank=rank: rank)

@@ -74,6 +74,15 @@ def test_frames_of_a_camera_or_with_letters_are_one_video(tmp_path, names, camer
     assert (entry.kind, len(entry.frames)) == ("video", 10)
 
 
+def test_numbered_portraits_that_count_as_a_video_get_a_warning(tmp_path):
+    names = ["1_anna", "2_ben", "3_carl", "4_dora"]
+    (tmp_path / "team").mkdir()
+    for name, frame in zip(names, shot(0, 4, 130, 140), strict=True):
+        Image.fromarray(frame).save(tmp_path / "team" / f"{name}.jpg")
+    with pytest.warns(UserWarning, match="4 numbered images .* count as one video"):
+        assert [entry.kind for entry in Inventory().entries(tmp_path)] == ["video"]
+
+
 def test_a_named_clip_is_used_although_it_has_a_held_out_copy(tmp_path):
     write_people(tmp_path)
     (tmp_path / "held_out").mkdir()

@@ -113,7 +113,7 @@ def test_the_data_has_the_layouts_that_recipes_read(footage, tmp_path):
     layout = discover(folder)
     assert layout.videos == "."
     data = VideoMattingDataModule(folder, seq_length=2, cache_dir=tmp_path / "cache")
-    assert data.describe()[0] == "data        calibrating on 2 alpha clips, 2 videos, 1 photograph"
+    assert data.describe()[0].endswith("(2 alpha clips, 2 videos, 1 photograph)")
     assert data.unscaled_clips().source.names == ["held_out/three.avi"]
     assert layout.foregrounds == "videomatte240k_layout"
     assert (layout.backgrounds, layout.evaluation) == ("backgrounds", "evaluation")
@@ -222,7 +222,7 @@ def test_public_people_join_the_clips_of_a_user(footage, tmp_path, monkeypatch):
     settings = {"num_sequences": 8, "seq_length": 2, "cache_dir": tmp_path / "cache"}
     own = VideoMattingDataModule(tmp_path / "clips", **settings)
     both = VideoMattingDataModule(tmp_path / "clips", public_people=True, **settings)
-    assert both.describe()[0] == "data        calibrating on 3 videos, 1 photograph"
+    assert both.describe()[0].endswith("(3 videos, 1 photograph)")
     assert both.evaluation_set.source.names == ["clips/c.avi"]
     assert both.contract()["content"] != own.contract()["content"]
     fetched = {path.name for path in (tmp_path / "cache/footage").iterdir()}

@@ -184,7 +184,7 @@ def test_held_out_photographs_are_scored_at_any_depth(root, folder):
     data = make_data(root)
     assert data.evaluation_set.source.names == [f"{folder}/eve.avi", f"{folder}/IMG_0003.jpg"]
     clips, counts, skipped = data.describe()
-    assert clips.endswith("on 2 photographs")
+    assert clips.endswith("(2 photographs)")
     assert "2 calibration, 2 held out, 0 background, 0 true alpha, 1 skipped" in counts
     assert "IMG_0003.jpg: copy" in skipped
 
@@ -193,7 +193,7 @@ def test_a_folder_held_out_can_be_named_and_evaluated(root):
     for name in ("calibrate/anna", "calibrate/ben", "held_out/eve"):
         write_video(root / f"{name}.avi")
     data = make_data(root, held_out=["held_out/*"])
-    assert data.describe()[0].endswith("2 videos")
+    assert data.describe()[0].endswith("(2 videos)")
     assert data.evaluation_set.source.names == ["data/held_out/eve.avi"]
     assert len(open_clips(root, {}).evaluation_set.source) == 3
 
@@ -224,7 +224,7 @@ def test_a_stray_picture_does_not_replace_the_scored_people(root, last_part):
 def test_an_edited_copy_makes_no_video_of_an_album(root):
     album(root, range(1, 7))
     write(root / "IMG_0000.jpg", picture(1, 130, 140) // 20 * 19)
-    assert make_data(root).describe()[0].endswith("6 photographs")
+    assert make_data(root).describe()[0].endswith("(6 photographs)")
 
 
 def test_an_unreadable_format_is_named_with_a_remedy(root):

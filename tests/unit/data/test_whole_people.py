@@ -149,7 +149,7 @@ def test_photographs_alone_are_enough(tmp_path):
         write(root / f"{name}.jpg", picture(number, 130, 140))
     data = make_data(root)
     data.attach(make_teacher()[0], make_flow()[0])
-    assert data.describe()[0] == "data        calibrating on 2 photographs"
+    assert data.describe()[0].endswith("(2 photographs)")
     assert data.evaluation_set.source.names == ["photos/carla.jpg"]
     sheet = data.calibration_set.sheet()
     assert sheet.shape == (144 + 2 * 2, 4 * 256 + 5 * 2, 3)
@@ -160,7 +160,7 @@ def test_a_folder_held_out_is_scored_and_never_calibrated_on(tmp_path):
     for name in ("a", "b", "held_out/c"):
         write_video(root / f"{name}.avi")
     data = make_data(root)
-    assert data.describe()[0] == "data        calibrating on 2 videos"
+    assert data.describe()[0].endswith("(2 videos)")
     assert data.evaluation_set.source.names == ["held_out/c.avi"]
     write_evaluation(root / "evaluation")
     data = make_data(root)
@@ -183,7 +183,7 @@ def test_few_clips_get_advice_where_a_method_needs_many(tmp_path):
     for number in range(40):
         write_video(root / "videos" / f"{number}.avi", frames=2)
     assert "public_people" not in str(make_data(root).describe(needs_many=True))
-    _, advice, _ = make_data(root, held_out=["1*", "2*"]).describe(needs_many=True)
+    advice = str(make_data(root, held_out=["1*", "2*"]).describe(needs_many=True))
     assert "--data.public_people" in advice
 
 
@@ -203,4 +203,4 @@ def test_many_people_get_more_sequences_than_one(tmp_path):
 
 def test_built_in_data_says_how_to_use_other_clips(cache):
     (line,) = VideoMattingDataModule(source=Builtin(), cache_dir=cache).describe()
-    assert line.endswith("built-in photographs; use your own clips with --data.root CLIPS")
+    assert line.endswith("built-in photographs); use your own clips with --data.root CLIPS")

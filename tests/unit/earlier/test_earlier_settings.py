@@ -66,10 +66,10 @@ def test_a_recipe_of_the_first_release_gives_the_same_job(tmp_path, settings_of)
     (tmp_path / "old.yaml").write_text(RECIPE)
     (tmp_path / "new.yaml").write_text(TODAY)
     settings, messages = settings_of("quantize", "--config", tmp_path / "old.yaml")
-    expected, no_messages = settings_of("quantize", "--config", tmp_path / "new.yaml")
+    expected, notes = settings_of("quantize", "--config", tmp_path / "new.yaml")
     assert settings == expected
     assert list(settings["rows"]) == ["rtn", "biq", "all"]
-    assert not no_messages
+    assert {line.split()[0] for line in notes.splitlines()} == {"recipe", "changed"}
     assert "edge_bits" in messages
     assert "Write first_last_bits" in messages
     assert "equalize does nothing" in messages

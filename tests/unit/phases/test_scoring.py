@@ -120,4 +120,11 @@ def test_values_of_each_frame_are_kept_across_chunks():
             if f"mad{suffix}" in scores:
                 assert scores[f"mad{suffix}"] == pytest.approx(mad(preds, target).tolist())
                 assert scores[f"dtssd{suffix}"] == pytest.approx(dtssd(preds, target).tolist())
-    assert set(module.per_frame["a"]) == {"mad", "dtssd", *module.per_frame["b"]}
+    assert set(module.per_frame["a"]) == {
+        "mad",
+        "mse",
+        "grad",
+        "conn",
+        "dtssd",
+        *module.per_frame["b"],
+    }

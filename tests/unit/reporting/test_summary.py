@@ -88,5 +88,5 @@ def test_a_speed_in_another_runtime_than_the_chosen_one_is_not_told(tmp_path):
 @pytest.mark.parametrize(("clip", "warns"), [("builtin_test/0000", True), ("eat.mkv", False)])
 def test_one_photograph_does_not_rank_methods(tmp_path, monkeypatch, clip, warns):
     run = read_run(write_run(tmp_path / "run", ["W4A4"]))
-    monkeypatch.setattr(summary, "values_by_frame", lambda _: {clip: {"mad_to_float": [1.0]}})
+    monkeypatch.setattr(summary, "values_by_frame", lambda *_: {clip: {"mad_to_float": [1.0]}})
     assert ("too little to rank" in summary_lines(run)[2]) == warns
