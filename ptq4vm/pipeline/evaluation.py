@@ -77,13 +77,14 @@ def cache_noise(
     Returns:
         The file of the scores, which has the values by frame next to it.
     """
+    trainer = _trainer(accelerator)
 
     def measure() -> Curves:
         module = NoisyFrames(scoring_copy(network), scoring)
-        _test(module, data, _trainer(accelerator))
+        _test(module, data, trainer)
         return module.per_frame
 
-    path = cache_path(data.evaluation_set, NOISY, scoring)
+    path = cache_path(data.evaluation_set, NOISY, scoring, trainer.strategy.root_device)
     write_scores(path, mean_scores(measure_once(path, measure), {}), weights_checksum(network))
     return path
 

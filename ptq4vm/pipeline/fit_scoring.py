@@ -87,11 +87,12 @@ class _Scorer:
 
     def score(self, clips: EvaluationChunks) -> dict[str, Curves]:
         """Return the values by frame of each model."""
-        scoring, per_frame = self.phase.scoring, {}
+        scoring, device = self.phase.scoring, self.trainer.strategy.root_device
+        per_frame = {}
         for model in self.modules:
             measure = partial(self._measure, model, clips)
             if model in self.cached:
-                path = cache_path(clips, self.cached[model], scoring)
+                path = cache_path(clips, self.cached[model], scoring, device)
                 per_frame[model] = measure_once(path, measure)
             elif model != "float_model" or clips.has_true_alpha:
                 per_frame[model] = measure()
@@ -99,7 +100,7 @@ class _Scorer:
                 per_frame[model] = {}
         # The result is the start of the next fit.
         written = distributed.ask_main(digest_file, self.phase.output)
-        measure_once(cache_path(clips, written, scoring), lambda: per_frame["result"])
+        measure_once(cache_path(clips, written, scoring, device), lambda: per_frame["result"])
         return per_frame
 
     def _measure(self, model: str, clips: EvaluationChunks) -> Curves:

@@ -376,7 +376,8 @@ class Run:
         held_out: Curves = {}
         with self.progress.step(self._scoring_work):
             if kind is NoisyFrames:
-                per_frame = measure_once(cache_path(clips, NOISY, self.scoring), measure)
+                cached = cache_path(clips, NOISY, self.scoring, self.device)
+                per_frame = measure_once(cached, measure)
             else:
                 per_frame = measure()
             distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)

@@ -5,11 +5,14 @@ from collections.abc import Callable
 from pathlib import Path
 from statistics import fmean
 
+import torch
+
 from ptq4vm import __version__, distributed
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.sources import Progress
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph.teacher import device_folder
 from ptq4vm.metrics import Scoring
 from ptq4vm.reporting.camera_noise import Curves
 from ptq4vm.reporting.results import Scores, fidelity_of, truth_metrics
@@ -36,17 +39,18 @@ def _means(per_frame: Curves) -> dict[str, float]:
     return {metric: fmean(joined[metric]) for metric in sorted(joined.keys() - {FLOAT_ALPHA})}
 
 
-def cache_path(clips: EvaluationChunks, model: str, scoring: Scoring) -> Path:
+def cache_path(clips: EvaluationChunks, model: str, scoring: Scoring, device: torch.device) -> Path:
     """Return the place of a model's scores, next to the float mattes that they refer to.
 
     Args:
         clips: clips with float mattes.
         model: :data:`NOISY`, or the digest of a model's file.
         scoring: precision of the scored mattes.
+        device: where the model runs.
     """
     key = {"model": model, "scoring": scoring, "chunks": clips.chunks, "version": __version__}
     key["names"] = list(clips.source.names)
-    return clips.folder / f"{short_hash(key)}.json"
+    return clips.folder / device_folder(device) / f"{short_hash(key)}.json"
 
 
 def measure_once(path: Path, measure: Callable[[], Curves]) -> Curves:

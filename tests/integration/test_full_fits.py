@@ -102,7 +102,7 @@ def test_a_full_fit_has_the_settings_of_its_recipe(name):
 
 def test_the_full_fits_validate_and_score_on_a_pretended_gpu():
     with pretend_gpus():
-        for line in (f"{BIQ} --data.steps_per_epoch 1", GAC):
+        for line in (f"{BIQ} --trainer.check_val_every_n_epoch 1", GAC):
             assert execute(line, *DATA, "--trainer.accelerator=gpu") == 0
     for name in ("biq_w4a4", "gac_w4a4"):
         assert len(curve(name, "val/mad_to_float")) > 1

@@ -203,7 +203,7 @@ def test_noise_is_cached_for_the_device_that_measures_it(tmp_path):
         for accelerator in ("gpu", "cpu"):
             measure_noise(network, data, accelerator=accelerator)
     folder = data.cache_dir / "references"
-    assert len(list(folder.glob("cuda/*/*.frames.json"))) == 1
+    assert len(list(folder.glob("*/cuda/*.frames.json"))) == 1
     assert len(list(folder.glob("*/*.frames.json"))) == 1
 
 

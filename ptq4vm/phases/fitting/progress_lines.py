@@ -78,7 +78,7 @@ class ProgressLines(L.Callback):
             self._clips = 0
         elif int(getattr(batch, "start", 0)) == 0:
             self._clips += trainer.world_size
-        self._place = f"{_describe_epoch(trainer, phase)}, validating: {self._clips} clips done"
+        self._place = f"{_describe_epoch(trainer, phase)}, validating clip {self._clips + 1}"
 
     def on_train_end(self, *_: Any) -> None:  # noqa: D102
         self._place = "finishing the fit"
