@@ -152,9 +152,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         count = min(clips or len(source), len(source))
         for number in range(count):
             clip = number * len(source) // count
-            end = source.num_frames(clip)
-            if frames:
-                end = min(end, frames)
+            end = source._count_up_to(clip, frames) if frames else source.num_frames(clip)
             for start in range(0, end, chunk):
                 self.chunks.append(Chunk(clip, start, min(start + chunk, end)))
         self._file_names = {chunk[:2]: file_name(index) for index, chunk in enumerate(self.chunks)}
@@ -215,22 +213,28 @@ class EvaluationChunks(Dataset[MattingClip]):
         """Skip the beginning of videos that show people only later, as after a title."""
         needs_first = teacher.mask == "first"  # its mask must show them, also after a fade
         for clip, _, length in self.clips() if isinstance(self.source, Videos) else ():
-            count = self.source.num_frames(clip)
-            later = range(length, count, count // _PROBES + 1)
-            is_open = (later or needs_first) and clip not in self.skipped
-            for frame in (0, length // 2, *later) if is_open else ():
+            has_later = self.source._count_up_to(clip, length + 1) > length
+            is_open = (has_later or needs_first) and clip not in self.skipped
+            for frame, start in self._probes(clip, length) if is_open else ():
                 src = self.source.read(clip, frame, frame + 1).src
                 src = cover_crop_clip(src, working_size(*src.shape[-2:]))
                 if (teacher.finder or teacher).forward(src[None]).pha.mean() > _CLEAR_ALPHA:
-                    start = min(frame, count - length) if frame in later else 0
                     self.skip({clip: frame if needs_first else start})
                     break
         return self.skipped
 
+    def _probes(self, clip: int, length: int) -> Iterator[tuple[int, int]]:
+        """Yield frames that may show people, each with the start of ``length`` frames around it."""
+        yield 0, 0
+        yield length // 2, 0
+        count = self.source.num_frames(clip)
+        for frame in range(length, count, count // _PROBES + 1):
+            yield frame, min(frame, count - length)
+
     def skip(self, frames: dict[int, int]) -> None:
         """Begin these clips so many frames later; they may get shorter."""
         self.skipped = self.skipped | frames
-        left = {clip: self.source.num_frames(clip) - count for clip, count in frames.items()}
+        left = {clip: self.source.num_frames(clip) - n for clip, n in frames.items() if n}
         ends = [min(chunk.stop, left.get(chunk.clip, chunk.stop)) for chunk in self.chunks]
         shortened = [chunk._replace(stop=end) for chunk, end in zip(self.chunks, ends, strict=True)]
         self.chunks = [chunk for chunk in shortened if chunk.start < chunk.stop]

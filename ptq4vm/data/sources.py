@@ -266,6 +266,10 @@ class ClipSource(SourceSettings):
             PTQ4VMError: The clip has no such frames, or they can't be read.
         """
 
+    def _count_up_to(self, index: int, most: int) -> int:
+        """Return the number of frames of a clip, or ``most`` if it has more."""
+        return min(self.num_frames(index), most)
+
     claims_are_within: int = 1
     """Upper bound of the ratio of the true number of frames to :meth:`claimed_frames`."""
 
@@ -339,8 +343,8 @@ class ClipSource(SourceSettings):
 
     def check_range(self, index: int, start: int, stop: int) -> None:
         """Raise a PTQ4VMError unless [start, stop) are frames of the clip, at least one."""
-        count = self.num_frames(index)
-        if not 0 <= start < stop <= count:
+        if not 0 <= start < stop <= self._count_up_to(index, stop):
+            count = self.num_frames(index)
             raise PTQ4VMError(
                 f"Expected frames within [0, {count}) of clip {self.names[index]}, got [{start}, "
                 f"{stop})."

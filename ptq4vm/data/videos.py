@@ -41,6 +41,8 @@ _WORKING_SIDE, _PHOTOGRAPH_SIDE = 512, 1920
 """Longest side of a scored photograph: at the working size, and at its own."""
 _SEARCHED = 40
 """Frames of a clip that are searched for cuts while one sequence is searched and reached."""
+_FIRST_FRAMES = 4
+"""So many frames are decoded sooner than a video's end, which may lie far behind a keyframe."""
 
 
 class Shots(NamedTuple):
@@ -159,6 +161,7 @@ class Videos(ClipSource):
         self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
         self._readers: dict[int, VideoReader] = {}
         self._counts: dict[int, int] = {}
+        self._first_counts: dict[int, int] = {}
         self._cuts: dict[tuple[int, int, int], tuple[int, ...]] = {}
         # Shorter clips are searched for cuts once, others around each sequence: which is quicker.
         self._long = _SEARCHED * settings.num_sequences // len(clips)
@@ -189,6 +192,14 @@ class Videos(ClipSource):
         if index not in self._counts:
             self._counts[index] = clip.count()
         return self._counts[index]
+
+    def _count_up_to(self, index: int, most: int) -> int:
+        clip = self._clip(index)
+        if isinstance(clip, list) or index in self._counts or most > _FIRST_FRAMES:
+            return super()._count_up_to(index, most)
+        if index not in self._first_counts:
+            self._first_counts[index] = sum(1 for _ in clip.sample(0, _FIRST_FRAMES))
+        return min(self._first_counts[index], most)
 
     claims_are_within = 2
 

@@ -4,10 +4,22 @@ import shutil
 from itertools import accumulate
 
 import pytest
+import torch
 from counting import count_reading
-from layouts import sign, write_backgrounds, write_evaluation, write_shots, write_video
+from layouts import (
+    shot,
+    sign,
+    write_all,
+    write_backgrounds,
+    write_evaluation,
+    write_shots,
+    write_video,
+)
 
 from ptq4vm.data import Auto, CutOuts, DataSettings, VideoMattingDataModule, Videos
+from ptq4vm.data.evaluation import EvaluationChunks
+from ptq4vm.types import MattingOutput, Teacher
+from ptq4vm.video.reader import VideoReader
 
 SHOTS = 20 * [25, 14, 41]
 CUTS = list(accumulate(SHOTS))[:-1]
@@ -84,3 +96,14 @@ def test_as_many_held_out_people_are_looked_at_as_are_drawn(tmp_path, monkeypatc
     data.content()
     assert len(data._made.scenes[1]) == 8
     assert len(opened) == 8
+
+
+def test_scoring_the_first_frames_of_a_video_does_not_look_for_its_end(tmp_path, monkeypatch):
+    write_all(tmp_path / "long.avi", shot(0, 9))
+    write_all(tmp_path / "short.avi", shot(1, 2))
+    source = Videos(".").open(DataSettings(tmp_path))
+    monkeypatch.delattr(VideoReader, "count")
+    clips = EvaluationChunks(source, 8, frames=3)
+    teacher = Teacher(lambda src: MattingOutput(src, torch.ones_like(src), ()), "all")
+    assert clips.find_people(teacher) == {0: 0}
+    assert [len(clip.src) for clip in clips] == [3, 2]
