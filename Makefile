@@ -3,6 +3,7 @@
 # `make stress` runs the random and exhaustive tests, before a release.
 # `make test-windows` and `make test-arm` run a short check under Wine and QEMU, before a release.
 # `make test-phone` runs .tflite files on a software GPU and compiles them for an NPU, before a release.
+# `make test-install` runs short fits from a wheel, and from git with pre-releases of dependencies, before a release.
 # `make results` measures the tables of docs/results.md on public data that it fetches, or on a folder of yours, with
 # DATA=folder [VIDEOS=subfolder]. That takes hours; SCALE=1/50 is a trial. `make bench` measures speed.
 # `make gpu [MINUTES=20]` runs and measures what only a GPU can show.
@@ -13,7 +14,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal
 
-.PHONY: demo test test-all stress test-windows test-arm test-phone lint docs results bench gpu paper clean
+.PHONY: demo test test-all stress test-windows test-arm test-phone test-install lint docs results bench gpu paper clean
 
 demo: $(VENV)/installed
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
@@ -37,6 +38,9 @@ test-arm: $(VENV)/installed-test
 
 test-phone: $(VENV)/installed-test
 	tests/machines/phone.sh $(BIN)
+
+test-install:
+	tests/machines/install.sh $(PYTHON)
 
 lint: $(VENV)/installed-dev
 	$(BIN)/ruff check .
