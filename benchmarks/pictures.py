@@ -1,7 +1,7 @@
 """The pictures of the docs: mattes for the README, and the curves of its two fits.
 
     python benchmarks/pictures.py --runs runs/w8a8 runs/w4a4
-    python benchmarks/pictures.py --fits runs/biq runs/gac
+    python benchmarks/pictures.py --fits runs/biq_w4a4 runs/gac_w4a4
 
 The mattes are of the built-in test person, a photograph in the public domain. The fits need
 Lightning's default logger, or logger/csv.yaml.
@@ -26,14 +26,14 @@ from ptq4vm.settings.frames import auto_downsample_ratio
 FRAMES = 8
 """Times that the models see the photograph, so that their states settle."""
 GREEN = torch.tensor([0.13, 0.55, 0.33]).view(3, 1, 1)
+TO_FLOAT = ("val/mad_to_float", "val/dtssd_to_float")
 PANELS = {
-    "retraining: loss": ("retrain/first/loss", "retrain/deep/loss", "retrain/last/loss"),
-    "retraining: a learning rate": tuple(
-        f"retrain/{part}/lr_mixing" for part in ("first", "deep", "last")
-    ),
-    "solved blocks": ("biq/rec", "biq/nearest", "biq/hard"),
-    "GAC": ("gac/loss", "gac/teacher"),
+    "BIQ: difference and flicker": ("biq", TO_FLOAT),
+    "GAC: difference and flicker": ("gac", TO_FLOAT),
+    "BIQ: loss": ("biq", ("retrain/first/loss", "retrain/deep/loss", "retrain/last/loss")),
+    "GAC: loss": ("gac", ("gac/loss", "gac/teacher")),
 }
+"""The fit and the logged names of each panel, by its title."""
 _SMOOTHED = 16
 """Steps over which a loss is averaged."""
 
@@ -42,7 +42,7 @@ def main() -> None:
     """Draw the pictures for which the command line has the sources."""
     parser = make_parser(__doc__)
     parser.add_argument("--runs", type=Path, nargs="*", default=[], help="run folders of RVM")
-    parser.add_argument("--fits", type=Path, nargs="*", default=[], help="folders of fits")
+    parser.add_argument("--fits", type=Path, nargs=2, help="folders of the fits of BIQ and GAC")
     args = parser.parse_args()
     if not (args.runs or args.fits):
         parser.error("Give --runs or --fits.")
@@ -51,7 +51,7 @@ def main() -> None:
     if args.runs:
         draw_mattes(args.runs).savefig(folder / "matting.png", dpi=90)
     if args.fits:
-        draw_curves(args.fits).savefig(folder / "curves.png", dpi=90)
+        draw_curves(*args.fits).savefig(folder / "curves.png", dpi=90)
 
 
 @torch.no_grad()
@@ -77,24 +77,29 @@ def draw_mattes(runs: Sequence[Path]) -> Figure:
     return figure
 
 
-def draw_curves(fits: Sequence[Path]) -> Figure:
-    """Draw what the newest fit in each folder has logged."""
+def read_curves(folder: Path) -> dict[str, list[tuple[int, float]]]:
+    """Return the steps and values that the newest fit in a folder has logged, by name."""
     curves = defaultdict(list)
-    for fit in fits:
-        with max(fit.rglob("metrics.csv"), key=lambda path: path.stat().st_mtime).open() as file:
-            for row in csv.DictReader(file):
-                for name in filter(row.get, row):
-                    curves[name].append((int(row["step"]), float(row[name])))
+    with max(folder.rglob("metrics.csv"), key=lambda path: path.stat().st_mtime).open() as file:
+        for row in csv.DictReader(file):
+            for name in filter(row.get, row):
+                curves[name].append((int(row["step"]), float(row[name])))
+    return curves
+
+
+def draw_curves(biq: Path, gac: Path) -> Figure:
+    """Draw the matting metrics and the losses of both fits."""
+    curves = {"biq": read_curves(biq), "gac": read_curves(gac)}
     figure = Figure(figsize=(10, 5.5), layout="constrained")
-    for axes, (title, names) in zip(figure.subplots(2, 2).flat, PANELS.items(), strict=True):
-        for name in filter(curves.get, names):
-            steps, values = np.array(curves[name]).T
-            if name.endswith(("loss", "teacher")) and len(values) > _SMOOTHED:
+    for axes, (title, (fit, names)) in zip(figure.subplots(2, 2).flat, PANELS.items(), strict=True):
+        is_loss = title.endswith("loss")
+        for name in filter(curves[fit].get, names):
+            steps, values = np.array(curves[fit][name]).T
+            if is_loss and len(values) > _SMOOTHED:
                 values = np.convolve(values, np.ones(_SMOOTHED) / _SMOOTHED, "valid")
                 steps = steps[_SMOOTHED - 1 :]
-            style = {"biq/nearest": "v", "biq/hard": "o", "biq/rec": "."}.get(name, "-")
-            axes.plot(steps, values, style, label=name)
-        axes.set(title=title, xlabel="step", yscale="linear" if "rate" in title else "log")
+            axes.plot(steps, values, "-" if is_loss else "o-", label=name)
+        axes.set(title=title, xlabel="step", yscale="log" if is_loss else "linear")
         axes.legend(fontsize=8)
     return figure
 
