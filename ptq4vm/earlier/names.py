@@ -134,6 +134,8 @@ _CAME_FROM = {
     "phases.fitting.finishing": "phases.finishing",
     "phases.fitting.plain_clips": "phases.plain_clips",
     "phases.fitting.progress_lines": "phases.progress_lines",
+    "phases.fitting.interruptions": "phases.fitting.interruptions:RecentState=LastGoodCheckpoint",
+    "phases.fitting.requeue": "phases.fitting.interruptions:DeferredRequeue",
     "phases.fitting.scoring": "phases.scoring phases.base:FloatMattes,MattingModule",
     "phases.fitting.seeds": "phases.seeds",
     "phases.fitting.snapshot": "phases.snapshot",

@@ -41,13 +41,13 @@ class TracedLayer:
     """True if the output is a single pixel, as after global pooling."""
     plain: bool = True
     """False if its class is a subclass of torch's that computes something else."""
-    lends_weights: bool = False
-    """True if an operation outside of the layers reads its weight or bias."""
     follows_choice: bool = False
     """True if it runs after an operation such as ``topk``, which chooses pixels by their values.
 
     The quantized network may choose others, so their inputs can't be compared one by one.
     """
+    lends_weights: bool = False
+    """True if an operation outside of the layers reads its weight or bias."""
 
 
 @dataclass
