@@ -4,6 +4,7 @@ Name and weights don't show other arguments, constants or operations. Probes are
 tolerance, since other CPUs and versions of PyTorch round differently.
 """
 
+import warnings
 from collections.abc import Mapping
 from copy import copy
 from typing import Any
@@ -15,7 +16,7 @@ from torch.nn import functional
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.convert import quantized_layers
 from ptq4vm.models.base import MattingModel, on_cpu
-from ptq4vm.models.registry import callers_models
+from ptq4vm.models.registry import callers_models, origin_of
 
 Probe = dict[str, Any]
 """Frame ``size`` and downsample ``ratio``, the ``means`` of cells, and the ``range`` of alpha."""
@@ -44,6 +45,15 @@ def require_same_network(network: MattingModel, stored: Any, what: object) -> No
     if stored is None:
         return
     try:
+        # A script may calibrate at a small size on purpose. In a command, an argument is missing.
+        has_other_size = network.own_size and list(network.example_size) != list(stored["size"])
+        if has_other_size and not origin_of(network.name):
+            warnings.warn(
+                f"{what} was made for frames of {tuple(stored['size'])}, but this {network.name} "
+                f"works at {network.own_size}. It can't be checked that both are one network.",
+                stacklevel=1,
+            )
+            return
         is_same = are_alike(stored, _measure(network, stored["size"], stored["ratio"]))
     except (LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):  # of other frames
         is_same = False

@@ -107,7 +107,8 @@ def test_a_checkpoint_of_a_small_trace_loads_into_a_larger_one(tmp_path):
         layer.fix_()
     save_quantized(small, qconfig, tmp_path / "small.safetensors", {})
     large = from_module(net, (80, 112), name="sized", own_size=True)
-    loaded, _ = load_quantized(tmp_path / "small.safetensors")
+    with pytest.warns(UserWarning, match=r"works at \(80, 112\)"):
+        loaded, _ = load_quantized(tmp_path / "small.safetensors")
     assert loaded.example_size == (80, 112)
     pha = large.forward_frame(src, ()).pha
     assert (loaded.forward_frame(src, ()).pha - pha).std() < 0.1 * pha.std()
