@@ -21,6 +21,7 @@ from ptq4vm.matting.opening import open_model
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.registry import origin_of
 from ptq4vm.pipeline.result import QuantizeResult
 from ptq4vm.reporting import draw_strips
 from ptq4vm.reporting.layers import describe_layers, learned_blocks, measure_signal
@@ -60,7 +61,8 @@ def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]
     teacher = problem = None
     try:
         *_, last = networks.values()
-        if run.settings["weights"] is None and not (last.float_model or {}).get("weights"):
+        has_weights = (last.float_model or {}).get("weights") or origin_of(last.name)
+        if run.settings["weights"] is None and not has_weights:
             raise PTQ4VMError("the float model was given in memory")
         weights = run.settings["weights"] or find_weights(last.name, last.float_model)
         teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
