@@ -128,7 +128,7 @@ def write_page(
     blocks = {bits: network.blocks for bits, network in inside.items()}
     html = environment.get_template("report.html").render(
         run=run,
-        name=run.folder.resolve().name,
+        name=run.name,
         summaries=summarise_run(run),
         scored={bits: count_scored(run, row) for bits, row in run.final.items()},
         next_command=next_command(run),

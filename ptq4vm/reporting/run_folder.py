@@ -151,7 +151,7 @@ class RunFolder:
     def name(self) -> str:
         """Name of the folder; of a fit, ``NAME/version_N``, as in ``NAME/lightning_logs``."""
         folder = self.folder.resolve()
-        if not folder.name.startswith("version_"):
+        if not self.is_fit or not folder.name.startswith("version_"):
             return folder.name
         return f"{self.settings['rows']['fit']['title']}/{folder.name}"
 

@@ -169,6 +169,7 @@ def test_a_fit_that_got_worse_names_its_start_also_in_its_report(capsys):
     page = (folder_of("gac_w4a4") / "report.html").read_text()
     assert f"{start} --alpha" in page
     assert "held_out/clip" in page
+    assert re.search("<title>[^<]*gac_w4a4/version_0", page)
 
 
 class FirstFrames(VideoMattingDataModule):
