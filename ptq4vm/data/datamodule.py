@@ -259,10 +259,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def describe(self, needs_many: bool = False) -> list[str]:
         """Return lines on the roles of files, with advice if a method ``needs_many`` people."""
         self.setup("fit")
-        made = self._made
-        return describe_sequences(made.sources, made.places, needs_many) + describe_roles(
-            made.roles
-        )
+        lines = describe_sequences(self._made.sources, self._made.places, needs_many)
+        return lines + describe_roles(self._made.roles)
 
     def roles(self) -> Roles:
         """Return the role of each file, with the reason if it is skipped."""

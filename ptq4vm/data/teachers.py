@@ -12,7 +12,7 @@ from ptq4vm.graph.probe import are_alike
 from ptq4vm.types import Teacher
 
 PROBED = "@"
-"""Stands before the name of the probe, in a key and in the folder of a calibration set."""
+"""Separator before the probe's name, in cache keys and folder names."""
 
 
 def identified(teacher: Teacher, cache: Path) -> Teacher:

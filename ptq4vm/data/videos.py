@@ -42,7 +42,7 @@ _WORKING_SIDE, _PHOTOGRAPH_SIDE = 512, 1920
 _SEARCHED = 40
 """Frames of a clip that are searched for cuts while one sequence is searched and reached."""
 _FIRST_FRAMES = 4
-"""So many frames are decoded sooner than a video's end, which may lie far behind a keyframe."""
+"""Decoding this many frames is faster than seeking a video's end to count all of them."""
 
 
 class Shots(NamedTuple):

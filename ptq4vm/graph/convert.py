@@ -112,7 +112,7 @@ def quantize_network(
 
 
 def _enough_sequences(network: MattingModel) -> int:
-    """Return the number of calibration sequences from which on input scales need no margin."""
+    """Return how many calibration sequences input scales need to go without extra headroom."""
     if isinstance(network, RobustVideoMatting):
         return 1  # the scales were tuned on it
     # Other classes keep the results of the shipped fits, which have 8 sequences or more.

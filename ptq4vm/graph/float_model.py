@@ -65,15 +65,15 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
             )
         return weights
     candidate = str(stored or "official")
-    problem: str | None = "which have changed since"
     try:
-        if _are_recorded(name, candidate, recorded):
-            problem = None
+        are_same = _are_recorded(name, candidate, recorded)
     except PTQ4VMError:
         problem = "which can't be read here"
-    if problem is None:
-        _require_same_code(name, candidate, recorded)
-        return candidate
+    else:
+        if are_same:
+            _require_same_code(name, candidate, recorded)
+            return candidate
+        problem = "which have changed since"
     if stored is None and origin_of(name) is not None:
         raise PTQ4VMError(
             f"The function that makes {name} returns other weights than this model was quantized "

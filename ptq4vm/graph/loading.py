@@ -8,7 +8,6 @@ from typing import Any
 
 from torch import Tensor
 
-from ptq4vm.earlier.stored import with_linear_scales
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph.checkpoint import (
     checked_header,
@@ -68,11 +67,8 @@ def load_model(model: str | Path, network: str = "rvm_mobilenetv3") -> MattingMo
         torch.Size([1, 2, 1, 64, 96])
     """
     if str(model) in list_models():
-        return (
-            float_network(str(model))
-            if origin_of(str(model))
-            else create_model(str(model), "official")
-        )
+        name = str(model)
+        return float_network(name) if origin_of(name) else create_model(name, "official")
     path = find_checkpoint(Path(model))
     if not path.is_file():
         raise ModelError(
@@ -155,7 +151,7 @@ def load_fit(path: Path) -> MattingModel | None:
     for name, layer in layers.items():
         _add_learned(layer, f"{name}.", tensors, own_rounding, scale_bias=scale_bias)
     try:
-        network.load_state_dict(with_linear_scales(tensors, network.state_dict()))
+        network.load_state_dict(tensors)
     except RuntimeError as error:
         raise PTQ4VMError(
             f"{path} is damaged: its tensors don't fit its description ({error}). {remedy}"

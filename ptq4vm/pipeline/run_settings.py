@@ -67,11 +67,8 @@ def _as_begun(
         stated_then = record["stated"] if "stated" in record else stated_in_command(record)
         is_other_recipe = chosen_recipe(stated_then) not in (None, chosen_recipe(recipe.stated))
         files = [source.file for source in recipe.sources]
-        if (
-            is_other_recipe
-            or stored.get("network") != network
-            or is_from_other_files(record, files)
-        ):
+        is_other_network = stored.get("network") != network
+        if is_other_recipe or is_other_network or is_from_other_files(record, files):
             continue
         kept = {*recipe.stated, *stated_then}
         # A published method is stored as its options.

@@ -356,7 +356,7 @@ def _restore_rounding(layer: QuantizedLayer, state: dict[str, Any], prefix: str,
 
 
 def _default_scaling(layer: QuantizedLayer, state: dict[str, Any], prefix: str, *_: Any) -> None:
-    """Read a weight that is stored without input scale and shift as that of an unscaled input."""
+    """Add an input scale of 1 and a shift of 0 to a state dictionary that has neither."""
     scale, shift = f"{prefix}input_scale", f"{prefix}input_shift"
     is_unscaled = f"{prefix}weight" in state and scale not in state and shift not in state
     if is_unscaled and layer.input_scale is not None:
