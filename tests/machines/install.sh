@@ -31,5 +31,5 @@ pip install --quiet --no-compile ptq4vm-*.whl
 run_jobs wheel
 
 pip uninstall --quiet --yes ptq4vm
-pip install --quiet --no-compile --pre --upgrade "ptq4vm @ git+file://$top" "${main[@]}"
+pip install --quiet --no-compile --pre --upgrade "git+file://$top" "${main[@]}"
 run_jobs pre-releases
