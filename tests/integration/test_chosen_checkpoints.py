@@ -1,0 +1,124 @@
+"""Which checkpoint a command resumes, and from which model GAC starts, where there are several."""
+
+import os
+from functools import wraps
+from pathlib import Path
+
+import lightning.pytorch as L
+import pytest
+import tiny
+import yaml
+from jobs import SMALL, execute, flags
+from test_interruptions import use_slurm
+
+from ptq4vm.phases import PTQPhase
+
+pytestmark = [
+    pytest.mark.posix,
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.usefixtures("_coarse_ranges"),
+]
+DATA = [*flags("data.", **SMALL, settle=1, steps_per_epoch=2), "--trainer.limit_val_batches=0"]
+TINY = "--model.network tiny --model.weights tiny.pth"
+BIQ = f"fit --config fit/biq.yaml {TINY}"
+QDROP = f"fit --config fit/qdrop.yaml {TINY}"
+GAC = "fit --config fit/gac.yaml"
+LAST, FAST = "--ckpt_path last", "--model.rounding_lr 0.02"
+SEED_0, SEED_1 = "--seed_everything 0", "--seed_everything 1"
+STOPPED, FINISHED = True, False
+FITS = Path("runs/biq/lightning_logs")
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch, cache):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
+    tiny.save_weights(Path("tiny.pth"))
+
+
+def fit(command, stop=False):
+    """Run a fit, to its end or into its second epoch; return the folder that it has resumed."""
+    resumed, trainer_fit = [None], L.Trainer.fit
+
+    def interrupt(phase, loss):
+        if stop and phase.current_epoch == 1:
+            raise KeyboardInterrupt
+
+    @wraps(trainer_fit)
+    def note(trainer, *args, ckpt_path, **kwargs):
+        resumed.append(ckpt_path)
+        return trainer_fit(trainer, *args, ckpt_path=ckpt_path, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PTQPhase, "on_before_backward", interrupt)
+        patch.setattr(L.Trainer, "fit", note)
+        assert (execute(command, *DATA) == 0) != stop
+    return resumed[-1] and Path(resumed[-1]).parents[1].name
+
+
+def start_of(command, capsys):
+    """Return the model that a command of GAC would start from, below `runs`."""
+    capsys.readouterr()
+    with pytest.raises(SystemExit):
+        execute(command, "--print_config")
+    path = Path(yaml.safe_load(capsys.readouterr().out)["model"]["init_args"]["checkpoint"])
+    return f"{path.parents[2].name}/{path.parent.name}"
+
+
+@pytest.mark.parametrize(
+    ("earlier", "options", "expected"),
+    [
+        ([("", FINISHED)], "", 0),
+        ([("", FINISHED), ("", STOPPED)], "", 1),
+        ([("", STOPPED), (FAST, FINISHED)], "", 0),
+        ([("", STOPPED), (FAST, STOPPED)], "", 0),
+        ([(FAST, STOPPED), ("", STOPPED)], FAST, 0),
+        ([(FAST, STOPPED)], "", 0),
+        ([(FAST, STOPPED), ("", FINISHED)], "", 1),
+        ([(SEED_0, FINISHED), (SEED_1, STOPPED)], SEED_0, 0),
+        ([("", FINISHED), (SEED_1, STOPPED)], "", 0),
+    ],
+)
+def test_the_fit_that_last_resumes(earlier, options, expected):
+    for other_options, stop in earlier:
+        fit(f"{BIQ} {other_options}", stop)
+    assert fit(f"{BIQ} {options} {LAST}") == f"version_{expected}"
+
+
+def test_a_fit_resumes_by_its_saved_configuration_again_and_again():
+    fit(BIQ, STOPPED)
+    again = f"fit --config {FITS}/version_0/config.yaml {LAST}"
+    assert fit(again) == "version_0"
+    assert fit(again) == "version_1"
+
+
+def test_a_restarted_job_resumes_the_fit_of_each_command(monkeypatch):
+    use_slurm(monkeypatch, "")
+    fit(f"{BIQ} {SEED_0}", STOPPED)
+    fit(f"{BIQ} {SEED_1}", STOPPED)
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert fit(f"{BIQ} {SEED_0}") == "version_7"
+    assert fit(f"{BIQ} {SEED_1}") == "version_7_1"
+    assert fit(f"{BIQ} {FAST}") is None
+
+
+def test_gac_starts_from_the_newest_model_unless_it_is_resumed(capsys):
+    fit(BIQ)
+    assert start_of(f"{GAC} {SEED_1}", capsys) == "biq/version_0"
+    fit(QDROP)
+    assert start_of(GAC, capsys) == "qdrop/version_0"
+    fit(GAC, STOPPED)
+    fit(f"{BIQ} {FAST}")
+    assert start_of(GAC, capsys) == "biq/version_1"
+    assert start_of(f"{GAC} {LAST}", capsys) == "qdrop/version_0"
+    named = f"{GAC} --model.checkpoint {FITS}/version_0"
+    assert start_of(named, capsys) == "biq/version_0"
+
+
+def test_models_without_a_record_count_by_the_times_of_their_files(capsys):
+    for _ in range(2):
+        fit(BIQ)
+    for record in FITS.glob("*/run.json"):
+        record.unlink()
+    os.utime(FITS / "version_1/quantized.safetensors", (0, 0))
+    assert start_of(GAC, capsys) == "biq/version_0"
