@@ -106,7 +106,7 @@ def quote_names(text: str) -> str:
     for token in tokens:
         if not isinstance(token, yaml.ScalarToken) or not token.plain:
             continue
-        if _NAME_OF_DIGITS.fullmatch(token.value):
+        if _NAME_OF_DIGITS.fullmatch(token.value) and token.start_mark and token.end_mark:
             parts += [text[end : token.start_mark.index], f"'{token.value}'"]
             end = token.end_mark.index
     return "".join([*parts, text[end:]])
