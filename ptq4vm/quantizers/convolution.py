@@ -28,6 +28,10 @@ def conv2d(x: Tensor, weight: Tensor, bias: Tensor | None, geometry: ConvGeometr
         bias: (C_out,) or None.
         geometry: Stride, padding, dilation and groups.
     """
+    if len(weight) == 1 and weight.requires_grad:
+        # With one output channel, the strides of a computed kernel fit no memory format, and
+        # torch's backward pass on small maps fails.
+        weight = weight.contiguous()
     if _is_dilated_depthwise(weight, geometry) and torch.is_grad_enabled():
         return _DepthwiseConv2d.apply(x, weight, bias, geometry)
     return F.conv2d(x, weight, bias, *geometry)

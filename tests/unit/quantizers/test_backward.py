@@ -216,3 +216,14 @@ def test_prepared_weights_give_the_same_rollout(mode, affine, linear):
     assert ("weight_quantizer.rounding.latent" in plain_gradients) == (mode == "latent")
     assert ({"affine.log_scale", "affine.shift"} <= set(plain_gradients)) == affine
     assert layer.cached_weight is None
+
+
+def test_a_computed_kernel_with_one_output_channel_has_a_gradient():
+    x = torch.rand(1, 32, 18, 32).contiguous(memory_format=torch.channels_last).requires_grad_()
+    weight = torch.rand(1, 32, 3, 3, requires_grad=True)
+    # The strides that a product with the scales of its channels gives it.
+    computed = torch.empty_strided(weight.shape, (32, 1, 96, 32)).copy_(weight)
+    output = conv2d(x, computed, None, ConvGeometry((1, 1), (1, 1), (1, 1), 1))
+    expected = torch.nn.functional.conv2d(x, weight, padding=1)
+    gradients = [torch.autograd.grad(y.sum(), weight)[0] for y in (output, expected)]
+    torch.testing.assert_close(*gradients)
