@@ -21,6 +21,12 @@ _DAMAGE = (
     ArithmeticError, AssertionError, MemoryError, struct.error, pickle.UnpicklingError,
 )  # fmt: skip
 """Exceptions of torch's unpickler on invalid files."""
+_OLD_MAGIC = (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
+"""Number at the beginning of the files of PyTorch before 1.6."""
+_CONVERT = (
+    'python -c "import sys, torch; '
+    "torch.save(torch.load(sys.argv[1], 'cpu', weights_only=True), sys.argv[2])\""
+)
 
 
 def load_safetensors(data: bytes) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -62,8 +68,18 @@ def load_plain(path: Path, expected: str, remedy: str, map_location: Any = "cpu"
             warnings.simplefilter("ignore")
             return torch.load(path, map_location=map_location, weights_only=True)
     except _DAMAGE as error:
+        if "zipfile format" in str(error) and _has_old_format(path):  # from PyTorch 2.16 on
+            raise PTQ4VMError(
+                f"{path} was saved by PyTorch before 1.6, which this PyTorch can't read. Convert "
+                f"it in an environment with torch<2.16: {_CONVERT} {path} converted.pth"
+            ) from error
         problem = _explain(error)
         raise PTQ4VMError(f"{path} can't be read as {expected}: it {problem}. {remedy}") from error
+
+
+def _has_old_format(path: Path) -> bool:
+    with path.open("rb") as file:
+        return _OLD_MAGIC in file.read(32)
 
 
 def _explain(error: Exception) -> str:
@@ -76,6 +92,4 @@ def _explain(error: Exception) -> str:
         return "is a TorchScript program"
     if isinstance(error, OSError) and error.strerror:
         return f"can't be read: {error.strerror}"
-    if "zipfile format" in message:  # PyTorch 2.16 and later look no further
-        return "is damaged, or was saved by PyTorch before 1.6, which only an older PyTorch reads"
     return "is damaged, or wasn't written by torch.save"

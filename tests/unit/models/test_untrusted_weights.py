@@ -13,6 +13,7 @@ from weight_files import save
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import load_weights
+from ptq4vm.torch_files import load_plain
 
 
 @pytest.fixture
@@ -200,3 +201,18 @@ STRINGS = onnx.helper.make_tensor("weight", onnx.TensorProto.STRING, (2,), ["a",
 def test_onnx_of_other_types(tiny, tmp_path, weight, message):
     with pytest.raises(PTQ4VMError, match=message):
         load_weights(tiny, save_graph(tmp_path / "weights.onnx", weight))
+
+
+def test_weights_in_the_old_format_come_with_a_command_that_converts(tmp_path, monkeypatch):
+    old = tmp_path / "old.pth"
+    torch.save({"weight": torch.ones(2)}, old, _use_new_zipfile_serialization=False)
+
+    def refuse(*_, **__):  # as PyTorch 2.16 does
+        raise RuntimeError("only the zipfile format can be loaded with weights_only")
+
+    monkeypatch.setattr(torch, "load", refuse)
+    with pytest.raises(PTQ4VMError, match=r"torch<2\.16: python -c .*old\.pth converted\.pth"):
+        load_plain(old, "weights", "")
+    old.write_text("no weights")
+    with pytest.raises(PTQ4VMError, match="damaged"):
+        load_plain(old, "weights", "")
