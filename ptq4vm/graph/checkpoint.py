@@ -3,6 +3,7 @@
 Loading a checkpoint runs no code from it.
 """
 
+import copy
 import dataclasses
 import json
 from collections.abc import Mapping
@@ -22,6 +23,7 @@ from ptq4vm.files import atomic_write, parse_json, validate
 from ptq4vm.graph.convert import quantize_network, quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
 from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
+from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
@@ -226,6 +228,11 @@ def quantize_described(
     # The file replaces weights and scales, so the cheapest range method suffices.
     fast_qconfig = dataclasses.replace(qconfig, range_method="minmax")
     network = quantize_network(plain, fast_qconfig, outputs)
+    if folded := _norms_folded_by_0_5(network, plain, tensors):
+        plain = copy.deepcopy(plain)
+        for name in folded:
+            plain.set_submodule(name, torch.nn.Identity())
+        network = quantize_network(plain, fast_qconfig, outputs)
     # So has which layers of a user's network are quantized at all.
     float_layers = quantized_layers(network).keys() - header["layers"].keys()
     if float_layers:
@@ -235,6 +242,17 @@ def quantize_described(
     network.float_model = header.get(FLOAT_MODEL)
     network.refiner_ranges = header.get(_REFINER)
     return network, qconfig
+
+
+def _norms_folded_by_0_5(
+    network: MattingModel, plain: MattingModel, tensors: Mapping[str, Tensor]
+) -> list[str]:
+    """Return the BatchNorms that a file has folded into layers whose weights are read elsewhere."""
+    suffix = ".running_mean"
+    missing = [name for name in network.state_dict().keys() - tensors.keys() if suffix in name]
+    if not missing or not any(layer.lends_weights for layer in trace(plain, example_frame(plain))):
+        return []
+    return [name.removesuffix(suffix) for name in missing]
 
 
 def check_tensors(network: MattingModel, tensors: Mapping[str, Tensor], path: Path) -> None:

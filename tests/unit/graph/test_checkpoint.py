@@ -1,10 +1,12 @@
 import copy
+import dataclasses
 import json
 import pickle
 import sys
 from pathlib import Path
 
 import pytest
+import tiny
 import torch
 from safetensors.torch import load, save
 from torch import nn
@@ -12,7 +14,8 @@ from torch import nn
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_quantized, quantize_network, quantized_layers, save_quantized
 from ptq4vm.graph.checkpoint import FORMAT_VERSION
-from ptq4vm.models import Block, create_model, register_model
+from ptq4vm.graph.loading import fold_learned_
+from ptq4vm.models import Block, create_model, register_model, registry
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"
@@ -270,3 +273,32 @@ def test_affine_weights_and_grids_of_channels_load_as_they_were_saved(tmp_path, 
     assert (spec.bits, spec.grid) == (3, "affine")
     with pytest.raises(PTQ4VMError, match=r"3 bits, from 0 to 7.* 0 to 15"):
         opened(changed(stored, "update.weight", 0xFF))
+
+
+class TwoDilations(tiny.TinyMatting):
+    """Reads the kernel of its encoder, which a BatchNorm follows, a second time."""
+
+    name = "two_dilations"
+
+    def blocks(self):
+        def encode(src):
+            wide = torch.nn.functional.conv2d(src, self.encoder[0].weight, None, 2, 2, 2)
+            return (self.encoder(src) + wide,)
+
+        first, *others = super().blocks()
+        return (dataclasses.replace(first, forward=encode), *others)
+
+
+def test_a_file_of_0_5_opens_that_has_folded_a_norm_into_a_shared_kernel(tmp_path, monkeypatch):
+    monkeypatch.setitem(registry._FACTORIES, "two_dilations", TwoDilations)
+    with monkeypatch.context() as as_in_0_5:
+        recorder = sys.modules["ptq4vm.graph.trace"]._Recorder
+        as_in_0_5.setattr(recorder, "find_lenders", lambda *_: None)
+        network = quantize_network(TwoDilations().eval(), QConfig())
+    src = torch.rand(1, 1, 3, 32, 48)
+    with observing(activation_quantizers(network)):
+        network.unroll(src)
+    fold_learned_(network)
+    save_quantized(network, QConfig(), tmp_path / "old.safetensors", {})
+    loaded, _ = load_quantized(tmp_path / "old.safetensors")
+    assert torch.equal(loaded.unroll(src).pha, network.unroll(src).pha)
