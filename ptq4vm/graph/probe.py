@@ -16,6 +16,7 @@ from torch.nn import functional
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.convert import quantized_layers
 from ptq4vm.models.base import MattingModel, on_cpu
+from ptq4vm.models.devices import full_float32
 from ptq4vm.models.registry import callers_models, origin_of
 
 Probe = dict[str, Any]
@@ -77,9 +78,13 @@ def require_alpha(probe: Probe | None, name: str) -> None:
 
 
 @torch.no_grad()
+@full_float32()
+@torch.autocast("cpu", enabled=False)
+@torch.random.fork_rng(devices=[])
 def _measure(network: MattingModel, size: tuple[int, int], ratio: float) -> Probe:
     from skimage.data import astronaut  # a person: most networks find nothing in noise
 
+    torch.default_generator.manual_seed(0)  # a network may draw random numbers
     network = copy(on_cpu(network))
     network.downsample_ratio = ratio
     picture = torch.from_numpy(astronaut()).permute(2, 0, 1)[None] / 255
