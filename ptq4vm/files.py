@@ -21,6 +21,7 @@ from uuid import uuid4
 
 from ptq4vm.errors import OutputError, PTQ4VMError, reason, remedy
 from ptq4vm.processes import is_running, this_process
+from ptq4vm.values import use_builtin_fields_
 
 _ABANDONED_AFTER = 24 * 3600.0
 """Seconds after the last write at which another machine's temporary file counts as abandoned."""
@@ -373,9 +374,12 @@ def parsed(value: Any, kind: Any, expected: str, where: Path | str, remedy: str)
 def check_fields(settings: Any) -> None:
     """Check the numbers, flags, texts and choices among the fields of a dataclass.
 
+    Values of NumPy and Hydra are first replaced by Python's own.
+
     Raises:
         PTQ4VMError: one has another type; the message names it.
     """
+    use_builtin_fields_(settings)
     for name, kind in get_type_hints(type(settings)).items():
         leaves = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
         if all(leaf in _LEAVES or get_origin(leaf) is Literal for leaf in leaves):

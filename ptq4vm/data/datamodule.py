@@ -32,6 +32,14 @@ from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network
 from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
+from ptq4vm.values import to_builtin
+
+_PASSED_ON = (
+    "labels", "evaluation", "score_held_out", "num_sequences", "seq_length", "enlarge", "settle",
+    "augment", "seed", "eval_chunk", "eval_clips", "eval_frames", "num_workers", "public_people",
+    "colored_light",
+)  # fmt: skip
+"""Arguments of the datamodule that are fields of its ``DataSettings`` as they are."""
 
 
 class VideoMattingDataModule(pl.LightningDataModule):
@@ -134,44 +142,28 @@ class VideoMattingDataModule(pl.LightningDataModule):
     ) -> None:
         if str(root) == "builtin" and not Path("builtin").exists():
             root, source = None, None if isinstance(source, Auto) else source
-        arguments = dict(locals())
+        arguments = to_builtin(dict(locals()))
         check_numbers(arguments)
         self._is_source_default = source is None
         if source is None:
             source = Builtin() if framing == "center" else default_source(root, evaluation)
         super().__init__()
-        cache = Path(cache_dir).expanduser() if cache_dir else cache_folder()
-        patterns = [str(name) for name in held_out or ()]  # in YAML, a name may be a number
         settings = DataSettings(
             root=Path(root or "."),
-            sources=list_sources(open_sources(source)),
-            held_out=patterns,
-            labels=labels,
-            evaluation=evaluation,
-            score_held_out=score_held_out,
-            num_sequences=num_sequences,
-            seq_length=seq_length,
-            size=(height, width),
-            enlarge=enlarge,
-            settle=settle,
-            augment=augment,
-            seed=seed,
-            eval_chunk=eval_chunk,
-            eval_clips=eval_clips,
-            eval_frames=eval_frames,
-            num_workers=num_workers,
-            cache_dir=cache,
+            sources=list_sources(open_sources(to_builtin(source))),
+            held_out=[str(name) for name in arguments["held_out"] or ()],  # YAML may give numbers
+            size=(arguments["height"], arguments["width"]),
+            cache_dir=Path(cache_dir).expanduser() if cache_dir else cache_folder(),
             framing=framing or "whole",
-            public_people=public_people,
-            colored_light=colored_light,
+            **{name: arguments[name] for name in _PASSED_ON},
         )
         require_choices(settings, framing=Framing)
         self.save_hyperparameters(plain_arguments(arguments, settings))
         self._given = settings
         self._made = SharedResults(settings)
-        self.batch_size = batch_size
-        self.steps_per_epoch = steps_per_epoch
-        self._val_clips = val_clips
+        self.batch_size: int = arguments["batch_size"]
+        self.steps_per_epoch: int | None = arguments["steps_per_epoch"]
+        self._val_clips: int | None = arguments["val_clips"]
         self.progress: Progress | None = None
         """Default progress callback of long operations; an argument takes precedence."""
 

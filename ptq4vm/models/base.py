@@ -17,6 +17,7 @@ from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import FrameModel, MattingOutput, NetworkFacts, RecurrentState
+from ptq4vm.values import to_builtin
 
 
 @dataclass(frozen=True)
@@ -172,6 +173,7 @@ class MattingModel(nn.Module, ABC):
 
     @downsample_ratio.setter
     def downsample_ratio(self, ratio: float) -> None:
+        ratio = to_builtin(ratio)
         if isinstance(ratio, bool) or not isinstance(ratio, int | float) or not 0 < ratio <= 1:
             raise PTQ4VMError(
                 f"Expected downsample_ratio in (0, 1], got {ratio!r}. Use 1 for the full frame "

@@ -29,6 +29,7 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.targets import find_target
+from ptq4vm.values import to_builtin
 
 FORMAT_VERSION = 2
 """Format of the settings."""
@@ -328,7 +329,7 @@ def read_facts(folder: Path) -> dict[str, Any]:
 
 def as_json(value: Mapping[str, Any]) -> Any:
     """Return a value as it will be read back from a JSON file; of objects, the names of classes."""
-    return json.loads(json.dumps(value, default=_as_text))
+    return json.loads(json.dumps(to_builtin(value), default=_as_text))
 
 
 def _as_text(value: Any) -> str:

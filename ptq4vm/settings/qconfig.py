@@ -7,6 +7,7 @@ from typing import Any, Literal, Self, get_args
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import Choice, require_choice
+from ptq4vm.values import use_builtin_fields_
 
 Grid = Literal["affine", "unsigned", "symmetric"]
 Granularity = Literal["per_tensor", "per_channel"]
@@ -104,6 +105,7 @@ class QConfig:
     layer_bits: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        use_builtin_fields_(self)
         require_choices(self, placement=Placement, weight_range=WeightRange)
         if not 0.0 <= self.small_layers < 1.0:
             raise PTQ4VMError(

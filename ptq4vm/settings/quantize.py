@@ -20,6 +20,7 @@ from ptq4vm.settings.qconfig import QConfig, canonical_bits
 from ptq4vm.settings.scoring import Scoring
 from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.settings.targets import find_target
+from ptq4vm.values import use_builtin_fields_
 
 Settings = TypeVar("Settings")
 AUTO = "auto"
@@ -56,6 +57,7 @@ class Method:
     steps: int | None = None
 
     def __post_init__(self) -> None:
+        use_builtin_fields_(self)
         if self.steps is not None and (self.steps < 1 or self.start or self.checkpoint):
             raise PTQ4VMError(
                 f"The method {self.title!r} has steps {self.steps}. Only block reconstruction "

@@ -13,6 +13,7 @@ from lightning.pytorch.callbacks import (
 )
 
 from ptq4vm.phases.fitting.trainer_checks import max_epochs
+from ptq4vm.values import to_builtin
 
 TRAINER_OPTIONS = (
     "max_steps",
@@ -66,7 +67,7 @@ def describe_callbacks(callbacks: Iterable[object]) -> dict[str, dict[str, Any]]
 
 def plain(value: Any) -> Any:
     """Return a value as JSON has it; paths become texts, and other objects their class names."""
-    return json.loads(json.dumps(value, default=_describe))
+    return json.loads(json.dumps(to_builtin(value), default=_describe))
 
 
 def _describe(value: object) -> str:
