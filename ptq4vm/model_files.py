@@ -1,6 +1,11 @@
 """Names of the files of a quantized model, and how they are found in a folder."""
 
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from ptq4vm.errors import ModelError
 
@@ -10,6 +15,38 @@ MODEL_FILE = "model.onnx"
 """Name of the exported model next to it."""
 SLIM_CHECKPOINT = "slim.safetensors"
 """Name of the float model with a slim decoder."""
+RECORD = "run.json"
+"""Name of the record of a fit or run."""
+
+
+def record_of(path: Path) -> dict[str, Any]:
+    """Return the record of the fit or run that wrote a model or checkpoint; empty without one."""
+    for folder in path.absolute().parents[:2]:
+        with suppress(OSError, ValueError, RecursionError):
+            record = json.loads((folder / RECORD).read_bytes())
+            return record if isinstance(record, dict) else {}
+    return {}
+
+
+def newest_first(paths: Iterable[Path]) -> list[Path]:
+    """Sort models or checkpoints by when their fits finished, or else last started.
+
+    Copies and downloads lose the times of files. These count only within a fit, and without a
+    record.
+    """
+    times = {}
+    for path in paths:
+        with suppress(FileNotFoundError):  # its job has just removed it
+            written = path.stat().st_mtime
+            times[path] = (_recorded_time(record_of(path)) or written, written)
+    return sorted(times, key=lambda path: times[path], reverse=True)
+
+
+def _recorded_time(record: dict[str, Any]) -> float | None:
+    with suppress(LookupError, TypeError, ValueError):
+        time = record.get("finished") or record["starts"][-1]["time"]
+        return datetime.fromisoformat(time).timestamp()
+    return None
 
 
 def find_checkpoint(path: Path) -> Path:
@@ -22,8 +59,7 @@ def find_checkpoint(path: Path) -> Path:
         ModelError: the folder has none, or several.
     """
     if path.name == FINAL_CHECKPOINT and not path.exists():
-        below = path.parent.rglob(FINAL_CHECKPOINT)
-        return max(below, key=lambda checkpoint: checkpoint.stat().st_mtime, default=path)
+        return next(iter(newest_first(path.parent.rglob(FINAL_CHECKPOINT))), path)
     if not path.is_dir():
         return path
     checkpoints = sorted(path.rglob(FINAL_CHECKPOINT))

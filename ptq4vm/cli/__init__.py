@@ -20,8 +20,11 @@ from ptq4vm.cli.short_help import SHORT_HELP
 from ptq4vm.cli.words import (
     configurations_first,
     did_you_mean,
+    list_configurations,
+    with_base_configurations,
     with_home,
     with_long_config,
+    with_null_for_none,
     with_plain_dashes,
     with_shipped_configurations,
     with_underscores,
@@ -159,6 +162,11 @@ def _run(args: list[str]) -> None:
         args = ["--help" if word == "--help=all" else word for word in args]
     words = with_long_config(args[1:]) if args[0] in _LIGHTNING else args[1:]
     words = with_shipped_configurations(with_home(with_underscores(words)))
+    if args[0] in (*_LIGHTNING, "quantize"):
+        words = with_null_for_none(words)
+    configurations = list_configurations(words)
+    if args[0] in _LIGHTNING:
+        words = with_base_configurations(words)
     if args[0] != "quantize":  # which translates its options together with its recipe
         words = by_todays_names(args[0], words)
     from ptq4vm.cli import network_option
@@ -169,7 +177,10 @@ def _run(args: list[str]) -> None:
     module, function = _COMMANDS[args[0]][0].split(".")
     command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
     try:
-        command([args[0], *words] if args[0] in _LIGHTNING else words)
+        if args[0] in _LIGHTNING:
+            command([args[0], *words], configurations)
+        else:
+            command(words)
     except SystemExit as end:
         if not end.code and {"-h", "--help"} & set(words):  # a parser has printed its help
             sys.stdout.write(network_option.HELP if opens_model else help_on_earlier(args[0]))

@@ -1,9 +1,7 @@
 """Options and helpers shared by several commands."""
 
 from collections.abc import Callable
-from dataclasses import fields
 from inspect import getfullargspec
-from typing import TypeVar
 
 import docstring_parser
 import yaml
@@ -11,6 +9,7 @@ from jsonargparse import Namespace, get_loader, set_loader
 from rich.progress import BarColumn, MofNCompleteColumn, TimeRemainingColumn
 
 from ptq4vm.cli.mistakes import ArgumentParser
+from ptq4vm.cli.sweeps import go_online_
 from ptq4vm.cli.words import configurations_first
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
@@ -21,7 +20,6 @@ from ptq4vm.terminal import plain_console, text_column
 from ptq4vm.yaml_files import parse_yaml
 
 console = plain_console()
-Options = TypeVar("Options")
 COLUMNS = (
     text_column("{task.description}"),
     BarColumn(),
@@ -92,6 +90,8 @@ def parse_settings(parser: ArgumentParser, args: list[str]) -> Namespace:
     try:
         config = parser.parse_args(configurations_first(args))
         _require_values(parser, config)
+        if "trainer" in config:
+            go_online_(config, args)
         return parser.instantiate(config)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         if isinstance(error.__cause__, PTQ4VMError):
@@ -105,11 +105,6 @@ def split_print_config(args: list[str]) -> tuple[list[str], list[str]]:
     """Return the settings, and ``--print_config``, which must wait until they are decided."""
     printing = [word for word in args if word.startswith("--print_config")]
     return [word for word in args if word not in printing], printing
-
-
-def built(kind: type[Options], config: Namespace) -> Options:
-    """Return the dataclass whose fields were added to the parser without a group."""
-    return kind(**{field.name: config[field.name] for field in fields(kind)})  # type: ignore[arg-type]
 
 
 def _require_values(parser: ArgumentParser, config: Namespace) -> None:

@@ -1,15 +1,24 @@
 """Lightning's subcommands: fit, validate, test and predict."""
 
 import warnings
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
+from jsonargparse import Namespace
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 
 from ptq4vm.cli.common import TRUST, console, split_print_config
+from ptq4vm.cli.fit_models import (
+    find_result,
+    find_saved_fit,
+    given_seed,
+    load_result_,
+    refuse_model_as_checkpoint,
+)
 from ptq4vm.cli.fit_options import (
     decide_fit,
     join_seeds,
@@ -20,11 +29,12 @@ from ptq4vm.cli.fit_options import (
 from ptq4vm.cli.fit_recipe import recipe_words
 from ptq4vm.cli.fit_summary import FitSummary
 from ptq4vm.cli.mistakes import ShortErrors
+from ptq4vm.cli.sweeps import configured_loggers, go_online_
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import owned
-from ptq4vm.phases import BlockReconstructionModule, PTQPhase
+from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
     AlphaStrips,
     CalibrationHistograms,
@@ -37,14 +47,17 @@ from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.seeds import seeded_inside
 from ptq4vm.phases.fitting.trainer_checks import is_trial, require_new_output, usable_options
 from ptq4vm.pipeline.fit_folder import (
+    Experiment,
     claim_folder,
-    experiment_key,
+    claim_version,
+    find_finished,
     find_requeued,
     find_resumed,
-    number_within_job,
+    find_stopped,
+    is_restarted,
     remove_requeued,
 )
-from ptq4vm.pipeline.fits import FitRecord
+from ptq4vm.pipeline.fits import FitRecord, describe_fit
 from ptq4vm.pipeline.trainers import trainer_settings
 from ptq4vm.progress import print_notes
 from ptq4vm.recipes import find_classes_beside
@@ -61,8 +74,16 @@ class _Parser(ShortErrors, LightningArgumentParser):
 
 
 class _CLI(LightningCLI):
-    def __init__(self, *args: Any, bar: WorkBar, locks: ExitStack, **kwargs: Any) -> None:
+    def __init__(
+        self, *args: Any, bar: WorkBar, locks: ExitStack, saved_fit: Path | None, **kwargs: Any
+    ) -> None:
         self.bar, self.locks, self.command = bar, locks, kwargs["args"][0]
+        self.saved_fit = saved_fit
+        """Folder of the fit whose ``config.yaml`` the command names."""
+        self.result: Path | None = None
+        """The model of that fit, if the command scores it."""
+        self.finished: Path | None = None
+        """Folder of this fit, if its SLURM job had finished it before a requeue."""
         super().__init__(*args, **kwargs)
 
     def subcommands(self) -> dict[str, set[str]]:  # type: ignore[override]
@@ -74,8 +95,11 @@ class _CLI(LightningCLI):
         return super().init_parser(epilog=TRUST, **kwargs)
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
-        """Add ``--network``, ``--recipe`` and the keys of the rules."""
+        """Add ``--base``, ``--network``, ``--recipe`` and the keys of the rules."""
         add_rule_keys(parser)
+        parser.add_argument(
+            "--base", type=str | None, help="in a YAML file: path of the file with its defaults"
+        )
         parser.add_argument(
             "--network",
             type=Choice | None,
@@ -95,24 +119,36 @@ class _CLI(LightningCLI):
         sources = read_sources(words)
         find_classes_beside(source.file for source in sources if source.file)
         given = parser.parse_args(words, defaults=False)[self.command]
-        root = given.get("trainer.default_root_dir") or "."
-        self.experiment = experiment_key(sources)
-        requeued = find_requeued(root, self.experiment) if self.command == "fit" else None
-        self.resumed = requeued or find_resumed(root, given.get("ckpt_path"), self.experiment)
+        self.experiment = Experiment.of(sources)
+        self._find_checkpoint(given)
+        scored = None if self.command == "fit" else self.resumed or self.result
         self.network = open_given_network(given, sources)  # first, since checkpoints need it
-        recipe, defaults, of_recipe = recipe_words(given, self.resumed)
+        recipe, defaults, of_recipe = recipe_words(given, self.resumed, scored)
         sources = [*of_recipe, *sources]
         self.stated = list_stated(sources)
         super().parse_arguments(parser, [self.command, *defaults, *words[1:]])
         settings = self.config[self.command]
+        settings.base = None  # its settings are among the files
         join_seeds(settings, given)
         require_effect(settings)
-        changes = decide_fit(settings, sources, self.network, self.resumed)
-        print_notes([f"recipe      {recipe}", *changes])
+        go_online_(settings, words)
+        seed = given_seed(given)
+        notes = decide_fit(settings, sources, self.network, self.resumed, seed, scored)
+        print_notes([f"recipe      {recipe}", *notes])
         if printing:
             parser.parse_args([self.command, *printing], self.config, defaults=False)
         # Lightning would silently replace the given settings by those in the checkpoint.
         settings.ckpt_path = None
+
+    def _find_checkpoint(self, given: Namespace) -> None:
+        """Find the checkpoint that the command opens, or else the result that it scores."""
+        root, name = given.get("trainer.default_root_dir") or ".", given.get("ckpt_path")
+        is_fit = self.command == "fit"
+        requeued = find_requeued(root, self.experiment, given.get("data.root")) if is_fit else None
+        self.resumed = requeued or find_resumed(root, name, self.experiment, self.saved_fit, is_fit)
+        refuse_model_as_checkpoint(self.resumed, self.command)
+        if not is_fit and self.resumed is None and self.saved_fit is not None:
+            self.result = find_result(self.saved_fit, given)
 
     def instantiate_trainer(self, **kwargs: Any) -> L.Trainer:
         """Create the Trainer on usable devices, with the callbacks that every fit has."""
@@ -137,8 +173,8 @@ class _CLI(LightningCLI):
         if isinstance(self.model, BlockReconstructionModule):
             paths = [path for path in self.stated if path.startswith("model.")]
             self.model.stated = {path.split(".")[1] for path in paths}
-            if self.model.slim is not None:
-                settings.model.init_args.slim = self.model.slim
+        if self.result is not None:
+            load_result_(self.model, self.result)
         if settings.network is not None and self.network != self.model.network.name:
             raise PTQ4VMError(
                 f"--network is {self.network}, but the fit starts from a model of "
@@ -152,13 +188,21 @@ class _CLI(LightningCLI):
         """Check model, data and checkpoint before anything is written; then choose the folder."""
         for settings in (self.config, self.config_init):
             settings[self.command].ckpt_path = self.resumed
+        if self.command == "fit" and is_restarted() and not is_trial(self.trainer):
+            described = describe_fit(self.model, self.datamodule, self.trainer)
+            self.finished = find_finished(self.trainer.default_root_dir, described)
+        if self.finished is not None:
+            return
         message = self.model.check(self.trainer, self.datamodule, self.command, self.resumed)
         if not self.trainer.is_global_zero or is_trial(self.trainer):
             return
         if self.command == "fit" and self.model.output is not None:
             # Two fits with the same output would overwrite each other.
             self.locks.enter_context(owned(Path(self.model.output)))
-        number_within_job(self.trainer)
+        message = message or self._describe_weights()
+        loggers = configured_loggers(self.config[self.command])
+        if all(logger.get("version") is None for logger in loggers):
+            claim_version(self.trainer)
         self._use_folder(claim_folder(self.trainer))
         if self.command == "fit":
             self._try_export()
@@ -174,10 +218,28 @@ class _CLI(LightningCLI):
 
     before_validate = before_test = before_fit
 
-    def after_fit(self) -> None:
-        """Remove the checkpoints of a SLURM job's requeues, which the next job would resume."""
+    def _describe_weights(self) -> str | None:
+        """Return a line on what a command without a checkpoint scores, or could have resumed."""
+        if self.command == "fit":
+            stopped = find_stopped(self.trainer.default_root_dir, self.experiment)
+            advice = "To resume that fit instead, add --ckpt_path last"
+            return f"unfinished  {stopped} has the same options. {advice}" if stopped else None
+        if self.result is not None:
+            return f"weights of {self.result}, the result of this fit"
+        if isinstance(self.model, GACModule):
+            advice = "For the result of a fit, give its config.yaml or --ckpt_path"
+            return f"weights of {self.model.checkpoint}, without a step of GAC. {advice}"
+        return None
+
+    def fit(self, **arguments: Any) -> None:
+        """Fit, and remove the checkpoints of SLURM's requeues, which the next job would resume."""
+        if self.finished is not None:
+            print_notes([f"skipped     this job had finished {self.finished} before its requeue"])
+            return
+        self.trainer.fit(**arguments)
         if self.trainer.is_global_zero:
-            remove_requeued(self.trainer.default_root_dir, self.resumed, self.experiment)
+            # The trainer's path, since Lightning finds checkpoints in the root by itself.
+            remove_requeued(self.trainer.default_root_dir, self.trainer.ckpt_path, self.experiment)
 
     def before_predict(self) -> None:
         """Disable the collection of predictions, which would exhaust memory.
@@ -209,8 +271,13 @@ class _CLI(LightningCLI):
                 callback.dirpath = str(folder / "checkpoints")
 
 
-def run_lightning(args: list[str]) -> None:
-    """Run Lightning's CLI with these arguments."""
+def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:
+    """Run Lightning's CLI.
+
+    Args:
+        args: subcommand and options.
+        configurations: the files that the user has named; ``args`` may have their text instead.
+    """
     with ExitStack() as locks, seeded_inside(), WorkBar(console=console) as bar:
         _CLI(
             PTQPhase,
@@ -229,4 +296,5 @@ def run_lightning(args: list[str]) -> None:
             args=args,
             bar=bar,
             locks=locks,
+            saved_fit=find_saved_fit(configurations),
         )

@@ -9,6 +9,7 @@ from typing import Any
 
 from jsonargparse import ArgumentParser, Namespace
 
+from ptq4vm.cli.fit_models import choose_start, describe_start
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.own_network import is_path, open_network, with_any_weights
@@ -22,7 +23,7 @@ from ptq4vm.phases import (
 )
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
 from ptq4vm.phases.fitting.contract import plain
-from ptq4vm.phases.fitting.starts import find_start, latest_checkpoint, load_start
+from ptq4vm.phases.fitting.starts import Seed, latest_checkpoint, latest_slim, load_start
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
@@ -45,15 +46,22 @@ def open_given_network(given: Namespace, sources: Sequence[Source]) -> str | Non
 
 
 def decide_fit(
-    settings: Namespace, sources: Sequence[Source], network: str | None, resumed: str | None
+    settings: Namespace,
+    sources: Sequence[Source],
+    network: str | None,
+    resumed: str | None,
+    seed: Seed,
+    scored: str | Path | None,
 ) -> list[str]:
-    """Change the merged settings in place to those that run; return a line on each change.
+    """Change the merged settings in place to those that run; return lines on start and changes.
 
     Args:
         settings: settings of the command.
         sources: their sources, in order.
         network: result of :func:`open_given_network`.
         resumed: Lightning checkpoint of the fit.
+        seed: seed of the command.
+        scored: the checkpoint or the result that the command scores; None for a fit.
     """
     model = settings.model.init_args
     if network is not None:
@@ -62,10 +70,13 @@ def decide_fit(
             model.network = network
     is_file = resumed is not None and Path(resumed).is_file()
     stopped = WholeCheckpoints().load_checkpoint(resumed) if is_file else {}
-    if "checkpoint" in model:
-        with suppress(PTQ4VMError):  # the phase reports it; --print_config needs none
-            places = model.checkpoint
-            model.checkpoint = find_start(places, stopped) or latest_checkpoint(places)
+    start: list[str] = []
+    with suppress(PTQ4VMError):  # the phase reports a missing model; --print_config needs none
+        if "checkpoint" in model:
+            model.checkpoint, start = choose_start(model.checkpoint, seed, stopped, scored)
+        elif model.get("slim") is not None:
+            model.slim = latest_slim(model.slim, seed)
+            start = [describe_start(model.slim, seed)]
 
     kind = import_class(settings.model.class_path)
     contract = stopped.get(CONTRACT)
@@ -86,7 +97,8 @@ def decide_fit(
         for key, value in changed(given[name], values[name]).items():
             group[key] = Namespace(**value) if key == "qconfig" else value
     settings.follow_network = settings.follow_rounding = None  # the values are final
-    return notes
+    settings.saved_target = model.get("target")
+    return [*start, *notes]
 
 
 def _find_network(model: Namespace) -> MattingModel | None:

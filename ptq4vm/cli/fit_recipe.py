@@ -3,14 +3,16 @@
 import json
 import warnings
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from jsonargparse import Namespace
 
+from ptq4vm.cli.fit_models import choose_start, given_seed
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.phases.fitting.contract import plain
-from ptq4vm.phases.fitting.starts import bits_of_start, latest_checkpoint
+from ptq4vm.phases.fitting.starts import bits_of_start
 from ptq4vm.pipeline.fit_recipe import Phase, choose_recipe, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.choices import import_class
@@ -27,12 +29,15 @@ _PHASES: dict[type, Phase] = {
 _NONE: tuple[str, list[str], list[Source]] = ("none: the given settings, and the defaults", [], [])
 
 
-def recipe_words(given: Namespace, resumed: str | None) -> tuple[str, list[str], list[Source]]:
+def recipe_words(
+    given: Namespace, resumed: str | None, scored: str | Path | None = None
+) -> tuple[str, list[str], list[Source]]:
     """Return the name of the ``recipe``, its settings as a first ``--config``, and their sources.
 
     Args:
         given: the user's settings, without defaults.
         resumed: Lightning checkpoint that the command resumes from.
+        scored: the checkpoint or the result that the command scores; None for a fit.
 
     Raises:
         PTQ4VMError: There is no such recipe, a fit can't run it, or it has no model to start from.
@@ -50,7 +55,8 @@ def recipe_words(given: Namespace, resumed: str | None) -> tuple[str, list[str],
     if phase == "gac":
         if "checkpoint" not in stated:  # the parser asks for it
             return _NONE
-        bits = bits_of_start(latest_checkpoint(given.model.init_args.checkpoint))
+        start, _ = choose_start(given.model.init_args.checkpoint, given_seed(given), {}, scored)
+        bits = bits_of_start(start)
     name = choose_recipe(phase, bits) if given.recipe == "auto" else given.recipe
     recipe = open_recipe(name)
     if given.recipe == "auto":
@@ -74,7 +80,8 @@ def _as_fit(source: Source, phase: Phase) -> Source:
         if row.get("method"):  # a published one has its own rates
             model["affine_lr"] = None
         model |= row.get("options", {})
-    follows = source.settings.get("follow_rounding")
+    # Copies of the recipes of version 0.5 lack the key, but their rates are the solver's too.
+    follows = source.settings.get("follow_rounding", model.get("rounding") == "solved" or None)
     return Source({"model": model, "follow_rounding": follows}, source.file)
 
 

@@ -129,7 +129,7 @@ def _as_options(job: Recipe) -> list[str]:
     data |= {name: job.data.hparams[name] for name in ("height", "width", "framing")}
     network = origin_of(str(job.network)) or job.network
     values = {**asdict(job.settings), "data": data, "network": network}
-    values |= {"follow_network": None, "follow_rounding": None}
+    values |= {"follow_network": None, "follow_rounding": None, "saved_target": job.settings.target}
     return [f"--config={json.dumps(values, default=str)}"]
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from ptq4vm.cli.common import command, console
 from ptq4vm.reporting import compare_runs, list_runs, read_run
+from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run, require_finished
 
 # PyTorch takes seconds to import, so only the functions that need it do.
@@ -52,7 +53,7 @@ def run_report(run: Path, *, out: Path | None = None) -> None:
         run: folder of a run or fit; of a folder with several, the one that finished last
         out: HTML file; by default RUN/report.html
     """
-    latest = max(_read_finished([run]), key=lambda found: found.record.get("finished") or "")
+    latest = max(_read_runs([run])[0], key=lambda found: found.record.get("finished") or "")
     require_finished(latest)  # before PyTorch is imported, which takes seconds
     from ptq4vm.pipeline import report_run
 
@@ -78,7 +79,8 @@ def run_compare(
 ) -> None:
     """Compare finished runs in one table.
 
-    Runs that differ only in their seed count as one, with mean and standard deviation.
+    Runs that differ only in their seed count as one, with mean and standard deviation. The table
+    has the settings that tell its rows apart, and says if they were scored on different clips.
 
     Args:
         runs: run folders, folders of fits, or folders with several of them
@@ -86,13 +88,34 @@ def run_compare(
         csv: write the means and deviations to this file
         latex: write the table to this file, for \\input in a paper
     """
-    compare_runs(_read_finished(runs), console, json, csv, latex)
+    finished, others = _read_runs(runs)
+    compare_runs(finished, console, json, csv, latex)
+    for run in others:
+        if not any(_has_resumed(other, run) for other in finished):
+            state = "has no scores" if run.record.get("finished") else "is unfinished"
+            line = f"Left out: {run.folder}, with seed {run.record.get('seed')}, {state}."
+            console.print(line, style="yellow", soft_wrap=True)
 
 
-def _read_finished(folders: Sequence[Path]) -> list[RunFolder]:
-    """Read runs; a folder that isn't one stands for the finished runs below it."""
-    runs = []
+def _read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder]]:
+    """Read runs; a folder that isn't one stands for the runs below it.
+
+    Returns:
+        The runs to use, each once, and the runs below those folders that have no scores.
+    """
+    chosen: dict[Path, RunFolder] = {}
+    others = []
     for folder in folders:
         below = [] if is_run(folder) else [read_run(path) for path in find_runs(folder)]
-        runs += [run for run in below if run.rows] or [read_run(folder)]
-    return runs
+        finished = [run for run in below if run.rows]
+        others += [run for run in below if not run.rows]
+        # If none is finished, the caller says why.
+        for run in finished or below[-1:] or [read_run(folder)]:
+            chosen.setdefault(run.folder.resolve(), run)
+    return list(chosen.values()), others
+
+
+def _has_resumed(finished: RunFolder, stopped: RunFolder) -> bool:
+    """Return whether a finished fit stands for a stopped one, which it has resumed or repeated."""
+    has_same_seed = finished.record.get("seed") == stopped.record.get("seed")
+    return has_same_seed and is_same_experiment(finished, stopped)

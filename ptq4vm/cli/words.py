@@ -5,9 +5,10 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
+from pathlib import Path
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import find_shipped, is_empty
+from ptq4vm.recipes import find_shipped, is_empty, recipes_folder, with_bases
 
 _MAPPINGS = ("rows", "layer_bits", "dict_kwargs")
 """Settings below which users choose the names, which may have dashes."""
@@ -97,6 +98,41 @@ def with_shipped_configurations(words: Sequence[str]) -> list[str]:
                 "or leave it out."
             )
     return found
+
+
+def list_configurations(words: Sequence[str]) -> list[Path]:
+    """Return the files that the words name with ``--config``."""
+    options, _ = split_options(words, "--config")
+    names = [option.partition("=")[2] for option in options]
+    return [Path(name) for name in names if os.path.isfile(name)]  # noqa: PTH113  # takes any text
+
+
+def with_base_configurations(words: Sequence[str]) -> list[str]:
+    """Return the words of a fit with the ``base`` files of each configuration before it.
+
+    Raises:
+        PTQ4VMError: A base is missing, or is a recipe of `quantize`.
+    """
+    options, others = split_options(words, "--config")
+    expanded = []
+    for option in options:
+        for file in list_configurations([option]):
+            bases = with_bases(file)[:-1]
+            if bases and bases[-1].parent.resolve() == recipes_folder().resolve():
+                raise PTQ4VMError(
+                    f"The base of {file} is a recipe of `ptq4vm quantize`. In a fit, write "
+                    f"`recipe: {bases[-1].stem}`, or name a base such as fit/biq_w8a8.yaml."
+                )
+            expanded += [f"--config={base}" for base in bases]
+        expanded.append(option)
+    return list(words) if expanded == options else [*expanded, *others]
+
+
+def with_null_for_none(words: Sequence[str]) -> list[str]:
+    """Return the words with YAML's ``null`` for Python's ``None``, which a W&B agent passes."""
+    if Path("None").exists():
+        return list(words)
+    return [re.sub(r"^(--[^=]+=)None$", r"\1null", word) for word in words]
 
 
 def split_options(words: Sequence[str], *groups: str) -> tuple[list[str], list[str]]:

@@ -29,6 +29,7 @@ from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.data.trees import EvaluationTree
 from ptq4vm.data.videos import Videos, working_size
 from ptq4vm.data.workers import worker_options
+from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.scoring import LEAST_ALPHA, has_person
 from ptq4vm.types import FlowEstimator, MattingClip, Teacher
@@ -182,6 +183,15 @@ class EvaluationChunks(Dataset[MattingClip]):
     def has_true_alpha(self) -> bool:
         """False for plain videos."""
         return not isinstance(self.source, Videos)
+
+    def fingerprint(self) -> str:
+        """Hash the scored frames and their size, so that scores can tell if they are comparable."""
+        key: dict[str, object] = {"size": self.source.size}
+        key["content"] = self.source.fingerprint(self.clips())
+        if isinstance(self.source, Videos):
+            skipped = {clip: frames for clip, frames in self.skipped.items() if frames}
+            key |= {"kept_size": self.source.kept_size, "skipped": skipped}
+        return short_hash(key)
 
     def select(self, chunks: Iterable[Chunk]) -> Self:
         """Return a view of some chunks, which shares the mattes. Each clip needs its beginning."""

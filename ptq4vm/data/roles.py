@@ -9,7 +9,7 @@ from ptq4vm.data.files import matching
 from ptq4vm.data.inventory import WITH_ALPHA, WITHOUT_ALPHA, Entry
 from ptq4vm.data.listing import NO_FOOTAGE
 from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings
-from ptq4vm.digests import content_digest
+from ptq4vm.digests import content_digest, short_hash
 from ptq4vm.errors import PTQ4VMError
 
 ROLES = ("calibration", "held out", "background", "true alpha", "skipped")
@@ -84,6 +84,16 @@ def assign_roles(
             role = "background" if clip.kind == "background" else "calibration"
             assign(clip, "held out" if clip.held_out else role)
     return roles
+
+
+def fingerprint_calibration(roles: Roles, root: Path) -> str:
+    """Hash names and sizes of the files that calibration draws from, for any seed and root."""
+    sizes = {}
+    for path, (role, _) in roles.items():
+        if role in ("calibration", "background"):
+            name = path.relative_to(root) if root in path.parents else Path(path.name)
+            sizes[name.as_posix()] = path.stat().st_size
+    return short_hash(dict(sorted(sizes.items())))
 
 
 def explain_unused(problem: str, entries: Iterable[Entry]) -> PTQ4VMError:

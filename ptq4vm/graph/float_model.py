@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
+from ptq4vm.graph.probe import PROBE, Probe, require_same_network, take_probe
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.download import are_official
@@ -16,19 +16,22 @@ FLOAT_MODEL = "float_model"
 """Key of the float model's description in the header of a checkpoint or an exported model."""
 
 
-def describe_float_model(network: MattingModel, weights: str | Path | None) -> dict[str, Any]:
+def describe_float_model(
+    network: MattingModel, weights: str | Path | None, probe: Probe | None = None
+) -> dict[str, Any]:
     """Return where the weights of a float model are, their checksum, and its probe.
 
     Args:
         network: the float model, before BatchNorm is folded.
         weights: ``official``, a file, or None for a model that was given in memory.
+        probe: its probe, if the caller has taken it.
     """
     if weights == "official" and origin_of(network.name) is not None:
         weights = None  # those of the user's function, which may change
     if weights is not None and weights != "official":
         weights = str(Path(weights).resolve())
     described = {"weights": weights, "checksum": weights_checksum(network)}
-    probe = take_probe(network)
+    probe = probe or take_probe(network)
     return described if probe is None else {**described, PROBE: probe}
 
 

@@ -24,7 +24,7 @@ from ptq4vm.graph import add_description, save_quantized
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, require_same_network, take_probe
 from ptq4vm.graph.teacher import scoring_copy
-from ptq4vm.metrics import Scoring
+from ptq4vm.metrics import Protocol, Scoring, choose_protocol
 from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights, weights_checksum
 from ptq4vm.models.base import MattingModel
@@ -41,7 +41,7 @@ from ptq4vm.phases.fitting.checkpoints import (
 )
 from ptq4vm.phases.fitting.contract import plain, trainer_contract
 from ptq4vm.phases.fitting.finishing import FinishingModule
-from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, LastGoodCheckpoint
+from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.position import reached, set_position_
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
@@ -52,7 +52,7 @@ from ptq4vm.phases.fitting.trainer_checks import check_callbacks, check_trainer,
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
 from ptq4vm.settings.phases import FlowSettings
-from ptq4vm.types import MattingClip, MattingOutput
+from ptq4vm.types import MattingClip, MattingOutput, Teacher
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 
@@ -82,7 +82,6 @@ class PTQPhase(TaughtModule, FinishingModule):
         scoring: Scoring = "float",
     ) -> None:
         super().__init__(network, teacher, scoring)
-        self.scoring = scoring
         self.qconfig: QConfig | None = qconfig
         self._teacher_key = teacher_key(teacher)
         self._probe = take_probe(teacher)
@@ -113,6 +112,8 @@ class PTQPhase(TaughtModule, FinishingModule):
     """The phase's own callback that averages its steps, if it has one."""
     fit_clips: FitClips | None = None
     """Clips that the running trainer scores, with the teacher's mattes."""
+    protocol: Protocol = "lr"
+    """Protocol of the metrics on those clips, which depends on their size."""
     validated_model: str | None = None
     """Checksum of the model that was validated after the last step, if any was."""
     requeue_folder: Path | None = None
@@ -199,7 +200,7 @@ class PTQPhase(TaughtModule, FinishingModule):
             check_callbacks(self, self.trainer)  # before their own setup
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
         resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
-        ending = [LastValidation(), unfinished]
+        ending = [LastValidation(), unfinished, FreeOnException()]
         return [*super().configure_callbacks(), *resuming, *ending, ProgressLines()]
 
     def check(
@@ -253,9 +254,14 @@ class PTQPhase(TaughtModule, FinishingModule):
         if self.matting_data is None and (self.takes_loader or stage != "fit"):
             return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
-        targets = make_teacher(teacher, self._teacher_key)
+        targets = self._make_teacher(teacher)
         self.calibration.attach(targets, self.flow if stage == "fit" else None)
         self.fit_clips = self._prepare_scoring(teacher, stage)
+
+    def _make_teacher(self, network: MattingModel) -> Teacher:
+        """Wrap a copy of the float network; a probe is a whole pass on the CPU, so reuse ours."""
+        teacher = make_teacher(network, self._teacher_key)
+        return teacher._replace(probe=lambda: self._probe)
 
     def _prepare_scoring(self, teacher: MattingModel, stage: str) -> FitClips | None:
         limit = self.trainer.limit_val_batches
@@ -265,8 +271,12 @@ class PTQPhase(TaughtModule, FinishingModule):
             limit = 0 if teacher.mask is None else self.trainer.limit_predict_batches
         if not limit:
             return None
-        reference = make_teacher(scoring_copy(teacher), self._teacher_key)
-        return self.calibration._fit_clips(reference, stage, limit)
+        reference = self._make_teacher(scoring_copy(teacher))
+        clips = self.calibration._fit_clips(reference, stage, limit)
+        self.hooks_change_frames = _has_own_transfer(self.calibration, self)
+        self.protocol = choose_protocol(*self.calibration.evaluation_set[0].src.shape[-2:])
+        self.use_protocol(self.protocol)
+        return clips
 
     def _log_data_apart(self) -> None:
         """Log the data's settings as a group if a subclass has one of the same name."""
@@ -334,10 +344,14 @@ class PTQPhase(TaughtModule, FinishingModule):
     def teardown(self, stage: str) -> None:
         """Restore gradient synchronization, and free what scoring has kept."""
         self._fit.close()
-        self._as_written = {}
-        self.fit_clips = self.validated_model = self.pictures = None
+        self.free_memory()
         if stage != "predict":
             distributed.end_joint_work()
+
+    def free_memory(self) -> None:
+        """Drop what only a running trainer needs."""
+        self._as_written = {}
+        self.fit_clips = self.validated_model = self.pictures = None
 
     def _total_steps(self) -> int:
         """Return the number of steps over which the learning rate decays.
@@ -383,6 +397,7 @@ class PTQPhase(TaughtModule, FinishingModule):
             contract |= trainer_contract(trainer, self.averaging) | dict(self.optimizer_settings)
             if self.epochs is not None:
                 contract["max_steps"] = -1  # it only stops the fit, as max_time does
+                contract["max_epochs"] = self.epochs
             contract["flow_method"] = self.flow.key
             contract["data"] = {} if data is None else data.contract()
             if not self._draws_by_data:
@@ -459,6 +474,13 @@ class PTQPhase(TaughtModule, FinishingModule):
         for key in checkpoint.keys() & {"state_dict", "current_model_state"}:
             checkpoint[key] = with_linear_scales(checkpoint[key], initial)
         require_shapes(checkpoint, initial, path, type(self).__name__)
+
+
+def _has_own_transfer(data: VideoMattingDataModule, phase: PTQPhase) -> bool:
+    """Return whether a subclass overrides a hook through which Lightning passes each batch."""
+    hooks = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
+    pairs = ((type(data), VideoMattingDataModule), (type(phase), PTQPhase))
+    return any(getattr(kind, hook) != getattr(base, hook) for kind, base in pairs for hook in hooks)
 
 
 def _global_seed(default: int) -> int:

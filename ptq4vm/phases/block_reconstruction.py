@@ -31,9 +31,11 @@ from ptq4vm.phases.fitting.starts import latest_slim, load_slim_of
 from ptq4vm.phases.losses import sum_terms
 from ptq4vm.phases.optimizers import (
     complete_optimizer_,
+    has_moved_weights,
     make_optimizer,
     range_quantizers,
     set_learning_rates,
+    tell_of_unmoved_weights,
 )
 from ptq4vm.phases.plan import (
     Stage,
@@ -58,6 +60,7 @@ from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import MattingClip, MattingOutput
 
+_MOVED_WEIGHTS = "ptq4vm_moved_weights"
 _SCORED_SEQUENCES = 2
 """Sequences of the logged losses of a block: enough for a log, and little work beside learning."""
 
@@ -136,9 +139,9 @@ class BlockReconstructionModule(PTQPhase):
         slim = None if slim is None else latest_slim(slim)
         start = teacher if slim is None else load_slim_of(teacher, slim)
         quantized = quantize_network(start, qconfig)
-        origin = describe_float_model(teacher, weights if isinstance(network, str) else None)
-        quantized.float_model = origin
         super().__init__(quantized, qconfig, teacher, options, output, scoring)
+        source = weights if isinstance(network, str) else None
+        origin = quantized.float_model = describe_float_model(teacher, source, self._probe)
         self.save_settings(
             network=teacher.name,
             weights=origin["weights"],
@@ -154,6 +157,8 @@ class BlockReconstructionModule(PTQPhase):
         prepare_layers(quantized_layers(self.network).values(), options)
         self._walk: BlockWalk | None = None
         self._has_ended = False
+        self._moved_weights: bool = False
+        """Whether the steps have changed any integer weight so far."""
         self.stated: Collection[str] = stated
         """Names of the settings that the user has given, and not a recipe."""
         self._make_plan(qconfig)
@@ -409,6 +414,7 @@ class BlockReconstructionModule(PTQPhase):
     def _end_block(self) -> None:
         """Round the block's weights for good, and log its losses before and after that."""
         soft, hard = self.reconstruction.end()
+        self._moved_weights = self._moved_weights or has_moved_weights(self._layers(self.block))
         number = self.learned_blocks.index(self.block)
         for name, value in (("block", number), ("soft", soft), ("hard", hard)):
             self.log(
@@ -436,12 +442,16 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_fit_end(self) -> None:
         """Put every weight on its grid and write the quantized checkpoint."""
+        if self.settings.learn_rounding and not (self._moved_weights or self._retrained):
+            tell_of_unmoved_weights(self.trainer, "rounding_lr", self.settings.rounding_lr)
         solved = {"solved": True} if self.settings.solves else {}
         self._save({"phase": "block_reconstruction", **solved})
 
-    def teardown(self, stage: str) -> None:
-        """Free the store of activations."""
-        super().teardown(stage)
+    def free_memory(self) -> None:
+        """Free the store of activations, and the data of a part that is being retrained."""
+        super().free_memory()
+        for retraining in self.retrainings.values():
+            retraining.drop_data()  # type: ignore[operator]
         if self._walk is not None:
             self._walk.store.close()
             self._walk = None
@@ -476,6 +486,7 @@ class BlockReconstructionModule(PTQPhase):
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Leave out the roundings of finished and of waiting blocks."""
         super().on_save_checkpoint(checkpoint)
+        checkpoint[_MOVED_WEIGHTS] = self._moved_weights
         network = [*self._unfolded, self.network][0]
         for name, layer in quantized_layers(network).items():
             layer.shrink_state_(checkpoint["state_dict"], f"network.{name}.")
@@ -483,6 +494,7 @@ class BlockReconstructionModule(PTQPhase):
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Make the roundings of finished blocks hard; without a fit, those of all blocks."""
         super().on_load_checkpoint(checkpoint)
+        self._moved_weights = checkpoint.get(_MOVED_WEIGHTS, True)
         epoch = self.reached[0] if self.is_fitting else self.epochs
         for stage in self._stages:
             if stage.epochs[-1] < epoch:

@@ -384,7 +384,8 @@ class LoggedConfig(SaveConfigCallback):
     def save_config(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
         """Save and log the configuration; Lightning calls this once, in the first process."""
         config = self.config.clone()
-        config.pop("recipe", None)  # whose values are among the others
+        for name in ("base", "recipe"):  # whose values are among the others
+            config.pop(name, None)
         if stage == "fit":
             config.pop("ckpt_path", None)
             if config.data.seed == config.seed_everything:

@@ -42,10 +42,12 @@ from ptq4vm.phases.global_calibration import (
 )
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import (
+    has_moved_weights,
     learned_affine,
     learned_roundings,
     range_quantizers,
     scale_groups,
+    tell_of_unmoved_weights,
 )
 from ptq4vm.phases.varied_clips import vary_clips
 from ptq4vm.quantizers import cached_weights
@@ -79,7 +81,8 @@ class GACModule(PTQPhase):
 
     Args:
         checkpoint: the quantized checkpoint to start from, as block reconstruction writes it, or
-            the ``.ckpt`` of a finished fit; of one or several folders, the newest in them.
+            the ``.ckpt`` of a finished fit. Of one or several folders, it is the newest model,
+            preferably of the same sweep trial, seed or SLURM job.
         weights: the teacher: ``official``, a file of float weights, or the float network itself. By
             default the weights that the checkpoint was made from.
         output: path of the quantized checkpoint.
@@ -140,9 +143,9 @@ class GACModule(PTQPhase):
                 f"but the float network is {teacher.name} at {teacher.downsample_ratio:g}. Pass "
                 "the same float network."
             )
-        origin = describe_float_model(teacher, source)
-        network.float_model = network.float_model or origin
         super().__init__(network, qconfig, teacher, options, output, scoring)
+        origin = describe_float_model(teacher, source, self._probe)
+        network.float_model = network.float_model or origin
         self.save_settings(checkpoint=checkpoint.resolve(), weights=origin["weights"])
         self.checkpoint = checkpoint
         """The file that the fit starts from."""
@@ -189,7 +192,9 @@ class GACModule(PTQPhase):
     def contract(  # noqa: D102
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
-        return {**super().contract(trainer, data, stage), "start": self._start}
+        contract = super().contract(trainer, data, stage)
+        # A checkpoint has all tensors, so it can be scored without its start.
+        return {**contract, "start": self._start} if stage == "fit" else contract
 
     def check(self, trainer: L.Trainer, data: VideoMattingDataModule, *args: Any) -> str | None:
         """Check the labels too; see :meth:`PTQPhase.check`."""
@@ -284,6 +289,9 @@ class GACModule(PTQPhase):
             for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
                 if isinstance(callback, WeightAveraging):
                     callback.on_train_end(self.trainer, self)
+        layers = quantized_layers(self.network).values()
+        if self.settings.weight_lr > 0 and not has_moved_weights(layers):
+            tell_of_unmoved_weights(self.trainer, "weight_lr", self.settings.weight_lr)
         origin = {"flow": self.settings.flow_weight, "start": self._start}
         solved = {"solved": True} if self._is_solved else {}
         self._save({"phase": "gac", **origin, **solved})

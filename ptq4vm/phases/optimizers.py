@@ -4,11 +4,18 @@ import warnings
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
+import lightning.pytorch as L
 import torch
 from torch import Tensor, nn
 
 from ptq4vm.phases.losses import cosine
-from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, find_rounding
+from ptq4vm.progress import print_notes
+from ptq4vm.quantizers import (
+    LearnedScaleFakeQuantize,
+    NearestRounding,
+    QuantizedLayer,
+    find_rounding,
+)
 
 if TYPE_CHECKING:
     from ptq4vm.phases.reconstruction import ReconstructionSettings
@@ -39,6 +46,24 @@ def learned_affine(layers: Iterable[QuantizedLayer]) -> list[nn.Parameter]:
         if layer.affine is not None:
             parameters.extend(layer.affine.parameters())
     return parameters
+
+
+@torch.no_grad()
+def has_moved_weights(layers: Iterable[QuantizedLayer]) -> bool:
+    """Return whether any learned integer weight differs from the one at which its steps began."""
+    moved = []
+    for layer in layers:
+        quantizer = layer.weight_quantizer
+        initial = NearestRounding().codes(layer.weight, quantizer.grid)
+        moved.append((quantizer.codes(layer.weight) != initial).any())
+    return bool(torch.stack(moved).any())
+
+
+def tell_of_unmoved_weights(trainer: L.Trainer, name: str, rate: float) -> None:
+    """Say that a learning rate has had no effect, so that nobody tunes it in vain."""
+    if not trainer.fast_dev_run and rate > 0:  # type: ignore[attr-defined]
+        effect = f"{name} {rate:g} had no effect; that takes a higher rate or more steps"
+        print_notes([f"weights     the steps changed no integer weight, so {effect}"])
 
 
 def make_optimizer(

@@ -1,10 +1,11 @@
 """The folder of a fit, and the checkpoints in a folder of fits."""
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import lightning.pytorch as L
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
@@ -12,8 +13,9 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment
 
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.model_files import newest_first
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
-from ptq4vm.phases.fitting.contract import plain
+from ptq4vm.phases.fitting.contract import TRAINER_OPTIONS, plain
 from ptq4vm.phases.fitting.requeue import REQUEUED, slurm_job
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, read_record
@@ -21,6 +23,18 @@ from ptq4vm.settings.stated import Source
 
 _NAMED = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Lightning's names of checkpoints, and their files below ``default_root_dir``."""
+_GROUPS = ("model", "data", "network", "recipe", "seed_everything", "optimizer", "lr_scheduler")
+_TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
+_NODE_LOCAL = ("data.root", "data.cache_dir", "data.num_workers")
+"""Settings that may differ on each node, and so don't identify a fit."""
+_SHIPPED = "config"
+"""Key of the names of the shipped configurations among an experiment's options."""
+
+Saved = dict[Path, Record]
+"""Checkpoints with the records of their fits, the newest first."""
+
+
+# ---- the folder of a new fit ---------------------------------------------------------------------
 
 
 def claim_folder(trainer: L.Trainer) -> Path:
@@ -30,62 +44,122 @@ def claim_folder(trainer: L.Trainer) -> Path:
     loggers, such as W&B's, have none: the fit then gets the next free number. The folder is created
     as soon as it is chosen, so that a fit that starts at the same time takes the next one.
     """
-    root = Path(trainer.default_root_dir).resolve()
-    for logger in trainer.loggers:
-        is_numbered = isinstance(logger, CSVLogger | TensorBoardLogger)
-        if is_numbered and Path(logger.log_dir).resolve().is_relative_to(root):  # type: ignore[arg-type]
-            folder = Path(logger.log_dir)  # type: ignore[arg-type]
-            break
-    else:
-        folder = _new_version(trainer.default_root_dir)
+    logger = _folder_logger(trainer)
+    folder = _new_version(trainer.default_root_dir) if logger is None else Path(logger.log_dir)
     folder.mkdir(parents=True, exist_ok=True)
     return folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
 
 
+def claim_version(trainer: L.Trainer) -> None:
+    """Create the folder of the trainer's logger. If another fit has it, change to a free version.
+
+    Lightning names all fits of a SLURM job after the job. Elsewhere, two fits that start together
+    may find the same free number.
+    """
+    logger = _folder_logger(trainer)
+    if logger is None or _create(Path(logger.log_dir)):
+        return
+    taken = Path(logger.log_dir)
+    if logger.version == SLURMEnvironment.job_id():
+        folders = (taken.with_name(f"{taken.name}_{number}") for number in count(1))
+    else:
+        folders = (taken.with_name(f"version_{number}") for number in count(int(logger.version)))
+    free = next(folder for folder in folders if _create(folder))
+    renamed = type(logger)(logger.save_dir, logger.name, free.name)
+    trainer.loggers = [renamed if each is logger else each for each in trainer.loggers]
+
+
+def _folder_logger(trainer: L.Trainer) -> CSVLogger | TensorBoardLogger | None:
+    """Return the first logger that has a numbered folder below ``default_root_dir``."""
+    root = Path(trainer.default_root_dir).resolve()
+    for logger in trainer.loggers:
+        is_numbered = isinstance(logger, CSVLogger | TensorBoardLogger)
+        if is_numbered and Path(logger.log_dir).resolve().is_relative_to(root):  # type: ignore[arg-type]
+            return logger  # type: ignore[return-value]
+    return None
+
+
 def _new_version(root: str) -> Path:
     first = CSVLogger(root)
-    for version in count(int(first.version)):
-        folder = Path(first.root_dir, f"version_{version}")
-        with suppress(FileExistsError):  # another task of an array has just taken it
-            folder.mkdir(parents=True)
-            break
-    return folder
+    folders = (Path(first.root_dir, f"version_{number}") for number in count(int(first.version)))
+    return next(folder for folder in folders if _create(folder))
 
 
-def number_within_job(trainer: L.Trainer) -> None:
-    """Give a second fit in a SLURM job its own folder; Lightning names both after the job."""
-    job = SLURMEnvironment.job_id()
-    logger = trainer.logger
-    if job is None or not isinstance(logger, CSVLogger | TensorBoardLogger):
-        return
-    folder = Path(logger.log_dir)
-    if logger.version != job or not (folder / RECORD).exists():
-        return
-    names = (f"{folder.name}_{number}" for number in count(1))
-    version = next(name for name in names if not folder.with_name(name).exists())
-    numbered = type(logger)(logger.save_dir, logger.name, version)
-    trainer.loggers = [numbered, *trainer.loggers[1:]]
+def _create(folder: Path) -> bool:
+    """Create a folder; return False if it exists. Only one of several processes gets True."""
+    try:
+        folder.mkdir(parents=True)
+    except FileExistsError:
+        if not folder.is_dir():
+            raise
+        return False
+    return True
 
 
-def experiment_key(sources: Sequence[Source]) -> str:
-    """Return a hash of the user's settings that tell apart the fits in one folder."""
-    groups = ("model", "data", "network", "recipe", "seed_everything", "optimizer", "lr_scheduler")
-    values: dict[str, object] = {}
-    for source in sources:
-        if not source.is_in(recipes_folder().parent):
-            values |= {path: x for path, x in source.paths.items() if path.startswith(groups)}
-    for name in ("data.root", "data.cache_dir", "data.num_workers"):  # each node may have its own
-        values.pop(name, None)
-    return short_hash(plain(dict(sorted(values.items()))))
+# ---- the checkpoint that a command resumes -------------------------------------------------------
 
 
-def find_resumed(root: str | Path, name: str | Path | None, experiment: str) -> str | None:
-    """Return the checkpoint that a command resumes; None if it starts without one.
+class Experiment(NamedTuple):
+    """The settings of a command that tell apart the fits in one folder; ``run.json`` has both."""
+
+    key: str
+    """Hash of the user's settings of model and data. Fits of version 0.6 record only this."""
+    options: dict[str, Any]
+    """Those settings by path, with the trainer's and the names of the shipped configurations."""
+
+    @classmethod
+    def of(cls, sources: Sequence[Source]) -> "Experiment":
+        """Return the experiment of a command with these sources of settings."""
+        shipped = []
+        values: dict[str, Any] = {}
+        configs = recipes_folder().parent.resolve()
+        for source in sources:
+            if not source.is_shipped:
+                values |= source.paths
+            elif source.file is not None and not source.is_in(configs / "logger"):
+                shipped.append(source.file.resolve().relative_to(configs).as_posix())
+        paths = sorted(path for path in values if path not in _NODE_LOCAL)
+        own = plain({path: values[path] for path in paths if path.startswith(_GROUPS)})
+        trainer = plain({path: values[path] for path in paths if path in _TRAINER})
+        return cls(short_hash(own), {**own, **trainer, _SHIPPED: shipped})
+
+    def has_model_of(self, record: Record) -> bool:
+        """Return whether a fit began with the same model and data; its trainer may differ."""
+        shipped = (record.get("options") or self.options)[_SHIPPED]
+        return record.get("experiment") == self.key and shipped == self.options[_SHIPPED]
+
+    def is_that_of(self, record: Record) -> bool:
+        """Return whether a fit began with the same settings."""
+        options = record.get("options") or self.options
+        return record.get("experiment") == self.key and options == self.options
+
+    def can_resume(self, record: Record) -> bool:
+        """Return whether a fit began with these options, and others that resuming restores."""
+        options = record.get("options") or {}
+        is_included = all(options.get(path) == value for path, value in self.options.items())
+        others = options.keys() - self.options.keys()
+        are_restored = all(path.startswith(("model.", "data.")) for path in others)
+        return is_included and are_restored and "data.seed" not in others
+
+
+def find_resumed(
+    root: str | Path,
+    name: str | Path | None,
+    experiment: Experiment | None = None,
+    saved_fit: Path | None = None,
+    fitting: bool = True,
+) -> str | None:
+    """Return the checkpoint that a command resumes or scores; None if it starts without one.
+
+    Of several checkpoints, it is the newest with the command's options. Otherwise it is the newest
+    with the settings of ``saved_fit``, or else the newest of all.
 
     Args:
         root: folder of the fits. Lightning would look in the new version alone.
         name: ``--ckpt_path``.
-        experiment: :func:`experiment_key` of the command. Fits with the same one come first.
+        experiment: the command's options.
+        saved_fit: folder of the fit whose ``config.yaml`` the command names.
+        fitting: False if the command only scores the checkpoint.
 
     Raises:
         PTQ4VMError: There is no checkpoint of this name.
@@ -94,26 +168,45 @@ def find_resumed(root: str | Path, name: str | Path | None, experiment: str) -> 
         raise PTQ4VMError("A new command has no best checkpoint. Give --ckpt_path a file, or last.")
     if name not in _NAMED:
         return None if name is None else str(name)
+    experiment = experiment or Experiment.of([])
     saved = _list_saved(root, str(name))
+    if saved_fit is not None and not saved_fit.resolve().is_relative_to(Path(root).resolve()):
+        saved |= _list_saved(saved_fit, str(name))  # it was moved
     if task := os.environ.get("SLURM_ARRAY_TASK_ID"):
-        others = [path for path in saved if _task_of(saved[path]) in ("", task)]
+        of_task = [path for path in saved if _task_of(saved[path]) in ("", task)]
     else:
-        others = list(saved)
-    same = [path for path in saved if saved[path].get("experiment") == experiment]
-    candidates = [path for path in same if path in others] or same or others
+        of_task = list(saved)
+    same = [path for path in saved if experiment.has_model_of(saved[path])]
+    twins = [] if saved_fit is None else _list_twins(saved, saved_fit, own_first=not fitting)
+    candidates = [path for path in same if path in of_task] or same or twins or of_task
     if not candidates:
         whose = " of this task" if saved else ""
         raise PTQ4VMError(
             f"There is no {name}.ckpt{whose} below {root}. Give the checkpoint's path."
         )
-    return str(_past_false_starts(candidates[0], saved))
+    chosen = candidates[0]
+    if fitting and saved[chosen].get("finished") and of_task:
+        # The user has stopped a later fit, and resumes it without repeating all its options.
+        newest = of_task[0]
+        if not saved[newest].get("finished") and experiment.can_resume(saved[newest]):
+            chosen = newest
+    return str(_past_false_starts(chosen, saved))
 
 
 def _task_of(record: Record) -> str:
     return (record.get("slurm_job") or "").partition("_")[2]
 
 
-def _past_false_starts(newest: Path, saved: dict[Path, Record]) -> Path:
+def _list_twins(saved: Saved, fit: Path, own_first: bool) -> list[Path]:
+    """Return the checkpoints of a fit, and of the fits that have resumed or repeated it."""
+    record = read_record(fit)
+    twins = [path for path in saved if saved[path].get("settings") == record["settings"]]
+    if own_first and record.get("finished"):
+        twins.sort(key=lambda path: not path.resolve().is_relative_to(fit.resolve()))
+    return twins
+
+
+def _past_false_starts(newest: Path, saved: Saved) -> Path:
     """Return the newest checkpoint of the same unfinished fit that has taken any step."""
     settings = saved[newest].get("settings")
     unfinished = [path for path in saved if path == newest or not saved[path].get("finished")]
@@ -124,38 +217,12 @@ def _past_false_starts(newest: Path, saved: dict[Path, Record]) -> Path:
     return newest
 
 
-def find_requeued(root: str | Path, experiment: str) -> str | None:
-    """Return the checkpoint that this SLURM job has left before its requeue, if any."""
-    if slurm_job() is None:
-        return None
-    is_restarted = os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
-    own = _list_own(root, experiment, "hpc", *["last"] * is_restarted)
-    if not own and is_restarted:  # version 0.5 has left them in the root
-        own = _newest_first(Path(root).glob(REQUEUED))
-    return str(own[0]) if own else None
-
-
-def _list_own(root: str | Path, experiment: str, *names: str) -> list[Path]:
-    saved, own = _list_saved(root, *names), {"slurm_job": slurm_job(), "experiment": experiment}
-    return [path for path, record in saved.items() if own.items() <= record.items()]
-
-
-def _list_saved(root: str | Path, *names: str) -> dict[Path, Record]:
-    """Return the checkpoints of these names with the records of their fits, the newest first."""
-    saved: dict[Path, Record] = {}
-    for path in _newest_first(path for name in names for path in Path(root).glob(_NAMED[name])):
-        saved[path] = {}
-        with suppress(PTQ4VMError):  # another fit's damaged record must not stop this one
-            saved[path] = read_record(path.parent.parent)
-    return saved
-
-
-def _newest_first(paths: Iterable[Path]) -> list[Path]:
-    times = {}
-    for path in paths:
-        with suppress(FileNotFoundError):  # its job has just finished
-            times[path] = path.stat().st_mtime
-    return sorted(times, key=lambda path: -times[path])
+def find_stopped(root: str | Path, experiment: Experiment) -> Path | None:
+    """Return the checkpoint of the newest fit with these options, if that fit is unfinished."""
+    for path, record in _list_saved(root, "last").items():
+        if experiment.is_that_of(record):
+            return None if record.get("finished") else path
+    return None
 
 
 def find_resumable(folder: Path) -> str | None:
@@ -163,7 +230,69 @@ def find_resumable(folder: Path) -> str | None:
     return next(map(str, _list_saved(folder, "last", "hpc")), None)
 
 
-def remove_requeued(root: str | Path, resumed: str | None, experiment: str) -> None:
+def _list_saved(root: str | Path, *names: str) -> Saved:
+    """Return the checkpoints of these names below a folder."""
+    paths = [path for name in names for path in Path(root).glob(_NAMED[name])]
+    return {path: _read_if_intact(path.parent.parent) for path in newest_first(paths)}
+
+
+def _read_if_intact(folder: Path) -> Record:
+    with suppress(PTQ4VMError):  # another fit's damaged record must not stop this one
+        return read_record(folder)
+    return {}
+
+
+# ---- SLURM's requeues ----------------------------------------------------------------------------
+
+
+def is_restarted() -> bool:
+    """Return whether SLURM has requeued this job, whose script then runs from its beginning."""
+    return slurm_job() is not None and os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+
+
+def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -> str | None:
+    """Return the checkpoint that this command has left before its job was requeued, if any.
+
+    Args:
+        root: folder of the fits.
+        experiment: the command's options.
+        data: the command's ``data.root``.
+    """
+    if slurm_job() is None:
+        return None
+    own = _list_own(root, experiment, "hpc", *["last"] * is_restarted())
+    if not own and is_restarted():  # version 0.5 has left them in the root
+        return next(map(str, newest_first(Path(root).glob(REQUEUED))), None)
+    # A script may run one command on several folders of data. A node's copy may also have moved.
+    folder = str(Path(data or ".").resolve())
+    with_data = [path for path in own if own[path]["settings"]["data"]["root"] == folder]
+    newest = next(iter(with_data or own), None)
+    return None if newest is None or own[newest].get("finished") else str(newest)
+
+
+def find_finished(root: str | Path, settings: Mapping[str, Any]) -> Path | None:
+    """Return the folder of a fit with these settings that this SLURM job has finished."""
+    for path in Path(root).rglob(RECORD):
+        record = _read_if_intact(path.parent)
+        if record.get("slurm_job") != slurm_job() or not record.get("finished"):
+            continue
+        stored = record["settings"]
+        moved = {**stored, "data": {**stored["data"], "root": settings["data"]["root"]}}
+        if moved == settings and Path(record["model"]).is_file():
+            return path.parent
+    return None
+
+
+def _list_own(root: str | Path, experiment: Experiment, *names: str) -> Saved:
+    """Return the checkpoints that this command has written in this SLURM job."""
+    return {
+        path: record
+        for path, record in _list_saved(root, *names).items()
+        if record.get("slurm_job") == slurm_job() and experiment.is_that_of(record)
+    }
+
+
+def remove_requeued(root: str | Path, resumed: str | Path | None, experiment: Experiment) -> None:
     """Remove the checkpoints of a finished fit's requeues, and no other job's."""
     for path in _list_own(root, experiment, "hpc") if slurm_job() else ():
         path.unlink(missing_ok=True)

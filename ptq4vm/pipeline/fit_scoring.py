@@ -68,19 +68,21 @@ class _Scorer:
 
     def __init__(self, trainer: L.Trainer, phase: PTQPhase, progress: Progress) -> None:
         self.trainer, self.phase, self.progress = trainer, phase, progress
+        metrics = (phase.scoring, phase.protocol)
         self.modules = {
-            "float_model": FloatMattes(phase.teacher, phase.scoring),
-            "noise": NoisyFrames(scoring_copy(phase.teacher), phase.scoring),
-            "result": MattingModule(phase.network, phase.scoring),
+            "float_model": FloatMattes(phase.teacher, *metrics),
+            "noise": NoisyFrames(scoring_copy(phase.teacher), *metrics),
+            "result": MattingModule(phase.network, *metrics),
         }
         self.cached = {"noise": NOISY}
         if isinstance(phase, GACModule):
-            self.modules["start"] = MattingModule(load_start(phase.checkpoint)[0], phase.scoring)
+            self.modules["start"] = MattingModule(load_start(phase.checkpoint)[0], *metrics)
             self.cached["start"] = digest_file(phase.checkpoint)
         self.validated: dict[str, Curves] = {"result": {}}
         self.modules["result"].pictures = {}
         # A callback may have changed the model since, or have stopped the fit early.
-        if all(distributed.gather(phase.validated_model == weights_checksum(phase.network))):
+        is_validated = phase.validated_model == weights_checksum(phase.network)
+        if all(distributed.gather(is_validated and not phase.hooks_change_frames)):
             self.validated["result"] = phase.gather_per_frame()
             self.validated["float_model"] = distributed.merge(phase.float_per_frame)
             self.modules["result"].pictures = phase.pictures

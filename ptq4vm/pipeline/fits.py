@@ -10,6 +10,7 @@ import lightning.pytorch as L
 
 from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.roles import fingerprint_calibration
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import parsed
@@ -19,14 +20,15 @@ from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
 from ptq4vm.phases.fitting.finishing import ReportingCallback
 from ptq4vm.phases.fitting.requeue import slurm_job
+from ptq4vm.phases.fitting.starts import sweep_trial
 from ptq4vm.phases.fitting.trainer_checks import is_trial
-from ptq4vm.pipeline.fit_folder import claim_folder
+from ptq4vm.pipeline.fit_folder import Experiment, claim_folder
 from ptq4vm.pipeline.fit_scores import FitScores
 from ptq4vm.pipeline.fit_scoring import score_fit
 from ptq4vm.pipeline.folder import FORMAT_VERSION, as_json
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
-from ptq4vm.reporting.averages import without_seed
+from ptq4vm.reporting.repetitions import without_seed
 from ptq4vm.reporting.results import FLOAT, Scores, row_values, write_scores
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import (
@@ -36,7 +38,7 @@ from ptq4vm.reporting.run_folder import (
     NOISE,
     now,
     read_run,
-    record_finish,
+    record_facts,
     record_start,
     write_roles,
 )
@@ -73,7 +75,7 @@ class FitRecord(ReportingCallback):
         self.folder = folder
         self.scores: FitScores | None = None
         self._began = now()
-        self._experiment: str | None = None
+        self._experiment: Experiment | None = None
 
     def results(self) -> dict[str, Any]:
         """Return folder and scores, for the original of a copy in another process."""
@@ -123,24 +125,10 @@ class FitRecord(ReportingCallback):
         _record_model(folder, pl_module, trainer, self.scores)
 
 
-def begin_fit_record(
-    folder: Path,
-    phase: PTQPhase,
-    data: VideoMattingDataModule | None,
-    trainer: L.Trainer,
-    began: str,
-    experiment: str | None = None,
-) -> None:
-    """Write ``run.json``: commit, versions, and the phase's contract with the settings of scoring.
-
-    Args:
-        folder: folder of the fit.
-        phase: what is fitted.
-        data: its data; None for a DataLoader of the user's.
-        trainer: its trainer.
-        began: when the command began, from :func:`ptq4vm.reporting.run_folder.now`.
-        experiment: :func:`~ptq4vm.pipeline.fit_folder.experiment_key` of the command.
-    """
+def describe_fit(
+    phase: PTQPhase, data: VideoMattingDataModule | None, trainer: L.Trainer
+) -> dict[str, Any]:
+    """Return the settings of a fit's record: the phase's contract, and the settings of scoring."""
     contract = phase.contract(trainer, data, "fit")
     qconfig = contract.pop("qconfig")
     calibration = contract.pop("data")
@@ -165,34 +153,66 @@ def begin_fit_record(
         "content": {"calibration": calibration.get("content")},
         _ROW: contract,
     }
+    return as_json(settings)  # type: ignore[no-any-return]
+
+
+def begin_fit_record(
+    folder: Path,
+    phase: PTQPhase,
+    data: VideoMattingDataModule | None,
+    trainer: L.Trainer,
+    began: str,
+    experiment: Experiment | None = None,
+) -> None:
+    """Write ``run.json``: commit, versions, settings, and where the fit comes from.
+
+    Args:
+        folder: folder of the fit.
+        phase: what is fitted.
+        data: its data; None for a DataLoader of the user's.
+        trainer: its trainer.
+        began: when the command began, from :func:`ptq4vm.reporting.run_folder.now`.
+        experiment: the options of the command.
+    """
+    settings, start = describe_fit(phase, data, trainer), _describe_start(phase)
     facts = {
-        "seed": seed,
-        "weights_checksum": contract["float_network"],
-        "qconfig": qconfig,
+        "seed": settings["data"]["seed"],
+        "weights_checksum": settings[_ROW]["float_network"],
+        "qconfig": settings["qconfig"],
         "settings": settings,
-        "start_experiment": _describe_start(phase),
+        "start": start,
+        "start_experiment": start and start["settings"] and short_hash(start["settings"]),
         "wandb_run": wandb_run_id(trainer.loggers),
+        "sweep_trial": sweep_trial(),
         "slurm_job": slurm_job(),
-        "experiment": experiment,
+        "experiment": experiment and experiment.key,
+        "options": experiment and experiment.options,
         "mask": phase.network.mask,
         "code_folders": [name for name in CODE_FOLDERS if name in sys.path],
         "finished": None,
     }
-    record_start(folder, as_json(facts), began)
     if data is not None:
+        facts["calibration_files"] = fingerprint_calibration(data.roles(), data.root)
         write_roles(folder, data.root, data.roles())
+    record_start(folder, as_json(facts), began)
+    if start is not None and trainer.enable_autolog_hparams:  # type: ignore[attr-defined]
+        for logger in trainer.loggers:
+            logger.log_hyperparams({"start": {name: start[name] for name in ("model", "seed")}})
 
 
-def _describe_start(phase: PTQPhase) -> str | None:
-    """Return what the fit or run that made a phase's first model shares with its other seeds."""
-    start = getattr(phase, "checkpoint", None) or getattr(phase, "slim", None)
-    if not isinstance(start, Path):
+def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
+    """Return file and seed of the model that a phase starts from, and the settings that made it."""
+    model = getattr(phase, "checkpoint", None) or getattr(phase, "slim", None)
+    if not isinstance(model, Path):
         return None
+    start = {"model": str(model.resolve()), "seed": None, "settings": None}
     # The folders of a row, of a fit, and of a run or of a fit's checkpoints.
-    for folder in (start.with_suffix(""), *start.resolve().parents[:2]):
-        with suppress(PTQ4VMError):  # it is none
-            return short_hash({"file": start.name, **without_seed(read_run(folder))})
-    return None
+    for folder in (model.with_suffix(""), *model.resolve().parents[:2]):
+        with suppress(PTQ4VMError):  # not a run folder; try the next one
+            run = read_run(folder)
+            settings = {"file": model.name, **without_seed(run)}
+            return {**start, "seed": run.record.get("seed"), "settings": settings}
+    return start
 
 
 def _write_scores(folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores) -> None:
@@ -236,9 +256,13 @@ def _record_model(
     if phase.writes(trainer) and phase.output and phase.qconfig is not None:
         made = read_header(phase.output)["made"]
     facts = {"made": made, "model": str(Path(phase.output or "").resolve())}
+    if scores is not None and phase.fit_clips is not None:
+        facts["scored_clips"] = phase.fit_clips.evaluation.fingerprint()
+        if phase.fit_clips.held_out is not None:
+            facts["held_out_clips"] = phase.fit_clips.held_out.fingerprint()
     if scores is not None and scores.got_worse:
         facts["better_start"] = phase.hparams["checkpoint"]
-    record_finish(folder, facts)
+    record_facts(folder, {**facts, "finished": now()})
 
 
 def _title(phase: PTQPhase, trainer: L.Trainer) -> str:

@@ -17,6 +17,7 @@ from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.evaluation import HELD_OUT_CLIPS
+from ptq4vm.data.roles import fingerprint_calibration
 from ptq4vm.data.videos import working_size
 from ptq4vm.files import atomic_write, owned
 from ptq4vm.flow import create_flow
@@ -59,6 +60,7 @@ from ptq4vm.reporting.run_folder import (
     USAGE,
     now,
     read_record,
+    record_facts,
     record_start,
     with_noise_ratios,
     write_roles,
@@ -162,11 +164,19 @@ class Run:
             reference = make_teacher(scoring_copy(teacher), sees.key)
             self.data.add_references(reference, flow, self.progress.update)
         distributed.run_on_main(self._write_sheet)
+        distributed.run_on_main(self._record_clips)
         height, width = self.data.evaluation_set[0].src.shape[-2:]
         self._size = (height, width)
         self._scored_frame = height * width / math.prod(self.data.size)
         scored_frames = self.data.evaluation_set.num_frames + self.data.held_out_frames
         self._scoring_work = scored_frames * self._scored_frame
+
+    def _record_clips(self) -> None:
+        facts = {"scored_clips": self.data.evaluation_set.fingerprint()}
+        facts["calibration_files"] = fingerprint_calibration(self.data.roles(), self.data.root)
+        if held_out := self.data.content().get("held_out"):
+            facts["held_out_clips"] = held_out
+        record_facts(self.folder, facts)
 
     def _write_sheet(self) -> None:
         with atomic_write(self.folder / SHEET) as part:

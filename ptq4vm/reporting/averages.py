@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import json
 import math
 import os
 import re
@@ -12,30 +13,25 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import NamedTuple
 
-from ptq4vm.errors import flat_settings
 from ptq4vm.files import atomic_write
+from ptq4vm.reporting.repetitions import Group, label_clips, telling_settings
 from ptq4vm.reporting.results import FLOAT, flat_rows
-from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder
+from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.tables import HEADINGS, NOTHING, Cells
 
-_SEED = "data.seed"
-_DRAWN = "content.calibration"
-"""Hash of the calibration sequences, which are drawn with the seed."""
-_STARTS = {"fit.start", "fit.slim"}
-"""Checksums of the model from which a fit starts."""
 _HEADINGS = {
     **HEADINGS,
     "mad_to_float": "MAD to float ×10³",
     "dtssd_to_float": "dtSSD to float ×10²",
     "held_out_mad": "held-out MAD to float ×10³",
     "held_out_dtssd": "held-out dtSSD to float ×10²",
+    "noise_ratio": "×noise",
+    "held_out_noise_ratio": "held-out ×noise",
     "size_mb": "MB",
 }
 """Headings of the columns that LaTeX shows."""
-MAIN_COLUMNS = ("mad", "dtssd", "mad_to_float", "held_out_mad", "size_mb")
+MAIN_COLUMNS = ("mad", "dtssd", "mad_to_float", "held_out_mad", "held_out_noise_ratio", "size_mb")
 """Columns that fit into a terminal."""
-_NAMES = ("runs", "method", "bits")
-"""Headings of names, which come first."""
 _LATEX = {
     **{symbol: rf"\{symbol}" for symbol in "&%$#_{}"},
     "\\": r"\textbackslash{}",
@@ -45,6 +41,7 @@ _LATEX = {
     ">": r"\textgreater{}",
     "×10³": r"$\times 10^3$",
     "×10²": r"$\times 10^2$",
+    "×": r"$\times$ ",
     "–": "--",
 }
 
@@ -61,48 +58,20 @@ class AverageRow(NamedTuple):
     """Mean of each number of :func:`~ptq4vm.reporting.results.flat_rows`."""
     deviations: Mapping[str, float]
     """Standard deviation of each, with n - 1 in the denominator; empty for one seed."""
+    settings: Mapping[str, object] = {}
+    """The settings that tell these runs from the others in the table."""
+    clips: str = ""
+    """Name of the set of scored clips; empty if the whole table has one set."""
 
 
-def group_by_settings(runs: Sequence[RunFolder]) -> list[list[RunFolder]]:
-    """Return groups of runs that have the same settings and each another seed."""
-    groups: list[list[RunFolder]] = []
-    for run in runs:
-        for group in groups:
-            seeds = [other.settings["data"].get("seed") for other in group]
-            is_new_seed = run.settings["data"].get("seed") not in seeds
-            if is_new_seed and _is_same_experiment(run, group[0]):
-                group.append(run)
-                break
-        else:
-            groups.append([run])
-    return groups
-
-
-def without_seed(run: RunFolder) -> dict[str, object]:
-    """Return the settings that a run shares with its other seeds, which have their own starts."""
-    settings = flat_settings(run.effective_settings)
-    if experiment := run.record.get("start_experiment"):
-        settings |= dict.fromkeys(settings.keys() & _STARTS, experiment)
-    return _without_draws(settings)
-
-
-def _without_draws(settings: Mapping[str, object]) -> dict[str, object]:
-    ignored = (_SEED, _DRAWN, FIT_TITLE)
-    return {key: value for key, value in settings.items() if not key.startswith(ignored)}
-
-
-def _is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
-    # Fits of version 0.2 know their start only by its checksum.
-    first, second = (_without_draws(flat_settings(r.effective_settings)) for r in (run, other))
-    return first == second or without_seed(run) == without_seed(other)
-
-
-def average_runs(groups: Sequence[Sequence[RunFolder]]) -> list[AverageRow]:
+def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
     """Return the rows of each group of runs; the float model has one row if it scores the same."""
     rows = []
     float_means = []
-    for group, name in zip(groups, _name_groups(groups), strict=True):
-        tables = [flat_rows(run.rows) for run in group]
+    settings, clips = telling_settings(groups), label_clips(groups)
+    names = _name_groups(groups)
+    for group, name, telling, label in zip(groups, names, settings, clips, strict=True):
+        tables = [_numbers_of(run) for run in group]
         for index, row in enumerate(group[0].rows):
             same_row = [table[index] for table in tables]
             numbers = {
@@ -112,48 +81,71 @@ def average_runs(groups: Sequence[Sequence[RunFolder]]) -> list[AverageRow]:
             }
             means = {key: mean(values) for key, values in numbers.items()}
             if row.method == FLOAT:
-                if means in float_means:
+                if (label, means) in float_means:
                     continue
-                float_means.append(means)
+                float_means.append((label, means))
             several = {key: values for key, values in numbers.items() if len(values) > 1}
             deviations = {key: stdev(values) for key, values in several.items()}
             # Mixed bits are chosen anew for each seed: W4A4 mixed (W4.3A4.4).
             bits = row.bits if len(group) == 1 else row.bits.partition(" (")[0]
             title = name if group[0].is_fit and row.method != FLOAT else row.name
-            rows.append(AverageRow(name, title, bits, len(group), means, deviations))
+            own = {} if row.method == FLOAT else telling
+            rows.append(AverageRow(name, title, bits, len(group), means, deviations, own, label))
     return rows
 
 
-def _name_groups(groups: Sequence[Sequence[RunFolder]]) -> list[str]:
-    """Return what the names of a group's runs have in common, if that tells the groups apart."""
+def _numbers_of(run: RunFolder) -> list[dict[str, str | float | None]]:
+    """Return the flat rows of a run, with their differences in multiples of camera noise."""
+    table = flat_rows(run.rows)
+    for values, row in zip(table, run.rows, strict=True):
+        values |= {"noise_ratio": row.noise_ratio, "held_out_noise_ratio": row.held_out_noise_ratio}
+    return table
+
+
+def _name_groups(groups: Sequence[Group]) -> list[str]:
+    """Return what the names of a group's runs have in common, or else its first folder."""
     names = []
     for group in groups:
         common = os.path.commonprefix([run.name for run in group])  # noqa: RUF071
         if len(group) > 1:
-            common = re.sub(r"[\W_]*(seed|version)?[\W_]*$", "", common)
+            common = re.sub(r"[\W_]*((seed|version)[\W_\d]*)?$", "", common)
         names.append(common or group[0].folder.resolve().parent.name)
-    if len(set(names)) < len(names):
-        return [str(group[0].folder) for group in groups]
-    return names
+    bits = [group[0].bits for group in groups]
+    described = list(zip(names, bits, telling_settings(groups), label_clips(groups), strict=True))
+    return [
+        name if described.count(description) == 1 else str(group[0].folder)
+        for name, description, group in zip(names, described, groups, strict=True)
+    ]
 
 
 # ---- tables --------------------------------------------------------------------------------------
 
 
 def average_cells(
-    rows: Sequence[AverageRow], columns_shown: Iterable[str] = tuple(_HEADINGS), sign: str = "±"
+    rows: Sequence[AverageRow],
+    columns_shown: Iterable[str] = tuple(_HEADINGS),
+    sign: str = "±",
+    joins_settings: bool = False,
 ) -> Cells:
-    """Return headings and cells: names, then means with their deviations.
+    """Return headings and cells: names up to ``bits``, then means with their deviations.
 
     Args:
         rows: at least one row.
         columns_shown: keys of the means; those that no row has are left out.
         sign: sign before the deviation.
+        joins_settings: all settings share a column, which wraps in a terminal.
     """
     columns: dict[str, list[str]] = {}
-    if len({(row.name, row.bits) for row in rows}) < len(rows):
+    if len({(row.name, row.bits, str(row.settings), row.clips) for row in rows}) < len(rows):
         columns["runs"] = [row.runs for row in rows]
     columns["method"] = [row.name for row in rows]
+    keys = _setting_names(rows)
+    if keys and joins_settings:
+        columns["settings"] = [_join_settings(row) for row in rows]
+    for key in () if joins_settings else keys:
+        columns[key] = [_setting(row, key) or NOTHING for row in rows]
+    if any(row.clips for row in rows):
+        columns["clips"] = [row.clips for row in rows]
     columns["bits"] = [row.bits for row in rows]
     if len({row.seeds for row in rows}) > 1:
         columns["seeds"] = [str(row.seeds) for row in rows]
@@ -164,6 +156,20 @@ def average_cells(
         decimals = _choose_decimals(means)
         columns[_HEADINGS[key]] = [_format(row, key, decimals, sign) for row in rows]
     return list(columns), [list(cells) for cells in zip(*columns.values(), strict=True)]
+
+
+def _setting_names(rows: Sequence[AverageRow]) -> list[str]:
+    return list(dict.fromkeys(key for row in rows for key in row.settings))
+
+
+def _setting(row: AverageRow, key: str) -> str:
+    """Return a setting's value as YAML has it; an empty text if it doesn't apply to the row."""
+    value = row.settings.get(key, "")
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def _join_settings(row: AverageRow) -> str:
+    return ", ".join(f"{key}={_setting(row, key)}" for key in row.settings)
 
 
 def _choose_decimals(means: Sequence[float]) -> int:
@@ -190,6 +196,9 @@ def write_csv(path: Path, rows: Sequence[AverageRow]) -> None:
     lines = []
     for row in rows:
         line: dict[str, object] = {"runs": row.runs, "method": row.name, "bits": row.bits}
+        line |= {key: _setting(row, key) for key in _setting_names(rows)}
+        if row.clips:
+            line["clips"] = row.clips
         line["seeds"] = row.seeds
         for key, value in row.means.items():
             line[key] = value
@@ -211,10 +220,11 @@ def write_latex(path: Path, rows: Sequence[AverageRow]) -> None:
         PTQ4VMError: the file can't be written.
     """
     headings, body = average_cells(rows, sign=r"\pm ")
-    names = [heading for heading in headings if heading in _NAMES]
+    names = headings[: headings.index("bits") + 1]
     alignment = "l" * len(names) + "r" * (len(headings) - len(names))
     lines = [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
-    titles = [name.capitalize() for name in names]
+    settings = _setting_names(rows)
+    titles = [_escape(name) if name in settings else name.capitalize() for name in names]
     titles += [_escape(heading) for heading in headings[len(names) :]]
     lines.append(" & ".join(titles) + r" \\")
     bits = ""

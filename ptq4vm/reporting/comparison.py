@@ -17,15 +17,18 @@ from ptq4vm.reporting.averages import (
     MAIN_COLUMNS,
     average_cells,
     average_runs,
-    group_by_settings,
     write_csv,
     write_latex,
 )
 from ptq4vm.reporting.paired import paired_cells
+from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
 from ptq4vm.reporting.results import ResultRow, row_values
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, find_runs, read_run, require_finished
 from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, render_cells, table_cells
 from ptq4vm.terminal import plain_console
+
+_SIDE_BY_SIDE = 3
+"""Most runs that get a column each. More would not fit into a terminal."""
 
 
 def list_runs(folder: Path, console: Console | None = None) -> None:
@@ -96,7 +99,8 @@ def compare_runs(
     """Print the results of runs, and the settings in which they differ.
 
     Runs that differ only in their seed are one: the table has the mean and the standard deviation
-    of their scores. Without such runs, the last rows and all rows stand side by side.
+    of their scores, and the settings that tell its rows apart. Up to three single runs stand side
+    by side instead. Sentences below the tables say if scores aren't comparable.
 
     Args:
         runs: finished runs.
@@ -113,21 +117,22 @@ def compare_runs(
     console = console or plain_console()
     groups = group_by_settings(runs)
     averages = average_runs(groups)
-    if len(groups) == len(runs):
-        differing = _print_side_by_side(runs, console)
+    if len(groups) == len(runs) <= _SIDE_BY_SIDE:
+        _print_side_by_side(runs, console)
     else:
         seeds = sorted({len(group) for group in groups})
         title = f"Mean ± standard deviation over {' or '.join(map(str, seeds))} seeds"
-        cells = average_cells(averages, MAIN_COLUMNS)
-        render_cells(cells, console, title, names=cells[0].index("bits") + 1)
+        cells = average_cells(averages, MAIN_COLUMNS, joins_settings=True)
+        names = cells[0].index("bits") + 1
+        render_cells(cells, console, None if seeds == [1] else title, names)
         for paired in filter(None, map(paired_cells, groups)):
             title = "Change in %, paired by seed, with its 95 % confidence interval"
             render_cells(paired, console, title, names=3)
-        names = [average.runs for average in averages]
-        first_runs = [group[0] for group in groups]
-        differing = _print_differing(list(dict.fromkeys(names)), first_runs, console)
+    for caveat in list_caveats(groups):
+        console.print(caveat, style="yellow", highlight=False, markup=False, soft_wrap=True)
 
     if path is not None:
+        differing, _ = _compare_settings([group[0] for group in groups])
         write_json(path, {"runs": [_run_values(run) for run in runs], "differing": differing})
     if csv is not None:
         write_csv(csv, averages)
@@ -135,15 +140,21 @@ def compare_runs(
         write_latex(latex, averages)
 
 
-def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> list[str]:
-    """Print the last rows, the settings that differ, and all rows; return the settings' keys."""
+def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
+    """Print the last rows, the settings that differ, and all rows."""
     names = _run_names(runs)
     final_rows = []
     for name, run in zip(names, runs, strict=True):
         final_rows += [row._replace(name=f"{name}: {row.name}") for row in run.final.values()]
     headings, body = table_cells(final_rows)
     _print_across("Last rows", headings, body, console)
-    differing = _print_differing(names, runs, console)
+    differing, settings = _compare_settings(runs)
+    if differing:
+        cells = [
+            [name, *(_short(values.get(key)) for key in differing)]
+            for name, values in zip(names, settings, strict=True)
+        ]
+        _print_across("Settings that differ", ["", *differing], cells, console)
 
     # Each once, in order.
     labels = dict.fromkeys(f"{row.name} {row.bits}" for run in runs for row in run.rows)
@@ -154,26 +165,16 @@ def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> list[str
             errors.setdefault(f"{row.name} {row.bits}", "  ".join(_listed(row)))
         cells.append([name, *(errors.get(label, NOTHING) for label in labels)])
     _print_across("All rows: MAD ×10³, dtSSD ×10², MAD to float", ["", *labels], cells, console)
-    return differing
 
 
-def _print_differing(
-    names: Sequence[str], runs: Sequence[RunFolder], console: Console
-) -> list[str]:
-    """Print the settings in which runs differ; return their keys."""
+def _compare_settings(runs: Sequence[RunFolder]) -> tuple[list[str], list[dict[str, Any]]]:
+    """Return the keys of the settings in which runs differ, and all settings of each run."""
     # Earlier versions didn't record what the target changed. Then compare the settings as given.
     is_recorded = all("qconfig" in run.record for run in runs)
     settings = [
         flat_settings(run.effective_settings if is_recorded else run.settings) for run in runs
     ]
-    differing = _differing_keys(runs, settings)
-    if differing:
-        cells = [
-            [name, *(_short(values.get(key)) for key in differing)]
-            for name, values in zip(names, settings, strict=True)
-        ]
-        _print_across("Settings that differ", ["", *differing], cells, console)
-    return differing
+    return _differing_keys(runs, settings), settings
 
 
 def _differing_keys(runs: Sequence[RunFolder], settings: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -39,14 +39,13 @@ from ptq4vm.digests import digest_file
 from ptq4vm.earlier.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, read_json, validate, write_json
-from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT
+from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT
 from ptq4vm.processes import run_program
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
 from ptq4vm.terminal import format_command
 
 SETTINGS = "settings.json"
-RECORD = "run.json"
 METRICS = "metrics.json"
 LOG = "log.txt"
 NOISE = "noise.json"
@@ -118,6 +117,8 @@ class Record(TypedDict, total=False):
     """Settings of a Lightning fit."""
     start_experiment: str | None
     """Hash of the settings, without the seed, that made the model from which a fit starts."""
+    start: dict[str, Any] | None
+    """That model: its file ``model``, its ``seed``, and those ``settings``."""
     model: str
     """File that a fit has written."""
     better_start: str
@@ -125,6 +126,16 @@ class Record(TypedDict, total=False):
     slurm_job: str | None
     experiment: str | None
     """Hash of the settings that the user has given to a fit, by which it finds its checkpoints."""
+    options: dict[str, Any] | None
+    """Those settings by path, with the names of the shipped configurations."""
+    sweep_trial: str | None
+    """ID of the trial of a W&B sweep, which the fits of that trial share."""
+    calibration_files: str
+    """Fingerprint of the files that calibration draws from, wherever they are."""
+    scored_clips: str
+    """Fingerprint of the evaluation clips, as they were scored."""
+    held_out_clips: str
+    """Fingerprint of the held-out people that were scored in addition."""
     seed: int
     wandb_run: str | None
     """ID of the run in Weights & Biases, which a resumed job continues."""
@@ -394,14 +405,14 @@ def record_end(
     write_json(folder / RECORD, record)
 
 
-def record_finish(folder: Path, facts: Mapping[str, Any]) -> None:
-    """Add the end of a fit to its record, and more facts."""
-    write_json(folder / RECORD, {**read_record(folder), **facts, "finished": now()})
+def record_facts(folder: Path, facts: Mapping[str, Any]) -> None:
+    """Add JSON values to a record."""
+    write_json(folder / RECORD, {**read_record(folder), **facts})
 
 
 def now() -> str:
-    """Return the current UTC time in ISO 8601 format, to the second."""
-    return datetime.now(UTC).isoformat(timespec="seconds")
+    """Return the current UTC time in ISO 8601 format; milliseconds keep short fits in order."""
+    return datetime.now(UTC).isoformat(timespec="milliseconds")
 
 
 def _versions() -> dict[str, str]:

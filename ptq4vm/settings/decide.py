@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from jsonargparse import ArgumentParser
 
 from ptq4vm.errors import flat_settings
+from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.stated import Source, is_covered, is_stated
 from ptq4vm.settings.targets import TARGETS, find_target
@@ -41,9 +42,14 @@ class Job(NamedTuple):
     """Returns the place of the stopped job with these settings, and :func:`keep_stored` of it."""
 
     def permits(self, key: str, path: str, default: bool = False) -> Any:
-        """Return the last value of a rule's key; False if a later source states the setting."""
+        """Return the last value of a rule's key; False if a later source states the setting.
+
+        The key of a shipped file never covers a value from a file of the user's.
+        """
+        stating = [source for source in self.sources if is_stated(path, source.paths)]
+        is_users = bool(stating) and not stating[-1].is_shipped
         for source in reversed(self.sources):
-            if source.settings.get(key) is not None:
+            if source.settings.get(key) is not None and not (is_users and source.is_shipped):
                 return source.settings[key]
             if is_stated(path, source.paths):
                 return False
@@ -56,6 +62,8 @@ def add_rule_keys(parser: ArgumentParser) -> None:
     parser.add_argument("--follow_network", type=bool | Literal["size"] | None, help=text)
     text = "raise the steps and affine_lr so far for a rounding other than solved"
     parser.add_argument("--follow_rounding", type=bool | None, help=text)
+    text = "in a saved configuration: the target that has chosen its quantizers"
+    parser.add_argument("--saved_target", type=TargetName | None, help=text)
 
 
 def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
@@ -138,13 +146,16 @@ def _follow_network(values: Values, job: Job) -> str:
 def _follow_target(values: Values, job: Job) -> str:
     group, prefix = (values["model"], "model.") if "model" in values else (values, "")
     target, qconfig, usual = group.get("target"), group.get("qconfig"), QConfig().to_dict()
-    if target is None or qconfig is None:
+    if qconfig is None:
         return ""
     for name in qconfig:  # a saved configuration has what its own target chose
         stating = [each.paths for each in job.sources if f"{prefix}qconfig.{name}" in each.paths]
-        earlier = stating[-1].get(f"{prefix}target") if stating else None
+        saved = stating[-1] if stating else {}
+        earlier = saved.get("saved_target") or saved.get(f"{prefix}target")
         if earlier not in (None, target) and qconfig[name] == TARGETS[earlier].fitted(usual)[name]:
             qconfig[name] = usual[name]
+    if target is None:
+        return "there is no target"
     qconfig |= find_target(target).fitted(qconfig)
     if prefix:  # rows may have other bits
         qconfig["weight_grid"] = QConfig(**qconfig).used().weight_grid

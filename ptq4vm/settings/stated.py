@@ -33,6 +33,11 @@ class Source(NamedTuple):
         flat = flat_settings(self.settings)
         return {path.replace(".init_args.", "."): flat[path] for path in flat if path != "model"}
 
+    @property
+    def is_shipped(self) -> bool:
+        """Whether it is one of ptq4vm's own configurations."""
+        return self.is_in(recipes_folder().parent)
+
     def is_in(self, folder: Path) -> bool:
         """Return whether it is a file below a folder."""
         return self.file is not None and self.file.resolve().is_relative_to(folder.resolve())
@@ -62,7 +67,7 @@ def list_stated(sources: Sequence[Source]) -> set[str]:
 
     Shipped files don't count: they may change between the start of a job and its resumption.
     """
-    own = [source for source in sources if not source.is_in(recipes_folder().parent)]
+    own = [source for source in sources if not source.is_shipped]
     recipes = [each.file.stem for each in sources if each.file and each.is_in(recipes_folder())]
     stated = {path for source in own for path in source.paths}
     return stated | {f"{_RECIPE}{name}" for name in recipes[-1:]}  # its bases come before it

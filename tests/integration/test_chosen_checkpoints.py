@@ -1,6 +1,7 @@
 """Which checkpoint a command resumes, and from which model GAC starts, where there are several."""
 
 import os
+import re
 from functools import wraps
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from jobs import SMALL, execute, flags
 from test_interruptions import use_slurm
 
 from ptq4vm.phases import PTQPhase
+from ptq4vm.pipeline.fit_folder import claim_folder, claim_version
+from ptq4vm.reporting.run_folder import read_record
 
 pytestmark = [
     pytest.mark.posix,
@@ -122,3 +125,86 @@ def test_models_without_a_record_count_by_the_times_of_their_files(capsys):
         record.unlink()
     os.utime(FITS / "version_1/quantized.safetensors", (0, 0))
     assert start_of(GAC, capsys) == "biq/version_0"
+
+
+def test_last_goes_on_with_a_stopped_fit_whose_option_is_left_out():
+    fit(BIQ)
+    fit(f"{BIQ} {FAST}", STOPPED)
+    assert fit(f"{BIQ} {LAST}") == "version_1"
+
+
+def test_a_new_fit_names_an_unfinished_one_with_its_options(capsys):
+    fit(BIQ, STOPPED)
+    capsys.readouterr()
+    assert fit(BIQ) is None
+    assert re.search(f"version_0/checkpoints/last.ckpt .*{LAST}", capsys.readouterr().out)
+
+
+def test_gac_prefers_its_own_seed_and_records_its_start(capsys):
+    for seed in (SEED_0, SEED_1):
+        fit(f"{BIQ} {seed}")
+    assert start_of(f"{GAC} {SEED_1}", capsys) == "biq/version_1"
+    assert start_of(f"{GAC} --data.seed 0", capsys) == start_of(GAC, capsys) == "biq/version_0"
+    fit(f"{GAC} --seed_everything 2 --trainer.max_epochs 1")
+    model = FITS / "version_1/quantized.safetensors"
+    assert f"{model}, seed 1; this fit has seed 2" in capsys.readouterr().err
+    start = read_record(Path("runs/gac/lightning_logs/version_0"))["start"]
+    assert (start["model"], start["seed"]) == (str(model.resolve()), 1)
+
+
+def test_gac_prefers_its_own_task_of_an_array(monkeypatch, capsys):
+    use_slurm(monkeypatch, "")
+
+    def become(array, task):
+        monkeypatch.setenv("SLURM_ARRAY_JOB_ID", str(array))
+        monkeypatch.setenv("SLURM_ARRAY_TASK_ID", str(task))
+        monkeypatch.setenv("SLURM_JOB_ID", str(array + task))
+
+    for task in (0, 1, 2):
+        become(10, task)
+        fit(f"{BIQ} --seed_everything {task}")
+    become(20, 1)
+    assert start_of(GAC, capsys) == "biq/version_11"
+    assert start_of(f"{GAC} {SEED_0}", capsys) == "biq/version_10"
+
+
+def test_the_records_say_what_is_newest_after_a_copy(capsys):
+    fit(BIQ)
+    fit(f"{BIQ} {FAST}")
+    for path in (FITS / "version_1").rglob("*"):
+        os.utime(path, (0, 0))
+    assert start_of(GAC, capsys) == "biq/version_1"
+    assert fit(f"{BIQ} --model.warmup 0.2 {LAST}") == "version_1"
+
+
+def test_a_restarted_job_skips_what_it_has_finished_and_runs_the_rest(monkeypatch, capsys):
+    use_slurm(monkeypatch, "")
+    root = "--trainer.default_root_dir runs/biq"
+    fit(BIQ)
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    fit(BIQ)
+    assert "skipped" in capsys.readouterr().err
+    assert [path.name for path in FITS.iterdir()] == ["version_7"]
+    assert fit(f"{QDROP} {root}", STOPPED) is None
+    assert fit(f"{BIQ} --trainer.gradient_clip_val 1") is None
+    assert fit(f"{QDROP} {root}") == "version_7_1"
+    assert len(list(FITS.glob("*/quantized.safetensors"))) == 3
+
+
+def test_a_requeue_checkpoint_that_lightning_finds_in_the_root_is_removed(monkeypatch):
+    fit(BIQ, STOPPED)
+    (FITS / "version_0/checkpoints/last.ckpt").rename("runs/biq/hpc_ckpt_1.ckpt")
+    use_slurm(monkeypatch, "")
+    fit(BIQ)
+    assert not Path("runs/biq/hpc_ckpt_1.ckpt").exists()
+
+
+@pytest.mark.parametrize("job", [None, "7"])
+def test_fits_that_choose_the_same_folder_get_different_ones(job, monkeypatch):
+    if job is not None:
+        use_slurm(monkeypatch, "")
+    trainers = [L.Trainer(accelerator="cpu", default_root_dir="runs") for _ in range(3)]
+    assert len({trainer.logger.log_dir for trainer in trainers}) == 1
+    for trainer in trainers:
+        claim_version(trainer)
+    assert len({claim_folder(trainer) for trainer in trainers}) == 3

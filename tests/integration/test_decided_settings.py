@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import tiny
 import yaml
-from jobs import SMALL, execute, flags
+from jobs import SMALL, execute, flags, refused
 from torch import nn
 
 from ptq4vm import load_model
@@ -141,3 +141,44 @@ def test_the_arguments_of_a_network_are_merged_and_typed():
     assert (weights, head.min_val, head.max_val) == (Path("best.pth"), 0, 2)
     assert (mean, others) == ([0.4, 0.5], {"width": 4, "eps": 1e-3})
     assert merge_network(read_sources([*words, "--network=modnet"])) == "modnet"
+
+
+def test_a_printed_file_takes_another_target_that_is_written_into_it(printed):
+    config, _ = printed(TINY)
+    config["model"]["init_args"]["target"] = "onnxruntime"
+    Path("edited.yaml").write_text(yaml.safe_dump(config))
+    assert printed("fit --config edited.yaml")[0] == printed(TINY, "--model.target=onnxruntime")[0]
+    paper, _ = printed(
+        "fit --config edited.yaml --model.target null --model.qconfig.placement paper"
+    )
+    assert paper["model"]["init_args"]["qconfig"]["depthwise_granularity"] == "per_tensor"
+
+
+def test_a_file_of_a_fit_builds_on_its_base(printed, capsys):
+    Path("files").mkdir()
+    Path("files/rate.yaml").write_text("base: fit/biq_w8a8.yaml\nmodel: {init_args: {scale_lr: 1}}")
+    Path("files/few.yaml").write_text("base: rate.yaml\ndata: {num_sequences: 5}")
+    options = "--model.scale_lr 1 --data.num_sequences 5"
+    expected, _ = printed(f"fit --config fit/biq_w8a8.yaml {options}")
+    assert printed("fit --config files/few.yaml")[0] == expected
+    Path("recipe.yaml").write_text("base: w8a8")
+    assert "recipe: w8a8" in refused(capsys, "fit --config recipe.yaml")
+
+
+def test_a_shipped_file_changes_no_value_of_an_earlier_file_of_the_user(printed):
+    Path("own.yaml").write_text("data: {seq_length: 3, enlarge: 2}")
+    config, _ = printed(f"fit --config own.yaml --config fit/biq.yaml --network {__name__}.make")
+    assert (config["data"]["seq_length"], config["data"]["enlarge"]) == (3, 2)
+    assert config["data"]["height"] == 32
+
+
+def test_a_recipe_without_follow_rounding_gives_a_learned_rounding_its_rate(printed):
+    text = (recipes_folder() / "w4a8.yaml").read_text().replace("follow_rounding:", "#")
+    Path("copy.yaml").write_text(text.replace("../base.yaml", "base.yaml"))
+    config, _ = printed(TINY, "--recipe=copy.yaml", "--model.rounding=codes")
+    assert config["model"]["init_args"]["affine_lr"] == 1e-3
+
+
+def test_none_of_a_sweep_is_null(printed):
+    config, _ = printed(TINY, "--model.slim=None", "--trainer.gradient_clip_val=None")
+    assert config["model"]["init_args"]["slim"] is config["trainer"]["gradient_clip_val"] is None

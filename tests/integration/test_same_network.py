@@ -8,6 +8,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 import pytest
+import tiny
 import torch
 from jobs import execute, refused, skip_report
 from skimage.data import astronaut
@@ -15,6 +16,7 @@ from skimage.data import astronaut
 from ptq4vm import load_model
 from ptq4vm.data import Videos
 from ptq4vm.data.evaluation import EvaluationChunks
+from ptq4vm.graph import probe
 from ptq4vm.graph.probe import are_alike, take_probe
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network, registry
@@ -229,3 +231,31 @@ def test_a_first_mask_is_not_taken_from_a_fade(frames):
     chunks = EvaluationChunks(Videos("clips/a").open(), chunk=25, frames=frames)
     assert chunks.find_people(make_teacher(opened("masked", use="first"))) == {0: frames // 2}
     assert len(chunks[0].src) == 6 - frames // 2
+
+
+class Noisy(tiny.TinyMatting):
+    name = "noisy"
+
+    def initial_state(self, src):
+        return tuple(x + 0.1 * torch.randn_like(x) for x in super().initial_state(src))
+
+
+def test_a_probe_depends_on_neither_random_numbers_nor_the_callers_precision(monkeypatch):
+    monkeypatch.setitem(registry._FACTORIES, "noisy", Noisy)
+    network = Noisy().eval()
+    expected, state = take_probe(network), torch.get_rng_state()
+    assert expected is not None
+    torch.set_float32_matmul_precision("medium")
+    try:
+        with torch.autocast("cpu"):
+            assert take_probe(network) == expected
+    finally:
+        torch.set_float32_matmul_precision("highest")
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_block_reconstruction_probes_the_float_network_and_its_result_once(monkeypatch):
+    measured, measure = [], probe._measure
+    monkeypatch.setattr(probe, "_measure", lambda *args: measured.append(0) or measure(*args))
+    assert execute(BIQ) == 0
+    assert len(measured) == 2

@@ -15,9 +15,9 @@ from lightning.pytorch.loggers import WandbLogger
 
 from ptq4vm.cli import quantize_job
 from ptq4vm.phases.callbacks import continue_wandb_run
-from ptq4vm.pipeline.fit_folder import remove_requeued
+from ptq4vm.pipeline.fit_folder import Experiment, remove_requeued
 from ptq4vm.reporting import read_run
-from ptq4vm.reporting.averages import group_by_settings
+from ptq4vm.reporting.repetitions import group_by_settings
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [
@@ -82,9 +82,9 @@ def test_a_stopped_run_keeps_its_processes_when_its_clips_have_moved(go, monkeyp
 def test_a_finished_job_leaves_no_checkpoint_for_the_next_job_of_slurm(tmp_path):
     for name in ("hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt", "last.ckpt"):
         (tmp_path / name).touch()
-    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"), "")
+    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"), Experiment.of([]))
     assert len(list(tmp_path.iterdir())) == 3
-    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"), "")
+    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"), Experiment.of([]))
     assert [path.name for path in tmp_path.iterdir()] == ["last.ckpt"]
 
 

@@ -69,10 +69,12 @@ class WholeCheckpoints(TorchCheckpointIO):
 
     def _copy_last_good(self, path: Path) -> None:
         problem = "The state after an exception can't be resumed"
+        advice = "For a recent one, add a ModelCheckpoint with train_time_interval."
         if self._last_good is None or not self._last_good.is_file():
-            warnings.warn(f"{problem}, so {path} is not written.", stacklevel=1)
+            warnings.warn(f"{problem}, so {path} is not written. {advice}", stacklevel=1)
             return
-        warnings.warn(f"{problem}, so {path} is a copy of the last checkpoint.", stacklevel=1)
+        message = f"{problem}, so {path} is a copy of the last checkpoint. {advice}"
+        warnings.warn(message, stacklevel=1)
         with atomic_write(path) as part:
             shutil.copyfile(self._last_good, part)
 

@@ -52,6 +52,16 @@ def _skip_once(callback: L.Callback, *_: Any) -> None:
     del callback.on_exception  # the method of the class is left
 
 
+class FreeOnException(L.Callback):
+    """Teardown of the phase after an exception, which Lightning skips.
+
+    A sweep's pruner ends trials by an exception, and each would keep its activations.
+    """
+
+    def on_exception(self, trainer: L.Trainer, phase: Any, exception: BaseException) -> None:  # noqa: D102
+        phase.free_memory()
+
+
 class FirstCheckpoint(L.Callback):
     """``last.ckpt`` before the first step, so that a fit can be resumed from its first epoch."""
 

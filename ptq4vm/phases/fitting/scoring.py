@@ -52,6 +52,7 @@ class MattingModule(L.LightningModule):
     ) -> None:
         super().__init__()
         self.network = network
+        self.scoring = scoring
         self.val_metrics = matting_metrics(scoring, prefix="val/")
         self.val_fidelity = fidelity_metrics(scoring, prefix="val/")
         self.test_metrics = matting_metrics(scoring, "test/", protocol)
@@ -63,6 +64,11 @@ class MattingModule(L.LightningModule):
         """Values of each frame in the last test or validation, by clip and metric."""
         self.pictures: dict[str, bytes] | None = None
         """A picture of each scored clip next to the float model; None to keep none."""
+
+    def use_protocol(self, protocol: Protocol) -> None:
+        """Score true alpha by this protocol, in validation too."""
+        self.val_metrics = matting_metrics(self.scoring, "val/", protocol)
+        self.test_metrics = matting_metrics(self.scoring, "test/", protocol)
 
     def gather_per_frame(self) -> dict[str, dict[str, list[float]]]:
         """Return :attr:`per_frame` with the clips of all processes; a collective call."""

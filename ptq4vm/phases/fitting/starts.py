@@ -1,9 +1,10 @@
 """The model from which a phase starts, in folders of fits."""
 
 import io
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -11,25 +12,64 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, read_header
 from ptq4vm.graph.loading import load_fit
 from ptq4vm.graph.slim_checkpoint import load_slim
-from ptq4vm.model_files import SLIM_CHECKPOINT
+from ptq4vm.model_files import SLIM_CHECKPOINT, newest_first, record_of
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, RETRAINED, WholeCheckpoints
+from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.quantizers import QConfig
 
 Places = str | Path | Sequence[str | Path]
 """A quantized checkpoint or a folder of fits, or several of them."""
 
 
-def latest_checkpoint(path: Places) -> Path:
-    """Return the newest quantized checkpoint in folders of fits; the path of a file unchanged.
+class Seed(NamedTuple):
+    """Seed of the fit that looks for a start."""
+
+    value: int
+    is_given: bool
+    """False for the default, which says less about the start than the fit's job does."""
+
+
+def sweep_trial() -> str | None:
+    """Return the ID of the trial, if the agent of a W&B sweep has started this process."""
+    return os.environ.get("WANDB_RUN_ID") if "WANDB_SWEEP_ID" in os.environ else None
+
+
+def _choose(models: Sequence[Path], seed: Seed | None) -> Path:
+    """Return the newest model, preferring the fit's own sweep trial, seed, SLURM job and task.
+
+    Args:
+        models: at least one, the newest first.
+        seed: seed of the fit; by default that of ``lightning.seed_everything``, if it was called.
+    """
+    if seed is None and "PL_GLOBAL_SEED" in os.environ:
+        seed = Seed(int(os.environ["PL_GLOBAL_SEED"]), is_given=True)
+    trial, job, task = sweep_trial(), slurm_job(), os.environ.get("SLURM_ARRAY_TASK_ID")
+
+    def kinship(model: Path) -> tuple[bool, ...]:
+        record = record_of(model)
+        has_seed = seed is not None and record.get("seed") == seed.value
+        return (
+            trial is not None and record.get("sweep_trial") == trial,
+            has_seed and seed is not None and seed.is_given,
+            job is not None and record.get("slurm_job") == job,
+            task is not None and str(record.get("slurm_job")).endswith(f"_{task}"),
+            has_seed or "seed" not in record,
+        )
+
+    return max(models, key=kinship)  # which returns the first of equals
+
+
+def latest_checkpoint(path: Places, seed: Seed | None = None) -> Path:
+    """Return the quantized checkpoint in folders of fits that suits a fit best; a file unchanged.
 
     Raises:
         PTQ4VMError: there is none.
     """
-    checkpoints = _list_checkpoints(path)
+    checkpoints = list_checkpoints(path)
     if checkpoints:
-        return checkpoints[0]
+        return _choose(checkpoints, seed)
     first, *others = places = _as_paths(path)
     if first.suffix and not others:
         return first  # whoever reads it says that it is missing
@@ -112,14 +152,14 @@ def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
         resumed: content of the Lightning checkpoint from which the fit is resumed.
     """
     start = (resumed.get(CONTRACT) or {}).get("start")
-    for path in _list_checkpoints(folder) if start is not None else ():
+    for path in list_checkpoints(folder) if start is not None else ():
         if start == weights_checksum(load_start(path)[0]):
             return path
     return None
 
 
-def latest_slim(path: str | Path) -> Path:
-    """Return the full path of a slim model; of a folder of fits, the newest in it.
+def latest_slim(path: str | Path, seed: Seed | None = None) -> Path:
+    """Return the full path of a slim model; of a folder of fits, the one that suits a fit best.
 
     Raises:
         PTQ4VMError: there is none.
@@ -130,7 +170,7 @@ def latest_slim(path: str | Path) -> Path:
         raise PTQ4VMError(
             f"No slim model in {path}. Run fit/slim.yaml first, or correct --model.slim."
         )
-    return max(files, key=lambda file: file.stat().st_mtime)
+    return _choose(newest_first(files), seed)
 
 
 def load_slim_of(teacher: MattingModel, path: Path) -> MattingModel:
@@ -150,7 +190,7 @@ def load_slim_of(teacher: MattingModel, path: Path) -> MattingModel:
     return slim
 
 
-def _list_checkpoints(places: Places) -> list[Path]:
+def list_checkpoints(places: Places) -> list[Path]:
     """Return the quantized checkpoints in these places, the newest first."""
     checkpoints = []
     for place in _as_paths(places):
@@ -160,7 +200,7 @@ def _list_checkpoints(places: Places) -> list[Path]:
             # Fits of version 0.1 wrote runs/qdrop/quantized.safetensors: it stands for its folder.
             folder = place.parent if place.name == FINAL_CHECKPOINT else place
             checkpoints += folder.rglob(FINAL_CHECKPOINT)
-    return sorted(checkpoints, key=lambda file: file.stat().st_mtime, reverse=True)
+    return newest_first(checkpoints)
 
 
 def _as_paths(places: Places) -> list[Path]:

@@ -7,7 +7,7 @@ from torch import Tensor
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import require_calibrated
 from ptq4vm.graph.teacher import folded_copy
-from ptq4vm.metrics import Scoring, matting_metrics
+from ptq4vm.metrics import Protocol, Scoring, matting_metrics
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.plain_clips import scored_clips
 from ptq4vm.phases.fitting.scoring import MattingModule
@@ -21,6 +21,8 @@ class TaughtModule(MattingModule):
     """
 
     network: MattingModel
+    hooks_change_frames = False
+    """True if a hook of the user's may change the frames, so that cached mattes don't apply."""
 
     def __init__(self, network: MattingModel, teacher: MattingModel, scoring: Scoring) -> None:
         super().__init__(network, scoring)
@@ -39,6 +41,12 @@ class TaughtModule(MattingModule):
         if teacher.runs_on != self.device:  # moving it goes through all of its modules
             teacher.to(self.device)
         return teacher
+
+    def use_protocol(self, protocol: Protocol) -> None:
+        """Score both networks by this protocol."""
+        super().use_protocol(protocol)
+        self.val_baseline = matting_metrics(self.scoring, "val/float/", protocol)
+        self.test_baseline = matting_metrics(self.scoring, "test/float/", protocol)
 
     def on_validation_start(self) -> None:
         """Check that the network is calibrated."""
@@ -72,7 +80,7 @@ class TaughtModule(MattingModule):
 
     def with_float_alpha(self, clip: MattingClip) -> MattingClip:
         """Return the next chunk with the teacher's alpha, unless the datamodule has added it."""
-        if clip.float_pha is not None:
+        if clip.float_pha is not None and not self.hooks_change_frames:
             return clip
         state = self._teacher_state if int(clip.start) > 0 else None
         output = self.teacher.unroll(frames_for(self.teacher, clip), state)

@@ -149,7 +149,12 @@ class Retraining(nn.Module):
             for name, state in states.items():
                 layers[name].load_state_dict(state)
         self.is_learning = False
-        del self.part, self._student
+        self.drop_data()
+
+    def drop_data(self) -> None:
+        """Free the part's crops and frames, and its float networks."""
+        for name in ("part", "_student"):
+            vars(self).pop(name, None)
 
     def named_learners(self) -> dict[str, RetrainedConv2d]:
         """Return the learning layers, by the names of the layers that they replace."""

@@ -8,7 +8,8 @@ from folders import write_run
 from jobs import execute
 
 from ptq4vm.reporting import read_run
-from ptq4vm.reporting.averages import average_runs, group_by_settings
+from ptq4vm.reporting.averages import average_runs
+from ptq4vm.reporting.repetitions import group_by_settings
 
 MADS = (5.0, 5.5, 7.0)
 """MAD of the float row in the runs of a group."""

@@ -1,0 +1,40 @@
+"""W&B's logger under the environment variables of a sweep's agent, and under ``WANDB_MODE``."""
+
+import os
+import warnings
+from collections.abc import Sequence
+
+from jsonargparse import Namespace
+
+
+def configured_loggers(settings: Namespace) -> list[Namespace]:
+    """Return the arguments of each logger that the settings of a command name."""
+    loggers = settings.get("trainer.logger")
+    loggers = loggers if isinstance(loggers, list) else [loggers]
+    classes = [logger for logger in loggers if isinstance(logger, Namespace)]
+    return [logger.init_args for logger in classes if "init_args" in logger]
+
+
+def go_online_(settings: Namespace, words: Sequence[str]) -> None:
+    """Put W&B's logger online if the environment asks for that, unless an option says otherwise.
+
+    A sweep gets no result from an offline run, and ``logger/wandb.yaml`` is offline.
+
+    Args:
+        settings: parsed settings of a command, with ``trainer``; changed in place.
+        words: its command line.
+    """
+    is_trial = "WANDB_SWEEP_ID" in os.environ
+    if os.environ.get("WANDB_MODE", "online" if is_trial else None) != "online":
+        return
+    arguments = [logger for logger in configured_loggers(settings) if "offline" in logger]
+    options = [word.partition("=")[0] for word in words if word.startswith("--trainer.logger")]
+    if not any(option.endswith(".offline") for option in options):
+        for of_logger in arguments:
+            of_logger.offline = False
+    if is_trial and all(of_logger.offline for of_logger in arguments):
+        warnings.warn(
+            "The sweep gets no result from this trial, which has no online logger of W&B. Add "
+            "--config logger/wandb.yaml, without the option offline.",
+            stacklevel=1,
+        )

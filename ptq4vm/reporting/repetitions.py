@@ -1,0 +1,193 @@
+"""Which runs repeat one experiment with other seeds, and which of their scores can be compared."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ptq4vm.errors import flat_settings
+from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder
+
+Group = Sequence[RunFolder]
+"""Runs that differ only in their seed."""
+
+_SEED, _ROOT, _FILES = "data.seed", "data.root", "data.files"
+_DRAWN = "content.calibration"
+"""Hash of the calibration sequences, which are drawn with the seed."""
+_STARTS = {"fit.start", "fit.slim"}
+"""Checksums of the model from which a fit starts."""
+_DERIVED = ("content", "bits", "qconfig.bits", "fit.flow_method", "file", "format_version")
+"""Settings that follow from others, or that each table has anyway."""
+
+
+def group_by_settings(runs: Sequence[RunFolder]) -> list[list[RunFolder]]:
+    """Return groups of runs with the same settings, data and scored clips, and other seeds."""
+    groups: list[list[RunFolder]] = []
+    for run in runs:
+        for group in groups:
+            is_new_draw = all(_draws(run) != _draws(other) for other in group)
+            if is_new_draw and is_same_experiment(run, group[0]):
+                group.append(run)
+                break
+        else:
+            groups.append([run])
+    return groups
+
+
+def _draws(run: RunFolder) -> tuple[object, object]:
+    """Return the seed of a run's steps, and its sequences, which ``data.seed`` alone may change."""
+    return run.settings["data"].get("seed"), run.settings.get("content", {}).get("calibration")
+
+
+def without_seed(run: RunFolder) -> dict[str, Any]:
+    """Return the settings that a run shares with its other seeds, which have their own starts."""
+    settings = _without_draws(run)
+    if experiment := run.record.get("start_experiment"):
+        settings |= dict.fromkeys(settings.keys() & _STARTS, experiment)
+    if files := run.record.get("calibration_files"):  # each job may have its own copy of them
+        del settings[_ROOT]
+        settings[_FILES] = files
+    return settings
+
+
+def _without_draws(run: RunFolder) -> dict[str, Any]:
+    settings = flat_settings(run.effective_settings)
+    ignored = (_SEED, _DRAWN, FIT_TITLE)
+    return {key: value for key, value in settings.items() if not key.startswith(ignored)}
+
+
+def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
+    """Return whether two runs differ at most in their seeds."""
+    first, second = without_seed(run), without_seed(other)
+    if (_FILES in first) != (_FILES in second):  # versions up to 0.6 know only the folder
+        for settings, each in ((first, run), (second, other)):
+            settings |= {_FILES: None, _ROOT: each.settings["data"]["root"]}
+    if _start_of(run) == _start_of(other):  # fits of version 0.2 know only its checksum
+        second |= {key: first[key] for key in first.keys() & _STARTS}
+    return first == second and have_same_clips(run, other)
+
+
+def _start_of(run: RunFolder) -> list[object]:
+    settings = flat_settings(run.settings)
+    return [settings[key] for key in sorted(settings.keys() & _STARTS)]
+
+
+def have_same_clips(run: RunFolder, other: RunFolder) -> bool:
+    """Return False if two runs are known to be scored on different clips."""
+    first, second = run.record, other.record
+    if "scored_clips" in first and "scored_clips" in second:
+        shared = first.keys() & second.keys() & {"scored_clips", "held_out_clips"}
+        return all(first[name] == second[name] for name in shared)
+    # Versions up to 0.6 have no fingerprint. One float model reacts alike to noise on equal clips.
+    noises = [each.noise.fidelity for each in (run, other) if each.noise and each.noise.fidelity]
+    if len(noises) < 2 or _float_model(run) != _float_model(other):
+        return True
+    return math.isclose(noises[0].mad or 0.0, noises[1].mad or 0.0, rel_tol=0.01)
+
+
+def _float_model(run: RunFolder) -> tuple[object, ...]:
+    return tuple(run.settings.get(name) for name in ("network", "downsample_ratio"))
+
+
+def label_clips(groups: Sequence[Group]) -> list[str]:
+    """Return a number for each group, equal for equal scored clips; empty texts if all are."""
+    examples: list[RunFolder] = []
+    labels = []
+    for first, *_ in groups:
+        matches = [have_same_clips(first, example) for example in examples]
+        if not any(matches):
+            examples.append(first)
+        labels.append(f"set {[*matches, True].index(True) + 1}")
+    return labels if len(examples) > 1 else [""] * len(groups)
+
+
+def telling_settings(groups: Sequence[Group]) -> list[dict[str, Any]]:
+    """Return the settings of each group that tell it from others of its phase, by option name."""
+    settings = [_named_settings(group[0]) for group in groups]
+    phases = [group[0].settings.get("fit", {}).get("phase") for group in groups]
+    telling = []
+    for values, phase in zip(settings, phases, strict=True):
+        peers = [other for other, its in zip(settings, phases, strict=True) if its == phase]
+        keys = sorted({key for other in peers for key in other if _differs(key, peers)})
+        telling.append({key: values.get(key) for key in _without_redundant(keys)})
+    return telling
+
+
+def _named_settings(run: RunFolder) -> dict[str, Any]:
+    """Return a run's settings, and those of its start as ``start.NAME``."""
+    settings = _shown(without_seed(run))
+    if start := (run.record.get("start") or {}).get("settings"):
+        settings |= {f"start.{key}": value for key, value in _shown(start).items()}
+    if _FILES in settings:  # a folder says more than its fingerprint
+        settings[_ROOT] = run.settings["data"]["root"]
+    return settings
+
+
+def _shown(settings: Mapping[str, Any]) -> dict[str, Any]:
+    shown = {}
+    for key, value in settings.items():
+        if not any(f"{key}.".startswith(f"{name}.") for name in _DERIVED):
+            shown[key.removeprefix("fit.")] = value
+    return shown
+
+
+def _differs(key: str, peers: Sequence[Mapping[str, Any]]) -> bool:
+    if key.startswith("rows."):  # a row that only some runs have is told by its title
+        row = ".".join(key.split(".")[:2])
+        peers = [values for values in peers if f"{row}.title" in values]
+    if key == _ROOT and all(_FILES in values for values in peers):
+        key = _FILES
+    return any(values.get(key) != peers[0].get(key) for values in peers)
+
+
+def _without_redundant(keys: Sequence[str]) -> list[str]:
+    """Leave out what other differing settings imply: hashes, and what a start has passed on."""
+    implied = {_FILES, f"start.{_FILES}", *(f"start.{key}" for key in keys if "data." in key)}
+    implied |= {f"start.{key}" for key in keys if key.startswith("qconfig.")}
+    if any(key.startswith("start.") for key in keys):
+        implied |= {"start", "slim"}
+    if "network" in keys:
+        implied |= {"float_network", "start.network", "start.float_network"}
+    if "retrain_factor" in keys:
+        implied.add("max_epochs")
+    if "start.retrain_factor" in keys:
+        implied.add("start.max_epochs")
+    return [key for key in keys if key not in implied]
+
+
+def list_caveats(groups: Sequence[Group]) -> list[str]:
+    """Return a sentence on each reason why a table of these groups may mislead."""
+    caveats = []
+    if any(label_clips(groups)):
+        caveats.append(
+            "These scores are of different clips, and only rows of the same set are comparable. "
+            "Score the models on the same clips with `ptq4vm evaluate MODEL --data CLIPS`."
+        )
+    for number, group in enumerate(groups):
+        caveats += _shared_starts(group)
+        for earlier in groups[:number]:
+            twins = [run for run in earlier if _draws(run) == _draws(group[0])]
+            if twins and is_same_experiment(group[0], twins[0]):
+                caveats.append(
+                    f"{group[0].name} has the settings and the seed of {twins[0].name}, so they "
+                    "are not averaged."
+                )
+    return caveats
+
+
+def _shared_starts(group: Group) -> list[str]:
+    by_start = defaultdict(list)
+    for run in group:
+        taken = [
+            row["checkpoint"] for row in run.settings["rows"].values() if row.get("checkpoint")
+        ]
+        if start := (*_start_of(run), *taken):
+            by_start[start].append(run.name)
+    return [
+        f"The seeds {', '.join(names)} share their start, so the deviation leaves out that of the "
+        "start. Run the earlier phase with each seed."
+        for names in by_start.values()
+        if len(names) > 1
+    ]
