@@ -38,7 +38,8 @@ def group_by_settings(runs: Sequence[RunFolder]) -> list[list[RunFolder]]:
 
 def _draws(run: RunFolder) -> tuple[object, object]:
     """Return the seed of a run's steps, and its sequences, which ``data.seed`` alone may change."""
-    return run.settings["data"].get("seed"), run.settings.get("content", {}).get("calibration")
+    content = run.settings.get("content") or {}  # None in runs of format 1
+    return run.settings["data"].get("seed"), content.get("calibration")
 
 
 def without_seed(run: RunFolder) -> dict[str, Any]:

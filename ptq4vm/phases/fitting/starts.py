@@ -125,6 +125,9 @@ def with_start(fit: Any, start: Path | None) -> Any:
     Args:
         fit: the checkpoint: a path, or anything else that Lightning reads.
         start: present place of the start; None for the place that the checkpoint names.
+
+    Raises:
+        PTQ4VMError: The fit has started from another model than ``start``.
     """
     if not isinstance(fit, str | Path) or not Path(fit).is_file():
         return fit
@@ -134,7 +137,8 @@ def with_start(fit: Any, start: Path | None) -> Any:
         if "checkpoint" not in arguments or Path(arguments["checkpoint"]).exists():
             return fit
         start = Path(fit)
-        content[CONTRACT]["start"] = weights_checksum(load_start(start)[0])
+    elif "start" in content.get(CONTRACT, {}) and find_start(start, content) is None:
+        raise PTQ4VMError(f"{start} is not the start of {fit}. Correct it, or leave it out.")
     content["hyper_parameters"] = {**arguments, "checkpoint": str(start)}
     buffer = io.BytesIO()
     torch.save(content, buffer)
