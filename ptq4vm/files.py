@@ -14,6 +14,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import IO, Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -337,6 +338,13 @@ def validate(value: Any, kind: Any, expected: str, where: Path | str, remedy: st
     return value
 
 
+@cache
+def _adapter(kind: Any) -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(kind)
+
+
 def parsed(value: Any, kind: Any, expected: str, where: Path | str, remedy: str) -> Any:
     """Return parsed JSON as an object of a type, checked by pydantic.
 
@@ -350,13 +358,13 @@ def parsed(value: Any, kind: Any, expected: str, where: Path | str, remedy: str)
     Raises:
         PTQ4VMError: the value has another type; the message names the key.
     """
-    from pydantic import TypeAdapter, ValidationError  # which takes a fifth of a second
+    from pydantic import ValidationError  # which takes a fifth of a second
 
     # As text: only there is a list also a tuple, and an object a dataclass. What JSON has no type
     # for becomes a list, which fits no number, flag or text.
     text = json.dumps(value, default=lambda other: [str(other)])
     try:
-        return TypeAdapter(kind).validate_json(text, strict=True)
+        return _adapter(kind).validate_json(text, strict=True)
     except ValidationError as error:
         first = error.errors()[0]
         value_text = (

@@ -14,7 +14,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import decode_text
 
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-_NAME_OF_DIGITS = re.compile(r"0\d+|\d+([_:T -]\d+)+")
+_NAME_OF_DIGITS = re.compile(r"0\d+|(?<!\d)\d+([_:T -]\d+)+")
 """Names such as 0012, 20250101_120000 and 2025-01-01, which YAML reads as 10, 20250101120000 and a
 date."""
 

@@ -7,6 +7,7 @@ tolerance, since other CPUs and versions of PyTorch round differently.
 import warnings
 from collections.abc import Mapping
 from copy import copy
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -77,17 +78,22 @@ def require_alpha(probe: Probe | None, name: str) -> None:
         )
 
 
+@cache
+def _portrait() -> np.ndarray:
+    from skimage.data import astronaut  # a person: most networks find nothing in noise
+
+    return astronaut()
+
+
 @torch.no_grad()
 @full_float32()
 @torch.autocast("cpu", enabled=False)
 @torch.random.fork_rng(devices=[])
 def _measure(network: MattingModel, size: tuple[int, int], ratio: float) -> Probe:
-    from skimage.data import astronaut  # a person: most networks find nothing in noise
-
     torch.default_generator.manual_seed(0)  # a network may draw random numbers
     network = copy(on_cpu(network))
     network.downsample_ratio = ratio
-    picture = torch.from_numpy(astronaut()).permute(2, 0, 1)[None] / 255
+    picture = torch.from_numpy(_portrait()).permute(2, 0, 1)[None] / 255
     frame = functional.adaptive_avg_pool2d(picture, size)
     if network.mask is not None:
         mask = functional.adaptive_avg_pool2d((picture[:, :1] > 0.5).float(), size)

@@ -21,6 +21,7 @@
 from __future__ import annotations
 
 import csv
+import os
 import platform
 import sys
 import sysconfig
@@ -428,12 +429,16 @@ def _own_modules() -> dict[str, str]:
 
     These are the user's: classes that a configuration names, and a script that calls ptq4vm.
     """
-    installed = [Path(__file__).parents[1], *map(Path, sysconfig.get_paths().values())]
+    folders = [Path(__file__).parents[1], *map(Path, sysconfig.get_paths().values())]
+    installed = tuple(os.path.normcase(folder) + os.sep for folder in folders)
     digests = {}
     for name, module in sorted(sys.modules.items()):
-        path = Path(getattr(module, "__file__", None) or "")
-        is_installed = "site-packages" in path.parts or any(map(path.is_relative_to, installed))
-        if path.suffix == ".py" and path.is_file() and not is_installed and name != "__mp_main__":
+        file = str(getattr(module, "__file__", None))
+        # As text, since paths take a tenth of a second for these thousands of modules.
+        if os.path.normcase(file).startswith(installed) or name == "__mp_main__":
+            continue
+        path = Path(file)
+        if path.suffix == ".py" and "site-packages" not in path.parts and path.is_file():
             digests[name] = digest_file(path)
     return digests
 
