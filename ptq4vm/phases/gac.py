@@ -241,13 +241,13 @@ class GACModule(PTQPhase):
         process_seed = derive_seed(self.seed, distributed.rank())
         step_seed = derive_seed(process_seed, self.global_step)
         window = draw_window(batch, self.settings.window, step_seed)
-        random = Random(step_seed)
-        if random.random() < self._varied_share():
-            window = vary_clips(window, self._targets, random)
         relearned = self.network.relearned
-        first_state = restart_state(self.network, relearned, window.first_state, window.src)
         float_state = restart_state(self.teacher, relearned, window.first_state, window.src)
         window = window._replace(first_state=float_state)
+        random = Random(step_seed)
+        if random.random() < self._varied_share():
+            window = vary_clips(window, self.teacher, random)
+        first_state = restart_state(self.network, relearned, window.first_state, window.src)
         # Fixed weights need no quantization, and so no cache.
         learning = quantized_layers(self.network).values() if self.settings.weight_lr > 0 else ()
         with cached_weights(learning):

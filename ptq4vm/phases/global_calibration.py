@@ -20,6 +20,7 @@ from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
+from ptq4vm.phases.varied_clips import VariedClip
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
@@ -179,10 +180,12 @@ def loss_terms(
         settings: the weights of the terms.
         teacher: the float network. It runs if its foreground or its feature maps are compared.
     """
-    # The clips hold the teacher's alpha and states, but neither its foreground nor its features.
+    # Stored clips hold the teacher's alpha and states, but neither its foreground nor its features.
     targets: Mapping[str, Tensor] = {"pha": batch.teacher_pha}
     target_states = batch.teacher_state
-    if settings.fgr_weight > 0 or settings.feature_weight > 0:
+    if isinstance(batch, VariedClip) and batch.teacher_values is not None:
+        targets = batch.teacher_values
+    elif settings.fgr_weight > 0 or settings.feature_weight > 0:
         with torch.no_grad():
             frames = {"src": batch.src}
             targets, target_states = run_blocks(teacher.blocks(), frames, batch.first_state)

@@ -5,7 +5,7 @@ it makes in other scenes. A view that it hasn't seen shows them. The views stay 
 footage: from made-up clothes and backgrounds, the network learns to drop hands.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from random import Random
 
 import torch
@@ -13,8 +13,10 @@ from torch import Generator, Tensor
 from torch.nn import functional
 
 from ptq4vm.data.masks import add_mask
+from ptq4vm.graph import run_blocks
+from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import send
-from ptq4vm.types import CalibrationClip, Teacher
+from ptq4vm.types import CalibrationClip
 
 _ZOOM, _GAMMA = 1.3, 1.4
 """Largest factors."""
@@ -24,26 +26,38 @@ _NOISE = 0.008
 """Largest σ."""
 
 
-def vary_clips(clips: CalibrationClip, teacher: Teacher, random: Random) -> CalibrationClip:
+class VariedClip(CalibrationClip):
+    """Clips with all outputs of the teacher's blocks, so that the loss needs no second pass."""
+
+    teacher_values: Mapping[str, Tensor] | None = None
+    """By name, (B, T, C, h, w). None in a changed copy, for which they may be wrong."""
+
+
+@torch.no_grad()
+def vary_clips(clips: CalibrationClip, teacher: MattingModel, random: Random) -> VariedClip:
     """Return clips, (B, T, C, H, W), a little closer, perhaps mirrored, and in other light.
 
     True alpha and optical flow follow the frames. The teacher mattes them from an empty state.
     """
     camera, light = _Camera(clips.src, random), _draw_light(clips.src, random)
-    src = light(camera.move(clips.src))
+    src, pha = light(camera.move(clips.src)), camera.move(clips.pha)
     if teacher.mask == "first":  # the state that held the mask is emptied below
-        src = add_mask(src[:, :, :3], camera.move(clips.pha), "first")
-    output = teacher.forward(src, None)
-    return clips._replace(
+        src = add_mask(src[:, :, :3], pha, "first")
+    first_state = tuple(torch.zeros_like(state) for state in clips.first_state)
+    values, states = run_blocks(teacher.blocks(), {"src": src}, first_state)
+    varied = VariedClip(
+        index=clips.index,
         src=src,
-        pha=camera.move(clips.pha),
+        pha=pha,
         fgr=None if clips.fgr is None else light(camera.move(clips.fgr)),
+        teacher_pha=values["pha"].clamp(0, 1),
+        teacher_state=states,
         flow=camera.move_flow(clips.flow),
         visible=camera.move(clips.visible),
-        teacher_pha=output.pha,
-        teacher_state=output.state,
-        first_state=tuple(torch.zeros_like(state) for state in clips.first_state),
+        first_state=first_state,
     )
+    varied.teacher_values = values
+    return varied
 
 
 def vary_frames(src: Tensor, random: Random) -> Tensor:

@@ -1,19 +1,22 @@
 """Varied clips keep frames, targets and optical flow in step."""
 
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import torch
 from small_network import make_batch, make_network
 
-from ptq4vm.calibration import make_teacher
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import warp
+from ptq4vm.graph import run_blocks
+from ptq4vm.models.base import Block
 from ptq4vm.phases import GACSettings
+from ptq4vm.phases.global_calibration import loss_terms
 from ptq4vm.phases.varied_clips import vary_clips
-from ptq4vm.types import MattingOutput, Teacher
 
-MASK_AS_ALPHA = Teacher(lambda src, state: MattingOutput(src[:, :, :3], src[:, :, 3:], ()), "mask")
+SPLIT = Block("split", ("src",), ("fgr", "pha"), lambda src: (src[:, :3], src[:, 3:]))
+MASK_AS_ALPHA = SimpleNamespace(mask=None, blocks=lambda: [SPLIT])
 
 
 @pytest.mark.parametrize("time", [1, 3])
@@ -21,7 +24,7 @@ def test_the_targets_are_the_float_networks_on_the_new_frames(time):
     network = make_network()
     clips = make_batch(network, time=time)
     settled = clips._replace(first_state=(clips.teacher_state[0][:, -1],))
-    varied = vary_clips(settled, make_teacher(network, network.name), Random(0))
+    varied = vary_clips(settled, network, Random(0))
     assert (varied.src - clips.src).abs().mean() > 0.05
     expected = network.unroll(varied.src, varied.first_state)
     torch.testing.assert_close(varied.teacher_pha, expected.pha)
@@ -50,10 +53,20 @@ def test_the_true_foreground_gets_the_light_of_the_frames():
 
 def test_the_view_depends_on_its_seed_alone():
     network = make_network()
-    clips, teacher = make_batch(network), make_teacher(network, network.name)
-    first, again, other = (vary_clips(clips, teacher, Random(seed)).src for seed in (0, 0, 1))
+    clips = make_batch(network)
+    first, again, other = (vary_clips(clips, network, Random(seed)).src for seed in (0, 0, 1))
     assert torch.equal(first, again)
     assert not torch.equal(first, other)
+
+
+def test_the_loss_is_the_same_without_a_second_pass_of_the_teacher():
+    network, settings = make_network(), GACSettings(feature_weight=1.0)
+    varied = vary_clips(make_batch(network), network, Random(0))
+    outputs = run_blocks(network.blocks(), {"src": varied.src / 2}, varied.first_state)
+    copy = varied._replace()
+    assert copy.teacher_values is None
+    expected = loss_terms(*outputs, copy, settings, network)
+    assert loss_terms(*outputs, varied, settings, teacher=None) == expected
 
 
 def test_a_share_above_one_is_refused():
