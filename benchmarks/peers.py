@@ -418,7 +418,7 @@ def main(args: list[str] | None = None) -> int:
         action="config",
         help="YAML file with these options; options after it override it.",
     )
-    skipped = {"batch_size", "steps_per_epoch", "num_workers"}
+    skipped = {"batch_size", "global_batch_size", "steps_per_epoch", "num_workers"}
     parser.add_class_arguments(VideoMattingDataModule, "data", skip=skipped, instantiate=False)
     parser.add_function_arguments(peers, skip={"data"})
     parser.set_defaults({f"data.{name}": value for name, value in _DATA.items()})

@@ -21,6 +21,8 @@ _EXPECTED_WARNINGS = (
     "resuming from a checkpoint that ended before the epoch ended",  # the sampler skips its batches
     "configure_optimizers. returned .None",  # rounding to nearest learns nothing
     "recommended to use .self.log",  # metrics are those of all processes already
+    "compute.. method of metric .* was called before",  # on a rank without a clip
+    "AccumulateGrad node's stream does not match",  # Lightning builds DDP on a side stream
     "LightningCLI's args parameter is intended",  # it always gets them, by today's names
 )
 

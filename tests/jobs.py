@@ -13,10 +13,12 @@ from tiny import TinyMatting
 from ptq4vm import cli
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
+from ptq4vm.phases.retraining import rvm, stage
 from ptq4vm.pipeline import QuantizeSettings
 from ptq4vm.pipeline import quantize as quantize_network
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.pipeline.run_settings import decide_run
+from ptq4vm.quantizers import observers
 
 JOB = import_module("ptq4vm.pipeline.quantize")  # the package has a function of this name
 SMALL = {
@@ -29,6 +31,11 @@ QUIET = {
     "enable_model_summary": False, "enable_checkpointing": False, "limit_val_batches": 0,
 }  # fmt: skip
 """Settings of a trainer that only trains."""
+
+
+def stress(*values):
+    """Return a case of a parametrized test that only `make stress` runs."""
+    return pytest.param(*values, marks=pytest.mark.stress)
 
 
 def make_data(cache, **settings):
@@ -56,6 +63,17 @@ def decided(recipe, network=None, numbered=True, **changes):
 
 def open_settings(recipe):
     return decided(recipe).settings
+
+
+def use_small_samples(replace=setattr):
+    """Shrink what a retrained part of RVM does before and after its steps: most of a short fit."""
+    replace(observers, "_STEPS", 5)
+    replace(rvm, "_MEASURED_CROPS", 8)
+    replace(rvm.DeepPart, "_MEASURED_VIEWS", 4)
+    replace(rvm.LastPart, "_CROPS", 32)
+    replace(stage, "_SAMPLES", 1000)
+    replace(stage, "_WEIGHT_SCALES", 3)
+    replace(stage, "_FEW_SCALES", 1)
 
 
 def skip_report(replace=setattr):

@@ -1,18 +1,42 @@
 """Devices of commands that run PyTorch."""
 
+from typing import TYPE_CHECKING
+
 import torch
 
 from ptq4vm.cli.common import console
 from ptq4vm.models.devices import default_device, usable_accelerator
 
+if TYPE_CHECKING:  # commands that only matte import no Lightning
+    import lightning.pytorch as L
+
+    from ptq4vm.data import VideoMattingDataModule
+
 
 def print_device(device: torch.device, runtime: str = "") -> None:
     """Print the device in use, and the runtime or by default the number of torch's threads."""
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
-    count = torch.get_num_threads()
-    threads = "1 thread" if count == 1 else f"{count} threads"
-    runtime = runtime or f"{threads} of PyTorch"
+    runtime = runtime or f"{_threads()} of PyTorch"
     console.print(f"device      {name}, {runtime}", soft_wrap=True)
+
+
+def print_processes(trainer: "L.Trainer", data: "VideoMattingDataModule | None") -> None:
+    """Print the devices and processes of a trainer, and how these divide the batches of a fit."""
+    device, processes = trainer.strategy.root_device, trainer.world_size
+    count = "1 process" if processes == 1 else f"{processes} processes"
+    if trainer.num_nodes > 1:
+        count += f" on {trainer.num_nodes} machines"
+    if device.type == "cuda":
+        print_device(device, f"{count}, on GPU {', '.join(map(str, trainer.device_ids))}")
+    else:
+        print_device(device, f"{count} with {_threads()}")
+    if data is not None and processes > 1:
+        console.print(data.describe_batch(processes), soft_wrap=True)
+
+
+def _threads() -> str:
+    count = torch.get_num_threads()
+    return "1 thread" if count == 1 else f"{count} threads"
 
 
 def trainer_device(accelerator: object) -> torch.device:

@@ -12,6 +12,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 
 from ptq4vm.cli.common import TRUST, console, split_print_config
+from ptq4vm.cli.devices import print_processes
 from ptq4vm.cli.fit_models import (
     find_result,
     find_saved_fit,
@@ -45,7 +46,12 @@ from ptq4vm.phases.callbacks import (
 )
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.seeds import seeded_inside
-from ptq4vm.phases.fitting.trainer_checks import is_trial, require_new_output, usable_options
+from ptq4vm.phases.fitting.trainer_checks import (
+    check_trainer,
+    is_trial,
+    require_new_output,
+    usable_options,
+)
 from ptq4vm.pipeline.fit_folder import (
     Experiment,
     claim_folder,
@@ -58,7 +64,7 @@ from ptq4vm.pipeline.fit_folder import (
     remove_requeued,
 )
 from ptq4vm.pipeline.fits import FitRecord, describe_fit
-from ptq4vm.pipeline.trainers import trainer_settings
+from ptq4vm.pipeline.trainers import start_other_ranks, trainer_settings
 from ptq4vm.progress import print_notes
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.reporting import WorkBar
@@ -193,8 +199,14 @@ class _CLI(LightningCLI):
             self.finished = find_finished(self.trainer.default_root_dir, described)
         if self.finished is not None:
             return
+        check_trainer(self.model, self.trainer, self.command)
+        if self._runs_command_in_each_rank():
+            start_other_ranks(self.trainer)  # which import while this process draws the sequences
+        if not self.trainer.is_global_zero:
+            return
+        print_processes(self.trainer, self.datamodule if self.command == "fit" else None)
         message = self.model.check(self.trainer, self.datamodule, self.command, self.resumed)
-        if not self.trainer.is_global_zero or is_trial(self.trainer):
+        if is_trial(self.trainer):
             return
         if self.command == "fit" and self.model.output is not None:
             # Two fits with the same output would overwrite each other.
@@ -217,6 +229,13 @@ class _CLI(LightningCLI):
         continue_wandb_run(self.trainer.loggers, earlier.get("wandb_run"))
 
     before_validate = before_test = before_fit
+
+    def _runs_command_in_each_rank(self) -> bool:
+        """Return False for a single process, and for those that are spawned or forked in a fit."""
+        strategy = self.config[self.command].trainer.strategy
+        launcher = self.trainer.strategy.launcher
+        is_copy = launcher is None or launcher.is_interactive_compatible or "spawn" in str(strategy)
+        return not is_copy
 
     def _describe_weights(self) -> str | None:
         """Return a line on what a command without a checkpoint scores, or could have resumed."""

@@ -125,7 +125,8 @@ def _decide(parser: ArgumentParser, words: list[str], numbered: bool) -> tuple[R
 def _as_options(job: Recipe) -> list[str]:
     """Return the options that state all that the rules may have changed."""
     data = data_arguments(job.data.hparams)
-    del data["batch_size"], data["steps_per_epoch"]  # each phase has its own
+    for name in ("batch_size", "global_batch_size", "steps_per_epoch"):  # each phase has its own
+        del data[name]
     data |= {name: job.data.hparams[name] for name in ("height", "width", "framing")}
     network = origin_of(str(job.network)) or job.network
     values = {**asdict(job.settings), "data": data, "network": network}

@@ -25,7 +25,7 @@ def run_sensitivity(args: list[str]) -> None:
     from ptq4vm.data import VideoMattingDataModule
 
     parser = make_options()
-    skipped = {"batch_size", "steps_per_epoch"}
+    skipped = {"batch_size", "global_batch_size", "steps_per_epoch"}
     parser.add_class_arguments(VideoMattingDataModule, "data", skip=skipped)
     config = vars(parse_settings(parser, args))
     del config["config"]

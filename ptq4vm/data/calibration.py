@@ -1,7 +1,7 @@
 """Calibration set: sequences drawn by seed, stored with teacher outputs and optical flow."""
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, Dataset
 
 from ptq4vm import distributed
+from ptq4vm.data.composites import CutOuts
 from ptq4vm.data.drawing import SequencePlace
 from ptq4vm.data.files import cover_crop_clip, fitted_size, ping_pong
 from ptq4vm.data.masks import add_mask
@@ -111,19 +112,28 @@ def compose_tensors(
 
 
 def compose_ahead(
-    places: list[SequencePlace], settings: DataSettings, numbers: list[int]
-) -> DataLoader[dict[str, Tensor]]:
-    """Return a loader of the tensors of these sequences, in order, by ``num_workers`` processes."""
-    return DataLoader(
-        numbers,  # type: ignore[arg-type]
+    places: list[SequencePlace], settings: DataSettings, numbers: list[int], on_gpu: bool = False
+) -> Iterator[dict[str, Tensor]]:
+    """Yield the tensors of these sequences, in order, composed by ``num_workers`` processes.
+
+    With the float model ``on_gpu``, this process cuts people out itself: a worker is a fork, and
+    would have to run the model on one CPU core.
+    """
+    own = {number for number in numbers if on_gpu and isinstance(places[number].source, CutOuts)}
+    others = [number for number in numbers if number not in own]
+    loader = DataLoader(
+        others,  # type: ignore[arg-type, var-annotated]
         batch_size=None,
         collate_fn=partial(compose_tensors, places, settings),  # type: ignore[arg-type]
         generator=Generator(),  # leave the global generator unchanged
         **worker_options(
-            settings.num_workers or 0 if numbers else 0,
-            lambda: compose_tensors(places, settings, numbers[0]),
+            settings.num_workers or 0 if others else 0,
+            lambda: compose_tensors(places, settings, others[0]),
         ),
     )
+    composed = iter(loader)
+    for number in numbers:
+        yield compose_tensors(places, settings, number) if number in own else next(composed)
 
 
 def build_sequences(
@@ -169,7 +179,7 @@ def build_sequences(
             progress(done, len(share), f"looking for {what}")
         if not sequences.files.is_whole(sequences.folder / file_name(number), _NEEDED):
             missing.append(number)
-    drawn = iter(compose_ahead(places, settings, missing))
+    drawn = compose_ahead(places, settings, missing, on_gpu=bool(teacher.cache_folder))
     order = torch.randperm(len(places), generator=Generator().manual_seed(settings.seed)).tolist()
     settled = set(order[: len(places) // 2])
     for done, number in enumerate(share):

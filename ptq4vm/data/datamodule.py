@@ -30,6 +30,7 @@ from ptq4vm.files import cache_folder
 from ptq4vm.flow import create_flow
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network
+from ptq4vm.settings.batches import choose_global_batch
 from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 from ptq4vm.values import to_builtin
@@ -81,7 +82,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         augment: Flip, move, scale and recolor each calibration sequence at random.
         seed: Seed of the choice of sequences and their augmentation, and of their order unless
             ``seed_everything`` is given.
-        batch_size: Sequences per training batch.
+        batch_size: Sequences per training batch, in each process.
         steps_per_epoch: Training batches per epoch; one shuffled pass through the set if not given.
         eval_chunk: Frames of an evaluation clip that are read at a time.
         eval_clips: Maximum number of evaluation clips, spread over the set; by default all, but 8
@@ -100,6 +101,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         val_clips: Number of clips on which a fit validates, for quick curves: held-out videos, and
             one clip with true alpha if there is any. By default all evaluation clips. The result
             of a fit is scored on all clips either way.
+        global_batch_size: Sequences per step in all processes together, in place of ``batch_size``.
+            More processes then take the same steps in less time. Their shares are rounded up.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -139,6 +142,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         framing: Framing | None = None,
         colored_light: float = 0.0,
         val_clips: int | None = None,
+        global_batch_size: int | None = None,
     ) -> None:
         if str(root) == "builtin" and not Path("builtin").exists():
             root, source = None, None if isinstance(source, Auto) else source
@@ -162,6 +166,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self._given = settings
         self._made = SharedResults(settings)
         self.batch_size: int = arguments["batch_size"]
+        self.global_batch_size = choose_global_batch(
+            self.batch_size, arguments["global_batch_size"]
+        )
         self.steps_per_epoch: int | None = arguments["steps_per_epoch"]
         self._val_clips: int | None = arguments["val_clips"]
         self.progress: Progress | None = None
@@ -179,21 +186,44 @@ class VideoMattingDataModule(pl.LightningDataModule):
     num_workers = property(lambda self: self._given.num_workers or 0, doc="Worker processes.")
     size = property(lambda self: self._given.size, doc="Height and width in pixels.")
 
-    def batches(self, batch_size: int, steps_per_epoch: int | None) -> "VideoMattingDataModule":
+    @property
+    def local_batch_size(self) -> int:
+        """Sequences per training batch in this process."""
+        return self._share_of_batch(distributed.count())
+
+    def _share_of_batch(self, processes: int) -> int:
+        # A step takes as long as its largest share, so that smaller shares would save no time.
+        total = self.global_batch_size
+        return self.batch_size if total is None else math.ceil(total / processes)
+
+    def describe_batch(self, processes: int) -> str:
+        """Return a line on how so many processes divide the batch."""
+        share, total = self._share_of_batch(processes), self.global_batch_size
+        line = f"batch       {share * processes} per step, {share} in each of {processes} processes"
+        if total is None:
+            return f"{line}; to divide the work instead, set data.global_batch_size"
+        return line if share * processes == total else f"{line}; rounded up from {total}"
+
+    def batches(
+        self, batch_size: int, steps_per_epoch: int | None, global_batch_size: int | None = None
+    ) -> "VideoMattingDataModule":
         """Return a datamodule of the same clips with other training batches.
 
         Both share what either prepares: sources, drawn sequences and cached files.
 
         Args:
-            batch_size: Sequences per training batch.
+            batch_size: Sequences per training batch, in each process.
             steps_per_epoch: Training batches per epoch; one pass through the set if None.
+            global_batch_size: Sequences per step in all processes together, instead.
 
         Raises:
             PTQ4VMError: A number is out of range.
         """
-        check_numbers({"batch_size": batch_size, "steps_per_epoch": steps_per_epoch})
-        view = self._copy(batch_size=batch_size, steps_per_epoch=steps_per_epoch)
-        view.batch_size, view.steps_per_epoch = batch_size, steps_per_epoch
+        batches: dict[str, Any] = {"batch_size": batch_size, "steps_per_epoch": steps_per_epoch}
+        batches["global_batch_size"] = choose_global_batch(batch_size, global_batch_size)
+        check_numbers(batches)
+        view = self._copy(**batches)
+        vars(view).update(batches)
         return view
 
     def _copy(self, **hyperparameters: Any) -> Self:
@@ -245,12 +275,21 @@ class VideoMattingDataModule(pl.LightningDataModule):
             PTQ4VMError: Files are missing or don't match, or no clip is as long as `seq_length`.
         """
         _ = self._made.evaluation_source
-        if stage in (None, "fit") and not self._made.sources:
+        if stage not in (None, "fit"):
+            return
+        self._made.open_sources()
+        # In a fit, the other ranks get the sequences that the first one has drawn, in `attach`.
+        if self.trainer is None or distributed.rank() == 0:
             self._made.draw(progress or self.progress)
+
+    def _draw(self) -> None:
+        """Draw the calibration sequences in this process, unless it has them."""
+        self.setup("fit")
+        self._made.draw(self.progress)
 
     def describe(self, needs_many: bool = False) -> list[str]:
         """Return lines on the roles of files, with advice if a method ``needs_many`` people."""
-        self.setup("fit")
+        self._draw()
         lines = describe_sequences(self._made.sources, self._made.places, needs_many)
         return lines + describe_roles(self._made.roles)
 
@@ -288,19 +327,22 @@ class VideoMattingDataModule(pl.LightningDataModule):
         progress = progress or self.progress
         teacher = identified(teacher, self.cache_dir)
 
+        made = self._made
+
         def prepare() -> None:
             self.setup("test" if flow is None else "fit", progress)
-            for source in (*self._made.sources, self._made.evaluation_source):
+            for source in (*made.sources, made.evaluation_source):
                 source.use(teacher.finder or teacher)
-            for source in self._made.sources:
+            for source in made.sources:
                 source.prepare()  # fills the cache on the first rank, before others read it
-            if self._made.skipped is None:
-                self._made.skipped = self._made.chunks().find_people(teacher)
 
         distributed.first_alone(prepare)
+        if made.skipped is None:
+            made.skipped = made.chunks().find_people(teacher)
         if flow is not None:
             folder = self.cache_dir / "calibration"
-            distributed.together(lambda: self._made.build(teacher, flow, folder, progress))
+            made.share_places()
+            distributed.together(lambda: made.build(teacher, flow, folder, progress))
             distributed.run_on_main(self.calibration_set.look_for_people)
 
     def add_references(
@@ -341,8 +383,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     def contract(self) -> dict[str, Any]:
         """Return all data settings and fingerprints that affect a fit's result, as plain values."""
-        self.setup("fit")
+        self._draw()
         batches = {"batch_size": self.batch_size, "steps_per_epoch": self.steps_per_epoch}
+        if self.global_batch_size is not None:  # so that fits without this setting resume
+            batches["global_batch_size"] = self.global_batch_size
         return {**self._made.calibration_key(), **batches}
 
     @property
@@ -360,8 +404,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         """Return a loader of CalibrationClip batches, (B, T, C, H, W), shuffled by seed and epoch.
 
         In a fit of a module that keeps the sequences, batches are their indices, (B,). With several
-        processes, ``batch_size`` is per rank; all ranks yield the same number of batches, of their
-        own shares. If no phase has attached its teacher, that is the official RVM.
+        processes, all ranks yield the same number of batches, of their own shares of the
+        sequences. If no phase has attached its teacher, that is the official RVM.
         """
         if self._made.calibration_set is None:
             self.attach(make_teacher(float_network("rvm_mobilenetv3")), create_flow("dis"))
@@ -369,18 +413,20 @@ class VideoMattingDataModule(pl.LightningDataModule):
         module = None if trainer is None else trainer.lightning_module
         epoch, batches = getattr(module, "reached", (0, 0))
         sequences = self.calibration_set
-        count = len(sequences)
-        if self.steps_per_epoch is None:
-            samples = math.ceil(count / distributed.count())  # the longest share
+        count, batch_size = len(sequences), self.local_batch_size
+        if self.steps_per_epoch is not None:
+            samples = self.steps_per_epoch * batch_size
+        elif self.global_batch_size is not None:  # as many steps as a single process takes
+            samples = math.ceil(count * batch_size / self.global_batch_size)
         else:
-            samples = self.steps_per_epoch * self.batch_size
+            samples = math.ceil(count / distributed.count())  # the longest share
         seed = getattr(module, "seed", self.seed)
         sampler = ShuffledPasses(distributed.share(range(count)), samples, seed)
-        sampler.go_on(epoch, batches, self.batch_size)
+        sampler.go_on(epoch, batches, batch_size)
         if getattr(module, "keeps_sequences", False):
-            return DataLoader(torch.arange(count), batch_size=self.batch_size, sampler=sampler)  # type: ignore[arg-type]
+            return DataLoader(torch.arange(count), batch_size=batch_size, sampler=sampler)  # type: ignore[arg-type]
         device = None if trainer is None else trainer.strategy.root_device
-        return clip_loader(sequences, sampler, self.batch_size, self._given.num_workers, device)
+        return clip_loader(sequences, sampler, batch_size, self._given.num_workers, device)
 
     def transfer_batch_to_device(
         self, batch: Any, device: torch.device, dataloader_idx: int

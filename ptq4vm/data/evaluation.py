@@ -220,9 +220,17 @@ class EvaluationChunks(Dataset[MattingClip]):
 
     @torch.no_grad()
     def find_people(self, teacher: Teacher) -> dict[int, int]:
-        """Skip the beginning of videos that show people only later, as after a title."""
+        """Skip the beginning of videos that show people only later; a collective call."""
+        if isinstance(self.source, Videos):
+            distributed.together(lambda: self._skip_titles(teacher))
+            for skipped in distributed.gather(self.skipped):
+                self.skip(skipped)
+        return self.skipped
+
+    def _skip_titles(self, teacher: Teacher) -> None:
+        """Search this rank's share of the videos for their first people."""
         needs_first = teacher.mask == "first"  # its mask must show them, also after a fade
-        for clip, _, length in self.clips() if isinstance(self.source, Videos) else ():
+        for clip, _, length in distributed.share(self.clips()):
             has_later = self.source._count_up_to(clip, length + 1) > length
             is_open = (has_later or needs_first) and clip not in self.skipped
             for frame, start in self._probes(clip, length) if is_open else ():
@@ -231,7 +239,6 @@ class EvaluationChunks(Dataset[MattingClip]):
                 if (teacher.finder or teacher).forward(src[None]).pha.mean() > _CLEAR_ALPHA:
                     self.skip({clip: frame if needs_first else start})
                     break
-        return self.skipped
 
     def _probes(self, clip: int, length: int) -> Iterator[tuple[int, int]]:
         """Yield frames that may show people, each with the start of ``length`` frames around it."""

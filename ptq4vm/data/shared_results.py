@@ -69,8 +69,10 @@ class SharedResults:
             folders = ["."]
         return assign_roles(self.settings, folders, self.sources)
 
-    def draw(self, progress: Progress | None) -> None:
-        """Open the sources, and draw the calibration sequences from them."""
+    def open_sources(self) -> None:
+        """List the clips of the sources, unless that is done."""
+        if self.sources:
+            return
         settings = self.settings
         sources = [source.open(settings) for source in settings.sources]
         listed = {name: None for source in sources for name in source.listed}
@@ -78,10 +80,21 @@ class SharedResults:
         if settings.public_people:
             sources += open_public_people(settings)
         warn_if_incomplete(clip.path for source in sources for clip in source.used_entries)
-        self.places = draw_from_all(
-            sources, settings.num_sequences, settings.seq_length, settings.seed, progress
-        )
         self.sources = sources
+
+    def draw(self, progress: Progress | None) -> None:
+        """Draw the calibration sequences from the opened sources, unless that is done."""
+        settings = self.settings
+        self.places = self.places or draw_from_all(
+            self.sources, settings.num_sequences, settings.seq_length, settings.seed, progress
+        )
+
+    def share_places(self) -> None:
+        """Give all ranks the sequences that the first one has drawn; a collective call."""
+        numbers = {id(source): number for number, source in enumerate(self.sources)}
+        own = [(numbers[id(source)], clip, start) for source, clip, start in self.places]
+        drawn = distributed.gather(own)[0]
+        self.places = [SequencePlace(self.sources[number], *place) for number, *place in drawn]
 
     def chunks(self) -> scored.EvaluationChunks:
         """Return the parts of evaluation clips that are read at a time, within the limits."""
@@ -115,7 +128,7 @@ class SharedResults:
                     self.settings, self.evaluation_source, progress
                 )
             hashes["held_out"] = self.held_out_content
-        if self.sources:
+        if self.places:
             hashes["calibration"] = self.calibration_content
         return hashes
 

@@ -174,7 +174,7 @@ class DataSettings:
 LEAST = {
     "num_sequences": 1, "seq_length": 1, "batch_size": 1, "steps_per_epoch": 1, "eval_chunk": 1,
     "eval_clips": 1, "eval_frames": 1, "enlarge": 1, "num_workers": 0, "seed": 0, "settle": 0,
-    "height": 16, "width": 16, "colored_light": 0, "val_clips": 1,
+    "height": 16, "width": 16, "colored_light": 0, "val_clips": 1, "global_batch_size": 1,
 }  # fmt: skip
 """Lowest allowed value of each number."""
 

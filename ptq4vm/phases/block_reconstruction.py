@@ -70,11 +70,11 @@ class BlockReconstructionModule(PTQPhase):
 
     Each epoch is one block, so the phase sets the trainer's epochs. What happens to a block
     is in :class:`~ptq4vm.phases.reconstruction.BlockReconstruction`, called by the hooks.
-    Each step takes ``batch_size`` sequences of the datamodule; the steps of an epoch are the
-    datamodule's ``steps_per_epoch``.
+    Each step takes a batch of sequences; the steps of an epoch are the datamodule's
+    ``steps_per_epoch``.
 
     With ``retrain_factor``, the blocks of a part learn together, for several epochs. A step then
-    takes ``batch_size`` frames, or four times as many crops.
+    takes a frame or four crops for each sequence of the batch.
 
     Validation during a fit scores the network with the later blocks in float. A part that is being
     retrained has quantized activations, and float weights until its end.
@@ -318,7 +318,7 @@ class BlockReconstructionModule(PTQPhase):
             self.network,
             float_twin,
             layers,
-            batch_size=self.calibration.batch_size,
+            batch_size=self.calibration.local_batch_size,
             float_sequences=None if self.learns else _SCORED_SEQUENCES,
         )
         self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)

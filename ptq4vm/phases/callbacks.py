@@ -19,6 +19,7 @@ import yaml
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
 
+from ptq4vm import distributed
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
@@ -141,14 +142,14 @@ class WorkProgress(L.Callback):
 
     def _step_work(self, phase: PTQPhase, epoch: int) -> float:
         data = phase.calibration
-        frames = data.batch_size * data.seq_length
+        frames = data.local_batch_size * data.seq_length
         if isinstance(phase, SlimModule):
             return frames * crop_work(phase.settings.crop, data.size)
         if not isinstance(phase, BlockReconstructionModule):
             return frames * phase.trainer.world_size  # whose processes share an epoch
         stage = phase.stage_at(epoch)
         if stage.part is not None:
-            return data.batch_size * stage.part.work(data.size)
+            return data.local_batch_size * stage.part.work(data.size)
         return BLOCKWISE_WORK * frames * self._share(phase, stage.blocks) if phase.learns else 0.0
 
     def _epoch_work(self, phase: PTQPhase, epoch: int) -> float:
@@ -186,10 +187,11 @@ class AlphaStrips(L.Callback):
 
     def __init__(self, clips: int = 2, video: bool = True) -> None:
         self.clips, self.video = clips, video
-        self._logged = 0
+        self._seen = 0
+        self._strips: dict[str, np.ndarray] = {}
 
     def on_validation_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
-        self._logged = 0
+        self._seen, self._strips = 0, {}
 
     def on_validation_batch_end(  # noqa: D102
         self,
@@ -199,21 +201,26 @@ class AlphaStrips(L.Callback):
         batch: MattingClip,
         *_: Any,
     ) -> None:
-        # Only rank 0 logs, and a rank without clips has no outputs.
-        if not isinstance(pl_module, PTQPhase) or outputs is None or not trainer.is_global_zero:
+        # A rank without clips has no outputs.
+        if not isinstance(pl_module, PTQPhase) or outputs is None or int(batch.start) != 0:
             return
-        if int(batch.start) != 0 or self._logged >= self.clips:
+        number = self._seen * trainer.world_size + trainer.global_rank  # ranks take clips in turn
+        self._seen += 1
+        if number >= self.clips:
             return
-        self._logged += 1
         teacher, float_pha = pl_module.teacher, batch.float_pha
-        if float_pha is None:  # from a DataLoader of the user's
+        if float_pha is None or pl_module.hooks_change_frames:  # of the user's own clips
             float_pha = teacher.unroll(frames_for(teacher, batch)).pha
-        frames = side_by_side(batch.src[0], float_pha[0], outputs.pha[0])
-        log_picture(trainer, f"val/alpha/{batch.name}", frames[-1], PANELS)
-        for logger in trainer.loggers:
-            if isinstance(logger, WandbLogger) and self.video:
-                name = f"val/video/{batch.name}"
-                _log_video(logger, name, frames, last_step(trainer), [PANELS])
+        self._strips[batch.name] = side_by_side(batch.src[0], float_pha[0], outputs.pha[0])
+
+    def on_validation_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
+        """Log the clips of all ranks in the first one."""
+        strips, self._strips = distributed.merge(self._strips), {}
+        for name, frames in strips.items() if trainer.is_global_zero else ():
+            log_picture(trainer, f"val/alpha/{name}", frames[-1], PANELS)
+            for logger in trainer.loggers:
+                if isinstance(logger, WandbLogger) and self.video:
+                    _log_video(logger, f"val/video/{name}", frames, last_step(trainer), [PANELS])
 
 
 class CalibrationSheet(L.Callback):

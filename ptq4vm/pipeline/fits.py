@@ -135,6 +135,8 @@ def describe_fit(
     seed = contract.pop("seed", calibration.get("seed"))
     for name in ("batch_size", "steps_per_epoch"):
         contract[name] = calibration.get(name)
+    if "global_batch_size" in calibration:
+        contract["global_batch_size"] = calibration["global_batch_size"]
     # Only where they aren't the defaults, so that fits of version 0.1 count as the same experiment.
     if phase.scoring != "float":
         contract["scoring"] = phase.scoring

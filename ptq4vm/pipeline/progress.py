@@ -52,7 +52,8 @@ def work_of_rows(
 ) -> dict[str, float]:
     """Return the work of each row's fit, by ``bits/method``; see :func:`time_shares`."""
     frames = data.num_sequences * data.seq_length
-    batch_size = settings.scaled(settings.block_batch_size)
+    batch_size, total = settings.batch("block")
+    batch_size = data.batches(batch_size, None, total).local_batch_size
     work_by_row = {}
     for (name, method), bits in product(settings.methods.items(), settings.bits):
         options = settings.options(method)

@@ -297,7 +297,7 @@ def _learn_slim_decoder(run: Run, network: dict[str, Any], settings: QuantizeSet
     slim = partial(SlimModule, **network, output=output, **vars(settings.slim))
     steps = settings.scaled(settings.slim_steps)
     epochs = math.ceil(steps / _SLIM_EPOCH)
-    run.fit(output, "slim decoder", slim, settings.slim_batch_size, steps // epochs, epochs)
+    run.fit(output, "slim decoder", slim, (settings.slim_batch_size, None), steps // epochs, epochs)
     return output
 
 
@@ -320,9 +320,8 @@ def _reconstruct_blocks(
         phase.stated = stated
         return phase
 
-    batch_size = settings.scaled(settings.block_batch_size)
     steps = settings.steps(method) if options.learns else 1
-    run.fit(output, method.title, biq, batch_size, steps=steps)
+    run.fit(output, method.title, biq, settings.batch("block"), steps=steps)
 
 
 def _calibrate_globally(
@@ -336,5 +335,5 @@ def _calibrate_globally(
     """GAC: calibrate the whole quantized model in ``start``, and write the checkpoint."""
     options = settings.options(method)
     gac = partial(GACModule, start, teacher, output=output, **vars(options))
-    batch_size = settings.scaled(settings.gac_batch_size)
-    run.fit(output, method.title, gac, batch_size, epochs=settings.scaled(settings.gac_epochs))
+    epochs = settings.scaled(settings.gac_epochs)
+    run.fit(output, method.title, gac, settings.batch("gac"), epochs=epochs)

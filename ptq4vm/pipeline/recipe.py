@@ -115,7 +115,7 @@ def _parser() -> ArgumentParser:
 
 def add_data_settings(parser: ArgumentParser) -> None:
     """Add the group ``data``, without what each phase chooses itself."""
-    skip = {"batch_size", "steps_per_epoch"}
+    skip = {"batch_size", "global_batch_size", "steps_per_epoch"}
     parser.add_class_arguments(VideoMattingDataModule, "data", skip=skip)
 
 

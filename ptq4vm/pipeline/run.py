@@ -252,7 +252,7 @@ class Run:
         output: Path,
         title: str,
         make: Callable[[], PTQPhase],
-        batch_size: int,
+        batch: tuple[int, int | None],
         steps: int | None = None,
         epochs: int | None = None,
     ) -> None:
@@ -262,7 +262,7 @@ class Run:
             output: checkpoint of the row; its folder, without suffix, is that of the fit.
             title: title of the row.
             make: makes the phase.
-            batch_size: sequences per step.
+            batch: ``batch_size`` and ``global_batch_size`` of its data.
             steps: steps per epoch; None for a pass over the calibration set.
             epochs: number of epochs; None if the phase decides it.
         """
@@ -276,7 +276,10 @@ class Run:
             return
         self.progress.say(title)
         L.seed_everything(self.data.seed, verbose=False)
-        data = self.data.batches(batch_size, steps)
+        batch_size, global_batch_size = batch
+        data = self.data.batches(batch_size, steps, global_batch_size)
+        if distributed.count() > 1 and global_batch_size is not None:
+            self.progress.announce(data.describe_batch(distributed.count()))
         # save_last with save_top_k=0 writes nothing since Lightning 2.6.
         keep = _SpacedCheckpoint(
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True

@@ -11,6 +11,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.folder import as_json, has_same_clips, is_alike, list_runs
 from ptq4vm.pipeline.recipe import Recipe
 from ptq4vm.reporting.run_folder import read_record
+from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
 from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import Method, QuantizeSettings
@@ -35,7 +36,8 @@ def decide_run(recipe: Recipe, network: MattingModel, numbered: bool = True) -> 
 
 
 def _values_of(recipe: Recipe) -> Values:
-    return as_json({**recipe.settings.plain(), "data": dict(recipe.data.hparams)})  # type: ignore[no-any-return]
+    settings = {**dict.fromkeys(GLOBAL_BATCHES), **recipe.settings.plain()}
+    return as_json({**settings, "data": dict(recipe.data.hparams)})  # type: ignore[no-any-return]
 
 
 def _with_values(recipe: Recipe, values: Values) -> Recipe:
@@ -97,7 +99,7 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
     """Return ``settings.json`` in the form of ``values``; its data has what `Auto` has chosen."""
     today = data_arguments(values["data"] | _with_values(recipe, values).data.settings())
     data = values["data"] | changed(today, data_arguments(stored["data"]))
-    stored = with_later_rates(stored, values)
+    stored = {**dict.fromkeys(GLOBAL_BATCHES), **with_later_rates(stored, values)}
     return {name: stored[name] for name in vars(recipe.settings) if name in stored} | {"data": data}
 
 

@@ -108,6 +108,16 @@ def list_callbacks(options: Mapping[str, Any]) -> list[Any]:
     return [callbacks] if isinstance(callbacks, L.Callback) else [*callbacks]
 
 
+def start_other_ranks(trainer: L.Trainer) -> None:
+    """Let Lightning start the command in its other processes now, and not only in ``fit``.
+
+    Raises:
+        PTQ4VMError: The devices don't match the tasks of a SLURM job.
+    """
+    with trainer_settings((ValueError,)):
+        trainer.strategy.launcher.launch(lambda: None, trainer=trainer)  # type: ignore[union-attr]
+
+
 def can_fork() -> bool:
     """Return whether this process can be forked safely.
 

@@ -28,11 +28,12 @@ class Observer:
     """Observer of a tensor's values over many frames, in bounded memory.
 
     It chooses one grid, or one for each channel. Minimum and maximum are exact; the rest of the
-    distribution is an evenly strided sample of every call.
+    distribution is an evenly strided sample of every call. The samples are kept on ``device``.
     """
 
-    def __init__(self, spec: QuantSpec) -> None:
+    def __init__(self, spec: QuantSpec, device: torch.device | str = "cpu") -> None:
         self.spec = spec
+        self.device = device
         self.low: Tensor | None = None
         self.high: Tensor | None = None
         self.samples: list[Tensor] = []
@@ -45,7 +46,7 @@ class Observer:
         else:
             rows = x.reshape(1, -1)
         low, high = rows.aminmax(dim=1)
-        low, high = low.cpu(), high.cpu()
+        low, high = low.to(self.device), high.to(self.device)
         self.low = low if self.low is None else torch.minimum(self.low, low)
         self.high = high if self.high is None else torch.maximum(self.high, high)
 
@@ -54,10 +55,10 @@ class Observer:
         # An odd stride shares no factor with power-of-two widths, so it visits all columns.
         stride |= 1
         # Copied, since a view would keep all of x in memory.
-        self.samples.append(rows[:, ::stride].to("cpu", copy=True))
+        self.samples.append(rows[:, ::stride].to(self.device, copy=True))
 
     def calculate_qparams(self) -> tuple[Tensor, Tensor]:
-        """Return scale and zero point, (1,) or (C,) each, on the CPU, where the samples are.
+        """Return scale and zero point, (1,) or (C,) each, on the device of the samples.
 
         Raises:
             PTQ4VMError: No value was observed, or a value is not finite.

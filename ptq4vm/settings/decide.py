@@ -1,4 +1,4 @@
-"""The four rules that change settings after their sources are merged, for fits and `quantize`.
+"""The five rules that change settings after their sources are merged, for fits and `quantize`.
 
 docs/experiments.md describes them. A fit has its method in the group ``model``, a run in ``rows``.
 """
@@ -22,6 +22,8 @@ _UNSOLVED_STEPS, _UNSOLVED_AFFINE_LR = 300, 1e-3
 """What a rounding needs that starts at the float weights. Solved weights need neither."""
 _MOST_PIXELS = 2**23
 """Of one frame from each sequence, or from each scored clip: time and disk grow with them."""
+_BATCH_PIXELS = 2**20
+"""Of one frame from each sequence of a batch: memory grows with them."""
 _FEWEST_SEQUENCES, _FEWEST_SCORED, _SCORED_CLIPS = 8, 2, 8
 _DATA = (
     "num_sequences", "seq_length", "enlarge", "settle", "augment", "labels", "eval_clips",
@@ -71,7 +73,7 @@ def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
     values = deepcopy(given)
     reasons: dict[str, str] = {}
     first = before = flat_settings(given)
-    for rule in (_follow_rounding, _follow_network, _follow_target, _follow_stopped):
+    for rule in (_follow_batch, _follow_rounding, _follow_network, _follow_target, _follow_stopped):
         reason = rule(values, job)
         after = flat_settings(values)
         reasons |= {path: reason for path in before | after if before.get(path) != after.get(path)}
@@ -84,6 +86,32 @@ def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
             change = f"{path} is {after.get(path)}, not {first.get(path)} ({origin})"
             lines.append(f"changed     {change}: {reason}")
     return values, lines
+
+
+def _batch_paths(values: Values) -> list[tuple[str, str, str | None]]:
+    """Return the paths of each phase's batch size, global batch size, and steps of an epoch."""
+    if "model" in values:
+        return [("data.batch_size", "data.global_batch_size", "data.steps_per_epoch")]
+    return [
+        ("block_batch_size", "block_global_batch_size", "block_steps"),
+        ("gac_batch_size", "gac_global_batch_size", None),
+    ]
+
+
+def _set(values: Values, path: str, value: Any) -> None:
+    group, _, name = path.rpartition(".")
+    (values[group] if group else values)[name] = value
+
+
+def _follow_batch(values: Values, job: Job) -> str:
+    """Of a batch size for each process and one for all, keep the one from the later source."""
+    for local, total, _ in _batch_paths(values):
+        stating = [source.paths for source in job.sources if source.paths.keys() & {local, total}]
+        if stating and total not in stating[-1]:
+            _set(values, total, None)
+        elif stating and local not in stating[-1] and stating[-1][total] is not None:
+            _set(values, local, 1)
+    return "the other kind of batch size is given later"
 
 
 def _follow_rounding(values: Values, job: Job) -> str:
@@ -131,6 +159,7 @@ def _follow_network(values: Values, job: Job) -> str:
             suited |= {"height": size[0], "width": size[1], "enlarge": 1.0}
         else:
             pixels = min(pixels, max(1, data["height"] * data["width"]))
+        _limit_batch(values, job, pixels)
         frames = _MOST_PIXELS // pixels
         suited["num_sequences"] = min(data["num_sequences"], max(frames, _FEWEST_SEQUENCES))
         if scored := data["eval_frames"]:
@@ -141,6 +170,17 @@ def _follow_network(values: Values, job: Job) -> str:
         suited |= {"seq_length": 1, "settle": min(data["settle"], 1)}
     data |= {name: value for name, value in suited.items() if permitted[name]}
     return f"the network {' and '.join(reasons)} (follow_network)"
+
+
+def _limit_batch(values: Values, job: Job, pixels: int) -> None:
+    """Take more steps with a smaller total batch, if frames of so many pixels would fill memory."""
+    most, flat = max(1, _BATCH_PIXELS // pixels), flat_settings(values)
+    for _, total, steps in _batch_paths(values):
+        if (flat.get(total) or 0) <= most or not job.permits("follow_network", total, True):
+            continue
+        _set(values, total, most)
+        if steps and flat.get(steps) and job.permits("follow_network", steps):
+            _set(values, steps, math.ceil(flat[steps] * flat[total] / most))
 
 
 def _follow_target(values: Values, job: Job) -> str:
@@ -195,4 +235,6 @@ def data_arguments(stored: Mapping[str, Any]) -> dict[str, Any]:
     # These are stored only where they are set.
     arguments["colored_light"] = stored.get("colored_light") or 0.0
     arguments["public_people"] = bool(stored.get("public_people"))
+    if "batch_size" in stored:
+        arguments["global_batch_size"] = stored.get("global_batch_size")
     return arguments

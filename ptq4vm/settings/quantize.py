@@ -4,10 +4,11 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import check_fields
+from ptq4vm.settings.batches import GLOBAL_BATCHES, choose_global_batch
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import (
     BlockReconstructionSettings,
@@ -141,6 +142,7 @@ _LEAST = {
     "gac_batch_size": 1,
     "slim_steps": 0,
     "slim_batch_size": 1,
+    **dict.fromkeys(GLOBAL_BATCHES, 1),
 }
 
 
@@ -165,9 +167,9 @@ class QuantizeSettings:
             override them.
         gac: settings of :class:`GACModule`; methods may override them.
         block_steps: optimization steps per block.
-        block_batch_size: sequences per step of block reconstruction.
+        block_batch_size: sequences per step of block reconstruction, in each process.
         gac_epochs: passes over the calibration set in global calibration.
-        gac_batch_size: sequences per step of global calibration.
+        gac_batch_size: sequences per step of global calibration, in each process.
         scale: share of these steps, batch sizes and epochs that is run, each at least 1, such as
             ``1/100``, to try the published lengths where they take too long.
         scoring: ``float``, or ``png8`` to truncate mattes to 8 bits.
@@ -175,6 +177,9 @@ class QuantizeSettings:
         slim_steps: steps in which RVM learns a slim decoder before it is quantized; 0 keeps its
             decoder. ``scale`` applies.
         slim_batch_size: crops per step of the slim decoder.
+        block_global_batch_size: sequences per step of block reconstruction in all processes
+            together, in place of ``block_batch_size``.
+        gac_global_batch_size: the same in place of ``gac_batch_size``.
 
     Raises:
         PTQ4VMError: a setting is out of range, or contradicts another.
@@ -202,6 +207,8 @@ class QuantizeSettings:
     slim: SlimSettings = SlimSettings()  # noqa: RUF009
     slim_steps: int = 0
     slim_batch_size: int = 4
+    block_global_batch_size: int | None = None
+    gac_global_batch_size: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("qconfig", "block_reconstruction", "gac", "slim"):
@@ -211,7 +218,7 @@ class QuantizeSettings:
         object.__setattr__(self, "bits", _canonical(self.bits))
         check_fields(self)
         for name, least in _LEAST.items():
-            if (count := getattr(self, name)) < least:
+            if (count := getattr(self, name)) is not None and count < least:
                 raise PTQ4VMError(f"Expected {name} of at least {least}, got {count}. Raise it.")
         if self.slim_steps == 0 and self.slim != SlimSettings():
             raise PTQ4VMError("Settings in slim have no effect without slim_steps. Try 1500.")
@@ -293,6 +300,9 @@ class QuantizeSettings:
         plain = {**asdict(self), "budget": budget, "rows": rows}
         if self.slim_steps == 0:  # so that runs without these settings count as the same
             del plain["slim"], plain["slim_steps"], plain["slim_batch_size"]
+        for name in GLOBAL_BATCHES:  # likewise
+            if plain[name] is None:
+                del plain[name]
         return plain
 
     def _plain_method(self, method: Method) -> dict[str, Any]:
@@ -307,6 +317,12 @@ class QuantizeSettings:
     def steps(self, method: Method) -> int:
         """Return the steps of an epoch in a method's block reconstruction, at the ``scale``."""
         return self.scaled(method.steps or self.block_steps)
+
+    def batch(self, phase: Literal["block", "gac"]) -> tuple[int, int | None]:
+        """Return ``batch_size`` and ``global_batch_size`` of a phase's data, at the ``scale``."""
+        size = getattr(self, f"{phase}_batch_size")
+        total = choose_global_batch(size, getattr(self, f"{phase}_global_batch_size"))
+        return self.scaled(size), total and self.scaled(total)
 
     def run_plans(self) -> dict[str, QConfig]:
         """Return the configuration of each of ``bits`` before a method's changes.

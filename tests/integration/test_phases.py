@@ -1,5 +1,7 @@
 """Tests of the phases with Lightning Trainers as users make them."""
 
+from types import SimpleNamespace
+
 import lightning.pytorch as L
 import pytest
 import tiny
@@ -51,6 +53,16 @@ def test_a_fast_run_takes_a_step_of_each_block_and_writes_nothing(folder, tmp_pa
     assert not list(tmp_path.rglob("*.safetensors"))
 
 
+def test_gac_logs_its_loss_and_says_that_no_weight_has_moved(folder, tmp_path, capsys):
+    phase = GACModule(folder / "start.safetensors", weight_lr=1e-9)
+    trainer = L.Trainer(max_epochs=1, default_root_dir=tmp_path, **QUIET)
+    trainer.fit(phase, datamodule=make_data(folder / "cache"))
+    terms = dict(trainer.callback_metrics)
+    torch.testing.assert_close(terms.pop("gac/loss"), sum(terms.values()))
+    assert phase.hparams["weight_lr"] == 1e-9
+    assert "weight_lr 1e-09 had no effect" in " ".join(capsys.readouterr().err.split())
+
+
 def test_a_job_refuses_fast_runs_by_name(folder, tmp_path):
     data, trainer = make_data(folder / "cache"), {"fast_dev_run": True, **TRAINER}
     with pytest.raises(PTQ4VMError, match=r"fast_dev_run.*--scale"):
@@ -87,13 +99,12 @@ def test_windows_differ_by_step_process_and_seed(folder, tmp_path, monkeypatch):
         return clips
 
     monkeypatch.setattr("ptq4vm.phases.gac.draw_window", draw)
-    monkeypatch.setattr("ptq4vm.distributed.ask_main", lambda function, *args: function(*args))
     for seed, rank in ((0, 0), (1, 0), (0, 1)):
         trainer = L.Trainer(
             fast_dev_run=2, limit_val_batches=0, default_root_dir=tmp_path, **TRAINER
         )
         with monkeypatch.context() as patch:
-            patch.setattr("ptq4vm.phases.gac.distributed.rank", lambda rank=rank: rank)
+            patch.setattr("ptq4vm.phases.gac.distributed", SimpleNamespace(rank=lambda n=rank: n))
             trainer.fit(make_gac(folder), datamodule=make_data(folder / "cache", seed=seed))
     assert len(seeds) == 6
     assert len(set(seeds)) == 6

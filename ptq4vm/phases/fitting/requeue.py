@@ -50,9 +50,11 @@ def _requeue(*_: Any) -> None:
 
 def _free_signal(cluster: object) -> int | None:
     """Return the signal on which the cluster wants a requeue, unless the user handles it."""
-    if not isinstance(cluster, SLURMEnvironment) or not cluster.auto_requeue:
-        return None
-    number = cluster.requeue_signal
+    number = None
+    if isinstance(cluster, SLURMEnvironment):
+        number = cluster.requeue_signal if cluster.auto_requeue else None
+    elif hasattr(signal, "SIGUSR1") and signal.getsignal(signal.SIGUSR1) is _requeue:
+        number = signal.SIGUSR1  # in a command that hides its SLURM job from Lightning
     if number is None or threading.current_thread() is not threading.main_thread():
         return None
     return number if signal.getsignal(number) in (signal.SIG_DFL, _requeue) else None
@@ -73,7 +75,9 @@ def requeue_on_signal(trainer_options: Mapping[str, Any]) -> Iterator[None]:
     plugins = trainer_options.get("plugins")
     plugins = plugins if isinstance(plugins, list) else [plugins]
     cluster = next((each for each in plugins if isinstance(each, ClusterEnvironment)), None)
-    if cluster is None and SLURMEnvironment.detect() and not TorchElasticEnvironment.detect():
+    is_hidden = slurm_job() is not None and "SLURM_NTASKS" not in os.environ
+    is_slurm = SLURMEnvironment.detect() or is_hidden
+    if cluster is None and is_slurm and not TorchElasticEnvironment.detect():
         cluster = SLURMEnvironment()
     with ExitStack() as stack:
         if (number := _free_signal(cluster)) is not None:

@@ -1,11 +1,13 @@
 """What a phase needs of its Trainer, checked before the work starts."""
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import lightning.pytorch as L
+import torch
 from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.pytorch.callbacks import (
     BaseFinetuning,
@@ -87,19 +89,27 @@ def usable_options(options: Mapping[str, Any]) -> dict[str, Any]:
             started processes in a way that Lightning doesn't support.
     """
     require_float32(options.get("precision"))
-    _use_tasks_of_srun()
     accelerator = usable_accelerator(options.get("accelerator"))
     chosen = {**options, "accelerator": accelerator}
     if accelerator != "cpu" and "devices" in options:
         chosen["devices"] = usable_devices(options["devices"])
+    _use_tasks_of_srun(_has_several_devices(chosen))
     return chosen
 
 
-def _use_tasks_of_srun() -> None:
-    """Let Lightning see one process in a SLURM job for several, unless srun has started them.
+def _has_several_devices(options: Mapping[str, Any]) -> bool:
+    """Return whether a Trainer's options ask for several devices of this machine."""
+    devices = str(options.get("devices") or 1)
+    if devices in ("auto", "-1"):
+        return options["accelerator"] != "cpu" and torch.cuda.device_count() > 1
+    return int(devices) > 1 if devices.isdigit() else len(re.findall(r"\d+", devices)) > 1
 
-    People ask for cores by ``--ntasks=4``, or open a terminal or a notebook in such a job. There,
-    Lightning would refuse to start, or wait for processes that nobody starts.
+
+def _use_tasks_of_srun(has_several_devices: bool) -> None:
+    """Hide SLURM from Lightning if it would expect processes that srun hasn't started.
+
+    People ask for cores by ``--ntasks=4``, or for two GPUs and one task. Lightning would refuse to
+    start, wait for the other processes, or use one GPU. Without SLURM, it starts them itself.
 
     Raises:
         PTQ4VMError: srun has started processes that Lightning can't assign to machines.
@@ -108,8 +118,8 @@ def _use_tasks_of_srun() -> None:
         return
     count = os.environ.get("SLURM_STEP_NUM_TASKS", "1")  # set by srun alone
     if count == "1":
-        if os.environ.get("SLURM_NTASKS", "1") != "1":
-            del os.environ["SLURM_NTASKS"]  # by which Lightning recognizes SLURM
+        if has_several_devices or os.environ.get("SLURM_NTASKS", "1") != "1":
+            os.environ.pop("SLURM_NTASKS", None)  # by which Lightning recognizes SLURM
     elif "SLURM_NTASKS_PER_NODE" not in os.environ:
         raise PTQ4VMError(
             f"srun started {count} processes by --ntasks. For one process with {count} cores, set "

@@ -56,8 +56,8 @@ class RetrainedConv2d(nn.Module):
     @torch.no_grad()
     def start_(self, conv: nn.Conv2d, x: Tensor) -> None:
         """Compute as a float layer does, on grids for this sample of its input, (B, C, h, w)."""
-        observer = Observer(self.spec)
-        for frame in x.cpu().split(1):  # one copy: the observer would wait for a GPU in each frame
+        observer = Observer(self.spec, x.device)
+        for frame in x.split(1):
             observer.observe(frame)
         step, zero_point = observer.calculate_qparams()
         self.first_step.copy_(step.view(-1, 1, 1))

@@ -128,7 +128,7 @@ class DeepPart(_RVMPart):
         self._frames = _gather_frames(walk)
         fitting = math.ceil(self._MEASURED_PIXELS / self._frames[0, 0].numel())
         self._measured = min(self._MEASURED_VIEWS, fitting)
-        self.sample = _join([self._view(number) for number in range(self._measured)])
+        self.sample = _join([self._views(number, 1) for number in range(self._measured)])
         features = self.run(self.teacher, self.sample)
         self._distance = FeatureDistance(list(self._WEIGHTS.values()), features)
 
@@ -137,18 +137,21 @@ class DeepPart(_RVMPart):
         return 0.8
 
     def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
-        first = self._measured + number * batch_size
-        return _join([self._view(first + place) for place in range(batch_size)])
+        return self._views(self._measured + number * batch_size, batch_size)
 
-    def _view(self, number: int) -> Batch:
+    def _views(self, first: int, count: int) -> Batch:
+        """Return successive views, and what the quantized first part makes of them."""
+        src = torch.cat([self._view(first + place) for place in range(count)])
+        return {"src": src, "f3": _encode(self._quantized, src)}
+
+    def _view(self, number: int) -> Tensor:
         """Return a new view of a frame, (1, 1, C, h, w); the frames take turns."""
         count = len(self._frames)
         turn, place = divmod(number, count)
         turn_seed = derive_seed(self.seed, turn)
         order = Random(turn_seed).sample(range(count), count)
         frame = self._frames[order[place]]
-        src = vary_frames(frame[None, None], Random(derive_seed(turn_seed, place)))
-        return {"src": src, "f3": _encode(self._quantized, src)}
+        return vary_frames(frame[None, None], Random(derive_seed(turn_seed, place)))
 
     def run(self, network: MattingModel, batch: Batch) -> Maps:  # noqa: D102
         blocks = named_blocks(network, (*self.blocks, "decode4", "decode3"))

@@ -247,18 +247,21 @@ def solve_layer_(
     ``observations`` among the samples, or it would learn the calibration scenes by heart.
     Outputs that are free to choose their weight scale try so many ``scales``.
     """
-    # On the CPU: rounding takes some tiny operations for each input, and not every GPU has float64.
-    moments = tree_map_only(Tensor, Tensor.cpu, moments)
+    # Rounding takes tiny operations for each input, so a GPU pays only with many scales at once.
+    # Apple's GPUs have no float64.
+    device = layer.weight.device
+    workplace = device if scales > 1 and device.type == "cuda" else torch.device("cpu")
+    moments = tree_map_only(Tensor, lambda x: x.to(workplace), moments)
     groups, inputs, _ = moments.xx.shape
     scarcity = inputs / moments.samples
-    floats = layer.weight.reshape(groups, -1, inputs).to("cpu", copy=True)
+    floats = layer.weight.reshape(groups, -1, inputs).to(workplace, copy=True)
     weight = floats + fit_correction(moments, _RIDGE + max(scarcity, inputs / observations))
 
-    quantizer, device = layer.weight_quantizer, layer.weight.device
+    quantizer = layer.weight_quantizer
     quantizer.restart_(weight.reshape(layer.weight.shape).to(device))
     if quantizer.spec.fits_pairs:
         quantizer.scale *= _ROOM_FOR_PAIRS
-    grid = tree_map_only(Tensor, Tensor.cpu, quantizer.grid)
+    grid = tree_map_only(Tensor, lambda x: x.to(workplace), quantizer.grid)
     xx = damped(moments.xx, _DAMPING + scarcity / 10)
     if scales > 1 and quantizer.spec.granularity == "per_channel" and not quantizer.spec.fits_pairs:
         grid = grid._replace(scale=search_scales(weight, xx, grid, scales))
@@ -266,7 +269,7 @@ def solve_layer_(
     codes = round_with_feedback(weight, xx, grid)
     _set_codes(layer, codes.reshape(layer.weight.shape))
 
-    change = layer.weight.reshape(groups, -1, inputs).cpu() - floats
+    change = layer.weight.reshape(groups, -1, inputs).to(workplace) - floats
     layer.bias.add_((moments.mean_e - moments.mean_x @ change.mT).flatten().to(device))
 
 

@@ -92,15 +92,16 @@ def search_scales(weight: Tensor, xx: Tensor, grid: WeightGrid, count: int) -> T
 
     With few inputs, the error after :func:`round_with_feedback` is largely a matter of luck.
     """
-    shape = (len(weight), -1, 1)
-    factors = torch.linspace(*_SCALE_FACTORS, count)
-    errors = []
-    for factor in factors:
-        scale = factor * grid.scale
-        codes = round_with_feedback(weight, xx, grid._replace(scale=scale))
-        change = (codes - grid.zero_point.view(shape)) * scale.view(shape) - weight
-        errors.append((change @ xx.float() * change).sum(2))
-    return factors[torch.stack(errors).argmin(0)].view_as(grid.scale) * grid.scale
+    groups, outputs, _ = weight.shape
+    factors = torch.linspace(*_SCALE_FACTORS, count, device=weight.device)
+    # Outputs are rounded independently, so all candidates pass as outputs of one layer.
+    scales = (factors[:, None] * grid.scale.view(groups, 1, outputs)).view(groups, -1, 1)
+    zero_points = grid.zero_point.view(groups, outputs, 1).repeat(1, count, 1)
+    weights = weight.repeat(1, count, 1)
+    codes = round_with_feedback(weights, xx, grid._replace(scale=scales, zero_point=zero_points))
+    change = (codes - zero_points) * scales - weights
+    errors = (change @ xx.float() * change).sum(2).view(groups, count, outputs)
+    return factors[errors.argmin(1)].view_as(grid.scale) * grid.scale
 
 
 def round_with_feedback(weight: Tensor, xx: Tensor, grid: WeightGrid) -> Tensor:

@@ -93,3 +93,4 @@ data:
   framing: null
   colored_light: 0.0
   val_clips: null
+  global_batch_size: null

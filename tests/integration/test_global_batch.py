@@ -1,0 +1,168 @@
+"""Several processes divide the work of a fit: its batches, and its start-up."""
+
+import json
+from pathlib import Path
+
+import lightning.pytorch as L
+import pytest
+import tiny
+import torch
+import yaml
+from forked import Forked, program, ranks
+from jobs import QUIET, SMALL, decided, execute, flags, make_data, refused, stress, write_clips
+from pretend_device import pretend_gpus
+from test_interruptions import use_slurm
+from tiny_parts import use_tiny_parts
+from torch.utils.data import get_worker_info
+
+from ptq4vm import distributed
+from ptq4vm.data import CutOuts, Videos, shared_results
+from ptq4vm.graph import read_header
+from ptq4vm.phases import BlockReconstructionModule, PTQPhase
+from ptq4vm.phases.retraining.stage import Retraining
+from ptq4vm.quantizers import observers
+from ptq4vm.reporting import read_run
+
+pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning")]
+TINY = "--model.network tiny --model.weights tiny.pth"
+BIQ = f"fit --config fit/biq_w4a4.yaml {TINY} --model.retrain_factor 1"
+DATA = flags("data.", **SMALL | {"num_sequences": 8}, settle=1)
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch, cache):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
+    tiny.save_weights(Path("tiny.pth"))
+
+
+def watched(line, gpus=0):
+    """Run a command; note this rank's batch sizes, and whether it has drawn the sequences."""
+    use_tiny_parts()
+    observers._STEPS = 5
+    seen = {"draws": 0, "batches": [], "retrained": []}
+    draw, run = shared_results.draw_from_all, Retraining.run
+
+    def note_draw(*arguments):
+        seen["draws"] += 1
+        return draw(*arguments)
+
+    def note_batch(phase, batch, dataloader_idx):
+        if phase.trainer.training:
+            seen["batches"].append(len(batch if torch.is_tensor(batch) else batch.src))
+        return batch
+
+    def note_retraining(retraining, step, size):
+        seen["retrained"].append(size)
+        return run(retraining, step, size)
+
+    shared_results.draw_from_all = note_draw
+    PTQPhase.on_before_batch_transfer = note_batch
+    Retraining.run = note_retraining
+    with pretend_gpus(gpus) if gpus else torch.enable_grad():
+        status = program(tiny.__file__, *line.split(), *DATA)
+    Path(f"seen{distributed.rank()}.json").write_text(json.dumps(seen))
+    return status
+
+
+def run(count, line, gpus=0):
+    """Return what a command has printed, and what each of its ranks has noted."""
+    line += f" --trainer.devices {count}"
+    job = Forked(ranks, count, watched, line, gpus, folder=Path.cwd())
+    output, errors = job.communicate()
+    assert job.returncode == 0, errors
+    assert "compute" not in errors  # of torchmetrics, in ranks without a clip
+    return output, [json.loads(Path(f"seen{rank}.json").read_text()) for rank in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("total", "share", "gac_steps", "told"),
+    [stress(4, 2, 2, "4 per step, 2 in each of 2"), (3, 2, 3, "from 3"), stress(1, 1, 8, "from 1")],
+)
+def test_two_processes_take_the_same_steps_with_their_shares(total, share, gac_steps, told):
+    batch = f"--data.global_batch_size {total} --trainer.limit_val_batches 0"
+    output, seen = run(2, f"{BIQ} {batch} --data.steps_per_epoch 2")
+    assert "device      cpu, 2 processes with 1 thread" in output
+    assert told in output
+    assert [rank["draws"] for rank in seen] == [1, 0]
+    assert [rank["batches"] for rank in seen] == [[share] * 6] * 2
+    assert [rank["retrained"] for rank in seen] == [[share] * 4] * 2
+    _, seen = run(2, f"fit --config fit/gac_w4a4.yaml {batch} --trainer.max_epochs 1")
+    assert [len(rank["batches"]) for rank in seen] == [gac_steps] * 2
+    assert seen[0]["batches"][0] == share
+
+
+@pytest.mark.parametrize("count", [2, 8])
+@pytest.mark.stress
+def test_the_fits_of_the_readme_run_on_several_gpus(count):
+    for name in ("biq_w8a8", "biq_w4a4", "qdrop_w4a4", "gac_ofa_w4a4"):
+        options = "" if name.startswith("gac") else f"{TINY} --data.steps_per_epoch 2"
+        line = f"fit --config fit/{name}.yaml --config logger/csv.yaml {options}"
+        if name == "biq_w4a4":
+            line += " --model.retrain_factor 1"
+        output, _ = run(count, f"{line} --trainer.accelerator gpu --data.eval_clips 2", count)
+        assert f"{count} processes, on GPU 0, 1" in output
+        assert read_run(Path(f"runs/{name}/lightning_logs/version_0")).rows
+    assert len(list(Path("runs/csv/version_0/val/alpha").rglob("*.png"))) == 2  # one from each rank
+
+
+def printed(capsys, line):
+    capsys.readouterr()
+    with pytest.raises(SystemExit):
+        execute(line, "--print_config")
+    data = yaml.safe_load(capsys.readouterr().out)["data"]
+    return data["batch_size"], data["global_batch_size"]
+
+
+def test_the_batch_size_that_is_given_last_counts(capsys):
+    Path("own.yaml").write_text("data: {batch_size: 3}")
+    assert printed(capsys, f"{BIQ} --data.batch_size 1") == (1, None)
+    assert printed(capsys, f"{BIQ} --config own.yaml") == (3, None)
+    assert printed(capsys, f"{BIQ} --config own.yaml --data.global_batch_size 4") == (1, 4)
+    Path("recipe.yaml").write_text("base: w4a4\nblock_batch_size: 1")
+    assert decided("recipe.yaml").settings.batch("block") == (1, None)
+    with pytest.warns(UserWarning, match="no effect"):
+        assert make_data(None, batch_size=2, global_batch_size=8).local_batch_size == 2
+
+
+@pytest.mark.usefixtures("_coarse_ranges")
+def test_a_stopped_fit_keeps_its_kind_of_batch_size(capsys):
+    assert execute(f"{BIQ} --data.batch_size 1 --trainer.max_steps 1", *DATA) == 2
+    assert printed(capsys, f"{BIQ} --ckpt_path last") == (1, None)
+
+
+def test_a_slurm_job_of_one_task_uses_all_its_devices(monkeypatch):
+    use_slurm(monkeypatch, "")
+    monkeypatch.setenv("SLURM_NTASKS_PER_NODE", "1")
+    words = [*BIQ.split(), *DATA, "--data.steps_per_epoch=1", "--trainer.limit_val_batches=0"]
+    job = Forked(program, tiny.__file__, *words, "--trainer.devices=2", folder=Path.cwd())
+    _, errors = job.communicate()
+    assert job.returncode == 0, errors
+    (record,) = Path("runs").rglob("run.json")
+    assert read_run(record.parent).settings["fit"]["processes"] == 2
+    assert read_header(record.with_name("quantized.safetensors"))["network"] == "tiny"
+
+
+def test_tasks_of_srun_that_do_not_match_the_devices_are_refused(monkeypatch, capsys):
+    use_slurm(monkeypatch, "")
+    for name in ("NTASKS", "STEP_NUM_TASKS", "NTASKS_PER_NODE"):
+        monkeypatch.setenv(f"SLURM_{name}", "2")
+    assert "devices=3" in refused(capsys, f"{BIQ} --trainer.devices 3", *DATA)
+
+
+def test_a_gpu_cuts_people_out_and_workers_compose_the_rest(monkeypatch):
+    cut_out, calls = CutOuts.cut_out, []
+
+    def outside_of_workers(source, person):
+        assert get_worker_info() is None
+        calls.append(person.name)
+        return cut_out(source, person)
+
+    monkeypatch.setattr(CutOuts, "cut_out", outside_of_workers)
+    write_clips(Path())
+    sources = [CutOuts("clips/set/one/com", None, True), Videos("clips/set/one/com")]
+    data = make_data("cache", root=Path(), source=sources, num_sequences=4, num_workers=1)
+    with pretend_gpus():
+        trainer = L.Trainer(**QUIET | {"accelerator": "gpu"})
+        trainer.fit(BlockReconstructionModule("tiny", "tiny.pth"), data)
+    assert len(calls) == 2
