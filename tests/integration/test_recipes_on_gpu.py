@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import tiny
 import torch
-from jobs import SMALL, execute, flags
+from jobs import SMALL, execute, flags, stress
 from pretend_device import pretend_gpus
 from torchvision.models.optical_flow import raft_small
 
@@ -24,7 +24,7 @@ REPEATED = {
 OTHERS = ("base", "fast", "slim")
 """Files that the tiny network can't run: the base of others, and those in test_slim.py."""
 FITS = sorted(
-    {path.stem for path in (CONFIGS / "fit").glob("*.yaml")} - {"gac", "gac_w4a4", *OTHERS}
+    path.stem for path in CONFIGS.glob("fit/*.yaml") if not path.stem.startswith(("gac", *OTHERS))
 )
 
 
@@ -79,11 +79,7 @@ def test_the_phases_of_a_recipe_run_through(path, folder, tmp_path):
     assert [row.method for row in table[1:]] == [*recipe["rows"]]
 
 
-@pytest.mark.parametrize(
-    "names",
-    [["adaround", "gac"], pytest.param([*FITS, "gac"], marks=pytest.mark.stress)],
-    ids="-".join,
-)
+@pytest.mark.parametrize("names", [["adaround", "gac"], stress([*FITS, "gac"])], ids="-".join)
 def test_fits_run_through(names, folder, tmp_path):
     """Global calibration begins with the network of the fit before."""
     for name in names:

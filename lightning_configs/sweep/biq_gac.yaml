@@ -1,0 +1,37 @@
+# W&B sweep over both phases: each trial runs block reconstruction, then GAC on its own model. It needs a W&B account.
+#   wandb sweep lightning_configs/sweep/biq_gac.yaml
+# Then run the `wandb agent` command that this prints, on as many machines as you like.
+# Both fits log to the trial's run, which ends with the scores of GAC. `ptq4vm compare runs/gac_ofa_w4a4` gives the table.
+project: ptq4vm
+program: lightning  # required by W&B, but `command` decides what runs
+method: grid
+metric: {name: result/mad_to_float, goal: minimize}  # alpha error relative to the float model
+parameters:  # biq.OPTION is for the first fit, gac.OPTION for the second, and all others are for both
+  data.root:
+    value: data  # the folder of `ptq4vm data data`, or of your clips
+  biq.model.drop_prob:
+    values: [0.0, 0.5]
+  gac.model.lr:
+    values: [1.0e-3, 3.0e-3]
+  seed_everything:
+    values: [0, 1, 2]
+command:
+  - sh
+  - -c
+  - |
+    fit() {  # PHASE CONFIG OPTION...: runs the fit with the options of its phase
+      phase=$1 config=$2
+      shift 2
+      for option; do
+        shift
+        case $option in
+          --$phase.*) set -- "$@" "--${option#--$phase.}" ;;
+          --biq.* | --gac.*) ;;
+          *) set -- "$@" "$option" ;;
+        esac
+      done
+      lightning fit --config="$config" --config=logger/wandb.yaml "$@"
+    }
+    fit biq fit/qdrop_w4a4.yaml "$@" && fit gac fit/gac_ofa_w4a4.yaml "$@"
+  - sh
+  - ${args}
