@@ -1,6 +1,6 @@
 # `make demo` runs the main job on built-in data; `make test` runs the fast tests. Both make .venv first.
 # `make test-all` runs those, and then the slow ones.
-# `make stress` runs the random and exhaustive tests, before a release.
+# `make stress` runs the long, random and exhaustive tests, before a release.
 # `make test-windows` and `make test-arm` run a short check under Wine and QEMU, before a release.
 # `make test-phone` runs .tflite files on a software GPU and compiles them for an NPU, before a release.
 # `make test-install` runs short fits from a wheel, and from git with pre-releases of dependencies, before a release.

@@ -1,5 +1,8 @@
 """Shared fixtures, and the environment of every process that a test starts."""
 
+import functools
+import gc
+import importlib.metadata
 import os
 import shutil
 import signal
@@ -10,13 +13,16 @@ from pathlib import Path
 # Small networks do not benefit from threads, and slow down on a busy machine. These are read when
 # torch, numpy and the runtimes are imported, here and in the processes that tests start.
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", GOMP_SPINCOUNT="0")
+# Each Trainer would search all installed packages for callbacks.
+importlib.metadata.entry_points = functools.cache(importlib.metadata.entry_points)
 
 import pytest
 import tiny
 import torch
 from forked import benchmark_process, fork_server
-from jobs import skip_report
+from jobs import skip_report, use_small_samples
 
+from ptq4vm.cli import quantize_job
 from ptq4vm.data import builtin
 from ptq4vm.files import cache_folder
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry
@@ -25,6 +31,8 @@ from ptq4vm.phases.fitting.seeds import seeded_inside
 torch.set_num_threads(1)
 # The people of the built-in portraits are cut out in a quarter of the time, not quite as well.
 builtin.WARMUP_FRAMES = 1
+# Making the parser takes half of the time until a run of `quantize` begins.
+quantize_job._settings = functools.cache(quantize_job._settings)
 # Background jobs of a shell ignore SIGINT, those of nohup SIGHUP, and so do processes they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 if hasattr(signal, "SIGHUP"):  # not on Windows
@@ -57,6 +65,7 @@ def pytest_collection_modifyitems(items):
 
 @pytest.fixture(scope="session", autouse=True)
 def _fork_server():
+    gc.freeze()  # or each full collection, here and in the forks, visits all imported modules
     with fork_server():
         yield
 
@@ -79,6 +88,12 @@ def _no_global_seed():
 def _coarse_ranges(monkeypatch):
     """Let the search for ranges try 5 ends instead of 40: a third of a short run's time."""
     monkeypatch.setattr("ptq4vm.quantizers.observers._STEPS", 5)
+
+
+@pytest.fixture
+def _small_samples(monkeypatch):
+    """Let retraining take its first grids and its rounding from few samples and candidates."""
+    use_small_samples(monkeypatch.setattr)
 
 
 @pytest.fixture

@@ -41,6 +41,7 @@ def run(folder, output, rows):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.usefixtures("_forked_benchmarks")
 def test_a_network_comes_closer_to_float_on_its_clip(folder, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PTQ4VM_CACHE", str(tmp_path / "cache"))
     line = f"adapt {folder}/before {folder}/clips/walk --steps 20 --accelerator cpu"

@@ -58,6 +58,7 @@ def test_networks_stand_side_by_side(graph, tmp_path, capsys):
     assert rows[1]["size_mb"] == pytest.approx(Path(graph).stat().st_size / 1e6)
 
 
+@pytest.mark.stress
 def test_networks_of_the_caller_are_measured(tmp_path):
     network = TinyMatting()
     save_file(network.state_dict(), tmp_path / "tiny.safetensors")

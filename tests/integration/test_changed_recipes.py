@@ -8,7 +8,7 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import yaml
-from jobs import execute, flags, open_settings, refused
+from jobs import execute, flags, open_settings, refused, stress
 
 from ptq4vm import recipes
 from ptq4vm.pipeline.progress import RunProgress
@@ -92,7 +92,7 @@ def test_a_run_is_not_taken_for_one_without_its_options(cache, capsys):
     assert "block_steps: 3 there, 8 now" in refused(capsys, line, *flags("data.", **SIZE))
 
 
-@pytest.mark.parametrize("recipe", ["auto", "mine.yaml"])
+@pytest.mark.parametrize("recipe", ["auto", stress("mine.yaml")])
 def test_stopped_fits_keep_their_files(recipe, cache):
     Path("mine.yaml").write_text("base: w4a8\nblock_reconstruction: {rounding: adaround}")
     biq = f"{FIT} --recipe {recipe} --data.eval_frames 2"

@@ -27,14 +27,6 @@ TO_NEAREST = f"--config {CONFIGS}/fit/rtn.yaml --model.init_args.network tiny"
 """Arguments of `fit` that round the tiny network to nearest."""
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _one_parser():
-    """Make the parser of `quantize` once, which takes half of the time until a job begins."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(quantize_command, "_settings", functools.cache(quantize_command._settings))
-        yield
-
-
 @pytest.fixture
 def options_of(monkeypatch, capsys, tmp_path):
     """Return a function from `ptq4vm quantize` arguments to the pipeline's options.

@@ -38,6 +38,7 @@ def ffmpeg(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.stress
 def test_ffmpeg_mattes(ffmpeg, tmp_path):
     torch.manual_seed(0)
     network = tiny.TinyMatting().eval()

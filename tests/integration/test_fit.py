@@ -150,7 +150,15 @@ def test_a_trainer_with_defaults_validates_both_phases(folder, cache):
 
 
 def test_a_few_batches_can_be_overfitted(folder):
-    assert execute("fit --config config.yaml --trainer.overfit_batches 1") == 0
+    options = flags("trainer.", overfit_batches=1, max_epochs=20, check_val_every_n_epoch=20)
+    options += flags("trainer.", logger="CSVLogger", log_every_n_steps=1)
+    # The tiny network is far from the true alpha, so there is much to learn.
+    options += flags("model.", lr=0.05, teacher_weight=0, fgr_weight=0, state_weight=0)
+    assert gac(*options, "--trainer.logger.save_dir=gac") == 0
+    rows = csv.DictReader(Path("gac", RUN, "metrics.csv").read_text().splitlines())
+    losses = [float(row["gac/loss"]) for row in rows if row["gac/loss"]]
+    assert len(losses) == 20
+    assert losses[-1] < 0.9 * losses[0]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import tiny
 import torch
 import yaml
 from forked import Forked
-from jobs import QUIET, make_data, quantize, write_clips
+from jobs import QUIET, make_data, quantize, stress, write_clips
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, IterableDataset
@@ -79,7 +79,7 @@ def score(phase, data):
     return L.Trainer(**QUIET).test(phase, data, verbose=False)[0]["test/mad_to_float"]
 
 
-@pytest.mark.parametrize("name", PHASES)
+@pytest.mark.parametrize("name", [stress(name) if name == "slim" else name for name in PHASES])
 def test_a_fitted_phase_is_tested_saved_and_loaded_as_the_written_model(name, data):
     phase = make_phase(name, data)
     trainer, record = fit(phase, data)
@@ -130,8 +130,8 @@ def fit_in_two_processes(name, strategy, cache):
 
 
 @pytest.mark.parametrize(("name", "strategy"), [
-    ("biq", "ddp_notebook"), ("averaged", "ddp_notebook"), ("slim", "ddp_notebook"),
-    ("biq", "ddp_spawn"),
+    ("biq", "ddp_notebook"), ("averaged", "ddp_notebook"), stress("slim", "ddp_notebook"),
+    stress("biq", "ddp_spawn"),
 ])  # fmt: skip
 def test_the_module_of_a_notebook_becomes_the_written_model(name, strategy, cache, tmp_path):
     process = Forked(fit_in_two_processes, name, strategy, cache, folder=tmp_path)

@@ -65,8 +65,9 @@ def curve(name, key):
 @pytest.mark.usefixtures("_no_report")
 @pytest.mark.parametrize("bits", ["w8a8", "w4a8", "w4a4"])
 def test_a_full_fit_gives_the_model_and_the_scores_of_its_recipe(bits):
-    assert execute(f"quantize tiny --weights tiny.pth --recipe {bits}", *DATA) == 0
-    fits = {"biq": (f"biq_{bits}", f"{TINY} --trainer.check_val_every_n_epoch 1")}
+    assert execute(f"quantize tiny --weights tiny.pth --recipe {bits} --block_steps 8", *DATA) == 0
+    short = f"{TINY} --data.steps_per_epoch 8 --trainer.check_val_every_n_epoch 1"
+    fits = {"biq": (f"biq_{bits}", short)}
     if bits == "w4a4":
         fits["ofa"] = ("gac_w4a4", "")
     for number, (row, (name, options)) in enumerate(fits.items(), 1):

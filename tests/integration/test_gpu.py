@@ -336,14 +336,20 @@ def test_a_traced_network_is_calibrated_deterministically(tmp_path):
     torch.manual_seed(0)
     network = from_module(Resized().eval(), (32, 48), name="resized")
     data = make_data(tmp_path / "cache").batches(1, 1)
-    path = tmp_path / "biq.safetensors"
     trainer = {**QUIET, "accelerator": "gpu", "deterministic": True, "default_root_dir": tmp_path}
+
+    def calibrate(path):
+        qconfig = QConfig(range_method="minmax")
+        biq = BlockReconstructionModule(network, qconfig=qconfig, output=path)
+        L.Trainer(max_epochs=biq.epochs, **trainer).fit(biq, datamodule=data)
+        gac = GACModule(path, network)
+        L.Trainer(max_epochs=1, **trainer).fit(gac, datamodule=data)
+        return weights_checksum(biq.network), weights_checksum(gac.network)
+
     with pretend_gpus():
-        phase = BlockReconstructionModule(
-            network, qconfig=QConfig(range_method="minmax"), output=path
-        )
-        L.Trainer(max_epochs=phase.epochs, **trainer).fit(phase, datamodule=data)
-        L.Trainer(max_epochs=1, **trainer).fit(GACModule(path, network), datamodule=data)
+        after_biq, after_gac = calibrate(tmp_path / "first.safetensors")
+        assert calibrate(tmp_path / "second.safetensors") == (after_biq, after_gac)
+    assert after_gac != after_biq
 
 
 # ---- two GPUs, one a process --------------------------------------------------------------------

@@ -64,6 +64,7 @@ def read_results(folder):
     return json.loads(path.read_text())
 
 
+@pytest.mark.stress
 def test_each_part_is_run_and_a_broken_one_stops_no_other(gpu, document, tmp_path, capsys):
     text = document("results.md", "gpu")
     with pretend_gpus():

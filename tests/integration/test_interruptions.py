@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+from contextlib import chdir
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 import tiny
 import torch
 from forked import Forked, program
-from jobs import QUIET, SMALL, flags, make_data
+from jobs import QUIET, SMALL, flags, make_data, stress
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, OnExceptionCheckpoint
 from tiny_parts import use_tiny_parts
@@ -100,23 +101,34 @@ def model(folder):
     return path.read_bytes()
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.stress) for seed in range(1, 9))]
-)
+@pytest.fixture(scope="module")
+def unbroken(tmp_path_factory, cache):
+    """Return each phase's command up to its folder, its number of calls, and its model."""
+    folder = tmp_path_factory.mktemp("unbroken")
+    weights = tiny.save_weights(folder / "tiny.pth")
+    data = flags("data.", **SMALL, settle=1, steps_per_epoch=3, cache_dir=cache)
+    trainer = flags("trainer.", accelerator="cpu", check_val_every_n_epoch=2)
+    biq = f"fit --config fit/biq.yaml --model.network tiny --model.weights {weights}"
+    biq += " --model.qconfig.bits W4A4 --model.retrain_factor 2"
+    gac = f"fit --config fit/gac.yaml --model.checkpoint {folder}/biq"
+    fits = {}
+    with chdir(folder):
+        for phase, line in (("biq", biq), ("gac", gac)):
+            command = [*line.split(), *data, *trainer, "--trainer.default_root_dir"]
+            assert run([*command, phase])[0] == 0
+            fits[phase] = command, int(Path("calls").read_text()), model(phase)
+    return fits
+
+
+@pytest.mark.stress
+@pytest.mark.parametrize("seed", range(9))
 @pytest.mark.parametrize("name", STATUS)
-def test_both_fits_survive_signals(name, seed, cache, monkeypatch):
+def test_both_fits_survive_signals(name, seed, unbroken, monkeypatch):
     if name == "SIGUSR1":
         use_slurm(monkeypatch, "kill -KILL $PPID")
     random = Random(f"{name} {seed}")
-    data = flags("data.", **SMALL, settle=1, steps_per_epoch=3, cache_dir=cache)
-    trainer = flags("trainer.", accelerator="cpu", check_val_every_n_epoch=2)
-    biq = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
-    biq += " --model.qconfig.bits W4A4 --model.retrain_factor 2"
-    for phase, line in (("biq", biq), ("gac", "fit --config fit/gac.yaml --model.checkpoint biq")):
-        words = [*line.split(), *data, *trainer, "--trainer.default_root_dir"]
-        assert run([*words, phase])[0] == 0
-        calls = int(Path("calls").read_text())
-        words.append(f"stopped_{phase}")
+    for phase, (command, calls, expected) in unbroken.items():
+        words = [*command, f"stopped_{phase}"]
         resume = []
         for stops in count():
             # Each start is stopped again, unless it ends sooner; the first one can't.
@@ -129,7 +141,7 @@ def test_both_fits_survive_signals(name, seed, cache, monkeypatch):
                 assert name == "SIGKILL" or "resume with --ckpt_path last" in errors, call
                 resume = ["--ckpt_path", "last"]
         assert stops > 0
-        assert model(f"stopped_{phase}") == model(phase)
+        assert model(f"stopped_{phase}") == expected
 
 
 def make_biq(**settings):
@@ -149,7 +161,8 @@ def fail():
 
 @pytest.mark.usefixtures("_coarse_ranges")
 @pytest.mark.parametrize("name", ["biq", "gac"])
-def test_a_checkpoint_after_an_exception_is_whole(name, cache, monkeypatch):
+@pytest.mark.parametrize("failures", [3, stress(12)])
+def test_a_checkpoint_after_an_exception_is_whole(name, failures, cache, monkeypatch):
     use_tiny_parts(monkeypatch.setattr)
     fit(make_biq(output=Path("biq.safetensors")), cache)
     make = make_biq if name == "biq" else lambda: GACModule(Path("biq.safetensors"), average=0.5)
@@ -158,7 +171,7 @@ def test_a_checkpoint_after_an_exception_is_whole(name, cache, monkeypatch):
     calls.watch(monkeypatch.setattr)
     expected = fit(make(), cache, **options)
     steps = set()
-    for number in Random(0).sample(range(calls.count // 10, calls.count), 12):
+    for number in Random(0).sample(range(calls.count // 10, calls.count), failures):
         calls.count, calls.number = 0, number
         saving = {"enable_checkpointing": True, "callbacks": [OnExceptionCheckpoint(".")]}
         Path("on_exception.ckpt").unlink(missing_ok=True)  # which Lightning would resume from
@@ -167,7 +180,7 @@ def test_a_checkpoint_after_an_exception_is_whole(name, cache, monkeypatch):
         calls.number = None
         steps.add(torch.load("on_exception.ckpt")["global_step"])
         assert fit(make(), cache, "on_exception.ckpt", **options) == expected, number
-    assert len(steps) >= 3  # the beginnings of epochs
+    assert len(steps) >= min(3, failures - 1)  # the beginnings of epochs
 
 
 def requeue_by_second_process(cache):

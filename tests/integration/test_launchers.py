@@ -12,7 +12,10 @@ import tiny
 from jobs import SMALL, flags, write_clips
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="forks are safe on Linux alone")
+pytestmark = [
+    pytest.mark.stress,
+    pytest.mark.skipif(sys.platform != "linux", reason="forks are safe on Linux alone"),
+]
 SCRIPT = Path(__file__).with_name("threaded_fit.py")
 
 

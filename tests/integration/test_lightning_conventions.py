@@ -9,7 +9,7 @@ import pytest
 import tiny
 import torch
 import yaml
-from jobs import QUIET, SMALL, end_wandb, execute, flags, make_data, refused
+from jobs import QUIET, SMALL, end_wandb, execute, flags, make_data, refused, stress
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, TensorDataset
@@ -177,7 +177,7 @@ def command(name, cache):
     return f"fit --config fit/{name}.yaml --trainer.accelerator cpu {' '.join(words)}"
 
 
-@pytest.mark.parametrize("name", ["biq", "adaround", "brecq", "qdrop", "gac"])
+@pytest.mark.parametrize("name", ["biq", stress("adaround"), stress("brecq"), "qdrop", "gac"])
 def test_a_shipped_fit_resumes_to_the_same_model(name, cache, capsys):
     if name == "gac":
         assert execute(command("biq", cache)) == 0
@@ -203,6 +203,7 @@ def test_a_resumed_fit_continues_its_wandb_run(cache):
     assert stopped == resumed != new
 
 
+@pytest.mark.stress
 def test_fits_with_another_optimizer_or_scoring_are_not_seeds(cache):
     others = ([], [], ["--optimizer=SGD", "--optimizer.lr=0.1"], ["--model.scoring=png8"])
     for seed, more in enumerate(others):

@@ -43,6 +43,7 @@ def rows_of(table):
     return [row for row in rows if row["val/mad"]]
 
 
+@pytest.mark.usefixtures("_coarse_ranges")
 def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     biq = command("qdrop", cache, "csv", network="tiny")
     assert execute(*biq, "--data.steps_per_epoch=2") == 0

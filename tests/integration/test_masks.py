@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_coarse_ranges", "offic
 SIZE = (64, 96)
 
 
+@pytest.mark.stress
 def test_a_mask_from_calibration_to_the_mattes(tmp_path, cache, monkeypatch, capsys):
     monkeypatch.setattr(registry, "_FACTORIES", dict(registry._FACTORIES))
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))

@@ -8,12 +8,14 @@ import pytest
 import tiny
 from forked import Forked
 from IPython.core.interactiveshell import InteractiveShell
+from jobs import stress
 
 from ptq4vm.models import registry
 from ptq4vm.pipeline import DEFAULT_ROWS
 from ptq4vm.quantizers import observers
 
 NOTEBOOKS = sorted((Path(__file__).parents[2] / "notebooks").glob("*.ipynb"))
+LONG = ("01", "05", "06")
 MACHINE_PATH = re.compile(r"(?<![\w.])/(home|Users|root|tmp|var|usr|opt)/|\b[A-Z]:\\|site-packages")
 
 
@@ -76,7 +78,11 @@ def execute(path, weights):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("official_weights")
-@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path",
+    [stress(path) if path.stem[:2] in LONG else path for path in NOTEBOOKS],
+    ids=lambda path: path.stem,
+)
 def test_notebook_runs(path, tmp_path, monkeypatch, cache):
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
     process = Forked(execute, path, tmp_path / "tiny.safetensors", folder=tmp_path)

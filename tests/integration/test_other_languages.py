@@ -52,12 +52,14 @@ def build(folder, *options):
     return folder
 
 
+@pytest.mark.stress
 def test_openvino_in_cpp(model, tmp_path):
     package = Path(openvino.__file__).parent
     folder = build(tmp_path / "build", "-D", f"OpenVINO_DIR={package / 'cmake'}")
     check([folder / "matte_openvino"], model)
 
 
+@pytest.mark.stress
 def test_onnx_runtime_in_cpp(model, tmp_path):
     installed = from_conda_forge("onnxruntime-cpp", tmp_path / "ort")
     folder = build(tmp_path / "build", "-D", f"CMAKE_PREFIX_PATH={installed}")
@@ -65,6 +67,7 @@ def test_onnx_runtime_in_cpp(model, tmp_path):
     shutil.rmtree(installed)  # 0.1 GB
 
 
+@pytest.mark.stress
 def test_node(model, tmp_path):
     folder = from_npm("onnxruntime-node", tmp_path / "node")
     shutil.copy(EXAMPLES / "matte.mjs", folder)

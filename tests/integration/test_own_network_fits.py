@@ -66,6 +66,7 @@ def saved(root, name):
     return path
 
 
+@pytest.mark.usefixtures("_coarse_ranges")
 def test_both_fits_run_at_the_own_size_and_their_model_is_exported(capsys):
     assert execute(BIQ, "--config", "mine.yaml", "--model.qconfig.bits", "W8A8") == 0
     data = yaml.safe_load(saved("runs/biq", "config.yaml").read_text())["data"]
@@ -83,6 +84,7 @@ def test_both_fits_run_at_the_own_size_and_their_model_is_exported(capsys):
 
 
 @pytest.mark.usefixtures("_no_report")
+@pytest.mark.stress
 def test_quantize_takes_the_file_and_a_fit_repeats_its_row():
     line = f"quantize --recipe quick --config mine.yaml --data builtin {SMALL} --export false"
     assert execute(line, "--output", "run") == 0
@@ -122,6 +124,7 @@ def test_a_registered_network_is_not_offered_the_weights_of_others(capsys):
 
 
 @pytest.mark.posix
+@pytest.mark.stress
 def test_both_fits_run_in_two_processes():
     for line in (BIQ, GAC):
         words = [*line.split(), "--config", "mine.yaml", "--trainer.devices", "2"]

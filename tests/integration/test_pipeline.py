@@ -103,6 +103,7 @@ def test_rows_and_files(small):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("official_weights", "_no_report")
+@pytest.mark.stress
 def test_both_phases_on_rvm(tmp_path, cache):
     data = make_data(cache, height=64, width=96)
     options = {**OPTIONS, "block_steps": 1, "gac_epochs": 1}

@@ -17,13 +17,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import open_settings, skip_report
+from jobs import execute, flags, open_settings, skip_report
 
 from ptq4vm import VideoMattingDataModule, evaluate, quantize
 from ptq4vm.data import Builtin
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.graph import load_model
+from ptq4vm.reporting import read_run
 
 REFERENCE = Path(__file__).parents[1] / "data" / "quality.json"
 CPU = torch.backends.cpu.get_cpu_capability()
@@ -76,6 +77,24 @@ def test_quantized_mattes_are_as_good_as_ever(measured, model):
         assert error < MARGIN * reference[model][metric]
 
 
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.usefixtures("official_weights", "_coarse_ranges")
+def test_gac_lowers_the_error_of_rounding_to_nearest(cache, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    short = flags("data.", height=96, width=128, num_sequences=8, source="Builtin")
+    short += flags("data.", eval_clips=3, eval_frames=2, seq_length=2, settle=3, cache_dir=cache)
+    short += flags("trainer.", accelerator="cpu", check_val_every_n_epoch=100)
+    short += flags("trainer.", val_check_interval=1.0, enable_checkpointing=False, callbacks="[]")
+    assert execute("fit --config fit/rtn.yaml --model.qconfig.bits W4A4", *short) == 0
+    line = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/rtn"
+    assert execute(line, "--data.steps_per_epoch=16", *short) == 0
+    nearest, gac = (
+        read_run(Path("runs", name, "lightning_logs/version_0")).rows[-1].noise_ratio
+        for name in ("rtn", "gac_ofa_w4a4")
+    )
+    assert gac < 0.5 * nearest  # usually a quarter
+
+
 def run_briefly(recipe, cache, folder, **changes):
     """Return the difference to float of each row of a short run, in multiples of camera noise."""
     data = VideoMattingDataModule(
@@ -90,6 +109,7 @@ def run_briefly(recipe, cache, folder, **changes):
 
 
 @pytest.mark.usefixtures("official_weights", "_coarse_ranges")
+@pytest.mark.stress
 def test_four_bits_stay_within_their_usual_error(cache, tmp_path):
     biq, gac = run_briefly("w4a4", cache, tmp_path, block_steps=12, gac_epochs=4)
     assert biq < 6  # usually 4
@@ -97,6 +117,7 @@ def test_four_bits_stay_within_their_usual_error(cache, tmp_path):
 
 
 @pytest.mark.usefixtures("official_weights", "_coarse_ranges")
+@pytest.mark.stress
 def test_the_slim_model_stays_within_its_usual_error(cache, tmp_path):
     (fast,) = run_briefly("fast", cache, tmp_path, slim_steps=100, block_steps=2)
     assert fast < 6  # usually 4.5

@@ -9,7 +9,7 @@ import pytest
 import tiny
 import torch
 import yaml
-from jobs import QUIET, SMALL, contents, execute, flags, make_data, refused
+from jobs import QUIET, SMALL, contents, execute, flags, make_data, refused, stress
 from lightning.pytorch.callbacks import ModelCheckpoint
 from safetensors.torch import load_file, save_file
 
@@ -190,10 +190,7 @@ def test_resume_refuses_a_foreign_checkpoint(change, message, weights, learned, 
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.parametrize(
-    ("workers", "every"),
-    [(1, False), *(pytest.param(n, True, marks=pytest.mark.stress) for n in (0, 1, 2))],
-)
+@pytest.mark.parametrize(("workers", "every"), [(1, False), *(stress(n, True) for n in (0, 1, 2))])
 def test_both_phases_resume_from_any_step(workers, every, fit, learned, tmp_path):
     """Resume within or between epochs with worker processes; the reference fit uses none."""
     gac = {"checkpoint": learned / "out.safetensors", "weight_lr": 0.05, "lr": 0.01,

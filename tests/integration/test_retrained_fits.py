@@ -7,7 +7,7 @@ import pytest
 import torch
 from forked import Forked, ranks
 from gpu_work import gpu_work
-from jobs import QUIET, make_data
+from jobs import QUIET, make_data, use_small_samples
 from lightning.pytorch.callbacks import ModelCheckpoint
 from pretend_device import pretend_gpus
 from safetensors.torch import load_file, save_file
@@ -20,6 +20,7 @@ from ptq4vm.phases.callbacks import WorkProgress
 from ptq4vm.quantizers import QConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("official_weights")]
+small = pytest.mark.usefixtures("_small_samples")
 DEEP = [f"backbone.features.{index}" for index in range(7, 17)]
 NEVER_RETRAINED = ("decoder.decode4", "decoder.decode3", "decoder.decode2", "refiner")
 FLOAT = (*DEEP, "aspp", *NEVER_RETRAINED)
@@ -47,6 +48,7 @@ def fit(folder, cache, trainer, resumed=None, **changes):
 
 
 def fit_and_save(folder, cache):
+    use_small_samples()
     network = fit(folder, cache, {"devices": 2}, qconfig=ALL_PARTS)
     tensors = {name: x.contiguous() for name, x in network.state_dict().items()}
     save_file(tensors, folder / f"{torch.distributed.get_rank()}.safetensors")
@@ -57,6 +59,7 @@ def fit_and_save(folder, cache):
     ("qconfig", "factor", "every", "name"),
     [(QCONFIG, 100, 1, "hidden2"), (DEEP_PART, 400, 4, "backbone.features.12")],
 )
+@pytest.mark.stress
 def test_retrained_blocks_are_closer_to_float_than_solved_ones(
     tmp_path, cache, qconfig, factor, every, name
 ):
@@ -76,6 +79,7 @@ def test_retrained_blocks_are_closer_to_float_than_solved_ones(
     assert retrained < 0.9 * solved
 
 
+@pytest.mark.stress
 def test_retrained_last_blocks_give_a_closer_matte_than_solved_ones(tmp_path, cache):
     src = torch.from_numpy(astronaut()[::2, ::2]).permute(2, 0, 1).expand(1, 4, -1, -1, -1) / 255
     target = load_model("rvm_mobilenetv3").unroll(src).pha
@@ -86,6 +90,7 @@ def test_retrained_last_blocks_give_a_closer_matte_than_solved_ones(tmp_path, ca
     assert retrained < 0.9 * solved
 
 
+@small
 def test_retraining_shows_its_progress(tmp_path, cache, capsys):
     work = []
     trainer = {"callbacks": [WorkProgress(work.append, shares={})], "enable_progress_bar": True}
@@ -94,6 +99,7 @@ def test_retraining_shows_its_progress(tmp_path, cache, capsys):
     assert "from decode1 on, for 2 steps" in capsys.readouterr().out
 
 
+@small
 def test_an_own_loss_gets_clips_in_every_part(tmp_path, cache):
     class Absolute(BlockReconstructionModule):
         def losses(self, outputs, targets):
@@ -113,6 +119,8 @@ def test_an_own_loss_gets_clips_in_every_part(tmp_path, cache):
 
 
 @pytest.mark.parametrize(("qconfig", "steps"), [(QCONFIG, [1, 2, 3]), (ALL_PARTS, [3])])
+@small
+@pytest.mark.stress
 def test_a_resumed_fit_ends_with_the_same_model(tmp_path, cache, qconfig, steps):
     saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
     trainer = {"enable_checkpointing": True, "callbacks": [saving]}
@@ -123,6 +131,8 @@ def test_a_resumed_fit_ends_with_the_same_model(tmp_path, cache, qconfig, steps)
 
 
 @pytest.mark.parametrize("factor", [0, 1])
+@small
+@pytest.mark.stress
 def test_global_calibration_keeps_the_deep_blocks_only_if_retrained(tmp_path, cache, factor):
     saving = ModelCheckpoint(tmp_path, "biq", enable_version_counter=False)
     trainer = {"enable_checkpointing": True, "callbacks": [saving]}
@@ -135,6 +145,7 @@ def test_global_calibration_keeps_the_deep_blocks_only_if_retrained(tmp_path, ca
         assert learns == [False, not factor, not factor, True]
 
 
+@pytest.mark.stress
 def test_two_processes_keep_one_model(tmp_path, cache):
     both = Forked(ranks, 2, fit_and_save, tmp_path, cache, folder=tmp_path)
     _, errors = both.communicate()
@@ -143,6 +154,7 @@ def test_two_processes_keep_one_model(tmp_path, cache):
     torch.testing.assert_close(first, second, atol=0, rtol=0)
 
 
+@small
 def test_a_step_of_the_first_part_takes_few_kernels_and_never_waits(tmp_path, cache):
     class SecondStep(L.Callback):
         def on_train_batch_start(self, trainer, *_):
@@ -160,6 +172,8 @@ def test_a_step_of_the_first_part_takes_few_kernels_and_never_waits(tmp_path, ca
     assert (step.work.waits, step.work.blocking_copies) == (0, 0)
 
 
+@small
+@pytest.mark.stress
 def test_a_gpu_retrains_on_downsampled_frames(tmp_path, cache):
     output = tmp_path / "gpu.safetensors"
     with pretend_gpus():
@@ -190,6 +204,7 @@ def test_a_gpu_retrains_on_downsampled_frames(tmp_path, cache):
         {"learn_scales": False},
     ],
 )
+@small
 def test_a_model_that_is_not_retrained_gets_a_warning(changes, cache):
     phase = make_phase(**changes)
     phase.trainer = L.Trainer(**QUIET)

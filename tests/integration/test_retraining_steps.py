@@ -10,7 +10,7 @@ import pytest
 import tiny
 import torch
 from forked import Forked, ranks
-from jobs import QUIET, SMALL, execute, flags, make_data
+from jobs import QUIET, SMALL, execute, flags, make_data, stress
 from lightning.pytorch.callbacks import LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from tiny_parts import Encoder, use_tiny_parts
@@ -182,7 +182,7 @@ def test_only_a_setting_of_the_user_is_named(command, bits, given, named, cache)
     assert idle == ([named] if named else [])
 
 
-@pytest.mark.parametrize("accumulated", [1, 3])
+@pytest.mark.parametrize("accumulated", [stress(1), 3])
 def test_a_fit_resumes_from_every_step_and_again_from_there(accumulated, cache):
     options = {"accumulate_grad_batches": accumulated, "limit_val_batches": 1}
     expected = weights_checksum(fit(cache, **saving(), **options).network)

@@ -98,6 +98,7 @@ def test_what_no_sequence_and_no_score_needs_may_change(copied):
     go(copied, copied / "run", eval_chunk=1)
 
 
+@pytest.mark.usefixtures("_coarse_ranges")
 def test_replaced_checkpoints_are_refused(copied):
     rows = {"biq": Method("BIQ")}
     go(copied, copied / "longer", rows=rows, block_steps=3)

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import tiny
 import torch
+from jobs import stress
 from networks import calibrated
 from skimage.data import astronaut
 
@@ -84,7 +85,7 @@ def _tensorrt(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("_tensorrt")
 @pytest.mark.parametrize("is_quantized", [False, True], ids=["float", "W8A8"])
-@pytest.mark.parametrize("is_open", [False, True], ids=["one size", "every size"])
+@pytest.mark.parametrize("is_open", [False, stress(True)], ids=["one size", "every size"])
 def test_tensorrt_builds_an_engine_of_rvm(is_quantized, is_open):
     torch.manual_seed(0)
     rvm = load_model("rvm_mobilenetv3")
@@ -111,6 +112,7 @@ def test_tensorrt_refuses_a_model_for_openvino(network):
 
 
 @pytest.mark.slow  # importing ExecuTorch takes ten seconds
+@pytest.mark.stress
 def test_a_program_for_phones(network, clip):
     pytest.importorskip("executorch.runtime")
     options = ExportOptions("executorch")

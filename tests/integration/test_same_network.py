@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import tiny
 import torch
-from jobs import execute, refused, skip_report
+from jobs import execute, refused, skip_report, stress
 from skimage.data import astronaut
 
 from ptq4vm import load_model
@@ -199,7 +199,7 @@ def test_a_fit_warns_if_its_model_cannot_be_exported():
         assert execute(BIQ) == 0
 
 
-@pytest.mark.parametrize("use", ["first", "each"])
+@pytest.mark.parametrize("use", ["first", stress("each")])
 def test_a_model_with_a_mask_runs_on_plain_videos(use, capsys, forget, monkeypatch):
     configure("masked", use=use)
     found, losses = [], GACModule.losses

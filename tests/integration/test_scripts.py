@@ -26,6 +26,7 @@ def write_noise(path, frames):
 
 
 @pytest.mark.usefixtures("official_weights", "_tiny_for_rvm", "_forked_benchmarks")
+@pytest.mark.stress
 def test_all_are_timed_and_stand_in_the_document(script, document, tmp_path, monkeypatch):
     text = document("results.md", "speed-64x96")
     line = f"--tables networks --rounds 2 --threads 1 --output {tmp_path}/bench"
@@ -149,6 +150,7 @@ def test_both_phases_are_timed_and_compared(script, tmp_path, capsys):
     assert "times faster" in capsys.readouterr().out
 
 
+@pytest.mark.stress
 def test_a_network_of_ones_own_is_measured(script, tmp_path, capsys, cache, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))

@@ -48,6 +48,7 @@ def seeds_in(folder):
     return contract["seed"], contract["data"]["seed"]
 
 
+@pytest.mark.usefixtures("_coarse_ranges")
 def test_every_seed_gives_a_model_of_its_own(folder):
     first = fit("first", "--seed_everything=1")
     assert fit("again", "--seed_everything=1") == first

@@ -4,7 +4,6 @@ A record has what differs from defaults.yaml on RVM, and from RVM on the other n
 After an intended change, rewrite them with UPDATE_RECORDS=1, and commit the diff.
 """
 
-import functools
 import json
 import os
 from dataclasses import asdict
@@ -17,7 +16,6 @@ from safetensors.torch import save_file
 from torch import nn
 
 from ptq4vm import QConfig, VideoMattingDataModule
-from ptq4vm.cli import quantize_job
 from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
@@ -96,8 +94,12 @@ def stop_run(name, weights, ratio, settings, data, trainer):
             *_, plan = settings.plans(method).values()
             row["steps"] = getattr(method, "steps", None) or settings.block_steps
             row |= {"batch_size": settings.block_batch_size, "qconfig": describe(plan)}
+            total = settings.block_global_batch_size
         else:
             row |= {"epochs": settings.gac_epochs, "batch_size": settings.gac_batch_size}
+            total = settings.gac_global_batch_size
+        if total is not None:
+            row["global_batch_size"] = total
     raise Reached(values)
 
 
@@ -108,7 +110,6 @@ def weights(tmp_path_factory, cache, official_weights):
         patch.chdir(tmp_path_factory.mktemp("record"))
         patch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
         # Most of the time would go into parsers, and into the ranges of weights.
-        patch.setattr(quantize_job, "_settings", functools.cache(quantize_job._settings))
         patch.setattr("ptq4vm.cli.quantize.make_options", lambda: None)
         patch.setattr("ptq4vm.cli.quantize.check_options", lambda *_: None)
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)

@@ -66,6 +66,7 @@ def test_a_process_that_fails_ends_the_run_with_its_error(shared):
     assert "the second process fails" in errors
 
 
+@pytest.mark.stress
 def test_quantize_with_uneven_shares(folder):
     """Run five sequences and three clips on two processes; compare the scores with one process."""
     sizes = {**SMALL, "num_sequences": 5, "eval_clips": 3, "eval_frames": 5}
@@ -106,6 +107,7 @@ def quantize_twice(folder):
         quantize(data, folder / name, "tiny", weights, trainer, **settings)
 
 
+@pytest.mark.stress
 def test_a_script_goes_on_with_another_job(folder):
     both = Forked(ranks, 2, quantize_twice, folder, folder=folder)
     _, errors = both.communicate(timeout=60)

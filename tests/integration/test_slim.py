@@ -86,6 +86,7 @@ def test_two_processes_end_with_the_same_model(fitted, cache, tmp_path):
     assert (tmp_path / "0.txt").read_text() == (tmp_path / "1.txt").read_text() == written
 
 
+@pytest.mark.stress
 def test_the_three_shipped_fits_follow_each_other_on_a_gpu(cache, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     data = flags("data.", **SMALL, cache_dir=cache, settle=1, steps_per_epoch=1, num_workers=0)
@@ -113,6 +114,7 @@ def run(tmp_path_factory, cache):
     return folder
 
 
+@pytest.mark.stress
 def test_the_recipe_exports_a_slim_model_and_scores_it_against_the_original(run, tmp_path):
     assert load_model(run).widths == (80, 40, 16, 8)
     assert "slim decoder" in (run / "report.html").read_text()
@@ -123,6 +125,7 @@ def test_the_recipe_exports_a_slim_model_and_scores_it_against_the_original(run,
     assert execute(f"matte {clip} --model {run} --alpha {tmp_path}/alpha.mp4") == 0
 
 
+@pytest.mark.stress
 def test_the_configuration_of_the_recipes_fit_gives_the_same_model(run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert execute(f"fit --config {run}/w32a32/slim/config.yaml") == 0
@@ -137,6 +140,7 @@ def test_the_recipe_refuses_other_networks_before_any_work(capsys, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.stress
 def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, monkeypatch):
     write_clips(tmp_path)
     page = document("results.md", "speed_and_error")

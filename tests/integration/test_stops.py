@@ -14,7 +14,7 @@ import pytest
 import stopped_job
 import tiny
 from forked import Forked, ranks
-from jobs import SMALL, flags, make_data
+from jobs import SMALL, flags, make_data, stress
 from jobs import program_without_report as program
 from jobs import quantize as quantize_here
 
@@ -63,10 +63,8 @@ class Killed(BaseException):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.usefixtures("_no_report")
-@pytest.mark.parametrize(
-    "network", ["tiny", pytest.param("rvm_mobilenetv3", marks=pytest.mark.stress)]
-)
+@pytest.mark.usefixtures("_no_report", "_coarse_ranges")
+@pytest.mark.parametrize("network", ["tiny", stress("rvm_mobilenetv3")])
 def test_a_run_killed_in_each_phase_ends_at_the_same_bits(network, run_with, monkeypatch):
     """Kill it in the second block, in the second epoch, and before the steps are averaged."""
     step = BlockReconstructionModule.training_step
@@ -154,6 +152,7 @@ def until_ended(process_id):
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="ranks are found in /proc")
+@pytest.mark.stress
 def test_a_lost_rank_is_told_in_a_line_and_the_same_command_goes_on(tmp_path, quantize):
     # Lightning kills a first rank that hasn't ended within 5 s of a rank that it started.
     start = partial(quantize, FORKED, devices=2, block_steps=40)
@@ -210,7 +209,8 @@ def test_a_rank_finishes_its_own_work_when_the_first_has_ended(tmp_path):
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="ranks are found in /proc")
 @pytest.mark.parametrize(
-    ("number", "status", "ways"), [(signal.SIGTERM, 143, FORKED), (signal.SIGINT, 130, program)]
+    ("number", "status", "ways"),
+    [(signal.SIGTERM, 143, FORKED), stress(signal.SIGINT, 130, program)],
 )
 def test_a_signal_to_the_first_rank_ends_all(tmp_path, quantize, number, status, ways):
     process = quantize(ways, devices=2)
@@ -226,6 +226,7 @@ def test_a_signal_to_the_first_rank_ends_all(tmp_path, quantize, number, status,
     assert not list((tmp_path / "run").rglob(".*"))
 
 
+@pytest.mark.stress
 def test_a_second_run_in_one_folder_is_refused_and_the_first_is_not_disturbed(tmp_path, quantize):
     first = quantize()
     until_learning(tmp_path / "run", first)

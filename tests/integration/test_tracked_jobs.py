@@ -47,6 +47,7 @@ def pretend_two_processes(run):
     path.write_text(json.dumps(record))
 
 
+@pytest.mark.stress
 def test_seeds_with_their_own_starts_are_averaged_and_other_starts_are_not(go):
     for method, seed in (("biq", 0), ("biq", 1), ("qdrop", 2)):
         go(f"fit --config fit/{method}.yaml --data.steps_per_epoch 1 --seed_everything {seed}")

@@ -140,6 +140,7 @@ def native_alphas(graph, frames):
     return np.stack(alphas)
 
 
+@pytest.mark.stress
 def test_the_camera_is_matted_as_in_onnx_runtime(chromium, url, page):
     from selenium.webdriver.support.ui import WebDriverWait
 

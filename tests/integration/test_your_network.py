@@ -89,6 +89,7 @@ def test_the_matanyone_example_is_traced(monkeypatch):
     assert create_model("matanyone").mask == "first"
 
 
+@pytest.mark.stress
 def test_the_page_runs(folder, monkeypatch):
     names: dict = {}
     transformers = SimpleNamespace(AutoModelForImageSegmentation=Published)
@@ -152,6 +153,7 @@ def test_mixed_precision_layer_by_layer_in_four_bits(folder):
     assert parity.mean < 2e-3
 
 
+@pytest.mark.stress
 def test_modnet(folder):
     rows = {"biq": Method("BIQ"), "ofa": Method("BIQ + GAC + OFA", start="biq")}
     qconfig = QConfig(range_method="minmax")

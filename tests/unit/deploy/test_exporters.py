@@ -46,6 +46,7 @@ def test_same_alpha_and_integer_layers_at_one_size(compare, target):
     compare(lambda path: export_onnx(network, *SIZE, path, ExportOptions(target)), [SIZE])
 
 
+@pytest.mark.stress
 def test_same_alpha_of_a_traced_network_with_deformable_convolutions(compare):
     network = from_module(WindowMatting().eval(), (40, 56), name="windows", own_size=True)
     compare(lambda path: export_any_size(network, path, "onnxruntime"), [SIZE, (37, 51)])
@@ -53,6 +54,7 @@ def test_same_alpha_of_a_traced_network_with_deformable_convolutions(compare):
 
 @pytest.mark.parametrize("target", ["openvino", "onnxruntime"])
 @pytest.mark.parametrize("is_quantized", [False, True])
+@pytest.mark.stress
 def test_same_alpha_and_integer_layers_of_rvm_at_every_size(compare, target, is_quantized):
     placement = find_target(target).placements[0]
     network = calibrated_network(placement=placement) if is_quantized else random_network()

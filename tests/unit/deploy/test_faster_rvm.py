@@ -88,6 +88,7 @@ def test_the_rewritten_tail_gives_the_same_mattes(for_openvino, size, ratio):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("target", "integer"), [("openvino", 81), ("onnxruntime", 69)])
+@pytest.mark.stress
 def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, target, integer):
     network = for_openvino if target == "openvino" else quantized_rvm(target)
     network.downsample_ratio = 1.0
@@ -108,6 +109,7 @@ def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, 
 
 
 @pytest.mark.slow
+@pytest.mark.stress
 def test_an_export_notices_a_wrong_rewrite(for_openvino, tmp_path, monkeypatch):
     halved = (torch.tensor(rvm_tail._UPSAMPLING) / 2).tolist()
     monkeypatch.setattr(rvm_tail, "_UPSAMPLING", halved)

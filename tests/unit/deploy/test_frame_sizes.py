@@ -6,6 +6,7 @@ import random
 import numpy as np
 import pytest
 import torch
+from jobs import stress
 from networks import random_network
 from torch.nn import functional as F
 
@@ -84,7 +85,9 @@ def test_a_stored_scale_gives_the_size_of_pytorch_in_32_and_in_64_bits():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.parametrize(
+    "target", [stress(name) if name == "executorch" else name for name in TARGETS]
+)
 def test_every_target_shrinks_frames_as_pytorch(target, tmp_path):
     for size, ratio in draw_sizes(2 if target == "executorch" else 14):
         states, expected = run_both(Shrinking(ratio).eval(), size, target, tmp_path)

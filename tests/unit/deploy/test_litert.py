@@ -341,6 +341,7 @@ def test_export_chooses_litert_by_the_suffix(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.stress
 def test_torch_export_gives_a_graph_that_can_be_written_too(tmp_path, monkeypatch):
     pytest.importorskip("onnxscript")
     pytest.importorskip("torch", minversion="2.14")

@@ -100,6 +100,7 @@ def test_run_folders_are_listed_compared_and_reported(stored, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_forked_benchmarks")
 def test_a_run_goes_on_from_its_finished_rows(stored):
     """The second release looks for the same clips, the first for the same folder."""
     data = make_data()

@@ -6,13 +6,14 @@ import torch
 from small_network import make_batch, make_network
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import quantize_network, quantized_layers
+from ptq4vm.graph import block_layers, quantize_network, quantized_layers
 from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.phases.global_calibration import (
     GlobalLossSettings,
     begin_global_calibration,
     draw_window,
     global_loss,
+    retrained_encoder,
 )
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 
@@ -28,6 +29,19 @@ def test_the_float_network_as_its_own_student_has_no_loss(seed):
     assert global_loss(network, network, batch, AGAINST_TEACHER).item() < 1e-10
     truth = replace(AGAINST_TEACHER, truth_weight=1.0)
     assert global_loss(network, network, batch, truth).item() > 0.01
+
+
+@pytest.mark.parametrize(("retrained", "learning"), [([], 3), (["head"], 3), (["encoder"], 2)])
+def test_only_a_retrained_encoder_is_kept(retrained, learning):
+    teacher = make_network()
+    network = quantize_network(teacher, QConfig(range_method="minmax"))
+    share = retrained_encoder(network, retrained)
+    begin_global_calibration(
+        network, teacher, per_channel=True, learn_codes=False, fixed_blocks=share
+    )
+    layers = quantized_layers(network)
+    firsts = [layers[block_layers(network, block)[0]] for block in network.blocks()]
+    assert sum(layer.affine is not None for layer in firsts) == learning
 
 
 def test_each_term_is_that_of_its_formula():

@@ -4,7 +4,7 @@ import lightning.pytorch as L
 import pytest
 import torch
 from forked import Forked, ranks
-from jobs import QUIET, make_data
+from jobs import QUIET, make_data, stress
 from safetensors.torch import load, save_file
 from torch import nn
 
@@ -117,7 +117,8 @@ def fit_scenes(processes, sequences, bits):
 @pytest.mark.slow
 @pytest.mark.posix
 @pytest.mark.parametrize(
-    ("sequences", "bits"), [(8, "W8A8"), (7, "W8A8"), (4, "W8A8"), (4, "W6A6"), (5, "W4A4")]
+    ("sequences", "bits"),
+    [(7, "W8A8"), stress(8, "W8A8"), stress(4, "W8A8"), stress(4, "W6A6"), stress(5, "W4A4")],
 )
 def test_several_processes_decide_as_one_does(sequences, bits, tmp_path):
     results = []
