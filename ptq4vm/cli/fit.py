@@ -199,8 +199,8 @@ class _CLI(LightningCLI):
             self.finished = find_finished(self.trainer.default_root_dir, described)
         if self.finished is not None:
             return
-        check_trainer(self.model, self.trainer, self.command)
         if self._runs_command_in_each_rank():
+            check_trainer(self.model, self.trainer, self.command)  # or each rank tells a mistake
             start_other_ranks(self.trainer)  # which import while this process draws the sequences
         if not self.trainer.is_global_zero:
             return

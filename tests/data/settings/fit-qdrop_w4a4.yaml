@@ -19,13 +19,11 @@ rvm_mobilenetv3:
     colored_light: 0.1
     val_clips: 3
     global_batch_size: 2
-  epochs: 24
-stateless:
-  epochs: 1
+  epochs: one for each block
+stateless: {}
 own_size:
   data.num_sequences: 32
   data.width: default
   data.enlarge: default
   data.eval_frames: 4
-  epochs: 1
   data.height: 512
