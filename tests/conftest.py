@@ -84,6 +84,12 @@ def _no_global_seed():
         yield
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _no_seed_of_other_modules():
+    """Forget the seed that a shared fixture of an earlier module has left."""
+    os.environ.pop("PL_GLOBAL_SEED", None)
+
+
 @pytest.fixture
 def _coarse_ranges(monkeypatch):
     """Let the search for ranges try 5 ends instead of 40: a third of a short run's time."""
