@@ -165,6 +165,8 @@ class GACModule(PTQPhase):
         )
 
     def _fixed_share(self) -> float:
+        if self.settings.fixed_blocks == "retrained":
+            return self._encoder_share
         if self.settings.fixed_blocks == "auto":
             return self._encoder_share or _FIRST_BLOCKS_SHARE
         return self.settings.fixed_blocks or 0.0
@@ -210,13 +212,16 @@ class GACModule(PTQPhase):
         settings = self.settings
         layers = quantized_layers(self.network).values()
         quantizers = range_quantizers(layers)
-        groups = scale_groups(quantizers, settings.lr, absolute=settings.absolute_scales)
+        scale_lr = settings.lr if settings.scale_lr is None else settings.scale_lr
+        groups = scale_groups(quantizers, scale_lr, absolute=settings.absolute_scales)
         groups.append({"params": learned_affine(layers), "lr": settings.lr})
         groups.append({"params": learned_roundings(layers), "lr": settings.weight_lr})
         # Fused: on CPU three times as fast.
         optimizer = torch.optim.Adam([group for group in groups if group["params"]], fused=True)
-        total = self._total_steps()
-        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: cosine(step / total))
+        total, warmup = self._total_steps(), settings.warmup_steps or 1
+        schedule = torch.optim.lr_scheduler.LambdaLR(
+            optimizer, lambda step: min((step + 1) / warmup, cosine(step / total))
+        )
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     def configure_callbacks(self) -> list[Callback]:

@@ -218,9 +218,10 @@ def loss_terms(
     time = pha.shape[1]
     share = (time - 1) / time
     if settings.flow_weight > 0 and time > 1:
+        tracked = pha - targets["pha"] if settings.flow_of == "error" else pha
         error = temporal_loss(
-            pha=pha[:, 1:].flatten(0, 1),
-            previous=pha[:, :-1].flatten(0, 1),
+            pha=tracked[:, 1:].flatten(0, 1),
+            previous=tracked[:, :-1].flatten(0, 1),
             flow=batch.flow.flatten(0, 1),
             visible=batch.visible.flatten(0, 1),
         )

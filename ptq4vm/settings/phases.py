@@ -1,7 +1,7 @@
 """Settings of block reconstruction and global calibration."""
 
 import warnings
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -197,7 +197,10 @@ class GlobalLossSettings:
             already, and so on people and places never seen.
         coherence_weight: weight of the squared error of alpha's change between frames, against the
             teacher's.
-        flow_weight: λ of optical flow assistance; 0 turns it off.
+        flow_weight: λ of optical flow assistance (OFA); 0 turns it off.
+        flow_of: what OFA warps and compares with the next frame. ``alpha`` is the published form,
+            and the default. ``error`` is alpha minus the teacher's alpha. That loss is 0 for a
+            perfect model even where the flow is wrong, so it can have a far higher weight.
 
     Raises:
         PTQ4VMError: a weight is negative, or neither ``truth_weight`` nor ``teacher_weight`` is
@@ -213,15 +216,18 @@ class GlobalLossSettings:
     feature_weight: float = 0.0
     coherence_weight: float = 0.0
     flow_weight: float = 0.05
+    flow_of: Literal["alpha", "error"] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
+        if self.flow_of not in (None, "alpha", "error"):
+            raise PTQ4VMError(f"Expected flow_of alpha or error, got {self.flow_of}. Correct it.")
         if self.truth_weight <= 0 and self.teacher_weight <= 0:
             raise PTQ4VMError(
                 "Expected truth_weight or teacher_weight above 0, got neither. Set one of them."
             )
         for term in fields(GlobalLossSettings):
             weight = getattr(self, term.name)
-            if weight < 0:
+            if term.name.endswith("_weight") and weight < 0:
                 raise PTQ4VMError(f"Expected {term.name} of at least 0, got {weight}. Raise it.")
 
 
@@ -250,9 +256,11 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             Such clips show errors that block reconstruction has not seen. ``auto`` is 1, or 0 if
             it has retrained the encoder, which it does on such clips.
         fixed_blocks: share of the blocks, from the first on, that learn nothing; by default none.
-            At 4 bits, the least change there rounds plain areas to other codes, and the later
-            blocks lose what they were fitted to. ``auto`` is 0.3, or the whole encoder if block
-            reconstruction has retrained it.
+            ``retrained`` is the whole encoder if block reconstruction has retrained it, and else
+            none. ``auto`` is the same, but 0.3 without retraining.
+        scale_lr: learning rate of the activations' scales and zero points; by default ``lr``.
+        warmup_steps: the learning rates rise linearly over so many steps; by default none. Adam's
+            first steps move every parameter by the full rate, however noisy its gradient is.
     """
 
     affine: Literal["per_channel", "per_layer"] = "per_channel"
@@ -264,11 +272,16 @@ class GACSettings(GlobalLossSettings, FlowSettings):
     window: int | None = None
     average: float = 0.0
     vary: float | Literal["auto"] | None = None
-    fixed_blocks: float | Literal["auto"] | None = None
+    fixed_blocks: float | Literal["retrained", "auto"] | None = None
+    scale_lr: float | None = None
+    warmup_steps: int | None = None
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
         GlobalLossSettings.__post_init__(self)
+        for name, value in (("scale_lr", self.scale_lr), ("warmup_steps", self.warmup_steps)):
+            if value is not None and value < 0:
+                raise PTQ4VMError(f"Expected {name} of at least 0, got {value}. Raise it.")
         if self.window is not None and self.window < 1:
             raise PTQ4VMError(
                 f"Expected a window of at least 1 frame, got {self.window}. Raise it."
@@ -277,9 +290,10 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             raise PTQ4VMError(f"Expected average within [0, 1), got {self.average}. Correct it.")
         if self.vary != "auto" and not 0 <= (self.vary or 0) <= 1:
             raise PTQ4VMError(f"Expected vary within [0, 1] or auto, got {self.vary}. Correct it.")
-        if self.fixed_blocks != "auto" and not 0 <= (self.fixed_blocks or 0) < 1:
+        if self.fixed_blocks not in ("retrained", "auto") and not 0 <= (self.fixed_blocks or 0) < 1:
             raise PTQ4VMError(
-                f"Expected fixed_blocks within [0, 1) or auto, got {self.fixed_blocks}. Correct it."
+                f"Expected fixed_blocks within [0, 1), retrained or auto, got {self.fixed_blocks}. "
+                "Correct it."
             )
 
 

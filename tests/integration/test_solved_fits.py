@@ -98,6 +98,28 @@ def test_global_calibration_leaves_its_fixed_blocks_as_they_are(folder, weight_l
         assert not torch.equal(learned.bias, last.bias)
 
 
+@pytest.mark.parametrize(("fixed_blocks", "learns"), [("retrained", True), ("auto", False)])
+def test_the_first_block_of_a_solved_start(folder, monkeypatch, fixed_blocks, learns):
+    monkeypatch.setattr("ptq4vm.phases.gac._FIRST_BLOCKS_SHARE", 0.5)  # of only three blocks
+    phase = GACModule(folder / "one.safetensors", fixed_blocks=fixed_blocks)
+    first, *_ = quantized_layers(phase.network).values()
+    assert (first.affine is not None) == learns
+
+
+def test_global_calibration_warms_up_and_gives_scales_their_own_rate(folder):
+    rates = []
+
+    def record(trainer, phase, optimizer):
+        rates.append([group["lr"] for group in optimizer.param_groups])
+
+    phase = GACModule(folder / "one.safetensors", lr=0.004, scale_lr=0.04, warmup_steps=4)
+    data = make_data(folder / "cache", num_sequences=1, height=16, width=32, steps_per_epoch=6)
+    options = {"max_epochs": 1, "callbacks": [LambdaCallback(on_before_optimizer_step=record)]}
+    L.Trainer(**QUIET | options, default_root_dir=folder).fit(phase, datamodule=data)
+    expected = [[0.01 * factor, 0.001 * factor] for factor in (1, 2, 3, 2, 1)]
+    torch.testing.assert_close(rates[:5], expected)
+
+
 def test_global_calibration_needs_a_block_that_learns(folder):
     with pytest.raises(PTQ4VMError, match="fixed_blocks within"):
         GACModule(folder / "one.safetensors", fixed_blocks=1.0)

@@ -44,7 +44,8 @@ def test_only_a_retrained_encoder_is_kept(retrained, learning):
     assert sum(layer.affine is not None for layer in firsts) == learning
 
 
-def test_each_term_is_that_of_its_formula():
+@pytest.mark.parametrize("flow_of", [None, "alpha", "error"])
+def test_each_term_is_that_of_its_formula(flow_of):
     """In float64; the flow is zero, so that the warped alpha is the previous frame's."""
     student, teacher = make_network().double(), make_network().double()
     with torch.no_grad():
@@ -63,7 +64,7 @@ def test_each_term_is_that_of_its_formula():
     assert 0 < pha.min() < pha.max() < 1  # nothing is clamped
     settings = GlobalLossSettings(
         truth_weight=0.3, teacher_weight=0.7, l1_weight=1.5, mse_weight=5.0, fgr_weight=0.1,
-        state_weight=0.2, coherence_weight=2.0, flow_weight=0.4,
+        state_weight=0.2, coherence_weight=2.0, flow_weight=0.4, flow_of=flow_of,
     )  # fmt: skip
 
     def alpha_error(target):
@@ -71,7 +72,8 @@ def test_each_term_is_that_of_its_formula():
 
     change = np.diff(pha, axis=1)
     teacher_change = np.diff(teacher_pha, axis=1)
-    visible_change = (np.abs(change) * visible).sum((2, 3, 4)) / visible.sum((2, 3, 4))
+    tracked = change - teacher_change if flow_of == "error" else change
+    visible_change = (np.abs(tracked) * visible).sum((2, 3, 4)) / visible.sum((2, 3, 4))
     expected = {
         "truth": 0.3 * alpha_error(true_pha),
         "teacher": 0.7 * alpha_error(teacher_pha),
