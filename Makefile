@@ -6,7 +6,7 @@
 # `make test-install` runs short fits from a wheel, and from git with pre-releases of dependencies, before a release.
 # `make results` measures the tables of docs/results.md on public data that it fetches, or on a folder of yours, with
 # DATA=folder [VIDEOS=subfolder]. That takes hours; SCALE=1/50 is a trial. `make bench` measures speed.
-# `make gpu [MINUTES=20]` runs and measures what only a GPU can show.
+# `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
 # `make paper DATA=folder [SCALE=1/200]` runs the paper's comparison, at a share of the published lengths.
 # `make docs` builds the documentation into site/, and fails on any warning.
 PYTHON ?= python3
@@ -63,6 +63,7 @@ bench: $(VENV)/installed-test
 
 gpu: $(VENV)/installed
 	$(BIN)/python benchmarks/gpu.py $(if $(MINUTES),--minutes $(MINUTES))
+	$(BIN)/python benchmarks/scaling.py --accelerator gpu --root "$(or $(DATA),builtin)"
 
 paper: $(VENV)/installed
 	@test -n "$(DATA)" || { echo "Name the data folder: make paper DATA=FOLDER [SCALE=1/200]"; exit 2; }

@@ -42,6 +42,7 @@ from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metri
 from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
+from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.terminal import plain_console
 from ptq4vm.types import FlowEstimator
 
@@ -418,7 +419,7 @@ def main(args: list[str] | None = None) -> int:
         action="config",
         help="YAML file with these options; options after it override it.",
     )
-    skipped = {"batch_size", "global_batch_size", "steps_per_epoch", "num_workers"}
+    skipped = {*BATCH_ARGUMENTS, "num_workers"}
     parser.add_class_arguments(VideoMattingDataModule, "data", skip=skipped, instantiate=False)
     parser.add_function_arguments(peers, skip={"data"})
     parser.set_defaults({f"data.{name}": value for name, value in _DATA.items()})

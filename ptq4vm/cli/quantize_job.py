@@ -33,6 +33,7 @@ from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
+from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.decide import data_arguments
 
 
@@ -125,7 +126,7 @@ def _decide(parser: ArgumentParser, words: list[str], numbered: bool) -> tuple[R
 def _as_options(job: Recipe) -> list[str]:
     """Return the options that state all that the rules may have changed."""
     data = data_arguments(job.data.hparams)
-    for name in ("batch_size", "global_batch_size", "steps_per_epoch"):  # each phase has its own
+    for name in BATCH_ARGUMENTS:  # each phase has its own
         del data[name]
     data |= {name: job.data.hparams[name] for name in ("height", "width", "framing")}
     network = origin_of(str(job.network)) or job.network

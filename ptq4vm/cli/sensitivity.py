@@ -10,6 +10,7 @@ from ptq4vm.cli.mistakes import ArgumentParser
 from ptq4vm.cli.network_option import open_named_network
 from ptq4vm.cli.words import split_options
 from ptq4vm.files import owned
+from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
 
@@ -25,8 +26,7 @@ def run_sensitivity(args: list[str]) -> None:
     from ptq4vm.data import VideoMattingDataModule
 
     parser = make_options()
-    skipped = {"batch_size", "global_batch_size", "steps_per_epoch"}
-    parser.add_class_arguments(VideoMattingDataModule, "data", skip=skipped)
+    parser.add_class_arguments(VideoMattingDataModule, "data", skip=set(BATCH_ARGUMENTS))
     config = vars(parse_settings(parser, args))
     del config["config"]
     _sensitivity(**config)

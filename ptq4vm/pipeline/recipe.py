@@ -14,6 +14,7 @@ from jsonargparse import ArgumentError, ArgumentParser, Namespace, get_loader, s
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_configuration, read_settings
+from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import changed
 from ptq4vm.settings.export import TargetName
@@ -115,8 +116,7 @@ def _parser() -> ArgumentParser:
 
 def add_data_settings(parser: ArgumentParser) -> None:
     """Add the group ``data``, without what each phase chooses itself."""
-    skip = {"batch_size", "global_batch_size", "steps_per_epoch"}
-    parser.add_class_arguments(VideoMattingDataModule, "data", skip=skip)
+    parser.add_class_arguments(VideoMattingDataModule, "data", skip=set(BATCH_ARGUMENTS))
 
 
 def add_trainer_settings(parser: ArgumentParser) -> None:

@@ -2,6 +2,8 @@
 
 import warnings
 
+BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
+"""Arguments of the datamodule that only a fit takes; `quantize` has them for each phase."""
 GLOBAL_BATCHES = ("block_global_batch_size", "gac_global_batch_size")
 """Settings of `quantize` for all processes together. Runs store them only if they are set."""
 

@@ -300,7 +300,7 @@ class QuantizeSettings:
         plain = {**asdict(self), "budget": budget, "rows": rows}
         if self.slim_steps == 0:  # so that runs without these settings count as the same
             del plain["slim"], plain["slim_steps"], plain["slim_batch_size"]
-        for name in GLOBAL_BATCHES:  # likewise
+        for name in GLOBAL_BATCHES:  # older runs lack these settings too
             if plain[name] is None:
                 del plain[name]
         return plain
