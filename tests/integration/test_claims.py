@@ -1,64 +1,42 @@
-"""Tests of benchmarks/claims.py, with stand-ins for its runs."""
+"""Tests of benchmarks/claims.py, with stand-ins for its fits."""
 
 import json
+from pathlib import Path
 
-import numpy as np
-import pytest
-
-from ptq4vm.video import open_frames, open_writer
-
-GAINS = {"biq_gac": [0.5, 0.8], "biq_ofa": [0.5, 0.8]}
-"""Error of some rows, by seed, relative to that of the others."""
+ERRORS = {"qdrop": [2, 4, 8], "qdrop_gac": [1, 1, 8], "qdrop_ofa": [1, 1.1, 4]}
+"""Error of some rows, by seed."""
 
 
-def write_scores(row, error):
-    row.parent.mkdir(parents=True, exist_ok=True)
-    metrics = ("mad", "dtssd", "mad_to_float", "dtssd_to_float")
-    clips = {clip: {name: [error * clip] * 2 for name in metrics} for clip in (1, 4)}
+def write_scores(row, *errors):
+    metrics = ("mad_to_float", "dtssd_to_float")
+    clips = {clip: dict.fromkeys(metrics, (error, error)) for clip, error in enumerate(errors)}
     row.with_suffix(".frames.json").write_text(json.dumps(clips))
 
 
-@pytest.fixture
-def videos(tmp_path):
-    (tmp_path / "clips").mkdir()
-    with open_writer(tmp_path / "clips" / "fade.mp4", (48, 64)) as writer:
-        for level in range(0, 140, 20):
-            writer.write(np.full((48, 64, 3), level, np.uint8))
-    return tmp_path / "clips"
+def test_rows_are_compared_within_each_seed(script, document, tmp_path, monkeypatch):
+    claims = script("claims", f"--root {tmp_path} --output {tmp_path}")
+    fits = {}
 
+    def fit(command, check):
+        options = dict(word.split("=") for word in command if word.startswith("--"))
+        folder = Path(options["--trainer.default_root_dir"])
+        folder.mkdir()
+        (folder / "quantized.safetensors").touch()
+        by_seed = ERRORS.get(folder.name.partition("-")[0], [1, 1])
+        error = by_seed[int(options["--seed_everything"])]
+        write_scores(folder, error, 4 * error)
+        fits[folder.name] = options
 
-def test_rows_are_compared_within_each_seed(script, document, tmp_path, monkeypatch, videos):
-    line = f"--root {tmp_path} --videos clips --others x --seeds 0 1 --output {tmp_path}/runs"
-    claims = script("claims", line)
-    configs = {}
-
-    def quantize(config, output, jobs):
-        configs[output.name] = config
-        seed = config["data"]["seed"]
-        write_scores(output / "float", 1.0)
-        write_scores(tmp_path / "others" / "noise", 0.5)
-        for name in config["rows"]:
-            error = [2.0, 8.0][seed] * GAINS.get(name, [1, 1])[seed]
-            write_scores(output / config["bits"][0].lower() / name, error)
-            write_scores(tmp_path / "others" / f"{output.name}-{name}", error)
-        return output
-
-    monkeypatch.setattr("common.quantize", quantize)
-    monkeypatch.setattr(claims, "score_others", lambda *_: tmp_path / "others")
-    text = document("results.md", "ablation")
+    write_scores(tmp_path / "noise", 2, 2)
+    monkeypatch.setattr(claims.subprocess, "run", fit)
+    monkeypatch.setattr(claims, "score_others", lambda *_: tmp_path)
+    page = document("results.md", "claims")
     claims.main()
-    rows = {
-        line.split(" | ")[0][2:]: line.split(" | ")[1:] for line in text.read_text().split("\n")
-    }
-    assert rows["BIQ"][::4] == ["4.00", "8.00"], "√(2 · 8), to float and to noise"
-    # √(0.5 · 0.8) is 0.632, and Student's t of two seeds 12.7.
-    assert rows["BIQ + GAC"][:2] == ["2.53", "-97 to +1153"]
-    assert rows["BIQ + GAC + OFA"][:2] == ["2.53", "+0 to +0"], "against GAC alone"
-    start = configs["motion-1"]["rows"]["biq"]["checkpoint"]
-    assert start == str(tmp_path / "runs" / "ablation-1" / "w4a4" / "biq.safetensors")
+    assert "| QDrop | 4.00 |  | 8.00 |" in page.read_text()
+    assert "| QDrop + GAC | 2.00 | -50, -75, +0 |" in page.read_text()
+    assert "| QDrop + GAC + OFA | 1.64 | +0, +10, -50 |" in page.read_text(), "against GAC alone"
+    assert fits["qdrop_ofa-1"]["--model.checkpoint"] == str(tmp_path / "qdrop-1")
 
-
-def test_videos_are_sped_up(script, tmp_path, videos):
-    script("claims").speed_up(videos, tmp_path / "hasty")
-    (clip,) = (tmp_path / "hasty").iterdir()
-    assert [frame.mean() for frame in open_frames(clip)] == pytest.approx([0, 60, 120], abs=3)
+    fits.clear()
+    claims.main()
+    assert not fits, "finished fits don't run again"
