@@ -6,13 +6,19 @@ from functools import partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
 import ptq4vm.earlier.arguments  # noqa: F401  (says what is accepted)
 from ptq4vm.earlier.changes import CHANGES, accept_earlier
-from ptq4vm.earlier.names import MOVED, NAMES, public_names, todays, todays_place
+from ptq4vm.earlier.names import MOVED, NAMES, RELOCATED, public_names, todays, todays_place
 from ptq4vm.earlier.warning import warn
+
+_NEW_PACKAGES = {old for old, new in RELOCATED.items() if new.startswith(f"{old}.")}
+"""Modules that became packages, such as ``ptq4vm.phases.gac``."""
+_PARENTS = {old.rpartition(".")[0] for old in RELOCATED}
+"""Packages whose attributes include relocated modules."""
 
 
 def install() -> None:
@@ -25,7 +31,9 @@ class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not any(fullname in table for table in (NAMES, MOVED, CHANGES)):
+        if fullname in RELOCATED and fullname not in _NEW_PACKAGES:
+            return ModuleSpec(fullname, _Relocated())
+        if not any(fullname in table for table in (NAMES, MOVED, CHANGES, _NEW_PACKAGES, _PARENTS)):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None or spec.loader is None:
@@ -38,6 +46,13 @@ class _Finder(MetaPathFinder):
 
         spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec
+
+
+class _Relocated(Loader):
+    """Imports the current module under its old path, so that patching either one changes both."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(RELOCATED[module.__name__])
 
 
 class _Gone(Loader):
@@ -61,14 +76,28 @@ class _Module(ModuleType):
 
 def _complete(module: ModuleType) -> None:
     name = module.__name__
-    if name in NAMES or name in MOVED:
+    if name in _NEW_PACKAGES:
+        module.__getattr__ = partial(_find_in_submodule, name)  # type: ignore[method-assign]
+    elif name in NAMES or name in MOVED or name in _PARENTS:
         get_attribute = vars(module).get("__getattr__")  # of a package that imports lazily
         module.__getattr__ = partial(_find, name, get_attribute)  # type: ignore[method-assign]
     if name in CHANGES:
         accept_earlier(module)
 
 
+def _find_in_submodule(package: str, name: str) -> Any:
+    """Look a name up in the module that a package has replaced."""
+    if name == "__all__":
+        return public_names(import_module(RELOCATED[package]))
+    # `from package import submodule` tries the attribute first, and must import nothing else.
+    if name.startswith("__") or find_spec(f"{package}.{name}") is not None:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return getattr(import_module(RELOCATED[package]), name)
+
+
 def _find(module: str, get_attribute: Callable[[str], Any] | None, name: str) -> Any:
+    if f"{module}.{name}" in RELOCATED:
+        return import_module(f"{module}.{name}")
     place, today = (module, name) if name.startswith("__") else todays_place(module, name)
     if (place, today) == (module, name):
         if get_attribute is not None:

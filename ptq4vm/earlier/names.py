@@ -211,6 +211,14 @@ Where several modules have the names of one that is gone, the first one counts. 
 written ``module:name,earlier=today's``.
 """
 
+_RELOCATED: dict[str, str] = {
+}
+"""Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
+
+These old paths give no warning, because stored configurations and checkpoints contain some of them.
+"""
+
+RELOCATED = {f"ptq4vm.{old}": f"ptq4vm.{new}" for old, new in _RELOCATED.items()}
 NAMES: dict[str, dict[str, tuple[str, str]]] = {}
 """Today's module and name, by earlier module and name."""
 MOVED: dict[str, list[str]] = {}
@@ -221,7 +229,7 @@ for _place, _sources in _CAME_FROM.items():
         if not _names:
             MOVED.setdefault(f"ptq4vm.{_module}", []).append(f"ptq4vm.{_place}")
         for _earlier, _, _today in (name.partition("=") for name in _names.split(",") if name):
-            _todays = NAMES.setdefault(f"ptq4vm.{_module}", {})
+            _todays = NAMES.setdefault(f"ptq4vm.{_RELOCATED.get(_module, _module)}", {})
             _todays[_earlier] = f"ptq4vm.{_place}", _today or _earlier
 
 
@@ -251,6 +259,7 @@ def todays_place(module: str, name: str) -> tuple[str, str]:
 
     Names that aren't earlier ones are returned as they are.
     """
+    module = RELOCATED.get(module, module)
     if name in NAMES.get(module, {}):
         return todays_place(*NAMES[module][name])
     if module not in MOVED:
@@ -258,6 +267,12 @@ def todays_place(module: str, name: str) -> tuple[str, str]:
     *others, last = MOVED[module]
     places = (place for place in others if name in public_names(import_module(place)))
     return todays_place(next(places, last), name)
+
+
+def relocated_path(path: str) -> str:
+    """Return a class path with its module's current path. This imports nothing."""
+    module, dot, name = path.rpartition(".")
+    return f"{RELOCATED.get(module, module)}{dot}{name}"
 
 
 def todays_path(path: str) -> str:

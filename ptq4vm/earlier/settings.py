@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from ptq4vm.earlier.names import todays_path
+from ptq4vm.earlier.names import relocated_path, todays_path
 from ptq4vm.earlier.warning import message
 
 RENAMED = {"edge_bits": "first_last_bits", "float_modules": "ignored_modules"}
@@ -71,8 +71,9 @@ def renamed(settings: Any, notes: dict[str, str]) -> Any:
         return [renamed(item, notes) for item in settings]
     if isinstance(settings, str):
         today = todays_path(settings)
-        if today != settings:
-            notes[settings] = message(settings, today)
+        if today == relocated_path(settings):
+            return settings
+        notes[settings] = message(settings, today)
         return today
     if not isinstance(settings, Mapping):
         return settings

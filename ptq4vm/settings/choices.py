@@ -8,6 +8,7 @@ from pkgutil import resolve_name
 from traceback import extract_tb
 from typing import Any
 
+from ptq4vm.earlier.names import relocated_path
 from ptq4vm.errors import PTQ4VMError
 
 Choice = str | dict[str, Any]
@@ -80,7 +81,7 @@ def find_imported(choice: Choice, base: type) -> tuple[type, dict[str, Any]] | N
     Unlike a configuration, a stored model may come from anyone. None if nobody has imported it.
     """
     path, arguments = _path_and_arguments(choice)
-    module_name, _, name = path.rpartition(".")
+    module_name, _, name = relocated_path(path).rpartition(".")
     found = getattr(sys.modules.get(module_name), name, None)
     if isinstance(found, type) and issubclass(found, base):
         return found, dict(arguments)
