@@ -34,8 +34,8 @@ from rich.table import Table
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.models import create_model
 from ptq4vm.models.download import WEIGHTS
-from ptq4vm.phases.block_reconstruction import BlockReconstructionModule
-from ptq4vm.phases.gac import GACModule
+from ptq4vm.phases.biq.module import BlockReconstructionModule
+from ptq4vm.phases.gac.module import GACModule
 from ptq4vm.quantizers import QConfig
 
 

@@ -25,7 +25,7 @@ from ptq4vm.deploy.backends import to_float16, to_tensor
 from ptq4vm.metrics.functional import dtssd, mad
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import pick_device
-from ptq4vm.phases.fitting.scoring import add_noise
+from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.video import open_frames
 
 MEASURES = {

@@ -36,7 +36,7 @@ from ptq4vm.matting import MatteOutputs, MatteSettings, matte, matte_clips
 from ptq4vm.metrics.functional import mad
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting.scoring import add_noise
+from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.reporting import measured
 from ptq4vm.video import open_writer
 from ptq4vm.video.frames import Frame

@@ -24,8 +24,8 @@ import pytest
 
 PROJECT = Path(__file__).parents[1]
 METHOD = (
-    "block_reconstruction", "gac", "global_calibration", "solver/input_scales", "losses",
-    "optimizers", "reconstruction", "slim/module", "slim/channels", "slim/slimming", "edge_crops",
+    "biq/module", "gac/module", "gac/method", "solver/input_scales", "losses",
+    "optimizers", "biq/method", "slim/module", "slim/channels", "slim/slimming", "edge_crops",
 )  # fmt: skip
 """Modules of `phases`; the others keep records and score."""
 TESTS = (

@@ -42,7 +42,7 @@ from ptq4vm.cli.evaluate_job import open_clips
 from ptq4vm.data.sources import HELD_OUT_FOLDER
 from ptq4vm.digests import short_hash
 from ptq4vm.flow import create_flow
-from ptq4vm.phases.fitting.scoring import MattingModule, NoisyFrames
+from ptq4vm.phases.fitting.matting_module import MattingModule, NoisyFrames
 from ptq4vm.recipes import find_recipe, read_recipe
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import read_rows

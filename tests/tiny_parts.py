@@ -8,7 +8,7 @@ import torch
 
 from ptq4vm import distributed
 from ptq4vm.graph import run_block
-from ptq4vm.phases import plan
+from ptq4vm.phases.biq import plan
 from ptq4vm.phases.retraining.part import FeatureDistance, Part
 
 

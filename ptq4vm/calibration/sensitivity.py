@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from typing_extensions import TypedDict
 
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import Progress
 from ptq4vm.data.teachers import PROBED

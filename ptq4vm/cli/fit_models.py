@@ -10,7 +10,12 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT, record_of
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.starts import Seed, find_start, latest_checkpoint, list_checkpoints
+from ptq4vm.phases.fitting.initial_model import (
+    Seed,
+    find_start,
+    latest_checkpoint,
+    list_checkpoints,
+)
 from ptq4vm.pipeline.fit_config import CONFIG
 from ptq4vm.recipes import read_settings
 from ptq4vm.reporting.run_folder import read_record

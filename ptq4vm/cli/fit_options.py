@@ -22,8 +22,8 @@ from ptq4vm.phases import (
     SlimSettings,
 )
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
-from ptq4vm.phases.fitting.contract import plain
-from ptq4vm.phases.fitting.starts import Seed, latest_checkpoint, latest_slim, load_start
+from ptq4vm.phases.fitting.initial_model import Seed, latest_checkpoint, latest_slim, load_start
+from ptq4vm.phases.fitting.resume_fingerprint import plain
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored

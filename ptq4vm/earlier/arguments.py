@@ -41,7 +41,7 @@ accept("graph.trace.TracedLayer", "batch_norm activation source pooled", 2, _is(
 accept("models.base.MattingModel", relu_links=lambda _: ())
 accept("models.download.WeightSource", "member", 4, lambda value: "." in value)
 accept(
-    "phases.block_reconstruction.BlockReconstructionModule",
+    "phases.biq.module.BlockReconstructionModule",
     "granularity learn_rounding learn_scales drop_prob rounding_lr scale_lr rounding_weight warmup "
     "output flow flow_weights scoring",
     4,
@@ -49,7 +49,7 @@ accept(
     store="walk.store",
 )
 accept(
-    "phases.gac.GACModule",
+    "phases.gac.module.GACModule",
     "affine lr weight_lr max_grad_norm window truth_weight teacher_weight l1_weight mse_weight "
     "fgr_weight state_weight feature_weight coherence_weight flow_weight average output flow "
     "flow_weights scoring",

@@ -16,7 +16,7 @@ from ptq4vm.earlier.names import MOVED, NAMES, RELOCATED, public_names, todays, 
 from ptq4vm.earlier.warning import warn
 
 _NEW_PACKAGES = {old for old, new in RELOCATED.items() if new.startswith(f"{old}.")}
-"""Modules that became packages, such as ``ptq4vm.phases.gac``."""
+"""Modules that became packages, such as ``ptq4vm.phases.gac.module``."""
 _PARENTS = {old.rpartition(".")[0] for old in RELOCATED}
 """Packages whose attributes include relocated modules."""
 

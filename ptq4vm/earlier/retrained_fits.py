@@ -14,7 +14,7 @@ def place_in_plan(checkpoint: dict[str, Any], stages: Sequence[Any]) -> None:
     contract = checkpoint.get("ptq4vm")
     if not isinstance(contract, dict) or contract.get("format_version") != 2:
         return
-    position = todays("phases.fitting.position")
+    position = todays("phases.fitting.resume_position")
     block, batches = position.reached(checkpoint)
     epoch = epochs = stages[-1].epochs.stop
     for stage in stages:

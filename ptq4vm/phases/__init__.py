@@ -21,12 +21,9 @@ all phases:
 """
 
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.block_reconstruction import (
-    BlockReconstructionModule,
-    BlockReconstructionSettings,
-)
-from ptq4vm.phases.fitting.scoring import MattingModule
-from ptq4vm.phases.gac import GACModule, GACSettings
+from ptq4vm.phases.biq.module import BlockReconstructionModule, BlockReconstructionSettings
+from ptq4vm.phases.fitting.matting_module import MattingModule
+from ptq4vm.phases.gac.module import GACModule, GACSettings
 from ptq4vm.phases.slim.module import SlimModule
 from ptq4vm.settings.slim import SlimSettings
 

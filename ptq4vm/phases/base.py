@@ -39,15 +39,15 @@ from ptq4vm.phases.fitting.checkpoints import (
     require_contract,
     require_shapes,
 )
-from ptq4vm.phases.fitting.contract import plain, trainer_contract
-from ptq4vm.phases.fitting.finishing import FinishingModule
+from ptq4vm.phases.fitting.folding import FinishingModule
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
-from ptq4vm.phases.fitting.position import reached, set_position_
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
+from ptq4vm.phases.fitting.resume_fingerprint import plain, trainer_contract
+from ptq4vm.phases.fitting.resume_position import reached, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
 from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_taken_last_step
-from ptq4vm.phases.fitting.taught import TaughtModule
+from ptq4vm.phases.fitting.teacher_student import TaughtModule
 from ptq4vm.phases.fitting.trainer_checks import check_callbacks, check_trainer, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters

@@ -18,7 +18,7 @@ from ptq4vm.quantizers import (
 )
 
 if TYPE_CHECKING:
-    from ptq4vm.phases.reconstruction import ReconstructionSettings
+    from ptq4vm.phases.biq.method import ReconstructionSettings
 
 _MOMENTUM = 0.9
 _ITERATIONS = 5

@@ -11,7 +11,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.files import atomic_write
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.contract import TRAINER_OPTIONS, plain
+from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, plain
 
 CONFIG = "config.yaml"
 _KEPT = ("accelerator", "devices", "num_nodes", "deterministic", *TRAINER_OPTIONS)

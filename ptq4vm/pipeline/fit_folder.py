@@ -15,8 +15,8 @@ from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
-from ptq4vm.phases.fitting.contract import TRAINER_OPTIONS, plain
 from ptq4vm.phases.fitting.requeue import REQUEUED, slurm_job
+from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, plain
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, read_record
 from ptq4vm.settings.stated import Source

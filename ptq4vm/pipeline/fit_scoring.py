@@ -16,9 +16,9 @@ from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import GACModule, MattingModule, PTQPhase
+from ptq4vm.phases.fitting.initial_model import load_start
+from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.pictures import PANELS, decode_picture, log_picture
-from ptq4vm.phases.fitting.scoring import FloatMattes, NoisyFrames
-from ptq4vm.phases.fitting.starts import load_start
 from ptq4vm.pipeline.fit_scores import FitScores
 from ptq4vm.pipeline.scoring import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.progress import WorkBar

@@ -18,9 +18,9 @@ from ptq4vm.graph import bits_label, network_cost, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
-from ptq4vm.phases.fitting.finishing import ReportingCallback
+from ptq4vm.phases.fitting.folding import ReportingCallback
+from ptq4vm.phases.fitting.initial_model import sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
-from ptq4vm.phases.fitting.starts import sweep_trial
 from ptq4vm.phases.fitting.trainer_checks import is_trial
 from ptq4vm.pipeline.fit_folder import Experiment, claim_folder
 from ptq4vm.pipeline.fit_scores import FitScores

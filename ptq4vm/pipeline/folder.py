@@ -22,7 +22,7 @@ from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.graph.probe import Probe, are_alike
 from ptq4vm.models import weights_checksum
-from ptq4vm.phases.fitting.contract import describe_callbacks
+from ptq4vm.phases.fitting.resume_fingerprint import describe_callbacks
 from ptq4vm.pipeline.progress import RunProgress
 from ptq4vm.pipeline.trainers import list_callbacks
 from ptq4vm.quantizers import QConfig

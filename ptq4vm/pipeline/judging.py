@@ -19,7 +19,7 @@ from ptq4vm.data.videos import working_size
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting.scoring import add_noise
+from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.reporting.camera_noise import fog_without_people, noise_ratio
 from ptq4vm.reporting.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
 from ptq4vm.reporting.verdict import JudgedClip, write_verdict

@@ -21,8 +21,8 @@ from ptq4vm.graph import TracedLayer
 from ptq4vm.graph.blocks import named_blocks, owns
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import GACSettings
+from ptq4vm.phases.biq.plan import choose_parts
 from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work
-from ptq4vm.phases.plan import choose_parts
 from ptq4vm.progress import SteadyProgress
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings

@@ -29,7 +29,7 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule, PTQPhase
 from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run, wandb_run_id
-from ptq4vm.phases.fitting.scoring import FloatMattes, NoisyFrames
+from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.seeds import seeded_inside
 from ptq4vm.pipeline.fit_config import write_fit_config
 from ptq4vm.pipeline.fit_folder import find_resumable, remove_hpc_checkpoints

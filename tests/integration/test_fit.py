@@ -16,7 +16,7 @@ from jobs import SMALL, contents, end_wandb, execute, flags, make_data, refused
 
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.fitting.starts import latest_checkpoint
+from ptq4vm.phases.fitting.initial_model import latest_checkpoint
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 CONFIGS = Path(__file__).parents[2] / "lightning_configs"

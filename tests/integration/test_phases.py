@@ -14,7 +14,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers, run_block
 from ptq4vm.models import create_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.reconstruction import ReconstructionSettings, reconstruct_block
+from ptq4vm.phases.biq.method import ReconstructionSettings, reconstruct_block
 from ptq4vm.quantizers import QConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -98,13 +98,15 @@ def test_windows_differ_by_step_process_and_seed(folder, tmp_path, monkeypatch):
         seeds.append(seed)
         return clips
 
-    monkeypatch.setattr("ptq4vm.phases.gac.draw_window", draw)
+    monkeypatch.setattr("ptq4vm.phases.gac.module.draw_window", draw)
     for seed, rank in ((0, 0), (1, 0), (0, 1)):
         trainer = L.Trainer(
             fast_dev_run=2, limit_val_batches=0, default_root_dir=tmp_path, **TRAINER
         )
         with monkeypatch.context() as patch:
-            patch.setattr("ptq4vm.phases.gac.distributed", SimpleNamespace(rank=lambda n=rank: n))
+            patch.setattr(
+                "ptq4vm.phases.gac.module.distributed", SimpleNamespace(rank=lambda n=rank: n)
+            )
             trainer.fit(make_gac(folder), datamodule=make_data(folder / "cache", seed=seed))
     assert len(seeds) == 6
     assert len(set(seeds)) == 6

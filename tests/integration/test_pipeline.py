@@ -19,8 +19,9 @@ from ptq4vm.deploy import ExportOptions, export
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantized_layers, read_header
 from ptq4vm.models import create_model, weights_checksum
-from ptq4vm.phases import block_reconstruction, gac
+from ptq4vm.phases.biq import module as block_reconstruction
 from ptq4vm.phases.callbacks import ResultLog
+from ptq4vm.phases.gac import module as gac
 from ptq4vm.pipeline import DEFAULT_ROWS, Method, report
 from ptq4vm.pipeline.progress import RunProgress
 from ptq4vm.pipeline.report import report_run

@@ -17,8 +17,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.phases.biq.method import BlockReconstruction
 from ptq4vm.phases.fitting.checkpoints import CONTRACT
-from ptq4vm.phases.reconstruction import BlockReconstruction
 from ptq4vm.quantizers import QConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -20,8 +20,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases.biq.method import BlockReconstruction
 from ptq4vm.phases.optimizers import make_optimizer
-from ptq4vm.phases.reconstruction import BlockReconstruction
 
 pytestmark = pytest.mark.usefixtures("_coarse_ranges")
 SETTINGS = {"rounding": "solved", "scale_inputs": True, "retrain_factor": 3}

@@ -12,7 +12,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.graph import fold_batch_norm_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QConfig

@@ -11,7 +11,7 @@ from torch import Generator, Tensor
 from torch.nn import functional
 
 from ptq4vm import distributed, types
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.graph import run_block, run_blocks
 from ptq4vm.graph.blocks import named_blocks
@@ -19,9 +19,9 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import send
 from ptq4vm.models.idle_channels import expanding_blocks, fill_idle_channels_
 from ptq4vm.models.rvm_layers import MobileNetFeatures
+from ptq4vm.phases.augmentation import vary_frames
 from ptq4vm.phases.edge_crops import draw_crop
 from ptq4vm.phases.retraining.part import Batch, FeatureDistance, Maps, Part, Rates, record_inputs
-from ptq4vm.phases.varied_clips import vary_frames
 from ptq4vm.quantizers import QConfig, clamp_ste
 
 _CROPS_A_STEP, _MEASURED_CROPS = 4, 128

@@ -7,12 +7,12 @@ import torch
 from torch import Generator, Tensor, nn
 
 from ptq4vm import distributed
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
 from ptq4vm.phases.retraining.part import Maps, Part, Rates, frozen_copy, record_inputs
 from ptq4vm.phases.solver.blocks import solve_layer_
+from ptq4vm.phases.solver.gptq import measure_moments
 from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs
-from ptq4vm.phases.solver.least_squares import measure_moments
 from ptq4vm.quantizers import QuantizedLayer
 from ptq4vm.settings.phases import BlockReconstructionSettings
 

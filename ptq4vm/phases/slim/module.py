@@ -9,7 +9,7 @@ import torch
 from torch import Generator, Tensor
 
 from ptq4vm import distributed
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, fold_batch_norm_

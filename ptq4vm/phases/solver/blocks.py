@@ -2,7 +2,7 @@
 
 1. Ridge regression from the layer's quantized input to the float layer's output corrects the float
    weights. This repairs errors of earlier layers too (as in Qronos, arXiv 2505.11695).
-2. The weights are rounded with feedback, see :mod:`ptq4vm.phases.solver.least_squares`.
+2. The weights are rounded with feedback, see :mod:`ptq4vm.phases.solver.gptq`.
 3. The bias takes the mean error.
 """
 
@@ -16,11 +16,10 @@ import torch
 from torch import Generator, Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from ptq4vm.calibration.walk import BlockWalk, Side
+from ptq4vm.calibration.activation_cache import BlockWalk, Side
 from ptq4vm.models.base import Block
-from ptq4vm.phases.solver.channels import Channels, measure_channels
-from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
-from ptq4vm.phases.solver.least_squares import (
+from ptq4vm.phases.solver.channel_stats import Channels, measure_channels
+from ptq4vm.phases.solver.gptq import (
     Moments,
     add_moments,
     damped,
@@ -29,7 +28,8 @@ from ptq4vm.phases.solver.least_squares import (
     round_with_feedback,
     search_scales,
 )
-from ptq4vm.phases.solver.room import fine_grids, leave_room_
+from ptq4vm.phases.solver.headroom import fine_grids, leave_room_
+from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
 from ptq4vm.quantizers import QuantizedLayer, disable_quantization, temporary_rounding
 from ptq4vm.quantizers.functional import quantize_tensor
 from ptq4vm.quantizers.saturation import fit_pairs

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ptq4vm.phases.solver.channels import measure_channels
-from ptq4vm.phases.solver.fine_scales import estimate_scale
+from ptq4vm.phases.solver.channel_stats import measure_channels
 from ptq4vm.phases.solver.scale_search import EXPONENTS as EXPONENTS
 from ptq4vm.phases.solver.scale_search import InputScale as InputScale
 from ptq4vm.phases.solver.scale_search import ObservedInputs, scale_by_range, search_scale
+from ptq4vm.phases.solver.scales_8bit import estimate_scale
 from ptq4vm.quantizers import Observer, QuantizedLayer, QuantizedLinear, disable_quantization
 from ptq4vm.quantizers.observers import merge_observers
 

@@ -4,7 +4,7 @@ import torch
 from small_network import make_batch, make_network
 
 from ptq4vm.graph import quantize_network, quantized_layers, run_blocks
-from ptq4vm.phases.global_calibration import begin_global_calibration
+from ptq4vm.phases.gac.method import begin_global_calibration
 from ptq4vm.quantizers import QConfig, activation_quantizers
 
 

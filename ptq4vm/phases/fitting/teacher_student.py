@@ -9,8 +9,8 @@ from ptq4vm.graph import require_calibrated
 from ptq4vm.graph.teacher import folded_copy
 from ptq4vm.metrics import Protocol, Scoring, matting_metrics
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting.plain_clips import scored_clips
-from ptq4vm.phases.fitting.scoring import MattingModule
+from ptq4vm.phases.fitting.custom_loader import scored_clips
+from ptq4vm.phases.fitting.matting_module import MattingModule
 from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
 
 

@@ -8,7 +8,7 @@ from small_network import make_batch, make_network
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import block_layers, quantize_network, quantized_layers
 from ptq4vm.graph.loading import fold_learned_
-from ptq4vm.phases.global_calibration import (
+from ptq4vm.phases.gac.method import (
     GlobalLossSettings,
     begin_global_calibration,
     draw_window,

@@ -24,16 +24,17 @@ from ptq4vm.graph.float_model import describe_float_model, find_weights
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
+from ptq4vm.phases.augmentation import vary_clips
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.fitting.plain_clips import with_targets
-from ptq4vm.phases.fitting.starts import (
+from ptq4vm.phases.fitting.custom_loader import with_targets
+from ptq4vm.phases.fitting.initial_model import (
     is_solved,
     latest_checkpoint,
     load_start,
     retrained_blocks,
     with_start,
 )
-from ptq4vm.phases.global_calibration import (
+from ptq4vm.phases.gac.method import (
     TERMS,
     begin_global_calibration,
     draw_window,
@@ -49,7 +50,6 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
     tell_of_unmoved_weights,
 )
-from ptq4vm.phases.varied_clips import vary_clips
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth, warn_of_window
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm import distributed
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.graph import quantized_layers, run_blocks
 
 _LOUD, _QUIET_SHARE = 4, 0.25

@@ -19,8 +19,8 @@ from ptq4vm.earlier.retrained_fits import ENCODER_SHARE
 from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel
+from ptq4vm.phases.augmentation import VariedClip
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
-from ptq4vm.phases.varied_clips import VariedClip
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
@@ -146,7 +146,7 @@ def global_loss(
     Example:
         >>> import torch
         >>> from ptq4vm.calibration import make_teacher
-        >>> from ptq4vm.phases.global_calibration import GlobalLossSettings, global_loss
+        >>> from ptq4vm.phases.gac.method import GlobalLossSettings, global_loss
         >>> from ptq4vm.models import create_model
         >>> from ptq4vm.types import CalibrationClip, RecurrentState
         >>> network = create_model("rvm_mobilenetv3")  # random weights

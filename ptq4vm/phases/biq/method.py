@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.graph import block_layers, quantized_layers
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
@@ -250,7 +250,7 @@ def reconstruct_block(
     Example:
         >>> import torch
         >>> from ptq4vm import QConfig
-        >>> from ptq4vm.phases.reconstruction import ReconstructionSettings, reconstruct_block
+        >>> from ptq4vm.phases.biq.method import ReconstructionSettings, reconstruct_block
         >>> from ptq4vm.graph import partition, quantize_network, run_block
         >>> from ptq4vm.models import create_model
         >>> _ = torch.manual_seed(0)

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import nn
 
-from ptq4vm.phases.solver.channels import Channels, expected_errors, input_gains
+from ptq4vm.phases.solver.channel_stats import Channels, expected_errors, input_gains
 from ptq4vm.quantizers import QuantizedLayer
 
 ROOMS = torch.logspace(0, 1, 17, base=2)

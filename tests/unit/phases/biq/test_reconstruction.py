@@ -5,15 +5,15 @@ from small_network import make_batch, make_network
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import block_layers, quantize_network, run_block, run_blocks
-from ptq4vm.phases.losses import layerwise_loss
-from ptq4vm.phases.optimizers import make_optimizer, scale_groups, set_learning_rates
-from ptq4vm.phases.reconstruction import (
+from ptq4vm.phases.biq.method import (
     ReconstructionSettings,
     block_step,
     find_ranges,
     prepare_layers,
     reconstruct_block,
 )
+from ptq4vm.phases.losses import layerwise_loss
+from ptq4vm.phases.optimizers import make_optimizer, scale_groups, set_learning_rates
 from ptq4vm.quantizers import (
     ROUNDINGS,
     AdaRound,

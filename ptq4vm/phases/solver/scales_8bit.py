@@ -11,8 +11,8 @@ from itertools import product
 import torch
 from torch import Tensor
 
-from ptq4vm.phases.solver.channels import Channels, expected_errors, input_gains
-from ptq4vm.phases.solver.room import ROOMS
+from ptq4vm.phases.solver.channel_stats import Channels, expected_errors, input_gains
+from ptq4vm.phases.solver.headroom import ROOMS
 from ptq4vm.phases.solver.scale_search import (
     EXPONENTS,
     GAIN,

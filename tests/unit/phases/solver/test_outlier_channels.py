@@ -21,7 +21,7 @@ from ptq4vm.graph import (
 )
 from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models import from_module, registry, weights_checksum
-from ptq4vm.phases.reconstruction import ReconstructionSettings, reconstruct_block
+from ptq4vm.phases.biq.method import ReconstructionSettings, reconstruct_block
 from ptq4vm.quantizers import QConfig
 
 SIZE, WIDTH = (32, 32), 16

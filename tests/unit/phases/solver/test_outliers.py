@@ -9,13 +9,13 @@ from safetensors.torch import load, save_file
 from torch import nn
 
 from ptq4vm import distributed
-from ptq4vm.calibration.walk import BlockWalk
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data.sources import ClipSource
 from ptq4vm.graph import SequenceStore, partition, quantize_network, quantized_layers
 from ptq4vm.models import from_module, registry
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.reconstruction import BlockReconstruction, ReconstructionSettings, prepare_layers
-from ptq4vm.phases.solver.loud_sequences import find_loud_sequences
+from ptq4vm.phases.biq.method import BlockReconstruction, ReconstructionSettings, prepare_layers
+from ptq4vm.phases.solver.outliers import find_loud_sequences
 from ptq4vm.quantizers import QConfig
 from ptq4vm.types import MattingClip
 

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm import distributed
+from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.calibration.refiner import measure_refiner
-from ptq4vm.calibration.walk import BlockWalk
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import derive_seed
 from ptq4vm.earlier.retrained_fits import add_groups, place_in_plan
@@ -26,8 +26,23 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.biq.method import (
+    BlockReconstruction,
+    LayerReconstruction,
+    compare_outputs,
+    harden,
+    prepare_layers,
+)
+from ptq4vm.phases.biq.plan import (
+    Stage,
+    choose_parts,
+    has_float_layers,
+    plan_stages,
+    warn_of_other_network,
+    warn_of_settings,
+)
+from ptq4vm.phases.fitting.initial_model import latest_slim, load_slim_of
 from ptq4vm.phases.fitting.snapshot import substituted
-from ptq4vm.phases.fitting.starts import latest_slim, load_slim_of
 from ptq4vm.phases.losses import sum_terms
 from ptq4vm.phases.optimizers import (
     complete_optimizer_,
@@ -37,23 +52,8 @@ from ptq4vm.phases.optimizers import (
     set_learning_rates,
     tell_of_unmoved_weights,
 )
-from ptq4vm.phases.plan import (
-    Stage,
-    choose_parts,
-    has_float_layers,
-    plan_stages,
-    warn_of_other_network,
-    warn_of_settings,
-)
-from ptq4vm.phases.reconstruction import (
-    BlockReconstruction,
-    LayerReconstruction,
-    compare_outputs,
-    harden,
-    prepare_layers,
-)
 from ptq4vm.phases.retraining.stage import Retraining
-from ptq4vm.phases.solver.loud_sequences import find_loud_sequences
+from ptq4vm.phases.solver.outliers import find_loud_sequences
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
@@ -69,7 +69,7 @@ class BlockReconstructionModule(PTQPhase):
     """Quantizes a network block by block against the float network's own blocks.
 
     Each epoch is one block, so the phase sets the trainer's epochs. What happens to a block
-    is in :class:`~ptq4vm.phases.reconstruction.BlockReconstruction`, called by the hooks.
+    is in :class:`~ptq4vm.phases.biq.method.BlockReconstruction`, called by the hooks.
     Each step takes a batch of sequences; the steps of an epoch are the datamodule's
     ``steps_per_epoch``.
 

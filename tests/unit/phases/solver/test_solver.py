@@ -7,16 +7,16 @@ import torch
 from torch import nn
 
 from ptq4vm.graph import partition, quantize_network, quantized_layers, run_block
-from ptq4vm.phases.reconstruction import ReconstructionSettings, reconstruct_block
+from ptq4vm.phases.biq.method import ReconstructionSettings, reconstruct_block
 from ptq4vm.phases.solver import blocks as solver
-from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
-from ptq4vm.phases.solver.least_squares import (
+from ptq4vm.phases.solver.gptq import (
     add_moments,
     damped,
     fit_correction,
     measure_moments,
     round_with_feedback,
 )
+from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, observing, temporary_rounding
 from ptq4vm.quantizers.layers import QuantizedLinear
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair

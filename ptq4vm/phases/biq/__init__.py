@@ -1,0 +1,1 @@
+"""Block-wise initial quantization (BIQ): AdaRound, BRECQ and QDrop, one block at a time."""

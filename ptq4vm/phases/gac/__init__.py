@@ -1,0 +1,1 @@
+"""Global affine calibration (GAC) with optical flow assistance (OFA)."""
