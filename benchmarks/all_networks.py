@@ -36,7 +36,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.models.own_network import open_network
 from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.pipeline.run_settings import decide_run
+from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import FlowEstimator, FrameModel
 

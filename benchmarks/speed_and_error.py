@@ -35,7 +35,7 @@ from ptq4vm.deploy import ExportOptions, TargetName, export_onnx
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.phases.fitting.matting_module import add_noise
-from ptq4vm.pipeline.judging import ClipErrors
+from ptq4vm.pipeline.scoring.exported import ClipErrors
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips

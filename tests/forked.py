@@ -24,7 +24,7 @@ import torch
 
 from ptq4vm import cli, files
 from ptq4vm.deploy import benchmark
-from ptq4vm.pipeline.trainers import fork_ranks
+from ptq4vm.pipeline.run.trainers import fork_ranks
 
 _requests = None
 

@@ -17,7 +17,7 @@ from ptq4vm.phases.retraining import rvm, stage
 from ptq4vm.pipeline import QuantizeSettings
 from ptq4vm.pipeline import quantize as quantize_network
 from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.pipeline.run_settings import decide_run
+from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.quantizers import observers
 
 JOB = import_module("ptq4vm.pipeline.quantize")  # the package has a function of this name

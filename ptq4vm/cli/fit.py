@@ -52,7 +52,8 @@ from ptq4vm.phases.fitting.trainer_checks import (
     require_new_output,
     usable_options,
 )
-from ptq4vm.pipeline.fit_folder import (
+from ptq4vm.pipeline.fit.record import FitRecord, describe_fit
+from ptq4vm.pipeline.fit.resume import (
     Experiment,
     claim_folder,
     claim_version,
@@ -63,8 +64,7 @@ from ptq4vm.pipeline.fit_folder import (
     is_restarted,
     remove_requeued,
 )
-from ptq4vm.pipeline.fits import FitRecord, describe_fit
-from ptq4vm.pipeline.trainers import start_other_ranks, trainer_settings
+from ptq4vm.pipeline.run.trainers import start_other_ranks, trainer_settings
 from ptq4vm.progress import print_notes
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.reporting import WorkBar

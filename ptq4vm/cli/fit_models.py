@@ -16,7 +16,7 @@ from ptq4vm.phases.fitting.initial_model import (
     latest_checkpoint,
     list_checkpoints,
 )
-from ptq4vm.pipeline.fit_config import CONFIG
+from ptq4vm.pipeline.run.row_config import CONFIG
 from ptq4vm.recipes import read_settings
 from ptq4vm.reporting.run_folder import read_record
 

@@ -13,7 +13,7 @@ from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.phases.fitting.initial_model import bits_of_start
 from ptq4vm.phases.fitting.resume_fingerprint import plain
-from ptq4vm.pipeline.fit_recipe import Phase, choose_recipe, recipe_arguments, rows_of
+from ptq4vm.pipeline.fit.recipe import Phase, choose_recipe, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.qconfig import QConfig

@@ -10,7 +10,7 @@ from ptq4vm.cli.common import console
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.trainer_checks import is_trial
-from ptq4vm.pipeline.fits import FitRecord
+from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.summary import network_option, next_command
 from ptq4vm.terminal import format_command

@@ -25,10 +25,10 @@ from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, quantize
-from ptq4vm.pipeline.folder import describe_run, find_interrupted
 from ptq4vm.pipeline.recipe import Recipe, add_data_settings, add_trainer_settings, read_job
-from ptq4vm.pipeline.run_settings import decide_run
-from ptq4vm.pipeline.trainers import can_fork, fork_ranks
+from ptq4vm.pipeline.run.resume import describe_run, find_interrupted
+from ptq4vm.pipeline.run.settings import decide_run
+from ptq4vm.pipeline.run.trainers import can_fork, fork_ranks
 from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table

@@ -162,12 +162,12 @@ def require_settings(command: str, words: Iterable[str]) -> None:
 
 
 def find_checkpoint(trainer: Any, stage: str, name: str | None) -> Any:
-    """Write ptq4vm.pipeline.fit_folder.find_resumed(trainer.default_root_dir, name)."""
-    return todays("pipeline.fit_folder").find_resumed(trainer.default_root_dir, name)
+    """Write ptq4vm.pipeline.fit.resume.find_resumed(trainer.default_root_dir, name)."""
+    return todays("pipeline.fit.resume").find_resumed(trainer.default_root_dir, name)
 
 
 def newest_checkpoint(folder: str | Path, name: str | Path | None) -> Path | None:
-    """Write ptq4vm.pipeline.fit_folder.find_resumed(folder, name)."""
+    """Write ptq4vm.pipeline.fit.resume.find_resumed(folder, name)."""
     if name == "last":
         saved = Path(folder).rglob("last*.ckpt")
         return max(saved, key=lambda path: path.stat().st_mtime, default=None)

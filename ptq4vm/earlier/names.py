@@ -44,7 +44,7 @@ _CAME_FROM = {
     ),
     "cli.export": "cli.benchmark cli.web cli.weights",
     "cli.fit_recipe": "cli.fit_options:recipe_words",
-    "pipeline.fit_recipe": "settings.fit_recipe",
+    "pipeline.fit.recipe": "settings.fit_recipe",
     "cli.fit_summary": "cli.fit:saved_checkpoints",
     "cli.runs": "cli.adapt",
     "data.batches": (
@@ -153,8 +153,8 @@ _CAME_FROM = {
     "phases.solver.layer_samples": "phases.layer_samples",
     "phases.solver.gptq": "phases.least_squares",
     "pipeline": "pipeline:Row=Method pipeline.rows:Row=Method",
-    "pipeline.fit_folder": "cli.fit:version_folder=claim_folder",
-    "pipeline.run": "pipeline.folder:ClaimedFolder=Run",
+    "pipeline.fit.resume": "cli.fit:version_folder=claim_folder",
+    "pipeline.run.steps": "pipeline.folder:ClaimedFolder=Run",
     "processes": "programs ownership:is_running,process_id,this_process",
     "quantizers": (
         "quantizers.adaround "
@@ -231,6 +231,24 @@ _RELOCATED: dict[str, str] = {
     "phases.solver.loud_sequences": "phases.solver.outliers",
     "phases.solver.room": "phases.solver.headroom",
     "phases.varied_clips": "phases.augmentation",
+    "pipeline.checkpoint_rows": "pipeline.run.checkpoint_rows",
+    "pipeline.delivery": "pipeline.run.export",
+    "pipeline.fit_config": "pipeline.run.row_config",
+    "pipeline.fit_folder": "pipeline.fit.resume",
+    "pipeline.fit_recipe": "pipeline.fit.recipe",
+    "pipeline.fit_scores": "pipeline.scoring.summary",
+    "pipeline.fit_scoring": "pipeline.scoring.fit",
+    "pipeline.fits": "pipeline.fit.record",
+    "pipeline.folder": "pipeline.run.resume",
+    "pipeline.judging": "pipeline.scoring.exported",
+    "pipeline.progress": "pipeline.run.progress",
+    "pipeline.report": "pipeline.run.report",
+    "pipeline.result": "pipeline.run.result",
+    "pipeline.run": "pipeline.run.steps",
+    "pipeline.run_settings": "pipeline.run.settings",
+    "pipeline.scoring": "pipeline.scoring.cache",
+    "pipeline.tracking": "pipeline.run.tracking",
+    "pipeline.trainers": "pipeline.run.trainers",
 }
 """Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
 

@@ -11,10 +11,10 @@ A job works in one run folder:
 
 from ptq4vm.pipeline.adapt import adapt
 from ptq4vm.pipeline.evaluation import evaluate
-from ptq4vm.pipeline.fits import FitRecord
+from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.pipeline.quantize import quantize
-from ptq4vm.pipeline.report import report_run
-from ptq4vm.pipeline.result import QuantizeResult
+from ptq4vm.pipeline.run.report import report_run
+from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.settings.quantize import DEFAULT_ROWS, Method, QuantizeSettings
 
 __all__ = [

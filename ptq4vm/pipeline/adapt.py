@@ -14,7 +14,7 @@ from ptq4vm.graph import find_checkpoint, load_quantized
 from ptq4vm.graph.float_model import find_weights
 from ptq4vm.phases import GACSettings
 from ptq4vm.pipeline.quantize import quantize
-from ptq4vm.pipeline.result import QuantizeResult
+from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.quantize import Method, QuantizeSettings
 

@@ -30,15 +30,15 @@ from ptq4vm.phases import (
 )
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.slim.slimming import require_slimmable
-from ptq4vm.pipeline.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
-from ptq4vm.pipeline.delivery import choose_size, deliver
-from ptq4vm.pipeline.folder import choose_folder, claim, describe_run
-from ptq4vm.pipeline.judging import judge_models
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
-from ptq4vm.pipeline.report import load_networks, write_report
-from ptq4vm.pipeline.result import QuantizeResult, describe_result, read_result, write_table
-from ptq4vm.pipeline.run import Run
-from ptq4vm.pipeline.run_settings import decide_run, stated_options
+from ptq4vm.pipeline.run.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
+from ptq4vm.pipeline.run.export import choose_size, deliver
+from ptq4vm.pipeline.run.report import load_networks, write_report
+from ptq4vm.pipeline.run.result import QuantizeResult, describe_result, read_result, write_table
+from ptq4vm.pipeline.run.resume import choose_folder, claim, describe_run
+from ptq4vm.pipeline.run.settings import decide_run, stated_options
+from ptq4vm.pipeline.run.steps import Run
+from ptq4vm.pipeline.scoring.exported import judge_models
 from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.quiet import quiet_lightning

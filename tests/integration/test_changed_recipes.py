@@ -11,7 +11,7 @@ import yaml
 from jobs import execute, flags, open_settings, refused, stress
 
 from ptq4vm import recipes
-from ptq4vm.pipeline.progress import RunProgress
+from ptq4vm.pipeline.run.progress import RunProgress
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -61,11 +61,11 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     assert "w4a8/model.onnx" in (run / "report.html").read_text()
 
     with monkeypatch.context() as patch:  # a finished run is not begun again
-        patch.setattr("ptq4vm.pipeline.run.Run.launch", None)
+        patch.setattr("ptq4vm.pipeline.run.steps.Run.launch", None)
         assert execute(line, *flags("data.", **data)) == 0
         assert "times as fast as float" in capsys.readouterr().out
 
-    monkeypatch.setattr("ptq4vm.pipeline.delivery.measure_speed", Mock(side_effect=RuntimeError))
+    monkeypatch.setattr("ptq4vm.pipeline.run.export.measure_speed", Mock(side_effect=RuntimeError))
     (run / "report.html").unlink()
     with pytest.raises(RuntimeError):
         execute(line, *flags("data.", **data))

@@ -22,9 +22,10 @@ from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases.biq import module as block_reconstruction
 from ptq4vm.phases.callbacks import ResultLog
 from ptq4vm.phases.gac import module as gac
-from ptq4vm.pipeline import DEFAULT_ROWS, Method, report
-from ptq4vm.pipeline.progress import RunProgress
-from ptq4vm.pipeline.report import report_run
+from ptq4vm.pipeline import DEFAULT_ROWS, Method
+from ptq4vm.pipeline.run import report
+from ptq4vm.pipeline.run.progress import RunProgress
+from ptq4vm.pipeline.run.report import report_run
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.tables import format_number
 from ptq4vm.video import open_frames

@@ -46,7 +46,7 @@ def folder(tmp_path_factory):
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
         patch.setattr("ptq4vm.phases.base.fetch_weights", lambda name: folder / f"{name}.pth")
         patch.setattr(
-            "ptq4vm.pipeline.run.Run.score",
+            "ptq4vm.pipeline.run.steps.Run.score",
             lambda run, path, *_: ResultRow("", "", "", {}, method=path.stem),
         )
         # By import_module, since the package has a function of this name.

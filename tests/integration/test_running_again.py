@@ -9,7 +9,7 @@ import tiny
 from jobs import SMALL, execute, flags, refused, write_clips
 
 from ptq4vm.pipeline import quantize
-from ptq4vm.pipeline.run import Run
+from ptq4vm.pipeline.run.steps import Run
 
 
 @pytest.fixture

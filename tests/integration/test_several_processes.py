@@ -13,8 +13,9 @@ from jobs import program_without_report as program
 
 from ptq4vm.calibration import make_teacher
 from ptq4vm.graph import load_model
-from ptq4vm.pipeline import Method, delivery
-from ptq4vm.pipeline.run import Run
+from ptq4vm.pipeline import Method
+from ptq4vm.pipeline.run import export as delivery
+from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.quantizers import QConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

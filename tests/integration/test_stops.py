@@ -21,7 +21,7 @@ from jobs import quantize as quantize_here
 from ptq4vm import cli, distributed
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.pipeline import Method
-from ptq4vm.pipeline.trainers import Trainers
+from ptq4vm.pipeline.run.trainers import Trainers
 from ptq4vm.processes import is_running, this_process
 
 STOPS = 24

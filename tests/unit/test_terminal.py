@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 import ptq4vm
-from ptq4vm.pipeline.run import Run
+from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.reporting import Fidelity, ResultRow, render_table
 from ptq4vm.terminal import format_command, plain_console
 

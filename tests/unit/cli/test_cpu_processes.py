@@ -16,7 +16,7 @@ def two_cores(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["ptq4vm", "quantize"])
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
-    monkeypatch.setattr("ptq4vm.pipeline.trainers.has_copied_models", lambda: False)
+    monkeypatch.setattr("ptq4vm.pipeline.run.trainers.has_copied_models", lambda: False)
     for name in ("LOCAL_RANK", "WORLD_SIZE", "TORCHELASTIC_RUN_ID"):
         monkeypatch.delenv(name, raising=False)
 
@@ -53,7 +53,7 @@ def test_other_processes_follow_the_first(tmp_path, monkeypatch):
 
 
 def test_one_process_runs_on_other_systems(monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.trainers.sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr("ptq4vm.pipeline.run.trainers.sys", SimpleNamespace(platform="win32"))
     assert _cpu_processes(None, 16) == 1
 
 

@@ -16,7 +16,7 @@ from ptq4vm.cli import quantize_job
 from ptq4vm.cli.devices import trainer_device
 from ptq4vm.models import devices
 from ptq4vm.models.devices import pick_device
-from ptq4vm.pipeline.trainers import Trainers
+from ptq4vm.pipeline.run.trainers import Trainers
 
 LAUNCHERS = ("LOCAL_RANK", "TORCHELASTIC_RUN_ID", "SLURM_NTASKS", "SLURM_JOB_NAME")
 

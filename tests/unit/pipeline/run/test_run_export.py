@@ -5,7 +5,7 @@ import tiny
 import torch
 from pretend_device import pretend_gpus
 
-from ptq4vm.pipeline.delivery import _files_in_runtime, deliver, time_on_gpu
+from ptq4vm.pipeline.run.export import _files_in_runtime, deliver, time_on_gpu
 
 
 def test_only_models_for_the_chosen_runtime_are_timed(tmp_path):

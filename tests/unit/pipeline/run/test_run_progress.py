@@ -1,6 +1,6 @@
 """The progress bar of a run."""
 
-from ptq4vm.pipeline.progress import RunProgress
+from ptq4vm.pipeline.run.progress import RunProgress
 
 
 def test_the_last_line_shows_no_share_once_the_total_is_dropped(capsys):

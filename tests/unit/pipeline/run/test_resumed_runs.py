@@ -14,9 +14,9 @@ from tiny import TinyMatting
 from ptq4vm.cli import main
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.pipeline import QuantizeSettings
-from ptq4vm.pipeline.folder import claim, describe_run
 from ptq4vm.pipeline.recipe import Recipe
-from ptq4vm.pipeline.run_settings import decide_run
+from ptq4vm.pipeline.run.resume import claim, describe_run
+from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.settings.stated import read_sources
 
 EARLIER = """

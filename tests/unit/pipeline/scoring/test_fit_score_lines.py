@@ -1,6 +1,6 @@
 """What a fit says about its result and its start."""
 
-from ptq4vm.pipeline.fit_scores import FitScores
+from ptq4vm.pipeline.scoring.summary import FitScores
 from ptq4vm.reporting.results import Fidelity, Scores
 
 

@@ -31,11 +31,9 @@ from ptq4vm.phases import MattingModule, PTQPhase
 from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run, wandb_run_id
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.seeds import seeded_inside
-from ptq4vm.pipeline.fit_config import write_fit_config
-from ptq4vm.pipeline.fit_folder import find_resumable, remove_hpc_checkpoints
-from ptq4vm.pipeline.fits import FitRecord
-from ptq4vm.pipeline.folder import as_json, read_facts, require_row
-from ptq4vm.pipeline.progress import (
+from ptq4vm.pipeline.fit.record import FitRecord
+from ptq4vm.pipeline.fit.resume import find_resumable, remove_hpc_checkpoints
+from ptq4vm.pipeline.run.progress import (
     EXPORT_IN_FRAMES,
     WORK_IN_FRAMES,
     RunProgress,
@@ -43,10 +41,12 @@ from ptq4vm.pipeline.progress import (
     time_shares,
     work_of_rows,
 )
-from ptq4vm.pipeline.result import QuantizeResult
-from ptq4vm.pipeline.scoring import NOISY, ClipCounter, cache_path, mean_scores, measure_once
-from ptq4vm.pipeline.tracking import Tracking
-from ptq4vm.pipeline.trainers import Trainers
+from ptq4vm.pipeline.run.result import QuantizeResult
+from ptq4vm.pipeline.run.resume import as_json, read_facts, require_row
+from ptq4vm.pipeline.run.row_config import write_fit_config
+from ptq4vm.pipeline.run.tracking import Tracking
+from ptq4vm.pipeline.run.trainers import Trainers
+from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.camera_noise import Curves

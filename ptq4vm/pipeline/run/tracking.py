@@ -8,7 +8,7 @@ import lightning.pytorch as L
 from lightning.pytorch.loggers import Logger
 
 from ptq4vm.phases.callbacks import ResultLog
-from ptq4vm.pipeline.result import QuantizeResult
+from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.reporting import ResultRow
 from ptq4vm.reporting.results import FLOAT, flat_rows, scores_of
 from ptq4vm.reporting.run_folder import SHEET

@@ -8,8 +8,8 @@ from torch import nn
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import from_module, registry
-from ptq4vm.pipeline.folder import as_json
-from ptq4vm.pipeline.trainers import Trainers, fork_ranks
+from ptq4vm.pipeline.run.resume import as_json
+from ptq4vm.pipeline.run.trainers import Trainers, fork_ranks
 
 
 def test_processes_are_not_forked_once_a_network_has_run(monkeypatch):

@@ -22,7 +22,7 @@ from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import origin_of
-from ptq4vm.pipeline.result import QuantizeResult
+from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.reporting import draw_strips
 from ptq4vm.reporting.layers import describe_layers, learned_blocks, measure_signal
 from ptq4vm.reporting.page import (

@@ -19,8 +19,8 @@ from ptq4vm.phases import GACModule, MattingModule, PTQPhase
 from ptq4vm.phases.fitting.initial_model import load_start
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.pictures import PANELS, decode_picture, log_picture
-from ptq4vm.pipeline.fit_scores import FitScores
-from ptq4vm.pipeline.scoring import NOISY, ClipCounter, cache_path, mean_scores, measure_once
+from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
+from ptq4vm.pipeline.scoring.summary import FitScores
 from ptq4vm.progress import WorkBar
 from ptq4vm.reporting.camera_noise import Curves
 from ptq4vm.terminal import plain_console

@@ -23,8 +23,8 @@ from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.graph.probe import Probe, are_alike
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.resume_fingerprint import describe_callbacks
-from ptq4vm.pipeline.progress import RunProgress
-from ptq4vm.pipeline.trainers import list_callbacks
+from ptq4vm.pipeline.run.progress import RunProgress
+from ptq4vm.pipeline.run.trainers import list_callbacks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings

@@ -1,0 +1,1 @@
+"""The steps of a `quantize` run, which resume from the run folder."""
