@@ -27,7 +27,7 @@ from common import CONSOLE, make_parser
 from torch import Tensor
 
 from ptq4vm import types
-from ptq4vm.cli.common import parse_size
+from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.data.builtin import read_bundled
 from ptq4vm.deploy import Precision, auto_downsample_ratio
 from ptq4vm.deploy.backends import to_float16, to_frame, to_tensor

@@ -22,7 +22,7 @@ from ai_edge_quantizer import qtyping, quantizer, recipe
 from common import CONSOLE, make_parser, markdown, publish, to_and_fro
 
 from ptq4vm import load_model
-from ptq4vm.cli.common import parse_size
+from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.deploy import ExportOptions, auto_downsample_ratio, litert
 from ptq4vm.matting import open_model
 from ptq4vm.video import open_frames

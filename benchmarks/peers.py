@@ -31,8 +31,8 @@ from torch import Tensor
 
 from ptq4vm import evaluate
 from ptq4vm.calibration import make_teacher
-from ptq4vm.cli.common import parse_settings
-from ptq4vm.cli.mistakes import ArgumentParser
+from ptq4vm.cli.parsing.errors import ArgumentParser
+from ptq4vm.cli.parsing.options import parse_settings
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import METADATA, ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.errors import PTQ4VMError

@@ -22,7 +22,7 @@ import torch
 from forked import benchmark_process, fork_server
 from jobs import skip_report, use_small_samples
 
-from ptq4vm.cli import quantize_job
+from ptq4vm.cli.commands import quantize_job
 from ptq4vm.data import builtin
 from ptq4vm.files import cache_folder
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry

@@ -16,8 +16,7 @@ from types import FrameType
 
 from ptq4vm import __version__
 from ptq4vm.cli.memory import explain_memory
-from ptq4vm.cli.short_help import SHORT_HELP
-from ptq4vm.cli.words import (
+from ptq4vm.cli.parsing.argv import (
     configurations_first,
     did_you_mean,
     list_configurations,
@@ -30,6 +29,7 @@ from ptq4vm.cli.words import (
     with_underscores,
     with_wildcards_expanded,
 )
+from ptq4vm.cli.parsing.short_help import SHORT_HELP
 from ptq4vm.earlier.command_line import help_on_earlier, translate
 from ptq4vm.errors import PTQ4VMError, remedy
 from ptq4vm.quiet import quiet_lightning
@@ -72,20 +72,20 @@ _NOTHING = f"nothing was written; {_AGAIN}"
 
 
 _COMMANDS = {
-    "quantize": ("quantize.run_quantize", _RESUME),
-    "adapt": ("runs.run_adapt", _RESUME),
-    "sensitivity": ("sensitivity.run_sensitivity", _RESUME),
-    "matte": ("matte.run_matte", _RESUME),
-    "export": ("export.run_export", _NOTHING),
-    "web": ("export.run_web", _AGAIN),
-    "evaluate": ("evaluate.run_evaluate", _AGAIN),
-    "benchmark": ("export.run_benchmark", _NOTHING),
-    "runs": ("runs.run_runs", _NOTHING),
-    "compare": ("runs.run_compare", _NOTHING),
-    "report": ("runs.run_report", _NOTHING),
-    "weights": ("export.run_weights", _NOTHING),
-    "data": ("public_data.run_data", _RESUME),
-    **dict.fromkeys(_LIGHTNING, ("fit.run_lightning", _AGAIN)),
+    "quantize": ("commands.quantize.run_quantize", _RESUME),
+    "adapt": ("commands.runs.run_adapt", _RESUME),
+    "sensitivity": ("commands.sensitivity.run_sensitivity", _RESUME),
+    "matte": ("commands.matte.run_matte", _RESUME),
+    "export": ("commands.export.run_export", _NOTHING),
+    "web": ("commands.export.run_web", _AGAIN),
+    "evaluate": ("commands.evaluate.run_evaluate", _AGAIN),
+    "benchmark": ("commands.export.run_benchmark", _NOTHING),
+    "runs": ("commands.runs.run_runs", _NOTHING),
+    "compare": ("commands.runs.run_compare", _NOTHING),
+    "report": ("commands.runs.run_report", _NOTHING),
+    "weights": ("commands.export.run_weights", _NOTHING),
+    "data": ("commands.public_data.run_data", _RESUME),
+    **dict.fromkeys(_LIGHTNING, ("fit.lightning_cli.run_lightning", _AGAIN)),
 }
 """Module, imported when the command runs, and function; advice after the command was stopped."""
 
@@ -169,12 +169,12 @@ def _run(args: list[str]) -> None:
         words = with_base_configurations(words)
     if args[0] != "quantize":  # which translates its options together with its recipe
         words = by_todays_names(args[0], words)
-    from ptq4vm.cli import network_option
+    from ptq4vm.cli.parsing import network_option
 
     opens_model = args[0] in network_option.COMMANDS
     if opens_model:
         words = network_option.with_opened_network(args[0], words)
-    module, function = _COMMANDS[args[0]][0].split(".")
+    module, function = _COMMANDS[args[0]][0].rsplit(".", 1)
     command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
     try:
         if args[0] in _LIGHTNING:
@@ -336,7 +336,7 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
 
 def _refused_setting(error: BaseException) -> str | None:
     """Return why jsonargparse couldn't instantiate a setting's class; None for other errors."""
-    mistakes = sys.modules.get("ptq4vm.cli.mistakes")
+    mistakes = sys.modules.get("ptq4vm.cli.parsing.errors")
     return None if mistakes is None else mistakes.why_not_instantiated(error)
 
 

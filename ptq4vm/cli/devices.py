@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ptq4vm.cli.common import console
+from ptq4vm.cli.parsing.options import console
 from ptq4vm.models.devices import default_device, usable_accelerator
 
 if TYPE_CHECKING:  # commands that only matte import no Lightning

@@ -138,7 +138,7 @@ def with_present_names(settings: dict[str, Any]) -> dict[str, Any]:
 def run_quantize_job(args: list[str], size: str | None, tolerance: float) -> None:
     """Write ptq4vm.cli.main(["quantize", ...])."""
     options = [] if size is None else [f"--size={size}"]
-    todays("cli.quantize_job").run_job([*args, *options, f"--tolerance={tolerance}"])
+    todays("cli.commands.quantize_job").run_job([*args, *options, f"--tolerance={tolerance}"])
 
 
 def add_size_option(parser: Any) -> None:
@@ -148,8 +148,8 @@ def add_size_option(parser: Any) -> None:
 
 def list_settings(command: str) -> set[str]:
     """Write ptq4vm COMMAND --print_config."""
-    parser = todays(f"cli.{command}").make_options()
-    todays("cli.early_check").add_data_names(parser)
+    parser = todays(f"cli.commands.{command}").make_options()
+    todays("cli.parsing.early_check").add_data_names(parser)
     return {name for name, _ in parser.get_defaults().items()}
 
 
@@ -158,7 +158,9 @@ def require_settings(command: str, words: Iterable[str]) -> None:
     settings = list(words)
     if command == "sensitivity" and (not settings or settings[0].startswith("--")):
         settings.insert(0, "MODEL")
-    todays("cli.early_check").check_options(todays(f"cli.{command}").make_options(), settings)
+    todays("cli.parsing.early_check").check_options(
+        todays(f"cli.commands.{command}").make_options(), settings
+    )
 
 
 def find_checkpoint(trainer: Any, stage: str, name: str | None) -> Any:

@@ -42,11 +42,11 @@ _CAME_FROM = {
         "calibration.layer_errors sensitivity "
         "calibration.sensitivity:list_layers=quantizable_layers"
     ),
-    "cli.export": "cli.benchmark cli.web cli.weights",
-    "cli.fit_recipe": "cli.fit_options:recipe_words",
+    "cli.commands.export": "cli.benchmark cli.web cli.weights",
+    "cli.fit.recipe": "cli.fit_options:recipe_words",
     "pipeline.fit.recipe": "settings.fit_recipe",
-    "cli.fit_summary": "cli.fit:saved_checkpoints",
-    "cli.runs": "cli.adapt",
+    "cli.fit.summary": "cli.fit:saved_checkpoints",
+    "cli.commands.runs": "cli.adapt",
     "data.batches": (
         "data.calibration:ShuffledPasses,clip_loader,collate_calibration "
         "data.loading:ShuffledPasses,collate_calibration"
@@ -249,6 +249,28 @@ _RELOCATED: dict[str, str] = {
     "pipeline.scoring": "pipeline.scoring.cache",
     "pipeline.tracking": "pipeline.run.tracking",
     "pipeline.trainers": "pipeline.run.trainers",
+    "cli.common": "cli.parsing.options",
+    "cli.early_check": "cli.parsing.early_check",
+    "cli.evaluate": "cli.commands.evaluate",
+    "cli.evaluate_job": "cli.commands.evaluate_job",
+    "cli.export": "cli.commands.export",
+    "cli.fit": "cli.fit.lightning_cli",
+    "cli.fit_models": "cli.fit.checkpoints",
+    "cli.fit_options": "cli.fit.settings",
+    "cli.fit_recipe": "cli.fit.recipe",
+    "cli.fit_summary": "cli.fit.summary",
+    "cli.matte": "cli.commands.matte",
+    "cli.mistakes": "cli.parsing.errors",
+    "cli.network_option": "cli.parsing.network_option",
+    "cli.public_data": "cli.commands.public_data",
+    "cli.quantize": "cli.commands.quantize",
+    "cli.quantize_job": "cli.commands.quantize_job",
+    "cli.row_options": "cli.commands.row_options",
+    "cli.runs": "cli.commands.runs",
+    "cli.sensitivity": "cli.commands.sensitivity",
+    "cli.short_help": "cli.parsing.short_help",
+    "cli.sweeps": "cli.fit.sweeps",
+    "cli.words": "cli.parsing.argv",
 }
 """Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
 

@@ -15,8 +15,8 @@ import tiny
 import torch
 from jobs import SMALL, flags
 
-import ptq4vm.cli.matte
-import ptq4vm.cli.quantize_job  # noqa: F401  (imported before forking)
+import ptq4vm.cli.commands.matte
+import ptq4vm.cli.commands.quantize_job  # noqa: F401  (imported before forking)
 from ptq4vm import cli, files
 from ptq4vm.matting import clip
 from ptq4vm.video.videos import open_writer

@@ -15,7 +15,7 @@ from jobs import execute, refused
 from lightning.pytorch.cli import LightningArgumentParser
 from wandb.sdk.launch.sweeps.utils import create_sweep_command_args
 
-from ptq4vm.cli import quantize_job as quantize_command
+from ptq4vm.cli.commands import quantize_job as quantize_command
 from ptq4vm.data import Auto, Builtin, Composites, CutOuts, VideoMattingDataModule, Videos
 from ptq4vm.phases import PTQPhase
 from ptq4vm.pipeline import Method

@@ -11,7 +11,7 @@ from jobs import SMALL, execute, flags, refused
 from torch import nn
 
 from ptq4vm import load_model
-from ptq4vm.cli import quantize
+from ptq4vm.cli.commands import quantize
 from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
 from ptq4vm.models.own_network import open_network

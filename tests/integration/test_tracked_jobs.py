@@ -13,7 +13,7 @@ import wandb
 from jobs import SMALL, end_wandb, execute, flags, write_clips
 from lightning.pytorch.loggers import WandbLogger
 
-from ptq4vm.cli import quantize_job
+from ptq4vm.cli.commands import quantize_job
 from ptq4vm.phases.callbacks import continue_wandb_run
 from ptq4vm.pipeline.fit.resume import Experiment, remove_requeued
 from ptq4vm.reporting import read_run

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from ptq4vm import cli, load_model
-from ptq4vm.cli.common import parse_size
+from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.checked_export import _frames

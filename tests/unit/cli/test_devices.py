@@ -12,7 +12,7 @@ import torch
 from jobs import refused
 from pretend_device import pretend_gpus
 
-from ptq4vm.cli import quantize_job
+from ptq4vm.cli.commands import quantize_job
 from ptq4vm.cli.devices import trainer_device
 from ptq4vm.models import devices
 from ptq4vm.models.devices import pick_device

@@ -18,7 +18,7 @@ from layouts import (
     write_video,
 )
 
-from ptq4vm.cli.evaluate_job import open_clips
+from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data import Auto, CutOuts, DataSettings, VideoMattingDataModule, Videos
 from ptq4vm.data.inputs import DataFolders, discover, held_out_clips
 from ptq4vm.errors import PTQ4VMError

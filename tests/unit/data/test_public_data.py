@@ -18,7 +18,7 @@ from forked import Forked
 from layouts import write_video
 
 from ptq4vm import cli, downloads
-from ptq4vm.cli import public_data
+from ptq4vm.cli.commands import public_data
 from ptq4vm.data import VideoMattingDataModule, fetch_public_data, public
 from ptq4vm.data.inputs import discover
 from ptq4vm.errors import PTQ4VMError

@@ -24,7 +24,7 @@ from layouts import (
 )
 from PIL import Image
 
-from ptq4vm.cli.evaluate_job import open_clips
+from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data import Auto, DataSettings, VideoMattingDataModule, Videos, files, videos
 from ptq4vm.data.inventory import Inventory
 from ptq4vm.errors import PTQ4VMError

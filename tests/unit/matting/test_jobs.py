@@ -185,7 +185,7 @@ def test_outputs_of_several_clips_have_their_names(film, tmp_path):
 
 def test_the_command_names_the_clips_that_fail(film, tmp_path, monkeypatch, capsys):
     backend = PyTorchBackend(Enlarged().eval())
-    monkeypatch.setattr("ptq4vm.cli.matte.open_model", lambda *_: backend)
+    monkeypatch.setattr("ptq4vm.cli.commands.matte.open_model", lambda *_: backend)
     clips = tmp_path / "clips"
     clips.mkdir()
     film.rename(clips / "film")

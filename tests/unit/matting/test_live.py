@@ -201,8 +201,8 @@ def test_an_interruption_ends_the_command_with_its_speed(model, monkeypatch, cap
         progress(2)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("ptq4vm.cli.matte.open_model", lambda *_: model)
-    monkeypatch.setattr("ptq4vm.cli.matte.matte_live", interrupted)
+    monkeypatch.setattr("ptq4vm.cli.commands.matte.open_model", lambda *_: model)
+    monkeypatch.setattr("ptq4vm.cli.commands.matte.matte_live", interrupted)
     command = ["matte", "--live", "0", "--screen", "camera", "--background", "blur"]
     command += ["--size", "720x1280"]
     assert cli.main(command) == 0

@@ -7,7 +7,7 @@ import pytest
 from jobs import decided, open_settings, write_clips
 
 from ptq4vm import cli
-from ptq4vm.cli import quantize_job
+from ptq4vm.cli.commands import quantize_job
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.pipeline.run.resume import claim, describe_run
 from ptq4vm.recipes import recipes_folder

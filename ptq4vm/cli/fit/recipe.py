@@ -8,7 +8,7 @@ from typing import Any
 
 from jsonargparse import Namespace
 
-from ptq4vm.cli.fit_models import choose_start, given_seed
+from ptq4vm.cli.fit.checkpoints import choose_start, given_seed
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.phases.fitting.initial_model import bits_of_start

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from ptq4vm.cli.common import command, console, make_parser, parse_size
+from ptq4vm.cli.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.runtimes import require_runtime

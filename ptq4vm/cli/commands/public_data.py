@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from ptq4vm.cli.common import command, console
+from ptq4vm.cli.parsing.options import command, console
 from ptq4vm.data import fetch_public_data
 from ptq4vm.terminal import format_command
 

@@ -6,7 +6,7 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from ptq4vm.cli.common import console
+from ptq4vm.cli.parsing.options import console
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.trainer_checks import is_trial

@@ -3,8 +3,8 @@
 import pytest
 from jobs import refused
 
-from ptq4vm.cli.early_check import check_options
-from ptq4vm.cli.quantize import make_options
+from ptq4vm.cli.commands.quantize import make_options
+from ptq4vm.cli.parsing.early_check import check_options
 from ptq4vm.errors import PTQ4VMError
 
 TINY = "--model BlockReconstructionModule --model.network tiny"

@@ -4,7 +4,7 @@ import ast
 from collections.abc import Iterable
 from pathlib import Path
 
-from ptq4vm.cli.mistakes import ArgumentParser
+from ptq4vm.cli.parsing.errors import ArgumentParser
 
 _LATER = ("config", "print_config", "help", "data", "trainer", "rows")
 """Options that need Lightning, or the settings of a configuration."""
@@ -39,7 +39,7 @@ def check_options(parser: ArgumentParser, words: Iterable[str]) -> None:
 
 def add_data_names(parser: ArgumentParser) -> None:
     """Add the datamodule's arguments, read in its source code since it is a class of Lightning."""
-    source = (Path(__file__).parents[1] / "data" / "datamodule.py").read_text(encoding="utf-8")
+    source = (Path(__file__).parents[2] / "data" / "datamodule.py").read_text(encoding="utf-8")
     functions = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.FunctionDef)]
     (constructor,) = [function for function in functions if function.name == "__init__"]
     for argument in constructor.args.args[1:]:

@@ -9,7 +9,7 @@ from typing import Any
 from rich.progress import ProgressColumn, Task
 from rich.text import Text
 
-from ptq4vm.cli.common import COLUMNS, command, console, parse_size
+from ptq4vm.cli.parsing.options import COLUMNS, command, console, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.clip import ClipResult
 from ptq4vm.matting.jobs import MatteSettings, matte_clips, name_outputs

@@ -3,7 +3,7 @@
 import pytest
 from jobs import refused
 
-from ptq4vm.cli import quantize as command
+from ptq4vm.cli.commands import quantize as command
 from ptq4vm.errors import PTQ4VMError
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from ptq4vm.cli.words import split_options
+from ptq4vm.cli.parsing.argv import split_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_classes_beside, with_bases
 from ptq4vm.settings.network import merge_network

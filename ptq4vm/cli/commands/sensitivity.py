@@ -4,11 +4,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ptq4vm.cli.common import TRUST, console, make_parser, parse_settings
-from ptq4vm.cli.early_check import check_options
-from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.cli.network_option import open_named_network
-from ptq4vm.cli.words import split_options
+from ptq4vm.cli.parsing.argv import split_options
+from ptq4vm.cli.parsing.early_check import check_options
+from ptq4vm.cli.parsing.errors import ArgumentParser
+from ptq4vm.cli.parsing.network_option import open_named_network
+from ptq4vm.cli.parsing.options import TRUST, console, make_parser, parse_settings
 from ptq4vm.files import owned
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice

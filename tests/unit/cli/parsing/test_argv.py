@@ -12,8 +12,7 @@ import yaml
 from jobs import refused
 
 from ptq4vm import cli
-from ptq4vm.cli.common import command
-from ptq4vm.cli.words import (
+from ptq4vm.cli.parsing.argv import (
     configurations_first,
     with_home,
     with_long_config,
@@ -21,6 +20,7 @@ from ptq4vm.cli.words import (
     with_underscores,
     with_wildcards_expanded,
 )
+from ptq4vm.cli.parsing.options import command
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_the_short_form_of_config_becomes_the_long_one():
 
 
 def test_an_option_of_fit_wins_over_a_configuration_behind_it(capsys):
-    path = Path(__file__).parents[3] / "lightning_configs/fit/qdrop.yaml"
+    path = Path(__file__).parents[4] / "lightning_configs/fit/qdrop.yaml"
     with pytest.raises(SystemExit):
         cli.main(["fit", "--data.seq_length=9", "-c", str(path), "--print_config"])
     data = yaml.safe_load(capsys.readouterr().out)["data"]

@@ -5,9 +5,9 @@ import sys
 from pathlib import Path
 
 from ptq4vm.cli import tell_notes
-from ptq4vm.cli.common import TRUST, parse_size
-from ptq4vm.cli.early_check import check_options
-from ptq4vm.cli.mistakes import ArgumentParser
+from ptq4vm.cli.parsing.early_check import check_options
+from ptq4vm.cli.parsing.errors import ArgumentParser
+from ptq4vm.cli.parsing.options import TRUST, parse_size
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes
 from ptq4vm.settings.resolve import add_job_settings, resolve
@@ -84,7 +84,7 @@ def run_quantize(args: list[str]) -> None:
         _require_runtime(words)
     tell_notes(notes)
     check_options(make_options(), words)
-    from ptq4vm.cli import quantize_job  # Lightning takes seconds to import
+    from ptq4vm.cli.commands import quantize_job
 
     if named.help:
         quantize_job.print_settings(named.help, words)

@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import get_args
 
-from ptq4vm.cli.common import add_network_option, add_ratio_option, add_runtime_options
-from ptq4vm.cli.mistakes import ArgumentParser
+from ptq4vm.cli.parsing.errors import ArgumentParser
+from ptq4vm.cli.parsing.options import add_network_option, add_ratio_option, add_runtime_options
 from ptq4vm.settings.scoring import Protocol, Scoring, SuiteName
 
 
@@ -75,6 +75,6 @@ def _make_parser() -> ArgumentParser:
 def run_evaluate(args: list[str]) -> None:
     """Score a model on an evaluation tree, on videos, or on the data sets of a suite."""
     config = _make_parser().parse_args(args)
-    from ptq4vm.cli.evaluate_job import run_job  # Lightning takes seconds to import
+    from ptq4vm.cli.commands.evaluate_job import run_job  # Lightning takes seconds to import
 
     run_job(config)

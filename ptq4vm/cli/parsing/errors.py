@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 
 import jsonargparse
 
-from ptq4vm.cli.words import did_you_mean
+from ptq4vm.cli.parsing.argv import did_you_mean
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import import_class
 

@@ -11,26 +11,26 @@ from jsonargparse import Namespace
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 
-from ptq4vm.cli.common import TRUST, console, split_print_config
 from ptq4vm.cli.devices import print_processes
-from ptq4vm.cli.fit_models import (
+from ptq4vm.cli.fit.checkpoints import (
     find_result,
     find_saved_fit,
     given_seed,
     load_result_,
     refuse_model_as_checkpoint,
 )
-from ptq4vm.cli.fit_options import (
+from ptq4vm.cli.fit.recipe import recipe_words
+from ptq4vm.cli.fit.settings import (
     decide_fit,
     join_seeds,
     open_given_network,
     optimizer_settings,
     require_effect,
 )
-from ptq4vm.cli.fit_recipe import recipe_words
-from ptq4vm.cli.fit_summary import FitSummary
-from ptq4vm.cli.mistakes import ShortErrors
-from ptq4vm.cli.sweeps import configured_loggers, go_online_
+from ptq4vm.cli.fit.summary import FitSummary
+from ptq4vm.cli.fit.sweeps import configured_loggers, go_online_
+from ptq4vm.cli.parsing.errors import ShortErrors
+from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.trial import require_expressible
 from ptq4vm.errors import PTQ4VMError

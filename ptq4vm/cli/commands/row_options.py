@@ -6,8 +6,8 @@ from typing import Any
 
 from jsonargparse import get_loader
 
-from ptq4vm.cli.mistakes import ArgumentParser
-from ptq4vm.cli.words import configurations_first, split_options
+from ptq4vm.cli.parsing.argv import configurations_first, split_options
+from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.pipeline import DEFAULT_ROWS
 

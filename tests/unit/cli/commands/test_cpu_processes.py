@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ptq4vm.cli.quantize_job import _cpu_processes
+from ptq4vm.cli.commands.quantize_job import _cpu_processes
 
 
 @pytest.fixture(autouse=True)

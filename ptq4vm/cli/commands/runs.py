@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from ptq4vm.cli.common import command, console
+from ptq4vm.cli.parsing.options import command, console
 from ptq4vm.reporting import compare_runs, list_runs, read_run
 from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run, require_finished
@@ -36,8 +36,8 @@ def run_adapt(
             was made from
         accelerator: Lightning's accelerator, e.g. cpu or gpu
     """
+    from ptq4vm.cli.commands.quantize_job import print_result
     from ptq4vm.cli.devices import print_device, trainer_device
-    from ptq4vm.cli.quantize_job import print_result
     from ptq4vm.pipeline import adapt
 
     print_device(trainer_device(accelerator))

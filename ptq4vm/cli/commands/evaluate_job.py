@@ -7,8 +7,8 @@ from jsonargparse import Namespace
 from lightning.pytorch.callbacks import LambdaCallback
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.cli.common import console
 from ptq4vm.cli.devices import print_device, trainer_device
+from ptq4vm.cli.parsing.options import console
 from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.inventory import WITH_ALPHA, WITHOUT_ALPHA, Inventory
 from ptq4vm.data.trees import SUITES, find_suite, is_in_tree

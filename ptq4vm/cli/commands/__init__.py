@@ -1,0 +1,1 @@
+"""All commands except Lightning's. Each module is imported only when its command runs."""

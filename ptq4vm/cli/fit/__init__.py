@@ -1,0 +1,1 @@
+"""Lightning's subcommands: fit, validate, test and predict."""

@@ -1,0 +1,1 @@
+"""Argument parsing that the commands share, and short messages for usage errors."""
