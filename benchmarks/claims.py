@@ -20,7 +20,7 @@ from clips import PROGRAM
 from common import make_parser, markdown, measured, publish
 from results import score_others
 
-from ptq4vm.data.sources import HELD_OUT_FOLDER
+from ptq4vm.data.sources.base import HELD_OUT_FOLDER
 from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.reporting.camera_noise import noise_ratio, worst_first
 from ptq4vm.reporting.row_files import values_by_frame

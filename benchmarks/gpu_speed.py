@@ -28,7 +28,7 @@ from torch import Tensor
 
 from ptq4vm import types
 from ptq4vm.cli.parsing.options import parse_size
-from ptq4vm.data.builtin import read_bundled
+from ptq4vm.data.sources.builtin import read_bundled
 from ptq4vm.deploy import Precision, auto_downsample_ratio
 from ptq4vm.deploy.backends import to_float16, to_frame, to_tensor
 from ptq4vm.files import write_json

@@ -39,7 +39,7 @@ from common import (
 from ptq4vm import load_model
 from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.commands.evaluate_job import open_clips
-from ptq4vm.data.sources import HELD_OUT_FOLDER
+from ptq4vm.data.sources.base import HELD_OUT_FOLDER
 from ptq4vm.digests import short_hash
 from ptq4vm.flow import create_flow
 from ptq4vm.phases.fitting.matting_module import MattingModule, NoisyFrames

@@ -23,7 +23,7 @@ from forked import benchmark_process, fork_server
 from jobs import skip_report, use_small_samples
 
 from ptq4vm.cli.commands import quantize_job
-from ptq4vm.data import builtin
+from ptq4vm.data.sources import builtin
 from ptq4vm.files import cache_folder
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry
 from ptq4vm.phases.fitting.seeds import seeded_inside

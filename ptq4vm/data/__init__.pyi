@@ -1,13 +1,13 @@
-from .builtin import Builtin
-from .calibration import CalibrationSet
-from .composites import Composites, CutOuts
+from .calibration.dataset import CalibrationSet
+from .calibration.transforms import ClipAugmentation
 from .datamodule import VideoMattingDataModule
 from .inputs import Auto
-from .public import fetch_public_data
-from .sources import ClipSource, DataSettings, LayeredSource, Layers, SourceSettings, compose
-from .transforms import ClipAugmentation
-from .trees import EvaluationTree
-from .videos import Videos
+from .sources.base import ClipSource, DataSettings, LayeredSource, Layers, SourceSettings, compose
+from .sources.builtin import Builtin
+from .sources.composites import Composites, CutOuts
+from .sources.image_folders import EvaluationTree
+from .sources.public import fetch_public_data
+from .sources.videos import Videos
 
 __all__ = [
     "Auto",

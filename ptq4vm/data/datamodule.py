@@ -13,17 +13,17 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from ptq4vm import distributed
-from ptq4vm.data import calibration
 from ptq4vm.data import evaluation as scored
-from ptq4vm.data.batches import ShuffledPasses, clip_loader
+from ptq4vm.data.calibration import dataset
+from ptq4vm.data.calibration.loader import ShuffledPasses, clip_loader
+from ptq4vm.data.calibration.people import describe_sequences
 from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.data.hyperparameters import open_sources, plain_arguments
 from ptq4vm.data.inputs import Auto, Builtin, SourceSettings, default_source, list_sources
-from ptq4vm.data.people import describe_sequences
-from ptq4vm.data.roles import Roles, describe_roles
-from ptq4vm.data.shared_results import SharedResults
-from ptq4vm.data.sources import DataSettings, Framing, Progress, check_numbers
-from ptq4vm.data.teachers import identified
+from ptq4vm.data.prepared import SharedResults
+from ptq4vm.data.sources.base import DataSettings, Framing, Progress, check_numbers
+from ptq4vm.data.sources.roles import Roles, describe_roles
+from ptq4vm.data.teacher_keys import identified
 from ptq4vm.earlier.stored import saved_framing
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import cache_folder
@@ -390,7 +390,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return {**self._made.calibration_key(), **batches}
 
     @property
-    def calibration_set(self) -> calibration.CalibrationSet:
+    def calibration_set(self) -> dataset.CalibrationSet:
         """Lazily read calibration sequences: a map-style dataset of unbatched CalibrationClip.
 
         Raises:
@@ -438,7 +438,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     def on_after_batch_transfer(self, batch: Any, dataloader_idx: int) -> Any:
         """Turn calibration sequences into floats, on the device."""
-        return calibration.to_float32(batch) if isinstance(batch, CalibrationClip) else batch
+        return dataset.to_float32(batch) if isinstance(batch, CalibrationClip) else batch
 
     @property
     def evaluation_set(self) -> scored.EvaluationChunks:

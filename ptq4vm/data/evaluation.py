@@ -15,19 +15,19 @@ from torch.utils.data import DataLoader, Dataset, Subset
 from torch.utils.data.distributed import DistributedSampler
 
 from ptq4vm import distributed
-from ptq4vm.data.builtin import Builtin
-from ptq4vm.data.calibration import CalibrationSet, build_sequences
-from ptq4vm.data.composites import CutOuts, Foregrounds, ScoredPeople
-from ptq4vm.data.drawing import SequencePlace, draw_sequences
-from ptq4vm.data.files import cover_crop_clip
+from ptq4vm.data.calibration.dataset import CalibrationSet, build_sequences
+from ptq4vm.data.calibration.people import require_people
+from ptq4vm.data.calibration.sampling import SequencePlace, draw_sequences
 from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, in_held_out_folders, names_videos
-from ptq4vm.data.inventory import WITH_ALPHA
 from ptq4vm.data.masks import frames_for
-from ptq4vm.data.people import require_people
-from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Progress
+from ptq4vm.data.scan.files import cover_crop_clip
+from ptq4vm.data.scan.inventory import WITH_ALPHA
+from ptq4vm.data.sources.base import HELD_OUT_FOLDER, ClipSource, DataSettings, Progress
+from ptq4vm.data.sources.builtin import Builtin
+from ptq4vm.data.sources.composites import CutOuts, Foregrounds, ScoredPeople
+from ptq4vm.data.sources.image_folders import EvaluationTree
+from ptq4vm.data.sources.videos import Videos, working_size
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
-from ptq4vm.data.trees import EvaluationTree
-from ptq4vm.data.videos import Videos, working_size
 from ptq4vm.data.workers import worker_options
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from inspect import signature
 from typing import Any
 
-from ptq4vm.data.sources import DataSettings, SourceSettings
+from ptq4vm.data.sources.base import DataSettings, SourceSettings
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import find_imported
 

@@ -7,15 +7,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 
-from ptq4vm.data.alpha_folders import SCORED, has_word, is_alpha_file, is_layer
-from ptq4vm.data.builtin import Builtin
-from ptq4vm.data.composites import Composites, CutOuts
-from ptq4vm.data.files import matching, one_form
-from ptq4vm.data.inventory import WITH_ALPHA, Entry, Inventory
-from ptq4vm.data.roles import explain_unused, list_held_out, without_copies
-from ptq4vm.data.sources import HELD_OUT_FOLDER, ClipSource, DataSettings, Framing, SourceSettings
-from ptq4vm.data.trees import EvaluationTree
-from ptq4vm.data.videos import Videos, list_videos
+from ptq4vm.data.scan.alpha_folders import SCORED, has_word, is_alpha_file, is_layer
+from ptq4vm.data.scan.files import matching, one_form
+from ptq4vm.data.scan.inventory import WITH_ALPHA, Entry, Inventory
+from ptq4vm.data.sources.base import (
+    HELD_OUT_FOLDER,
+    ClipSource,
+    DataSettings,
+    Framing,
+    SourceSettings,
+)
+from ptq4vm.data.sources.builtin import Builtin
+from ptq4vm.data.sources.composites import Composites, CutOuts
+from ptq4vm.data.sources.image_folders import EvaluationTree
+from ptq4vm.data.sources.roles import explain_unused, list_held_out, without_copies
+from ptq4vm.data.sources.videos import Videos, list_videos
 from ptq4vm.errors import PTQ4VMError
 
 __all__ = ["Auto", "Builtin", "Composites", "CutOuts", "EvaluationTree", "SourceSettings", "Videos"]

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
-from ptq4vm.data.builtin import PORTRAITS, read_bundled
 from ptq4vm.data.masks import with_any_mask
+from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
 from ptq4vm.deploy.byte_packing import pack_in_bytes
 from ptq4vm.deploy.exported import ExportedNetwork, add_checksum, weights_may_saturate
 from ptq4vm.deploy.exporters import trace_to

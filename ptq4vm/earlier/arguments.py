@@ -249,13 +249,13 @@ def _build(
     what: str = "calibration sequences",
 ) -> Any:
     settings = replace(sequences.settings, num_workers=num_workers)
-    return todays("data.calibration").build_sequences(
+    return todays("data.calibration.dataset").build_sequences(
         sequences.places, settings, sequences.key, teacher, flow, cache, progress, files, what
     )
 
 
 @accept(
-    "data.calibration.CalibrationSet",
+    "data.calibration.dataset.CalibrationSet",
     "teacher flow count",
     1,
     _is(str, Path),
@@ -355,7 +355,7 @@ def _take_videos(self: Any, names: list[str], paths: list[Path], settings: Any) 
     for name, path in zip(names, paths, strict=True):
         frames = todays("video.images").list_frames(path)
         kind = "photograph" if todays("video.folders").is_image(path) and not frames else "video"
-        clips.append(todays("data.inventory").Entry(kind, path, frames, name))
+        clips.append(todays("data.scan.inventory").Entry(kind, path, frames, name))
     self.use_entries(getattr(self, "root", settings.root), clips, settings)
 
 
@@ -366,5 +366,5 @@ def _find_root(root: Path) -> Path:
     return root if found == root.parent else Path(found)
 
 
-accept("data.videos.Videos", take=_take_videos)
-accept("data.trees.EvaluationTree", find_root=staticmethod(_find_root))
+accept("data.sources.videos.Videos", take=_take_videos)
+accept("data.sources.image_folders.EvaluationTree", find_root=staticmethod(_find_root))

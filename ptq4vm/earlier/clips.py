@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ptq4vm.earlier.names import todays
 
-data, calibration = todays("data"), todays("data.calibration")
+data, calibration = todays("data"), todays("data.calibration.dataset")
 Size = tuple[int, int]
 
 
@@ -107,7 +107,7 @@ class BuiltinSource(data.Builtin):  # type: ignore[misc, name-defined]
 
 
 class DrawnSequences:
-    """Write ptq4vm.data.calibration.build_sequences(..., DataSettings(...))."""
+    """Write ptq4vm.data.calibration.dataset.build_sequences(..., DataSettings(...))."""
 
     def __init__(
         self,
@@ -151,7 +151,7 @@ class DrawnSequences:
 
 
 class CalibrationBuilder(DrawnSequences):
-    """Write ptq4vm.data.calibration.build_sequences(..., DataSettings(...))."""
+    """Write ptq4vm.data.calibration.dataset.build_sequences(..., DataSettings(...))."""
 
     def __init__(
         self,

@@ -98,8 +98,8 @@ def equalize_(network: Any) -> Any:
 
 
 def cut_out_portrait(cutout: Callable[[Any], Any]) -> Any:
-    """Write ptq4vm.data.builtin.cut_out_person, for the portrait in the built-in test clips."""
-    builtin = todays("data.builtin")
+    """Write ptq4vm.data.sources.builtin.cut_out_person, for the portrait in the built-in test clips."""
+    builtin = todays("data.sources.builtin")
     (portrait,) = builtin.PORTRAITS["test"]
     return builtin.cut_out_person(builtin.read_bundled(portrait), cutout)
 
@@ -110,7 +110,7 @@ def is_whole(path: Path, names: Iterable[str]) -> bool:
 
 
 def files_fingerprint(root: Path, paths: Iterable[Path]) -> str:
-    """Write ptq4vm.data.files.content_digest, for each file."""
+    """Write ptq4vm.data.scan.files.content_digest, for each file."""
     digest = todays("digests").content_digest
     files = [[path.relative_to(root).as_posix(), digest(path)] for path in paths]
     return str(todays("digests").short_hash({"files": files}))

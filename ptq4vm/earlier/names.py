@@ -47,24 +47,24 @@ _CAME_FROM = {
     "pipeline.fit.recipe": "settings.fit_recipe",
     "cli.fit.summary": "cli.fit:saved_checkpoints",
     "cli.commands.runs": "cli.adapt",
-    "data.batches": (
+    "data.calibration.loader": (
         "data.calibration:ShuffledPasses,clip_loader,collate_calibration "
         "data.loading:ShuffledPasses,collate_calibration"
     ),
-    "data.builtin": "data.builtin:spread_colours=spread_colors",
-    "data.calibration": "data.calibration:in_floats=to_float32",
-    "data.composites": (
+    "data.sources.builtin": "data.builtin:spread_colours=spread_colors",
+    "data.calibration.dataset": "data.calibration:in_floats=to_float32",
+    "data.sources.composites": (
         "data.background_clips data.backgrounds data.cutouts "
         "data.backgrounds:Backgrounds=BackgroundClips data.datasets:FOREGROUND_LAYOUT"
     ),
-    "data.drawing": "data.calibration:SequencePlace,draw_from_all,draw_sequences",
+    "data.calibration.sampling": "data.calibration:SequencePlace,draw_from_all,draw_sequences",
     "data.evaluation": "data.loading data.references",
-    "data.files": "data.files:cover_crop=cover_crop_clip,read_image=read_image_tensor",
+    "data.scan.files": "data.files:cover_crop=cover_crop_clip,read_image=read_image_tensor",
     "data.inputs": "data.discovery data.inputs:Layout=DataFolders",
-    "data.sources": "data.settings",
+    "data.sources.base": "data.settings",
     "data.storage": "data.calibration:file_name",
-    "data.trees": "data.datasets data.suites",
-    "data.videos": "data.shots",
+    "data.sources.image_folders": "data.datasets data.suites",
+    "data.sources.videos": "data.shots",
     "deploy": (
         "export export.onnx inference inference.benchmark inference.runner inference.runtimes"
     ),
@@ -271,6 +271,30 @@ _RELOCATED: dict[str, str] = {
     "cli.short_help": "cli.parsing.short_help",
     "cli.sweeps": "cli.fit.sweeps",
     "cli.words": "cli.parsing.argv",
+    "data.alpha_clips": "data.sources.alpha_clips",
+    "data.alpha_folders": "data.scan.alpha_folders",
+    "data.batches": "data.calibration.loader",
+    "data.builtin": "data.sources.builtin",
+    "data.calibration": "data.calibration.dataset",
+    "data.composites": "data.sources.composites",
+    "data.drawing": "data.calibration.sampling",
+    "data.files": "data.scan.files",
+    "data.inventory": "data.scan.inventory",
+    "data.listing": "data.scan.listing",
+    "data.mattes": "data.scan.matte_detection",
+    "data.motion": "data.scan.motion",
+    "data.own_code": "data.code_digest",
+    "data.people": "data.calibration.people",
+    "data.photographs": "data.scan.photographs",
+    "data.public": "data.sources.public",
+    "data.roles": "data.sources.roles",
+    "data.shared_results": "data.prepared",
+    "data.sources": "data.sources.base",
+    "data.teachers": "data.teacher_keys",
+    "data.transforms": "data.calibration.transforms",
+    "data.trees": "data.sources.image_folders",
+    "data.true_alpha": "data.sources.true_alpha",
+    "data.videos": "data.sources.videos",
 }
 """Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.data import VideoMattingDataModule, Videos
-from ptq4vm.data.drawing import ClipsTooShort
+from ptq4vm.data.calibration.sampling import ClipsTooShort
 from ptq4vm.data.evaluation import working_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import find_checkpoint, load_quantized

@@ -16,7 +16,7 @@ from tiny_parts import use_tiny_parts
 from torch.utils.data import get_worker_info
 
 from ptq4vm import distributed
-from ptq4vm.data import CutOuts, Videos, shared_results
+from ptq4vm.data import CutOuts, Videos, prepared
 from ptq4vm.graph import read_header
 from ptq4vm.phases import BlockReconstructionModule, PTQPhase
 from ptq4vm.phases.retraining.stage import Retraining
@@ -41,7 +41,7 @@ def watched(line, gpus=0):
     use_tiny_parts()
     observers._STEPS = 5
     seen = {"draws": 0, "batches": [], "retrained": []}
-    draw, run = shared_results.draw_from_all, Retraining.run
+    draw, run = prepared.draw_from_all, Retraining.run
 
     def note_draw(*arguments):
         seen["draws"] += 1
@@ -56,7 +56,7 @@ def watched(line, gpus=0):
         seen["retrained"].append(size)
         return run(retraining, step, size)
 
-    shared_results.draw_from_all = note_draw
+    prepared.draw_from_all = note_draw
     PTQPhase.on_before_batch_transfer = note_batch
     Retraining.run = note_retraining
     with pretend_gpus(gpus) if gpus else torch.enable_grad():

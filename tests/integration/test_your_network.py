@@ -39,7 +39,7 @@ def _own_networks(monkeypatch):
     factories = {**registry._FACTORIES, "patch_matting": partial(PatchMatting, depth=1)}
     monkeypatch.setattr(registry, "_FACTORIES", factories)
     # Random weights find nobody in the portraits of the built-in clips.
-    cut_out = "ptq4vm.data.builtin.cut_out_person"
+    cut_out = "ptq4vm.data.sources.builtin.cut_out_person"
     monkeypatch.setattr(cut_out, lambda picture, _: picture[:1].clamp(max=0.9))
 
 

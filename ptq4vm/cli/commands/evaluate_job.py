@@ -10,8 +10,8 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.parsing.options import console
 from ptq4vm.data import VideoMattingDataModule, Videos
-from ptq4vm.data.inventory import WITH_ALPHA, WITHOUT_ALPHA, Inventory
-from ptq4vm.data.trees import SUITES, find_suite, is_in_tree
+from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Inventory
+from ptq4vm.data.sources.image_folders import SUITES, find_suite, is_in_tree
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
 from ptq4vm.digests import digest_file
 from ptq4vm.earlier.warning import other_ratio

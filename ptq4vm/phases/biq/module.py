@@ -17,7 +17,7 @@ from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.data.sources import derive_seed
+from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.earlier.retrained_fits import add_groups, place_in_plan
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers

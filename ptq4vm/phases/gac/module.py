@@ -16,7 +16,7 @@ from torch.optim.swa_utils import get_ema_multi_avg_fn
 from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.data.sources import derive_seed
+from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.graph.blocks import restart_state

@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from ptq4vm import distributed, types
 from ptq4vm.calibration.activation_cache import BlockWalk
-from ptq4vm.data.sources import derive_seed
+from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph import run_block, run_blocks
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel

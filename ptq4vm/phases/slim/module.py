@@ -10,7 +10,7 @@ from torch import Generator, Tensor
 
 from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
-from ptq4vm.data.sources import derive_seed
+from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, fold_batch_norm_
 from ptq4vm.graph.blocks import named_blocks

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ptq4vm.data.files import ping_pong
+from ptq4vm.data.scan.files import ping_pong
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, run_blocks
 from ptq4vm.graph.blocks import named_blocks, owns

@@ -10,7 +10,7 @@ import lightning.pytorch as L
 
 from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.data.roles import fingerprint_calibration
+from ptq4vm.data.sources.roles import fingerprint_calibration
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import parsed

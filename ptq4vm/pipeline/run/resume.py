@@ -13,7 +13,7 @@ from typing import Any
 from filelock import FileLock
 
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.data.sources import FOLDERS, without_folders
+from ptq4vm.data.sources.base import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
 from ptq4vm.earlier.stored import upgrade
 from ptq4vm.earlier.stored_runs import with_later_rates

@@ -9,7 +9,7 @@ import torch
 
 from ptq4vm import __version__, distributed
 from ptq4vm.data.evaluation import EvaluationChunks
-from ptq4vm.data.sources import Progress
+from ptq4vm.data.sources.base import Progress
 from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.teacher import device_folder

@@ -14,8 +14,8 @@ from torch.utils._pytree import tree_map_only
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
-from ptq4vm.data.sources import Progress
-from ptq4vm.data.videos import working_size
+from ptq4vm.data.sources.base import Progress
+from ptq4vm.data.sources.videos import working_size
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.models.base import MattingModel

@@ -10,7 +10,7 @@ from lightning.pytorch.utilities import move_data_to_device
 
 from ptq4vm import distributed
 from ptq4vm.data.evaluation import EvaluationChunks, evaluation_loader
-from ptq4vm.data.sources import Progress
+from ptq4vm.data.sources.base import Progress
 from ptq4vm.digests import digest_file
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum

@@ -30,10 +30,10 @@ from ptq4vm.data import (
     storage,
     workers,
 )
-from ptq4vm.data.composites import BackgroundClips
-from ptq4vm.data.drawing import draw_sequences
+from ptq4vm.data.calibration.sampling import draw_sequences
 from ptq4vm.data.evaluation import collate_chunk
-from ptq4vm.data.sources import LEAST
+from ptq4vm.data.sources.base import LEAST
+from ptq4vm.data.sources.composites import BackgroundClips
 from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingOutput, Teacher

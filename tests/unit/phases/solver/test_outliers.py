@@ -10,7 +10,7 @@ from torch import nn
 
 from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
-from ptq4vm.data.sources import ClipSource
+from ptq4vm.data.sources.base import ClipSource
 from ptq4vm.graph import SequenceStore, partition, quantize_network, quantized_layers
 from ptq4vm.models import from_module, registry
 from ptq4vm.phases import BlockReconstructionModule

@@ -1,0 +1,1 @@
+"""The calibration set: sampling, augmentation, caching and loading of its sequences."""

@@ -1,0 +1,336 @@
+"""Calibration set: sequences drawn by seed, stored with teacher outputs and optical flow."""
+
+import warnings
+from collections.abc import Iterator, Mapping
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Generator, Tensor
+from torch.nn import functional
+from torch.utils._pytree import tree_map_only
+from torch.utils.data import DataLoader, Dataset
+
+from ptq4vm import distributed
+from ptq4vm.data.calibration.sampling import SequencePlace
+from ptq4vm.data.calibration.transforms import (
+    CameraAugmentation,
+    ClipAugmentation,
+    color_light,
+    cut_or_shrink,
+)
+from ptq4vm.data.masks import add_mask
+from ptq4vm.data.scan.files import cover_crop_clip, fitted_size, ping_pong
+from ptq4vm.data.sources.base import DataSettings, LayeredSource, Progress, compose, derive_seed
+from ptq4vm.data.sources.composites import CutOuts
+from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
+from ptq4vm.data.teacher_keys import PROBED
+from ptq4vm.data.workers import worker_options
+from ptq4vm.digests import short_hash
+from ptq4vm.settings.scoring import LEAST_ALPHA
+from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
+
+_NEEDED = ("src", "teacher_pha", "flow", "visible")
+"""Tensors of every file; src, pha and fgr are codes of 8 bits, pha and fgr only there if known."""
+
+
+def exact_visibility(pha: Tensor, flow: Tensor) -> Tensor:
+    """Compute the visibility mask of an exact backward flow.
+
+    Args:
+        pha: Exact alpha, (T, 1, H, W).
+        flow: Exact backward flow, (T-1, 2, H, W) in pixels.
+
+    Returns:
+        (T-1, 1, H, W); 1 where the flow target lies inside the previous frame and its alpha
+        differs by less than 0.1, else 0.
+    """
+    height, width = flow.shape[-2:]
+    rows = torch.arange(height, device=flow.device)
+    columns = torch.arange(width, device=flow.device)
+    y, x = torch.meshgrid(rows, columns, indexing="ij")
+    place = torch.stack([x, y], dim=-1) + flow.permute(0, 2, 3, 1)
+    size = torch.tensor([width, height], device=flow.device)
+    is_inside = ((place >= 0) & (place <= size - 1)).all(dim=-1)[:, None]
+    grid = (2 * place + 1) / size - 1
+    before = functional.grid_sample(pha[:-1], grid, padding_mode="border", align_corners=False)
+    is_alike = (before - pha[1:]).abs() < 0.1
+    return (is_inside & is_alike).float()
+
+
+def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) -> MattingClip:
+    """Return a drawn sequence, (T, C, H, W) floats; alpha and foreground only with labels.
+
+    Its seed is derived from that of the settings and its ``number`` in the set.
+    """
+    source, clip, start = place
+    stop = start + settings.seq_length
+    seed = derive_seed(settings.seed, number)
+    is_whole = settings.framing == "whole"
+    augmentation = _usual_augmentation(is_whole) if settings.augment is True else settings.augment
+    if not augmentation:
+        sequence = source.read(clip, start, stop)
+    elif isinstance(source, LayeredSource):
+        layers = augmentation.layers(source.read_layers(clip, start, stop), seed)
+        sequence = compose(layers, source.names[clip], start)
+    else:
+        sequence = augmentation.clip(source.read(clip, start, stop), seed)
+    if settings.enlarge > 1 and settings.size is not None:
+        sequence = cut_or_shrink(sequence, settings.size, seed, keeps_heads=is_whole)
+    if augmentation:
+        sequence = color_light(sequence, settings.colored_light, derive_seed(seed + 1, 0))
+    if not settings.labels:
+        sequence = sequence._replace(pha=None, fgr=None, flow=None)
+    return sequence
+
+
+@cache
+def _usual_augmentation(is_whole: bool) -> ClipAugmentation:
+    return CameraAugmentation() if is_whole else ClipAugmentation()
+
+
+def has_exact_flow(places: list[SequencePlace], settings: DataSettings) -> bool:
+    """Return whether the sources' exact flow is used: a label, lost by changes of the frames."""
+    untouched = settings.labels and not settings.augment and settings.enlarge <= 1
+    return untouched and all(place.source.exact_flow for place in places)
+
+
+def compose_tensors(
+    places: list[SequencePlace], settings: DataSettings, number: int
+) -> dict[str, Tensor]:
+    """Return the tensors of a sequence as they are stored; flow only if it is exact."""
+    clip = compose_sequence(places[number], settings, number)
+    stored = {}
+    for name in ("src", "pha", "fgr"):
+        frames = getattr(clip, name)
+        if frames is not None:
+            stored[name] = (frames * 255).round().to(torch.uint8)
+    if not has_exact_flow(places, settings):
+        return stored
+    if clip.flow is None or clip.pha is None:
+        raise TypeError(f"Expected exact flow and alpha of clip {clip.name}, got none.")
+    visible = exact_visibility(clip.pha, clip.flow)
+    return stored | _stored_flow(clip.flow, visible)
+
+
+def compose_ahead(
+    places: list[SequencePlace], settings: DataSettings, numbers: list[int], on_gpu: bool = False
+) -> Iterator[dict[str, Tensor]]:
+    """Yield the tensors of these sequences, in order, composed by ``num_workers`` processes.
+
+    With the float model ``on_gpu``, this process cuts people out itself: a worker is a fork, and
+    would have to run the model on one CPU core.
+    """
+    own = {number for number in numbers if on_gpu and isinstance(places[number].source, CutOuts)}
+    others = [number for number in numbers if number not in own]
+    loader = DataLoader(
+        others,  # type: ignore[arg-type, var-annotated]
+        batch_size=None,
+        collate_fn=partial(compose_tensors, places, settings),  # type: ignore[arg-type]
+        generator=Generator(),  # leave the global generator unchanged
+        **worker_options(
+            settings.num_workers or 0 if others else 0,
+            lambda: compose_tensors(places, settings, others[0]),
+        ),
+    )
+    composed = iter(loader)
+    for number in numbers:
+        yield compose_tensors(places, settings, number) if number in own else next(composed)
+
+
+def build_sequences(
+    places: list[SequencePlace],
+    settings: DataSettings,
+    key: Mapping[str, Any],
+    teacher: Teacher,
+    flow: FlowEstimator,
+    folder: Path,
+    progress: Progress | None = None,
+    files: CheckedFiles | None = None,
+    what: str = "calibration sequences",
+) -> "CalibrationSet":
+    """Return a set of drawn sequences after writing what is missing or damaged of it.
+
+    A sequence is composed, passed through the teacher and the flow, and written once, whole. One
+    sequence at a time is in memory. Each rank writes its share. Half of the sequences, drawn by
+    seed, begin with the state that the teacher has after ``settle`` of their frames, to and fro.
+
+    Args:
+        places: Locations of the sequences.
+        settings: As for :func:`compose_sequence`.
+        key: All that determines the sequences, as plain values, for the name of their folder.
+        teacher: Float network.
+        flow: Flow estimator; unused if the sources' exact flow is used.
+        folder: Folder of all sets; the set's own is named by a hash of what determines it.
+        progress: Called after each sequence.
+        files: Files that this process has verified before.
+        what: Description of the sequences for ``progress``.
+
+    Raises:
+        PTQ4VMError: A source can't be read or the folder can't be written.
+    """
+    flow_key = "exact" if has_exact_flow(places, settings) else flow.key
+    weights, mark, probe = teacher.key.partition(PROBED)
+    key = {**key, "teacher": weights, "flow": flow_key, "format": FORMAT_VERSION}
+    folder = make_folder(folder / teacher.cache_folder / f"{short_hash(key)}{mark}{probe}")
+    sequences = CalibrationSet(folder, len(places), files)
+    share = distributed.share(range(len(places)))
+    missing = []
+    for done, number in enumerate(share):
+        if progress is not None:
+            progress(done, len(share), f"looking for {what}")
+        if not sequences.files.is_whole(sequences.folder / file_name(number), _NEEDED):
+            missing.append(number)
+    drawn = compose_ahead(places, settings, missing, on_gpu=bool(teacher.cache_folder))
+    order = torch.randperm(len(places), generator=Generator().manual_seed(settings.seed)).tolist()
+    settled = set(order[: len(places) // 2])
+    for done, number in enumerate(share):
+        if number in missing:
+            settle = settings.settle if number in settled else 0
+            tensors = _with_targets(next(drawn), teacher, flow, settle)
+            sequences.files.write(sequences.folder / file_name(number), tensors)
+        if progress is not None:
+            progress(done + 1, len(share), what)
+    return sequences
+
+
+class CalibrationSet(Dataset[CalibrationClip]):
+    """Map-style dataset of calibration sequences on disk, read one at a time.
+
+    Args:
+        folder: Folder of one file per sequence, written by :func:`build_sequences`: uint8 src and,
+            if known, pha and fgr; the float network's outputs; the optical flow.
+        count: Number of sequences.
+        files: Files that this process has written or verified, which are not verified again.
+    """
+
+    def __init__(self, folder: Path, count: int, files: CheckedFiles | None = None) -> None:
+        self.folder = folder
+        self.count = count
+        self.files = files or CheckedFiles()
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __getitem__(self, index: int) -> CalibrationClip:
+        """Return one sequence, unbatched; all floats are float32.
+
+        Raises:
+            PTQ4VMError: A file is missing or damaged.
+            IndexError: The index is out of range.
+        """
+        return to_float32(self.stored(index))
+
+    def stored(self, index: int) -> CalibrationClip:
+        """Return one sequence as small as it is stored, for :func:`to_float32`; errors likewise."""
+        if not 0 <= index < self.count:
+            raise IndexError(f"Expected a sequence within [0, {self.count}), got {index}.")
+        clip = self.files.read(self.folder / file_name(index))
+        state_names = [f"state{i}" for i in range(len(clip)) if f"state{i}" in clip]
+        first_states = []
+        for name in state_names:
+            zeros = torch.zeros_like(clip[name][0])
+            first_states.append(clip.get(f"first_{name}", zeros))
+        return CalibrationClip(
+            index=torch.tensor(index),
+            src=clip["src"],
+            # In floats at once: a batch may have both kinds.
+            pha=clip["pha"].float() / 255 if "pha" in clip else clip["teacher_pha"],
+            fgr=clip.get("fgr"),
+            teacher_pha=clip["teacher_pha"],
+            teacher_state=tuple(clip[name] for name in state_names),
+            flow=clip["flow"],
+            visible=clip["visible"],
+            first_state=tuple(first_states),
+        )
+
+    def sheet(self) -> NDArray[np.uint8]:
+        """Return the first frames of up to 48 sequences side by side, (H, W, 3) RGB."""
+        from torchvision.utils import make_grid  # takes a second
+
+        frames = [self.stored(number).src[0, :3] for number in range(min(len(self), 48))]
+        size = fitted_size(frames[0], (256, 256))
+        small = cover_crop_clip(torch.stack(frames).float() / 255, size)
+        grid = make_grid(small, nrow=6, pad_value=1)
+        return (grid * 255).round().byte().permute(1, 2, 0).contiguous().numpy()
+
+    def look_for_people(self) -> None:
+        """Warn if the float network finds nobody in any sequence."""
+        if all(self[number].teacher_pha.mean() < LEAST_ALPHA for number in range(len(self))):
+            warnings.warn(
+                "The float model finds no person in the calibration clips. Calibrate on clips with "
+                "people, or the quantized model may miss them",
+                stacklevel=2,
+            )
+
+
+class StoredSequences(CalibrationSet):
+    """A set whose items are as small as they are stored."""
+
+    __getitem__ = CalibrationSet.stored
+
+
+def to_float32(clip: CalibrationClip) -> CalibrationClip:
+    """Return a sequence, or a batch, whose values are all float32; frames of 8 bits in [0, 1]."""
+    colors = {}
+    for name in ("src", "fgr"):
+        codes = getattr(clip, name)
+        if codes is not None and not codes.is_floating_point():
+            colors[name] = codes.float() / 255
+    floats = tree_map_only(Tensor, Tensor.float, clip._replace(**colors))
+    return floats._replace(index=clip.index)  # type: ignore[no-any-return]
+
+
+@torch.no_grad()
+def _with_targets(
+    stored: dict[str, Tensor], teacher: Teacher, estimator: FlowEstimator, settle: int
+) -> dict[str, Tensor]:
+    """Return the stored tensors of a sequence, with the teacher's outputs and the flow.
+
+    Before the first frame, the teacher runs over ``settle`` others. If it takes a mask, ``src`` has
+    one as fourth channel, made from the true alpha, or from the alpha of ``teacher.finder``.
+    """
+    src = stored["src"].float() / 255
+    frames = src
+    earlier = [ping_pong(step, len(src)) for step in range(settle, 0, -1)]
+    earlier_frames = src[earlier]
+    if teacher.mask is not None:
+        alpha = _find_alpha(stored, teacher)
+        earlier_frames = add_mask(earlier_frames, alpha[earlier], teacher.mask)
+        frames = add_mask(src, alpha, teacher.mask, start=settle)
+        stored = {**stored, "src": (frames * 255).round().to(torch.uint8)}
+    states: dict[str, Tensor] = {}
+    first_state = None
+    if settle:
+        for i, steps in enumerate(teacher.forward(earlier_frames[None]).state):
+            states[f"first_state{i}"] = steps[0, -1].half()
+        first_state = tuple(state.float()[None] for state in states.values())  # as it will be read
+    output = teacher.forward(frames[None], first_state)
+    for i, steps in enumerate(output.state):
+        states[f"state{i}"] = steps[0].half()
+    targets = {"teacher_pha": output.pha[0].float(), **states}
+    if "flow" in stored:
+        return stored | targets
+    if len(src) > 1:
+        # Where the teacher computes: RAFT is a network too.
+        flow, visible = estimator.forward(src.to(output.pha.device))
+    else:
+        height, width = src.shape[-2:]
+        flow = src.new_zeros(0, 2, height, width)
+        visible = src.new_zeros(0, 1, height, width)
+    return stored | targets | _stored_flow(flow, visible)
+
+
+def _find_alpha(stored: dict[str, Tensor], teacher: Teacher) -> Tensor:
+    """Return the true alpha of a sequence. If it has none, a network without mask finds one."""
+    if "pha" in stored or teacher.finder is None:
+        return stored["pha"].float() / 255
+    src = stored["src"].float() / 255
+    return teacher.finder.forward(src[None]).pha[0].float().cpu()
+
+
+def _stored_flow(flow: Tensor, visible: Tensor) -> dict[str, Tensor]:
+    return {"flow": flow.half(), "visible": visible.to(torch.uint8)}

@@ -1,0 +1,99 @@
+"""Batches of calibration sequences: their order, which resumes, and their loader."""
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+import torch
+from torch import Generator, Tensor
+from torch.utils._pytree import tree_map
+from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data.distributed import DistributedSampler
+
+from ptq4vm.data.calibration.dataset import CalibrationSet, StoredSequences
+from ptq4vm.data.sources.base import derive_seed
+from ptq4vm.data.workers import choose_workers, worker_options
+from ptq4vm.types import CalibrationClip
+
+
+# Lightning keeps a DistributedSampler unchanged; `items` are this rank's share already.
+class ShuffledPasses(DistributedSampler[int]):
+    """Sampler of shuffled passes through a set, determined by seed and epoch.
+
+    Args:
+        items: Dataset indices.
+        count: Samples per epoch; above the number of items further passes begin, below it the pass
+            is incomplete.
+        seed: Seed of the order.
+    """
+
+    def __init__(self, items: Sequence[int], count: int, seed: int) -> None:
+        super().__init__(items, num_replicas=1, rank=0, seed=seed)  # type: ignore[arg-type]
+        self.items = items
+        self.count = count
+        self._done = (0, 0)
+
+    def go_on(self, epoch: int, batches: int, batch_size: int) -> None:
+        """Resume at an epoch and skip its batches drawn before the interruption.
+
+        Lightning sets the sampler's epoch only after DataLoader workers have drawn from it.
+        """
+        self.epoch = epoch
+        self._done = (epoch, batches * batch_size)
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __iter__(self) -> Iterator[int]:
+        generator = Generator().manual_seed(derive_seed(self.seed, self.epoch))
+        unfinished, done = self._done
+        skipped = done if self.epoch == unfinished else 0
+        self.epoch += 1  # Let epochs differ without set_epoch.
+        order = RandomSampler(self.items, num_samples=self.count, generator=generator)
+        for place in islice(order, skipped, None):
+            yield self.items[place]
+
+
+def collate_calibration(clips: list[CalibrationClip]) -> CalibrationClip:
+    """Stack sequences into a batch, (B, T, C, H, W); a field that is None in any stays None."""
+
+    def stack(*parts: Tensor | None) -> Tensor | None:
+        tensors = [part for part in parts if part is not None]
+        return torch.stack(tensors) if len(tensors) == len(parts) else None
+
+    return tree_map(stack, *clips)  # type: ignore[no-any-return]
+
+
+def clip_loader(
+    sequences: CalibrationSet,
+    sampler: ShuffledPasses,
+    batch_size: int,
+    num_workers: int | None,
+    device: torch.device | None,
+) -> DataLoader[CalibrationClip]:
+    """Return a loader of batches of clips, (B, T, C, H, W).
+
+    Args:
+        sequences: Calibration set.
+        sampler: Order of the sequences.
+        batch_size: Sequences per batch.
+        num_workers: As for :func:`choose_workers`.
+        device: Device of a trainer, which turns the small numbers that are stored into floats
+            there; None for batches of floats.
+    """
+    on_gpu = device is not None and device.type == "cuda"
+    if device is not None:
+        sequences = StoredSequences(sequences.folder, len(sequences), sequences.files)
+    workers = worker_options(
+        choose_workers(num_workers, on_gpu),
+        lambda: [sequences[sampler.items[0]]] * batch_size,
+        is_pinned=on_gpu,
+    )
+    return DataLoader(
+        sequences,
+        batch_size=batch_size,
+        sampler=sampler,
+        collate_fn=collate_calibration,
+        persistent_workers=workers["num_workers"] > 0,
+        pin_memory=on_gpu,
+        **workers,
+    )

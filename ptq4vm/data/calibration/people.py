@@ -1,0 +1,65 @@
+"""Whom the clips show: without people, errors are 0 however bad a network is."""
+
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from ptq4vm.data.calibration.sampling import SequencePlace
+from ptq4vm.data.scan.files import join_names
+from ptq4vm.data.sources.base import ClipSource
+from ptq4vm.errors import PTQ4VMError
+
+_FEW_CLIPS = 30
+"""Fewer clips seldom show enough people for a slim decoder or for 4-bit activations."""
+
+
+def describe_sequences(
+    sources: Iterable[ClipSource], places: Sequence[SequencePlace], needs_many: bool
+) -> list[str]:
+    """Return lines on how many sequences calibration learns from, and from how many of the clips.
+
+    Args:
+        sources: Sources of the calibration set.
+        places: Its sequences.
+        needs_many: Add a line of advice if the clips are few.
+    """
+    contents = {key: kind for source in sources for key, kind in source.contents().items()}
+    counts = Counter(contents.values())
+    parts = [f"{count} {kind}{'s' * (count > 1)}" for kind, count in counts.items()]
+    used = len({place.source.origin(place.clip) for place in places})
+    sequences = f"{len(places)} sequence{'s' * (len(places) > 1)}"
+    clips = f"{used} of {len(contents)} clip{'s' * (len(contents) > 1)}"
+    lines = [f"data        calibrating on {sequences} from {clips} ({', '.join(parts)})"]
+    if counts.keys() == {"built-in photograph"}:
+        lines[0] += "; use your own clips with --data.root CLIPS"
+    elif 2 * used < len(contents):
+        lines.append(
+            "            Most clips are left out. To use more, raise --data.num_sequences."
+        )
+    if needs_many and len(contents) < _FEW_CLIPS:
+        lines.append(
+            "            These are few for this method. --data.public_people true adds about 35 "
+            "people."
+        )
+    return lines
+
+
+def require_people(empty: Sequence[str], count: int) -> None:
+    """Tell that clips that are scored show nobody.
+
+    Args:
+        empty: Names of the clips without people.
+        count: Number of all clips.
+
+    Raises:
+        PTQ4VMError: No clip shows people.
+    """
+    if not empty:
+        return
+    message = f"The float model finds no person in {join_names(empty)}"
+    if len(empty) == count:
+        raise PTQ4VMError(
+            f"{message}, so errors would be 0 for any model. Score clips with people: name them "
+            "with --data.held_out."
+        )
+    warnings.warn(f"{message}. Times camera noise leaves such clips out", stacklevel=2)

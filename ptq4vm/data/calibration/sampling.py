@@ -1,0 +1,150 @@
+"""Random choice of calibration sequences from clip sources, by seed.
+
+Cuts are searched only around the sequences that are drawn. Calibration therefore starts as quickly
+on hours of video, or on thousands of clips, as on a few.
+"""
+
+from itertools import pairwise
+from typing import NamedTuple
+
+import torch
+from torch import Generator
+
+from ptq4vm.data.sources.base import ClipSource, Progress, derive_seed
+from ptq4vm.errors import PTQ4VMError
+
+
+class SequencePlace(NamedTuple):
+    """Location of a calibration sequence: source, clip index and first frame."""
+
+    source: ClipSource
+    clip: int
+    start: int
+
+
+def draw_sequences(
+    source: ClipSource, count: int, length: int, seed: int, progress: Progress | None = None
+) -> list[SequencePlace]:
+    """Draw sequences without cuts, cycling through the clips with a random start in each.
+
+    Args:
+        source: Clip source.
+        count: Number of sequences.
+        length: Frames per sequence. Clips without a shot of this length are skipped.
+        seed: Seed of the draw.
+        progress: Called after each sequence.
+
+    Raises:
+        ClipsTooShort: No clip is long enough; raised before reading if all claimed lengths are far
+            too short.
+    """
+    require_long_enough(source, length)
+    generator = Generator().manual_seed(seed)
+    drawn: list[SequencePlace] = []
+    while len(drawn) < count:
+        shots: dict[int, int] = {}
+        for clip in source.draw_order(generator):
+            if len(drawn) == count:
+                break
+            start, shots[clip] = _draw_start(source, clip, length, generator)
+            if start is not None:
+                drawn.append(SequencePlace(source, clip, start))
+                if progress is not None:
+                    progress(len(drawn), count, "drawing sequences")
+        longest = max(shots, key=lambda clip: shots[clip])
+        if shots[longest] < length:
+            raise ClipsTooShort(source, longest, shots[longest], length)
+    return drawn
+
+
+def _draw_start(
+    source: ClipSource, clip: int, length: int, generator: Generator
+) -> tuple[int | None, int]:
+    """Draw the first frame of a sequence without a cut, looking for cuts only where one is drawn.
+
+    Returns:
+        The frame, or None if no shot is as long; and the longest distance of the cuts met, which
+        then limits the length of all shots.
+    """
+    count = source.num_frames(clip)
+    cuts = {0, count}
+    starts = list(range(count - length + 1))
+    while starts:
+        choice = int(torch.randint(len(starts), (), generator=generator))
+        start = starts[choice]
+        new_cuts = source.cuts(clip, start, start + length)
+        if not new_cuts:
+            return start, length
+        cuts.update(new_cuts)
+        for cut in new_cuts:
+            starts = [start for start in starts if not start < cut < start + length]
+    return None, max(after - before for before, after in pairwise(sorted(cuts)))
+
+
+def require_long_enough(source: ClipSource, length: int) -> None:
+    """Check the clips' claimed lengths without reading any clip, up to the first that suffices.
+
+    Raises:
+        PTQ4VMError: There are no clips.
+        ClipsTooShort: All lengths are known, and ``length`` exceeds the largest by more than the
+            factor ``source.claims_are_within``.
+    """
+    if not len(source):
+        raise PTQ4VMError(
+            f"{type(source).__name__} has no clips. Correct its settings, or let its method look() "
+            "set names."
+        )
+    claims: list[int] = []
+    for clip in range(len(source)):
+        claim = source.claimed_frames(clip)
+        if claim is None or length <= source.claims_are_within * claim:
+            return
+        claims.append(claim)
+    raise ClipsTooShort(source, claims.index(max(claims)), max(claims), length)
+
+
+class ClipsTooShort(PTQ4VMError):
+    """No clip has a shot as long as the sequences; ``longest`` is the length of the longest."""
+
+    def __init__(self, source: ClipSource, clip: int, longest: int, length: int) -> None:
+        super().__init__(
+            f"No clip has seq_length = {length} frames without a cut. The longest shot has "
+            f"{longest}, in clip {source.names[clip]}. Lower seq_length, or add longer clips."
+        )
+        self.longest = longest
+
+
+def draw_from_all(
+    sources: list[ClipSource], count: int, length: int, seed: int, progress: Progress | None = None
+) -> list[SequencePlace]:
+    """Draw from several sources; see :func:`draw_sequences` for arguments and errors."""
+    for source in sources:
+        require_long_enough(source, length)
+    turns = _take_turns(sources, count)
+    drawn = []
+    for i, source in enumerate(sources):
+        places = draw_sequences(source, turns.count(i), length, derive_seed(seed, i), progress)
+        drawn.append(iter(places))
+    return [next(drawn[i]) for i in turns]
+
+
+def _take_turns(sources: list[ClipSource], count: int) -> list[int]:
+    """Return the index of the source of each sequence.
+
+    After a first round, shares follow the square root of each source's number of clips. One person
+    with true alpha then doesn't crowd out fifty without, nor a large data set a user's few videos.
+    """
+    weights = [len(s.contents()) ** 0.5 if s.framing == "whole" else 1.0 for s in sources]
+    counts = [0] * len(sources)
+    turns = []
+    for _ in range(count):
+        turn = min(range(len(sources)), key=lambda i: counts[i] / weights[i])
+        counts[turn] += 1
+        turns.append(turn)
+    return turns
+
+
+def fingerprint_sequences(source: ClipSource, places: list[SequencePlace], length: int) -> str:
+    """Hash the frames of one source's sequences; sequences of other sources are ignored."""
+    ours = (place for place in places if place.source is source)
+    return source.fingerprint((place.clip, place.start, place.start + length) for place in ours)

@@ -1,0 +1,229 @@
+"""What a datamodule has made, for itself and its views."""
+
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+from ptq4vm import distributed
+from ptq4vm.data import evaluation as scored
+from ptq4vm.data.calibration import dataset
+from ptq4vm.data.calibration.sampling import SequencePlace, draw_from_all, fingerprint_sequences
+from ptq4vm.data.code_digest import digest_code
+from ptq4vm.data.fit_clips import FitClips, within_limit
+from ptq4vm.data.inputs import Auto
+from ptq4vm.data.scan.files import require_matches
+from ptq4vm.data.sources.base import FOLDERS, ClipSource, DataSettings, Progress
+from ptq4vm.data.sources.public import open_public_people, warn_if_incomplete
+from ptq4vm.data.sources.roles import Roles, assign_roles
+from ptq4vm.data.sources.videos import Videos
+from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
+from ptq4vm.data.workers import choose_workers
+from ptq4vm.digests import short_hash
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.types import FlowEstimator, Teacher
+
+
+@dataclass
+class SharedResults:
+    """Results that a datamodule shares with its views, each made once."""
+
+    unresolved: DataSettings
+    sources: list[ClipSource] = field(default_factory=list)
+    places: list[SequencePlace] = field(default_factory=list)
+    """Locations of the calibration sequences in the sources."""
+    calibration_set: dataset.CalibrationSet | None = None
+    evaluation_set: scored.EvaluationChunks | None = None
+    """Evaluation clips with the float network's mattes."""
+    scenes: Any = None
+    """Source, locations and length of the sequences of held-out people."""
+    held_out: scored.HeldOutClips | None = None
+    files: CheckedFiles = field(default_factory=CheckedFiles)
+    skipped: dict[int, int] | None = None
+    """Frames without people at the beginning of evaluation clips; None until they are searched."""
+
+    @cached_property
+    def settings(self) -> DataSettings:
+        """Settings with the sources found in the root."""
+        return self.unresolved.resolved()
+
+    @cached_property
+    def evaluation_source(self) -> ClipSource:
+        """Clips that are scored."""
+        source = scored.open_evaluation(self.settings)
+        warn_if_incomplete(clip.path for clip in source.used_entries)
+        return source
+
+    @cached_property
+    def unscaled(self) -> scored.EvaluationChunks:
+        """The held-out videos at their own size; without any, the evaluation clips."""
+        return scored.open_unscaled(self.settings, self.evaluation_source)
+
+    @cached_property
+    def roles(self) -> Roles:
+        """Role of each file in the root; if the sources are named, in their folders."""
+        folders = (
+            self.settings.folders(*FOLDERS) if any(s.used_entries for s in self.sources) else []
+        )
+        if isinstance(self.unresolved.sources[0], Auto) and folders != [".."]:
+            folders = ["."]
+        return assign_roles(self.settings, folders, self.sources)
+
+    def open_sources(self) -> None:
+        """List the clips of the sources, unless that is done."""
+        if self.sources:
+            return
+        settings = self.settings
+        sources = [source.open(settings) for source in settings.sources]
+        listed = {name: None for source in sources for name in source.listed}
+        require_matches(settings.held_out, list(listed))
+        if settings.public_people:
+            sources += open_public_people(settings)
+        warn_if_incomplete(clip.path for source in sources for clip in source.used_entries)
+        self.sources = sources
+
+    def draw(self, progress: Progress | None) -> None:
+        """Draw the calibration sequences from the opened sources, unless that is done."""
+        settings = self.settings
+        self.places = self.places or draw_from_all(
+            self.sources, settings.num_sequences, settings.seq_length, settings.seed, progress
+        )
+
+    def share_places(self) -> None:
+        """Give all ranks the sequences that the first one has drawn; a collective call."""
+        numbers = {id(source): number for number, source in enumerate(self.sources)}
+        own = [(numbers[id(source)], clip, start) for source, clip, start in self.places]
+        drawn = distributed.gather(own)[0]
+        self.places = [SequencePlace(self.sources[number], *place) for number, *place in drawn]
+
+    def chunks(self) -> scored.EvaluationChunks:
+        """Return the parts of evaluation clips that are read at a time, within the limits."""
+        limits = self.settings.eval_chunk, self.settings.eval_clips, self.settings.eval_frames
+        chunks = scored.EvaluationChunks(self.evaluation_source, *limits)
+        chunks.skip(self.skipped or {})
+        return chunks
+
+    @cached_property
+    def evaluation_content(self) -> str:
+        """Fingerprint of the evaluation frames in use, which are read for it."""
+        return self.evaluation_source.fingerprint(self.chunks().clips())
+
+    @cached_property
+    def held_out_content(self) -> str:
+        """Fingerprint of the frames of held-out people."""
+        return fingerprint_sequences(*self.scenes)
+
+    @cached_property
+    def calibration_content(self) -> list[str]:
+        """Fingerprint of the calibration frames, for each source."""
+        length = self.settings.seq_length
+        return [fingerprint_sequences(source, self.places, length) for source in self.sources]
+
+    def content(self, progress: Progress | None) -> dict[str, Any]:
+        """Return the fingerprints of all frames in use, by purpose."""
+        hashes: dict[str, Any] = {"evaluation": self.evaluation_content, "format": FORMAT_VERSION}
+        if self.settings.has_people:
+            if self.scenes is None:
+                self.scenes = scored.draw_held_out_scenes(
+                    self.settings, self.evaluation_source, progress
+                )
+            hashes["held_out"] = self.held_out_content
+        if self.places:
+            hashes["calibration"] = self.calibration_content
+        return hashes
+
+    def calibration_key(self) -> dict[str, Any]:
+        """Return all that determines the drawn sequences: frames by content, not by folder."""
+        key = {**self.settings.calibration(), "content": self.calibration_content}
+        code = {type(source).__name__: digest_code(source) for source in self.sources}
+        users_code = {name: digest for name, digest in code.items() if digest is not None}
+        if users_code:
+            key["code"] = users_code
+        return {**key, "format": FORMAT_VERSION}
+
+    def build(
+        self, teacher: Teacher, flow: FlowEstimator, folder: Path, progress: Progress | None
+    ) -> None:
+        """Build this rank's share of the missing calibration sequences."""
+        # Outputs of a GPU are cached in a folder of their own.
+        workers = choose_workers(self.unresolved.num_workers, on_gpu=bool(teacher.cache_folder))
+        settings = replace(self.settings, num_workers=workers)
+        if settings.num_sequences < distributed.count():
+            raise PTQ4VMError(
+                f"Expected a calibration sequence for each of {distributed.count()} processes, got "
+                f"num_sequences = {settings.num_sequences}. Raise it, or lower devices."
+            )
+        self.calibration_set = dataset.build_sequences(
+            self.places,
+            settings,
+            key=self.calibration_key(),
+            teacher=teacher,
+            flow=flow,
+            folder=folder,
+            progress=progress,
+            files=self.files,
+        )
+
+    def add_references(
+        self, teacher: Teacher, flow: FlowEstimator, cache: Path, progress: Progress | None
+    ) -> None:
+        """Build the float network's mattes of the evaluation clips and of held-out people."""
+        content = self.content(progress)
+        chunks = self._with_mattes(self.chunks(), content["evaluation"], teacher, cache, progress)
+        if not chunks.has_true_alpha:
+            chunks.require_people()
+        self.evaluation_set = chunks
+        if self.scenes is not None:
+            build_held_out = partial(
+                scored.build_held_out,
+                self.scenes,
+                self.settings,
+                content=content["held_out"],
+                teacher=teacher,
+                flow=flow,
+                folder=cache / "held_out",
+                progress=progress,
+                files=self.files,
+            )
+            self.held_out = distributed.together(build_held_out)
+
+    def fit_clips(
+        self,
+        teacher: Teacher,
+        cache: Path,
+        progress: Progress | None,
+        limit: int | float,
+        with_held_out: bool,
+    ) -> FitClips:
+        """Return the clips that a fit scores, after building their missing float mattes."""
+        chunks, content = self.chunks(), self.evaluation_content
+        evaluation = self._with_mattes(chunks, content, teacher, cache, progress, limit)
+        people = None
+        if with_held_out:
+            people = scored.open_other_people(self.settings, self.evaluation_source)
+        if people is not None:
+            people.find_people(teacher)
+            content = people.source.fingerprint(people.clips())
+            people = self._with_mattes(people, content, teacher, cache, progress, limit)
+        return FitClips(chunks, evaluation, people)
+
+    def _with_mattes(
+        self,
+        chunks: scored.EvaluationChunks,
+        content: str,
+        teacher: Teacher,
+        cache: Path,
+        progress: Progress | None,
+        limit: int | float = 1.0,
+    ) -> scored.EvaluationChunks:
+        """Return the chunks within a limit, with float mattes; ``content`` is their fingerprint."""
+        distributed.first_alone(chunks.source.prepare)
+        key: dict[str, Any] = {"teacher": teacher.key, "clips": content, "chunks": chunks.chunks}
+        key["composed"] = chunks.source.size
+        if isinstance(chunks.source, Videos):
+            key |= {"size": chunks.source.kept_size, "skipped": chunks.skipped}
+        name = short_hash(key | {"format": FORMAT_VERSION} | self.settings.framing_key())
+        folder = cache / "references" / teacher.cache_folder / name
+        limited = within_limit(chunks, limit)
+        distributed.together(lambda: limited.add_mattes(teacher, folder, self.files, progress))
+        return limited

@@ -1,0 +1,225 @@
+"""What each file of a data folder is. The rules are the table in docs/recipes.md."""
+
+import re
+import warnings
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from ptq4vm.data.scan.alpha_folders import SCORED, AlphaFolder, find_alpha, has_word, split_words
+from ptq4vm.data.scan.files import one_form
+from ptq4vm.data.scan.listing import Folder
+from ptq4vm.data.scan.matte_detection import find_mattes, has_color, is_matte, is_matte_image
+from ptq4vm.data.scan.photographs import SHORTEST_SIDE, find_frames, is_intact, is_sticker
+from ptq4vm.errors import PTQ4VMError, reason, remedy
+
+_BACKGROUNDS = {"background", "backgrounds", "bg", "bgr"}
+_MEDIA = {"image", "images", "photos", "pictures", "video", "videos"}
+_DAMAGED = "damaged, animated or too large"
+_MATTE = "a matte without its people"
+WITHOUT_ALPHA = ("video", "photograph")
+WITH_ALPHA = ("foreground", "portrait")
+"""People who were cut out, and people in ordinary pictures."""
+
+
+class Entry(NamedTuple):
+    """One clip, or one file that is skipped."""
+
+    kind: Literal[
+        "video", "photograph", "foreground", "portrait", "composite", "background", "skipped"
+    ]
+    path: Path
+    """A file, or a folder of frames."""
+    frames: Sequence[Path] = ()
+    name: str = ""
+    """Name to which the patterns of ``held_out`` apply."""
+    data_set: Path = Path()
+    """Folder of the backgrounds, or of the layers of people with alpha."""
+    alpha: Sequence[Path] = ()
+    """Files of the true alpha, and of a composite's true foreground."""
+    held_out: bool = False
+    """True if its folder holds it out."""
+    note: str = ""
+    """Why it is skipped, or why its kind is in doubt."""
+
+    @property
+    def files(self) -> Sequence[Path]:
+        """The frames, or the only file."""
+        return self.frames or [self.path]
+
+
+class Inventory:
+    """Entries of the folders of one job. No folder is read twice."""
+
+    def __init__(self) -> None:
+        self._folders: dict[Path, Folder] = {}
+        self._entries: dict[Path, list[Entry]] = {}
+
+    def entries(self, top: Path, *kinds: str) -> list[Entry]:
+        """Return the entries of some kinds in a folder; without kinds, these cover each file once.
+
+        The name of ``top`` itself decides nothing, so that naming a folder overrides the rules.
+        """
+        if top not in self._entries:
+            self._entries[top] = _list_entries(self.folder(top)) if top.is_dir() else []
+        return [entry for entry in self._entries[top] if not kinds or entry.kind in kinds]
+
+    def folder(self, path: Path) -> Folder:
+        """Return the tree of a folder; raise a PTQ4VMError if it can't be read."""
+        if path not in self._folders:
+            try:
+                self._folders |= {folder.path: folder for folder in Folder(path).walk()}
+            except OSError as error:
+                raise PTQ4VMError(f"Can't read {path}: {reason(error)}. {remedy(error)}") from error
+        return self._folders[path]
+
+
+def _list_entries(top: Folder) -> list[Entry]:
+    found = list(_classify(top, top.path))
+    # A data set with alpha that has only a part for tests is calibrated on all the same.
+    parts = {entry.data_set for entry in found if entry.kind in WITH_ALPHA}
+    tests = {part for part in parts if _is_test(part.relative_to(top.path))}
+    held_out = _held_out_folders(top) | (tests if tests != parts else set())
+    entries = []
+    for entry in found:
+        name = entry.name or entry.path.relative_to(top.path).as_posix()
+        is_held_out = entry.files[0].parent in held_out or entry.data_set in held_out
+        entries.append(entry._replace(name=name, held_out=is_held_out))
+    taken = {file for entry in entries for file in (*entry.files, *entry.alpha)}
+    for folder in top.walk():
+        unused = [file for file in folder.videos + folder.images if file not in taken]
+        skipped = dict.fromkeys(unused, "unused part of a data set") | folder.skipped
+        entries += [Entry("skipped", path, note=why) for path, why in skipped.items()]
+    return entries
+
+
+def _is_test(part: Path) -> bool:
+    return any(has_word(name, SCORED) for name in part.parts)
+
+
+def _held_out_folders(folder: Folder) -> set[Path]:
+    paths = set()
+    has_train = "train" in map(str.lower, folder.folders)
+    for name, below in folder.folders.items():
+        if _is_held_out(name) or (has_train and name.lower() in SCORED):
+            paths |= {part.path for part in below.walk()}
+        else:
+            paths |= _held_out_folders(below)
+    return paths
+
+
+def _is_held_out(name: str) -> bool:
+    return "".join(split_words(name)) == "heldout"
+
+
+def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
+    """Yield the entries in and below a folder. The first rule that fits takes the files."""
+    below = folder.folders
+    words = set(split_words(folder.path.name)) - _MEDIA
+    if "com" in below and (below["com"].images or "pha" in below):
+        truth = [below[name] for name in ("pha", "annotated", "fgr") if name in below]
+        alpha = [image for layer in truth for image in layer.images]
+        clip = Entry("composite", below["com"].path, below["com"].images, alpha=alpha)
+        yield clip._replace(kind="video", alpha=()) if folder.path == top else clip
+        return
+    if folder.path != top and words and words <= _BACKGROUNDS:
+        yield from list_backgrounds(folder)
+        return
+    layers = {name for name in below.keys() & {"pha", "alpha"} if not _shows_people(below[name])}
+    paired = set()
+    if people := find_alpha(folder):
+        layers |= {name for name in people.layers if not _is_held_out(name)}
+        for entry in _people_with_alpha(people, folder.path, top):
+            paired |= {entry.path, *entry.alpha}
+            yield entry
+    elif "train" in below and _has_clips_of_images(below["train"]):
+        layers |= {"train", *SCORED}
+        train = below["train"].path.relative_to(top).as_posix()
+        doubt = f"{train} counts as backgrounds. If it shows people: --data.source.videos {train}"
+        yield from (e._replace(note=e.note or doubt) for e in list_backgrounds(folder))
+    yield from _people_without_alpha(folder, top, paired)
+    for name in below:
+        if name not in layers:
+            yield from _classify(below[name], top)
+
+
+def _shows_people(alpha: Folder) -> bool:
+    """Return whether a folder that is named for alpha has footage in color instead."""
+    footage = alpha.footage()
+    return bool(footage) and has_color(footage[:1])
+
+
+def _has_clips_of_images(folder: Folder) -> bool:
+    """Return whether most of a folder is ``<clip>/<frame>``, without alpha."""
+    frames = sum(len(clip.images) for clip in folder.folders.values())
+    return 2 * frames > len(folder.footage()) and not any(map(find_alpha, folder.walk()))
+
+
+def list_backgrounds(data_set: Folder) -> Iterator[Entry]:
+    """Yield the stills and the folders of frames in ``train``, or without one in the folder."""
+    top = data_set.folders.get("train", data_set)
+    held_out = _held_out_folders(top)
+    names = set()
+    for folder in top.walk():
+        for video in folder.videos:
+            yield Entry("skipped", video, note="backgrounds must be images; extract its frames")
+        found = Entry("background", folder.path, data_set=data_set.path)
+        found = found._replace(held_out=folder.path in held_out)
+        place = folder.path.relative_to(top.path)
+        is_clip = folder is not top and len(set(folder.sizes.values())) == 1
+        if is_clip and (top is not data_set or find_frames(folder, folder.images)):
+            yield found._replace(frames=folder.images, name=place.as_posix())
+            continue
+        for image in folder.images:
+            name = place / (image.name if place / image.stem in names else image.stem)
+            names.add(name)
+            still = found._replace(path=image, name=name.as_posix())
+            yield still if is_intact(image) else Entry("skipped", image, note=_DAMAGED)
+
+
+def _people_with_alpha(people: AlphaFolder, folder: Path, top: Path) -> Iterator[Entry]:
+    """Yield clips that are named by their part and their file, such as ``train/0000``."""
+    part = top.resolve().name if folder == top else folder.relative_to(top).as_posix()
+    for path, frames, alpha in people.clips:
+        inside = path.relative_to(folder).parts
+        clip = Path(*(inside[1:] or inside))  # without the layer
+        name = one_form(f"{part}/{(clip if frames else clip.with_suffix('')).as_posix()}")
+        yield Entry(people.kind, path, frames, name, folder, alpha)
+
+
+def _people_without_alpha(folder: Folder, top: Path, paired: set[Path]) -> Iterator[Entry]:
+    mattes = find_mattes(folder.videos, is_below=folder.path != top)
+    for video in folder.videos:
+        if is_sticker(video):
+            yield Entry("skipped", video, note="a still or tiny GIF")
+        elif video in mattes:
+            yield Entry("skipped", video, note=_MATTE)
+        else:
+            yield Entry("video", video)
+    stems = {video.stem for video in folder.videos}
+    images = [image for image in folder.images if image not in paired]
+    frames = find_frames(folder, [image for image in images if image.stem not in stems])
+    if frames and is_matte(frames):
+        yield Entry("skipped", folder.path, frames, note=_MATTE)
+    elif frames:
+        if len({re.sub("[0-9]+", "0", frame.stem) for frame in frames}) > 1:
+            warnings.warn(
+                f"The {len(frames)} numbered images in {folder.path} look alike, and count as one "
+                "video. If they are photographs, remove the numbers from their names.",
+                stacklevel=1,
+            )
+        yield Entry("video", folder.path, frames)
+    taken = set(frames)
+    for image in images:
+        if image in taken:
+            continue
+        if image.stem in stems:
+            yield Entry("skipped", image, note="cover of a video")
+        elif not is_intact(image):
+            yield Entry("skipped", image, note=_DAMAGED)
+        elif 0 < min(folder.sizes[image]) < SHORTEST_SIDE:
+            yield Entry("skipped", image, note=f"smaller than {SHORTEST_SIDE} pixels")
+        elif is_matte_image(image):
+            yield Entry("skipped", image, note=_MATTE)
+        else:
+            yield Entry("photograph", image)

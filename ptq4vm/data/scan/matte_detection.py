@@ -1,0 +1,88 @@
+"""Telling mattes from footage of people, by their pixels: their names can be any."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+
+from ptq4vm.data.scan.alpha_folders import is_named_alpha
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.video import Frame
+from ptq4vm.video.folders import is_video
+from ptq4vm.video.image_headers import UNREADABLE, open_image
+from ptq4vm.video.images import read_image
+from ptq4vm.video.reader import VideoReader
+
+_TINT = 8
+"""Largest difference between the channels of a grey pixel, after compression."""
+_BLACK, _WHITE = 24, 231
+_LEAST_WHITE = 0.4
+"""Share of white among the pixels of a matte that aren't black; the others are soft edges."""
+_LEAST_SURE = 0.75
+"""Share of the pixels of a matte that are black or white."""
+
+
+def find_mattes(videos: Sequence[Path], *, is_below: bool) -> set[Path]:
+    """Return the mattes among the videos of one folder, which may lie below the data folder.
+
+    There may be thousands, so only these are decoded: videos that are named like alpha, and all of
+    a folder below whose first video is a matte.
+    """
+    has_results = is_below and bool(videos) and is_matte(videos[:1])
+    suspects = [video for video in videos if has_results or is_named_alpha(video)]
+    return {video for video in suspects if is_matte([video])}
+
+
+def is_matte(files: Sequence[Path]) -> bool:
+    """Return whether a video, or the frames of one, show only white shapes on black."""
+    with suppress(PTQ4VMError):  # raised again if the clip is used
+        return _are_mattes(_some_frames(files))
+    return False
+
+
+def is_matte_image(path: Path) -> bool:
+    """Return whether an image is a matte; only files of one channel are decoded for that."""
+    with suppress(*UNREADABLE), open_image(path) as image:
+        return len(image.getbands()) == 1 and is_matte([path])
+    return False
+
+
+def has_color(files: Sequence[Path]) -> bool:
+    """Return whether one of some frames of a video, or of these images, isn't grey."""
+    with suppress(PTQ4VMError):
+        return not all(_is_grey(_shrink(frame)) for frame in _some_frames(files))
+    return False
+
+
+def _some_frames(files: Sequence[Path]) -> Iterator[Frame]:
+    """Yield the first frame, which settles it for most clips, and then three later ones."""
+    if not is_video(files[0]):
+        for number in dict.fromkeys(len(files) * quarter // 4 for quarter in range(4)):
+            yield read_image(files[number])
+        return
+    reader = VideoReader(files[0])
+    yield from reader.sample(0, 1)
+    count = reader.count()
+    for number in (count * quarter // 4 for quarter in (1, 2, 3)):
+        yield from reader.sample(number, number + 1)
+
+
+def _are_mattes(frames: Iterable[Frame]) -> bool:
+    has_shape = False
+    for frame in map(_shrink, frames):
+        black, white = (frame <= _BLACK).mean(), (frame >= _WHITE).mean()
+        is_sharp = black + white >= _LEAST_SURE and white >= _LEAST_WHITE * (1 - black)
+        if not _is_grey(frame) or not (is_sharp or black > 0.99):
+            return False
+        has_shape |= black > 0 and white > 0
+    return has_shape
+
+
+def _shrink(frame: Frame) -> Frame:
+    every = max(1, min(frame.shape[:2]) // 64)
+    return frame[::every, ::every]
+
+
+def _is_grey(frame: Frame) -> bool:
+    return bool(np.all(np.ptp(frame, axis=2) <= _TINT))

@@ -1,0 +1,384 @@
+"""Clip sources: the settings that they share, their base classes, and the layers of a clip."""
+
+import copy
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, Self
+
+import torch
+from torch import Generator, Tensor
+
+from ptq4vm.data.scan.files import cover_crop_clip, fit_whole_clip
+from ptq4vm.data.scan.inventory import Entry, Inventory
+from ptq4vm.digests import content_digest
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.types import MattingClip, Teacher
+
+Progress = Callable[[int, int, str], None]
+"""progress(done, total, description): called after each step of a long operation."""
+_SEARCHED = 32
+"""Frames in which cuts are searched for at a time."""
+FOLDERS = ("foregrounds", "backgrounds", "videos", "composites")
+"""Settings of sources that are folders, relative to the data's root."""
+HELD_OUT_FOLDER = "held_out"
+"""As ``evaluation``, it stands for all folders that hold clips out."""
+Framing = Literal["whole", "center"]
+
+
+class SourceSettings(ABC):
+    """Base class of whatever ``source`` of the datamodule can be: dataclasses of settings."""
+
+    @abstractmethod
+    def open(self, settings: "DataSettings") -> "ClipSource":
+        """Return the source with its clips listed, ready to be read.
+
+        Raises:
+            PTQ4VMError: Files are missing or don't match.
+        """
+
+    def resolve(self, settings: "DataSettings") -> "DataSettings":
+        """Return the settings with the sources to use; only `Auto` replaces itself by others."""
+        return settings
+
+    def folders(self) -> dict[str, str | None]:
+        """Return the settings that are folders, relative to the data's root."""
+        folders = {name: path for name, path in vars(self).items() if name in FOLDERS}
+        return {name: None if path is None else str(path) for name, path in folders.items()}
+
+    def plain(self) -> dict[str, Any]:
+        """Return the name of the class and the settings that are no folders."""
+        others = {name: value for name, value in vars(self).items() if name not in FOLDERS}
+        return {"source": type(self).__name__, **others}
+
+
+@dataclass(frozen=True)
+class DataSettings:
+    """Settings that decide the clips; see ``VideoMattingDataModule`` for their meaning."""
+
+    root: Path = Path()
+    sources: list[SourceSettings] = field(default_factory=list)
+    held_out: Sequence[str] = ()
+    labels: bool = True
+    evaluation: str | None = None
+    score_held_out: bool = False
+    num_sequences: int = 16
+    seq_length: int = 4
+    size: tuple[int, int] | None = None
+    """Height and width in pixels; None keeps the size of the files."""
+    enlarge: float = 1.0
+    settle: int = 0
+    augment: Any = True
+    """True for the usual :class:`~ptq4vm.data.ClipAugmentation`; or one of other ranges."""
+    seed: int = 0
+    eval_chunk: int = 25
+    eval_clips: int | None = None
+    eval_frames: int | None = None
+    num_workers: int | None = None
+    cache_dir: Path | None = None
+    """None keeps results in memory only."""
+    scored: bool = False
+    """Open the clips to score, including held-out ones, instead of those to calibrate on."""
+    framing: Framing = "whole"
+    public_people: bool = False
+    colored_light: float = 0.0
+    _inventory: Inventory | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def inventory(self) -> Inventory:
+        """The files, as all sources of a job see them; outside of a job, as they are now."""
+        return self._inventory or Inventory()
+
+    def entries(self, folder: str, *kinds: str) -> list[Entry]:
+        """Return the entries of some kinds, or of all, in a folder relative to the root."""
+        return self.inventory.entries(self.root / folder, *kinds)
+
+    def folders(self, *kinds: str) -> list[str]:
+        """Return the folders of some kinds that the sources name, each once."""
+        named = {source.folders().get(kind): None for source in self.sources for kind in kinds}
+        return [folder for folder in named if folder is not None]
+
+    @property
+    def has_people(self) -> bool:
+        """True if held-out people on held-out backgrounds are scored."""
+        return bool(self.held_out) and not self.score_held_out
+
+    @property
+    def drawn_size(self) -> tuple[int, int] | None:
+        """Height and width of the source clips: ``enlarge`` times the sequence size."""
+        if self.size is None:
+            return None
+        height, width = self.size
+        return round(height * self.enlarge), round(width * self.enlarge)
+
+    @property
+    def names(self) -> tuple[Sequence[str], Sequence[str]]:
+        """Patterns of the clips to use, and of those among them to leave out."""
+        return (self.held_out, ()) if self.scored else (("*",), self.held_out)
+
+    def path(self, kind: str, folder: str | None) -> Path:
+        """Return the path of a source's folder; raise a PTQ4VMError for None."""
+        if folder is None:
+            raise PTQ4VMError(
+                f"This source needs a folder of {kind}. Set data.source.{kind}, or leave it out "
+                "for the default folder."
+            )
+        return self.root / folder
+
+    def folder(self, kind: str) -> str:
+        """Return the folder of held-out clips of a kind, relative to the root.
+
+        Raises:
+            PTQ4VMError: No source has a folder of this kind, or several have different ones.
+        """
+        named = self.folders(kind)
+        if len(named) == 1:
+            return named[0]
+        names = ", ".join(named or (type(source).__name__ for source in self.sources))
+        raise PTQ4VMError(
+            f"To score held-out clips, the sources need one common folder of {kind}, got {names}. "
+            "Name one, e.g. in CutOuts, or leave out held_out and score_held_out."
+        )
+
+    def resolved(self) -> "DataSettings":
+        """Return the settings with ``Auto`` replaced by the sources found in the root."""
+        return self.sources[0].resolve(replace(self, _inventory=self.inventory))
+
+    def calibration(self) -> dict[str, Any]:
+        """Return all settings that determine the calibration set, as plain values."""
+        names = ("labels", "num_sequences", "seq_length", "size", "enlarge", "settle", "augment")
+        sources = [source.plain() for source in self.sources]
+        values = {"sources": sources, **{name: getattr(self, name) for name in (*names, "seed")}}
+        # Only if set, so that runs without these settings count as the same.
+        optional = {"public_people": self.public_people, "colored_light": self.colored_light}
+        return values | self.framing_key() | {name: x for name, x in optional.items() if x}
+
+    def framing_key(self) -> dict[str, str]:
+        """Return the framing for stored settings and cache keys; those without it mean center."""
+        return {} if self.framing == "center" else {"framing": self.framing}
+
+    def plain(self) -> dict[str, Any]:
+        """Return all that affects the result, as plain values; folders included."""
+        names = ("held_out", "score_held_out", "eval_clips", "eval_frames")
+        return {
+            "root": str(self.root.resolve()),
+            **self.calibration(),
+            "sources": [{**source.plain(), **source.folders()} for source in self.sources],
+            **{name: getattr(self, name) for name in names},
+            "evaluation": None if self.evaluation is None else str(self.evaluation),
+        }
+
+
+LEAST = {
+    "num_sequences": 1, "seq_length": 1, "batch_size": 1, "steps_per_epoch": 1, "eval_chunk": 1,
+    "eval_clips": 1, "eval_frames": 1, "enlarge": 1, "num_workers": 0, "seed": 0, "settle": 0,
+    "height": 16, "width": 16, "colored_light": 0, "val_clips": 1, "global_batch_size": 1,
+}  # fmt: skip
+"""Lowest allowed value of each number."""
+
+
+def check_numbers(values: Mapping[str, Any]) -> None:
+    """Raise a PTQ4VMError if one of the values is a number below its ``LEAST``; None is allowed."""
+    for name, low in LEAST.items():
+        if (value := values.get(name)) is not None and value < low:
+            raise PTQ4VMError(
+                f"Expected {name} of at least {low}, got {value}. Change it in the data settings."
+            )
+
+
+def without_folders(plain: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of :meth:`DataSettings.plain` without paths, to compare two runs."""
+    kept = {name: value for name, value in plain.items() if name not in ("root", "evaluation")}
+    kept["sources"] = []
+    for source in plain.get("sources", []):
+        if isinstance(source, Mapping):  # else of an earlier version
+            source = {name: value for name, value in source.items() if name not in FOLDERS}
+        kept["sources"].append(source)
+    return kept
+
+
+class ClipSource(SourceSettings):
+    """Base class of sources whose clips are read a few frames at a time, in bounded memory.
+
+    :meth:`open` returns a copy that has listed its clips; all other methods are for that copy.
+    """
+
+    names: Any
+    """`<set>/<clip>` of each clip, once opened."""
+    listed: Sequence[str] = ()
+    """Names to which the patterns of ``held_out`` apply, once opened; also those held out."""
+    used_entries: Sequence[Entry] = ()
+    """What it has taken from the inventory, once opened."""
+    size: tuple[int, int] | None = None
+    """Height and width that :meth:`fit` gives to frames; None keeps the file size."""
+    framing: Framing = "whole"
+    cache: Path | None = None
+    """Folder in which results are cached."""
+    exact_flow: bool = False
+    """True if :meth:`read` returns exact flow."""
+
+    def open(self, settings: DataSettings = DataSettings()) -> Self:  # noqa: D102
+        opened = copy.copy(self)
+        opened.size, opened.cache = settings.drawn_size, settings.cache_dir
+        opened.framing = settings.framing
+        opened.look(settings)
+        return opened
+
+    def fit(self, frames: Tensor) -> Tensor:
+        """Return frames, (T, C, h, w), at the source's size and in its framing."""
+        fit = fit_whole_clip if self.framing == "whole" else cover_crop_clip
+        return fit(frames, self.size)
+
+    def contents(self) -> dict[object, str]:
+        """Return the kind of each clip, such as ``video``, by a key that other sources share."""
+        return {(type(self).__name__, name): "clip" for name in self.names}
+
+    def origin(self, index: int) -> object:
+        """Return the key in :meth:`contents` of the clip that a clip of this source is made of."""
+        return type(self).__name__, self.names[index]
+
+    def look(self, settings: DataSettings) -> None:
+        """List the clips; :meth:`open` calls it once, and raises its errors."""
+
+    def use(self, teacher: Teacher) -> None:
+        """Take the float network, for sources that cut people out by it."""
+
+    def prepare(self) -> None:
+        """Compute what DataLoader workers, which have no float network, need of it."""
+
+    def __len__(self) -> int:
+        return len(self.names)
+
+    def __bool__(self) -> bool:
+        return True  # also before it is opened
+
+    @abstractmethod
+    def num_frames(self, index: int) -> int:
+        """Return the number of frames of a clip."""
+
+    @abstractmethod
+    def read(self, index: int, start: int, stop: int) -> MattingClip:
+        """Return frames [start, stop) of a clip, floats in [0, 1], (T, C, H, W).
+
+        Raises:
+            PTQ4VMError: The clip has no such frames, or they can't be read.
+        """
+
+    def _count_up_to(self, index: int, most: int) -> int:
+        """Return the number of frames of a clip, or ``most`` if it has more."""
+        return min(self.num_frames(index), most)
+
+    claims_are_within: int = 1
+    """Upper bound of the ratio of the true number of frames to :meth:`claimed_frames`."""
+
+    def claimed_frames(self, index: int) -> int | None:
+        """Return the number of frames known without reading the clip, or None if unknown."""
+        return self.num_frames(index)
+
+    def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
+        """Return the frames in (start, stop) that begin a shot; empty without cut detection."""
+        return ()
+
+    def longest_shot(self, index: int, enough: int | None = None) -> int:
+        """Return the length in frames of a clip's longest shot.
+
+        Args:
+            index: The clip.
+            enough: Length at which the search ends, so that the rest of a long clip isn't read.
+        """
+        count = self.num_frames(index)
+        enough = min(count, enough or count)
+        longest = 0
+        shot_start = 0
+        for start in range(0, count, _SEARCHED):
+            stop = min(start + _SEARCHED, count)
+            for cut in self.cuts(index, max(0, start - 1), stop):
+                longest = max(longest, cut - shot_start)
+                shot_start = cut
+            longest = max(longest, stop - shot_start)
+            if longest >= enough:
+                return min(longest, enough)
+        return longest
+
+    @abstractmethod
+    def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
+        """Return (name, path) of the files of frames [start, stop) of a clip, in a fixed order.
+
+        Names do not change when the whole data set is copied elsewhere.
+        """
+
+    def fingerprint(self, places: Iterable[tuple[int, int, int]] | None = None) -> str:
+        """Hash names and contents of the frames' files, for cache keys and run folders.
+
+        Location and time stamps of the files don't matter. Files of other frames are not read.
+        Large files are sampled, see :func:`~ptq4vm.digests.content_digest`.
+
+        Args:
+            places: (clip, start, stop) of frames [start, stop); all frames if not given.
+
+        Returns:
+            16 hexadecimal digits.
+
+        Raises:
+            PTQ4VMError: A file can't be read.
+        """
+        if places is None:
+            places = [(clip, 0, self.num_frames(clip)) for clip in range(len(self))]
+        digests: dict[Path, str] = {}
+        whole = hashlib.sha256()
+        for clip, start, stop in places:
+            whole.update(f"[{start}, {stop})\n".encode())
+            for name, path in self.files(clip, start, stop):
+                if path not in digests:
+                    digests[path] = content_digest(path)
+                line = f"{name} {digests[path]}\n"
+                whole.update(line.encode(errors="surrogateescape"))  # names may have any bytes
+        return whole.hexdigest()[:16]
+
+    def draw_order(self, generator: Generator) -> list[int]:
+        """Return a permutation of the clips for drawing calibration sequences."""
+        return torch.randperm(len(self), generator=generator).tolist()
+
+    def check_range(self, index: int, start: int, stop: int) -> None:
+        """Raise a PTQ4VMError unless [start, stop) are frames of the clip, at least one."""
+        if not 0 <= start < stop <= self._count_up_to(index, stop):
+            count = self.num_frames(index)
+            raise PTQ4VMError(
+                f"Expected frames within [0, {count}) of clip {self.names[index]}, got [{start}, "
+                f"{stop})."
+            )
+
+
+class Layers(NamedTuple):
+    """Clip before composition; floats in [0, 1], (T, C, H, W)."""
+
+    fgr: Tensor
+    pha: Tensor
+    bgr: Tensor
+    flow: Tensor | None = None
+    """Exact backward flow of the composite, see :class:`~ptq4vm.types.MattingClip`."""
+
+
+def compose(layers: Layers, name: str, start: int) -> MattingClip:
+    """Compose the layers without linearization: src = fgr·pha + bgr·(1 − pha)."""
+    src = layers.fgr * layers.pha + layers.bgr * (1 - layers.pha)
+    return MattingClip(src, layers.pha, layers.fgr, layers.flow, name, start)
+
+
+class LayeredSource(ClipSource):
+    """Base class of sources with separate foreground and background, augmented independently."""
+
+    @abstractmethod
+    def read_layers(self, index: int, start: int, stop: int) -> Layers:
+        """Return the layers of frames [start, stop) of a clip."""
+
+    def read(self, index: int, start: int, stop: int) -> MattingClip:
+        """Return frames [start, stop) of a clip, composed."""
+        return compose(self.read_layers(index, start, stop), self.names[index], start)
+
+
+def derive_seed(seed: int, number: int) -> int:
+    """Derive the `number`-th seed from `seed`, independent of the platform."""
+    return (seed * 1_000_003 + number) % 2**63

@@ -1,0 +1,116 @@
+"""The role of each file in a job, and what calibration must leave out."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from functools import cache
+from pathlib import Path
+
+from ptq4vm.data.scan.files import matching
+from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Entry
+from ptq4vm.data.scan.listing import NO_FOOTAGE
+from ptq4vm.data.sources.base import HELD_OUT_FOLDER, ClipSource, DataSettings
+from ptq4vm.digests import content_digest, short_hash
+from ptq4vm.errors import PTQ4VMError
+
+ROLES = ("calibration", "held out", "background", "true alpha", "skipped")
+Roles = dict[Path, tuple[str, str]]
+"""Role and remark by file."""
+
+
+def list_held_out(settings: DataSettings) -> list[Entry]:
+    """Return the people whom a folder, a pattern or the setting ``evaluation`` holds out."""
+    kinds = (*WITHOUT_ALPHA, *WITH_ALPHA, "composite")
+    held_out = settings.entries(HELD_OUT_FOLDER, *kinds)
+    for folder in settings.folders("videos", "foregrounds"):
+        people = settings.entries(folder, *kinds)
+        named = set(matching([clip.name for clip in people], settings.held_out))
+        held_out += [clip for clip in people if clip.held_out or clip.name in named]
+    if settings.evaluation is not None:
+        people = settings.entries(settings.evaluation, *WITH_ALPHA, "composite")
+        held_out += [clip for clip in people if clip.held_out] or people
+    return held_out
+
+
+def without_copies(clips: Iterable[Entry], originals: Iterable[Entry]) -> list[Entry]:
+    """Leave out the originals, their copies and links. The middle frame stands for its folder."""
+    by_size = defaultdict(set)
+    for original in originals:
+        for file in original.files:
+            by_size[file.stat().st_size].add(file)
+
+    @cache
+    def digests(size: int) -> set[str]:
+        return {content_digest(file) for file in by_size[size]}
+
+    def is_copy(file: Path) -> bool:
+        size = file.stat().st_size
+        return size in by_size and content_digest(file) in digests(size)
+
+    return [clip for clip in clips if not is_copy(clip.files[len(clip.files) // 2])]
+
+
+def for_calibration(clips: Sequence[Entry], settings: DataSettings) -> list[Entry]:
+    """Return the clips that calibration may see; raise a PTQ4VMError if there are none."""
+    held_out = list_held_out(settings) + [clip for clip in clips if clip.held_out]
+    if allowed := without_copies(clips, held_out):
+        return allowed
+    raise PTQ4VMError(
+        f"Nothing is left to calibrate on: all clips such as {clips[0].path} are held out, or "
+        "copies of held-out clips. Add other clips, or correct --data.held_out."
+    )
+
+
+def assign_roles(
+    settings: DataSettings, folders: Iterable[str], sources: Sequence[ClipSource]
+) -> Roles:
+    """Return the role of each file in these folders, as the opened sources use it."""
+    roles: Roles = {}
+
+    def assign(clip: Entry, role: str, remark: str = "") -> None:
+        roles.update(dict.fromkeys(clip.files, (role, remark)))
+        roles.update(dict.fromkeys(clip.alpha, (role if remark else "true alpha", remark)))
+
+    held_out = list_held_out(settings)
+    entries = [entry for folder in folders for entry in settings.entries(folder)]
+    clips = [entry for entry in entries if entry.kind != "skipped"]
+    others = {clip.path for clip in without_copies(clips, held_out)}
+    for entry in entries:
+        why = "no source reads it" if entry.path in others else "copy of a held-out clip"
+        assign(entry, "skipped", entry.note if entry.kind == "skipped" else why)
+    for clip in held_out + [clip for clip in clips if clip.held_out]:
+        assign(clip, "held out")
+    for source in sources:
+        for clip in source.used_entries:
+            role = "background" if clip.kind == "background" else "calibration"
+            assign(clip, "held out" if clip.held_out else role)
+    return roles
+
+
+def fingerprint_calibration(roles: Roles, root: Path) -> str:
+    """Hash names and sizes of the files that calibration draws from, for any seed and root."""
+    sizes = {}
+    for path, (role, _) in roles.items():
+        if role in ("calibration", "background"):
+            name = path.relative_to(root) if root in path.parents else Path(path.name)
+            sizes[name.as_posix()] = path.stat().st_size
+    return short_hash(dict(sorted(sizes.items())))
+
+
+def explain_unused(problem: str, entries: Iterable[Entry]) -> PTQ4VMError:
+    """Return an error about a folder without clips, with the reasons for what it has instead."""
+    roles = {entry.path: ("skipped", entry.note) for entry in entries if entry.note}
+    return PTQ4VMError("\n".join([problem, *describe_roles(roles)[1:]]))
+
+
+def describe_roles(roles: Roles) -> list[str]:
+    """Return a line with the number of files in each role, and one for each reason to skip."""
+    counts = Counter(role for role, _ in roles.values())
+    lines = [f"files       {', '.join(f'{counts[role]} {role}' for role in ROLES)}"]
+    skipped = defaultdict(list)
+    for path, (role, why) in roles.items():
+        if role == "skipped" and why != NO_FOOTAGE:
+            skipped[why].append(path)
+    for why, (first, *others) in skipped.items():
+        more = f" and {len(others)} more" if others else ""
+        lines.append(f"skipped     {first}{more}: {why}")
+    return lines if roles else []

@@ -1,0 +1,46 @@
+"""The code of users' data sources is a part of what calibration clips are cached by."""
+
+import importlib
+import sys
+
+import pytest
+
+from ptq4vm.data import VideoMattingDataModule, Videos
+from ptq4vm.data.code_digest import digest_code
+from ptq4vm.errors import PTQ4VMError
+
+CODE = """
+from ptq4vm.data import Videos
+
+def change(clip):
+    return clip
+
+class Mine(Videos):
+    def read(self, index, start, stop):
+        return change(super().read(index, start, stop))
+"""
+
+
+def test_an_edit_of_a_source_is_noticed(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    path = tmp_path / "my_clips.py"
+    path.write_text(CODE)
+    module = importlib.import_module("my_clips")
+    first = digest_code(module.Mine())
+    assert digest_code(module.Mine()) == first
+    path.write_text(CODE.replace("return clip", "return clip._replace(name='other')"))
+    assert digest_code(module.Mine()) != first
+    path.write_text(CODE)
+    module.Mine.read = lambda self, index, start, stop: None
+    assert digest_code(module.Mine()) != first
+    del sys.modules["my_clips"]
+    assert digest_code(Videos()) is None
+
+
+def test_a_source_without_clips_is_named():
+    class Empty(Videos):
+        def look(self, settings):
+            self.names = []
+
+    with pytest.raises(PTQ4VMError, match="Empty has no clips"):
+        VideoMattingDataModule(source=Empty()).setup("fit")
