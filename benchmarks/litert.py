@@ -23,7 +23,8 @@ from common import CONSOLE, make_parser, markdown, publish, to_and_fro
 
 from ptq4vm import load_model
 from ptq4vm.cli.parsing.options import parse_size
-from ptq4vm.deploy import ExportOptions, auto_downsample_ratio, litert
+from ptq4vm.deploy import ExportOptions, auto_downsample_ratio
+from ptq4vm.deploy.litert import translate
 from ptq4vm.matting import open_model
 from ptq4vm.video import open_frames
 from ptq4vm.video.frames import Frame
@@ -84,9 +85,9 @@ def quantize_by_litert(network: Any, size: tuple[int, int], clips: Path, path: P
     """Write LiteRT's own static W8A8 model, from a float model with float frames."""
     # Like ptq4vm, it calibrates at half the size. Both files have the same tensors.
     half, options = (size[0] // 2, size[1] // 2), ExportOptions("litert")
-    with patch.dict(litert._PIXELS, clear=True):
-        small = litert.export_litert(network, *half, path.with_stem("small"), options)
-        large = litert.export_litert(network, *size, path.with_stem("large"), options)
+    with patch.dict(translate._PIXELS, clear=True):
+        small = translate.export_litert(network, *half, path.with_stem("small"), options)
+        large = translate.export_litert(network, *size, path.with_stem("large"), options)
     runner, samples = Runner(small), []
     names = [port["name"] for port in runner.inputs]
     for clip in sorted(clips.iterdir()):
@@ -115,8 +116,8 @@ def measure(options: Any, size: tuple[int, int], folder: Path) -> list[list[str]
     quantized.downsample_ratio = plain.downsample_ratio = auto_downsample_ratio(*size)
     for_litert = ExportOptions("litert")
     paths = {
-        FLOAT: litert.export_litert(plain, *size, folder / "float.tflite", for_litert),
-        OURS: litert.export_litert(quantized, *size, folder / "ours.tflite", for_litert),
+        FLOAT: translate.export_litert(plain, *size, folder / "float.tflite", for_litert),
+        OURS: translate.export_litert(quantized, *size, folder / "ours.tflite", for_litert),
         STOCK: quantize_by_litert(plain, size, options.calibration, folder / "stock.tflite"),
     }
     runners = {name: Runner(path) for name, path in paths.items()}

@@ -36,7 +36,7 @@ from ptq4vm.deploy import (
     export_program,
     measure_speed,
 )
-from ptq4vm.deploy.layout import OutputNames
+from ptq4vm.deploy.onnx.layout import OutputNames
 from ptq4vm.graph import load_model, quantize_network, quantized_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales

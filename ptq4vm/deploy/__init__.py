@@ -21,10 +21,10 @@ if TYPE_CHECKING:  # also read below
     from ptq4vm.deploy.benchmark import Speed, measure_speed
     from ptq4vm.deploy.checked_export import Exported, export, require_job
     from ptq4vm.deploy.executorch import is_exported
+    from ptq4vm.deploy.executorch_export import export_program
     from ptq4vm.deploy.exported import ExportedNetwork
-    from ptq4vm.deploy.onnx import export_onnx, require_exportable
+    from ptq4vm.deploy.onnx.export import export_onnx, require_exportable
     from ptq4vm.deploy.parity import Parity, measure_parity
-    from ptq4vm.deploy.program import export_program
     from ptq4vm.deploy.targets import require_executable
     from ptq4vm.deploy.web import write_web_page
     from ptq4vm.matting.clip import ClipResult

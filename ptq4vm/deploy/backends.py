@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm import types
-from ptq4vm.deploy.any_size import choose_target, export_any_size
 from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.deploy.exported import ExportedNetwork, one_thread
+from ptq4vm.deploy.onnx.any_size import choose_target, export_any_size
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
 from ptq4vm.matting.cache import cache_key, cached_path, remove_oldest_models

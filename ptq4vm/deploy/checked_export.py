@@ -16,11 +16,15 @@ from ptq4vm.data import Builtin
 from ptq4vm.data.evaluation import working_size
 from ptq4vm.data.masks import with_any_mask
 from ptq4vm.deploy.backends import to_tensor
-from ptq4vm.deploy.compilers import encodings_path, split_encodings
+from ptq4vm.deploy.dry_run import without_output
+from ptq4vm.deploy.executorch_export import export_program
 from ptq4vm.deploy.exported import ExportedNetwork, may_saturate
-from ptq4vm.deploy.litert import export_litert, with_written_codes
-from ptq4vm.deploy.onnx import export_onnx
-from ptq4vm.deploy.operators import describe_float_operations
+from ptq4vm.deploy.litert.translate import export_litert, with_written_codes
+from ptq4vm.deploy.onnx.compilers import encodings_path, split_encodings
+from ptq4vm.deploy.onnx.export import export_onnx
+from ptq4vm.deploy.onnx.operators import describe_float_operations
+from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
+from ptq4vm.deploy.onnx.stateful import StatefulModel, weights_path
 from ptq4vm.deploy.parity import (
     TOLERANCE,
     WAVERING,
@@ -30,10 +34,6 @@ from ptq4vm.deploy.parity import (
     measure_wavering,
     require_calibrated_alpha,
 )
-from ptq4vm.deploy.program import export_program
-from ptq4vm.deploy.rvm_tail import with_fast_tail
-from ptq4vm.deploy.stateful import StatefulModel, weights_path
-from ptq4vm.deploy.trial import without_output
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, require_writable
 from ptq4vm.graph import quantized_layers

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ptq4vm.deploy.checked_export import Exported, export
-from ptq4vm.deploy.layout import state_names
+from ptq4vm.deploy.onnx.layout import state_names
 from ptq4vm.downloads import Attempt, Report, SourceError, fetch_file, from_url
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import atomic_write, cache_folder, write_json

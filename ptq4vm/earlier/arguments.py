@@ -153,7 +153,7 @@ def _work_progress(today: Any, *args: Any, **kwargs: Any) -> Any:
 _EXPORT = "target opset dynamic_size pack simulate state_bits"
 
 
-@accept("deploy.onnx.export_onnx", _EXPORT, 4, _is(str))
+@accept("deploy.onnx.export.export_onnx", _EXPORT, 4, _is(str))
 @accept("deploy.checked_export.export", f"{_EXPORT} clip frames tolerance progress", 4, _is(str))
 def _export(today: Any, *args: Any, **kwargs: Any) -> Any:
     """Take the fields of ExportOptions as arguments."""

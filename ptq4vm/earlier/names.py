@@ -72,16 +72,16 @@ _CAME_FROM = {
     "deploy.parity": (
         "inference.parity deploy.checked_export:INVISIBLE,TOLERANCE,WAVERING,ParityError"
     ),
-    "deploy.compilers": "deploy.encodings deploy.quant_nodes",
+    "deploy.onnx.compilers": "deploy.encodings deploy.quant_nodes",
     "deploy.backends": (
         "deploy.frames deploy.opening deploy.outputs deploy.ratio inference.runner"
     ),
     "deploy.executorch": "deploy.runtimes deploy.description deploy.exported:is_exported",
     "deploy.exported": "deploy.description deploy.kernels deploy.runtimes inference.runtimes",
-    "deploy.integer": "export.integer",
-    "deploy.layout": "deploy.pixels deploy.states export.states",
-    "deploy.program": "deploy.decomposed",
-    "deploy.simplify": (
+    "deploy.onnx.qdq": "export.integer",
+    "deploy.onnx.layout": "deploy.pixels deploy.states export.states",
+    "deploy.executorch_export": "deploy.decomposed",
+    "deploy.passes.simplify": (
         "deploy.packing export.packing export.simplify "
         "export.simplify:unshare_zero_points=unshare_constants"
     ),
@@ -295,6 +295,30 @@ _RELOCATED: dict[str, str] = {
     "data.trees": "data.sources.image_folders",
     "data.true_alpha": "data.sources.true_alpha",
     "data.videos": "data.sources.videos",
+    "deploy.any_size": "deploy.onnx.any_size",
+    "deploy.byte_packing": "deploy.passes.byte_packing",
+    "deploy.compilers": "deploy.onnx.compilers",
+    "deploy.exact_sizes": "deploy.onnx.exact_sizes",
+    "deploy.exporters": "deploy.onnx.exporters",
+    "deploy.few_channels": "deploy.passes.few_channels",
+    "deploy.folded_scales": "deploy.passes.folded_scales",
+    "deploy.idle_channels": "deploy.onnx.dead_channels",
+    "deploy.integer": "deploy.onnx.qdq",
+    "deploy.layout": "deploy.onnx.layout",
+    "deploy.litert": "deploy.litert.translate",
+    "deploy.litert_layout": "deploy.litert.layout",
+    "deploy.missing_functions": "deploy.onnx.missing_functions",
+    "deploy.onnx": "deploy.onnx.export",
+    "deploy.operators": "deploy.onnx.operators",
+    "deploy.program": "deploy.executorch_export",
+    "deploy.rvm_tail": "deploy.onnx.rvm_tail",
+    "deploy.simplify": "deploy.passes.simplify",
+    "deploy.splitting": "deploy.passes.splitting",
+    "deploy.stateful": "deploy.onnx.stateful",
+    "deploy.static_graph": "deploy.litert.static_graph",
+    "deploy.tflite": "deploy.litert.flatbuffer",
+    "deploy.tiny_values": "deploy.passes.tiny_values",
+    "deploy.trial": "deploy.dry_run",
 }
 """Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
 

@@ -13,7 +13,7 @@ from ptq4vm import distributed
 from ptq4vm.calibration.bit_allocation import CANDIDATE_BITS, choose_bits
 from ptq4vm.calibration.sensitivity import BASE_BITS, measure_sensitivity
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy.trial import require_expressible
+from ptq4vm.deploy.dry_run import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.graph.probe import require_alpha, take_probe

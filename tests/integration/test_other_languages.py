@@ -11,7 +11,7 @@ import skimage.data
 from networks import random_network
 from other_programs import from_conda_forge, from_npm, run
 
-from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.matting import ExportedModel
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"

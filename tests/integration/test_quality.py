@@ -22,7 +22,7 @@ from jobs import execute, flags, open_settings, skip_report
 from ptq4vm import VideoMattingDataModule, evaluate, quantize
 from ptq4vm.data import Builtin
 from ptq4vm.deploy import ExportedNetwork
-from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.graph import load_model
 from ptq4vm.reporting import read_run
 

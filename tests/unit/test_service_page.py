@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import tiny
 
-from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.video import open_frames
 
 PAGE = (Path(__file__).parents[2] / "docs/service.md").read_text()

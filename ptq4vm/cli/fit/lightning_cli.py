@@ -32,7 +32,7 @@ from ptq4vm.cli.fit.sweeps import configured_loggers, go_online_
 from ptq4vm.cli.parsing.errors import ShortErrors
 from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy.trial import require_expressible
+from ptq4vm.deploy.dry_run import require_expressible
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.files import owned
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase

@@ -20,8 +20,8 @@ from ptq4vm.deploy import (
     find_target,
     measure_speed,
 )
-from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.deploy.backends import PyTorchBackend
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.targets import misfits
 from ptq4vm.digests import digest_file
 from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
@@ -75,7 +75,7 @@ def deliver(
         The file of each exported quantized model, by bits.
 
     Raises:
-        PTQ4VMError: see :func:`~ptq4vm.deploy.any_size.export_any_size`.
+        PTQ4VMError: see :func:`~ptq4vm.deploy.onnx.any_size.export_any_size`.
     """
     count = len(quantized) + 1
     progress(0, count, "exporting float")

@@ -12,8 +12,8 @@ from pretend_device import pretend_gpus
 from tiny import TinyMatting
 
 from ptq4vm.deploy import benchmark
-from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.deploy.backends import PyTorchBackend
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.digests import digest_file
 from ptq4vm.graph import load_model, quantized_layers, save_quantized
 from ptq4vm.matting import (

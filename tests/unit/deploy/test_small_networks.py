@@ -9,11 +9,11 @@ from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
-from ptq4vm.deploy.any_size import export_any_size
-from ptq4vm.deploy.exact_sizes import SameSizes
+from ptq4vm.deploy.onnx.any_size import export_any_size
+from ptq4vm.deploy.onnx.exact_sizes import SameSizes
 from ptq4vm.deploy.parity import INVISIBLE, measure_parity, measure_wavering
-from ptq4vm.deploy.simplify import Links
-from ptq4vm.deploy.tiny_values import zero_tiny_values_
+from ptq4vm.deploy.passes.simplify import Links
+from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.models import from_module
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QConfig

@@ -5,7 +5,7 @@ import onnx
 import pytest
 import tiny
 
-from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.errors import ModelError
 from ptq4vm.matting import ExportedModel, matte
 

@@ -13,7 +13,8 @@ from networks import Enlarged, PerFrame, calibrated
 from safetensors.torch import save_file
 
 from ptq4vm import machine
-from ptq4vm.deploy import any_size, as_network, backends, export_onnx
+from ptq4vm.deploy import as_network, backends, export_onnx
+from ptq4vm.deploy.onnx import any_size
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting import ExportedModel, matte_video, open_model

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import tiny
 
-from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting import ExportedModel
 from ptq4vm.matting.runtimes import OpenVINOSession

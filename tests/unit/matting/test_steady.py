@@ -5,8 +5,8 @@ from threading import Event
 import numpy as np
 import pytest
 
-from ptq4vm.deploy.any_size import export_any_size
 from ptq4vm.deploy.backends import ExportingBackend
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.matting import ExportedModel, matte_live
 from ptq4vm.matting.live import _SCREENS, _Meter
 from ptq4vm.matting.steady import SIDES, SideChooser, SteadyModel, resize_state

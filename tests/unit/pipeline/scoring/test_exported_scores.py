@@ -7,7 +7,7 @@ import tiny
 import torch
 
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy.any_size import export_any_size
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.pipeline.scoring.exported import judge_models
 from ptq4vm.reporting.camera_noise import mean_ratio

@@ -1,0 +1,1 @@
+"""Export to LiteRT, by translating the ONNX graph."""

@@ -1,0 +1,1 @@
+"""Export to ONNX, with quantized layers in the QDQ format."""

@@ -1,0 +1,228 @@
+"""The model that matting runs: one file for frames of every size, at every downsample ratio."""
+
+import json
+from copy import copy
+from functools import partial
+from pathlib import Path
+
+import onnx
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import interpolate
+
+from ptq4vm.data.masks import with_any_mask
+from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
+from ptq4vm.deploy.exported import ExportedNetwork, add_checksum, weights_may_saturate
+from ptq4vm.deploy.onnx.export import (
+    FrameFunction,
+    compare_state_shapes,
+    describe,
+    exportable,
+    require_exportable,
+    simplify_graph,
+    state_strides,
+)
+from ptq4vm.deploy.onnx.exporters import trace_to
+from ptq4vm.deploy.onnx.layout import make_layout
+from ptq4vm.deploy.onnx.operators import fit_options
+from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
+from ptq4vm.deploy.parity import (
+    TOLERANCE,
+    WAVERING,
+    ParityError,
+    measure_parity,
+    measure_wavering,
+    require_calibrated_alpha,
+)
+from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
+from ptq4vm.deploy.passes.few_channels import resize
+from ptq4vm.deploy.passes.simplify import drop_unread, share_weights
+from ptq4vm.deploy.targets import misfits
+from ptq4vm.files import atomic_write
+from ptq4vm.graph import quantized_layers
+from ptq4vm.matting.description import METADATA, Layout
+from ptq4vm.matting.runtimes import is_installed
+from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
+from ptq4vm.quantizers import cached_weights
+from ptq4vm.settings.export import ExportOptions, TargetName
+from ptq4vm.settings.targets import TARGETS
+
+_RUNTIMES: tuple[TargetName, ...] = ("openvino", "onnxruntime")
+"""Runtimes that models are made for, the fastest first."""
+_TRACED = (128, 192)
+"""Frame size of the trace; at its downsample ratio, no side of a state is 1."""
+_TRACED_RATIO = 0.5
+_COMPARED = ((288, 384, 0.6), (160, 224, 1.0))
+"""Height, width and downsample ratio of the frames on which a model is compared with PyTorch."""
+
+
+def export_any_size(
+    network: MattingModel,
+    path: Path,
+    target: TargetName | None = None,
+    source: str = "",
+    tolerance: float = TOLERANCE,
+) -> Path:
+    """Export a network for frames of any size, and check its mattes against PyTorch's.
+
+    Height, width and downsample ratio are set when :class:`~ptq4vm.matting.ExportedModel` opens
+    the file. A network that works at only one ratio or frame size keeps that.
+
+    Args:
+        network: float or quantized network; it isn't modified.
+        path: file to write.
+        target: runtime to write it for; None for the fastest that executes it as integers.
+        source: digest of the file of weights that the network was loaded from.
+        tolerance: largest mean difference of alpha between PyTorch and the exported model.
+
+    Returns:
+        ``path``.
+
+    Raises:
+        ParityError: the mattes differ.
+        PTQ4VMError: as for :func:`ptq4vm.deploy.export_onnx`.
+    """
+    network = on_cpu(network)
+    if target not in _RUNTIMES:
+        target = choose_target(network)
+    size = network.example_size if network.working_multiple is None else _TRACED
+    state_sizes = _constant_state_sizes(network)
+    takes_any_size = state_strides(network) is not None or state_sizes is not None
+    # Layers that the runtime doesn't execute as integers compute the same in wider arithmetic.
+    options = ExportOptions(target, simulate=True, dynamic_size=takes_any_size)
+    options = fit_options(options, network)
+    require_exportable(network, *size, options)
+    body = exportable(network, IntegerLayer, options.graph_target)
+    if body.working_multiple is not None:
+        body.downsample_ratio = _TRACED_RATIO
+    with atomic_write(Path(path)) as temporary:
+        layout = _trace(body, size, temporary, options, state_sizes is None)
+        model = onnx.load(temporary)
+        simplify_graph(model, options)
+        drop_unread(model)
+        share_weights(model)
+        description = describe(network, *size, options, layout)
+        description |= {"saturates": weights_may_saturate(model), "source": source}
+        if network.working_multiple is not None:
+            description |= {"any_ratio": True, "refines": network.refines}
+        if state_sizes is not None:
+            description["state_sizes"] = state_sizes
+        pack_in_bytes(model)
+        onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
+        add_checksum(model)
+        onnx.save(model, temporary)
+        _compare(network, ExportedNetwork(temporary), options.graph_target, tolerance)
+    return Path(path)
+
+
+def choose_target(network: MattingModel) -> TargetName:
+    """Return the fastest installed runtime, if possible one that executes all as integers."""
+    installed = [name for name in _RUNTIMES if is_installed(name)] or [_RUNTIMES[0]]
+    return min(installed, key=lambda name: any(misfits(network, TARGETS[name])))
+
+
+def _constant_state_sizes(network: MattingModel) -> list[tuple[int, ...]] | None:
+    """Return channels, height and width of states that don't depend on the frame size.
+
+    None if they do, and for networks without a mask: earlier versions read their files, and know
+    only states that grow with the frame.
+    """
+    shapes = None if network.mask is None else compare_state_shapes(network)
+    if shapes is None:
+        return None
+    large, odd = shapes
+    return large if large and large == odd else None
+
+
+class _AnySizeFunction(nn.Module):
+    """Frame function whose last arguments are the size and the scale at which the body works."""
+
+    def __init__(self, network: MattingModel) -> None:
+        super().__init__()
+        self.network = network
+
+    def forward(self, src: Tensor, *others: Tensor) -> tuple[Tensor, ...]:
+        """Return foreground, alpha, both without refinement if there is any, and the new state."""
+        *state, working_size, working_scale = others
+        downsample = partial(resize, size=working_size, scale=working_scale)
+        self.network.downsample = downsample  # type: ignore[method-assign]
+        values, new_state = self.network.forward_values(src, tuple(state))
+        unrefined = self.network.compose_small(values) if self.network.refines else ()
+        return (values["fgr"], values["pha"], *unrefined, *new_state)
+
+
+def _trace(
+    body: MattingModel,
+    size: tuple[int, int],
+    path: Path,
+    options: ExportOptions,
+    states_grow: bool = True,
+) -> Layout:
+    """Write the graph of a network as torch's exporter makes it.
+
+    Sizes of states are constants unless ``states_grow`` with the frame.
+    """
+    src = torch.zeros(1, frame_channels(body), *size)
+    example = [src, *body.initial_state(src)]
+    layout = make_layout("ptq4vm", "both", body, example)
+    function: nn.Module = FrameFunction(body, layout)
+    inputs = list(layout.inputs)
+    outputs = list(layout.outputs)
+    if body.working_multiple is not None:
+        function = _AnySizeFunction(body)
+        working = [int(side * _TRACED_RATIO) for side in size]
+        example += [torch.tensor(working), torch.full((2,), _TRACED_RATIO)]
+        inputs += ["working_size", "working_scale"]
+        if body.refines:
+            outputs[2:2] = ["fgr_small", "pha_small"]
+    constant: list[str] = []
+    if not states_grow:
+        new_states = layout.outputs[len(layout.mattes) :]
+        constant = [*inputs[1:], *new_states]
+    trace_to(path, function, tuple(example), inputs, outputs, options, constant)
+    return layout
+
+
+def _compare(
+    calibrated: MattingModel, exported: ExportedNetwork, target: str, tolerance: float
+) -> None:
+    """Compare the alpha of an exported model with PyTorch's, on two frames of each of some sizes.
+
+    One frame comes without a recurrent state, one with it. All others are computed by the same
+    arithmetic.
+
+    Raises:
+        ParityError: they differ by more than ``tolerance``.
+    """
+    calibrated = copy(calibrated)  # whose ratio is set
+    network = with_fast_tail(calibrated, target)  # as it was written
+    for height, width, ratio in _COMPARED:
+        if exported.fixed_ratio is None:
+            network.downsample_ratio = exported.downsample_ratio = ratio
+            calibrated.downsample_ratio = ratio
+        size = exported.size or (height, width)
+        frames = with_any_mask(network, _moving_portrait(*size))
+        if network is not calibrated:
+            with calibrated.evaluating():
+                require_calibrated_alpha(calibrated, exported, frames, tolerance)
+        with network.evaluating(), cached_weights(quantized_layers(network).values()):
+            difference = measure_parity(network, exported, frames).mean
+            if difference <= tolerance:
+                continue
+            by_noise = measure_wavering(network, frames, difference)
+        if not difference <= WAVERING * by_noise:
+            raise ParityError(
+                f"The alpha of {network.name} in {exported.runtime} differs from PyTorch's by "
+                f"{difference:.2g} on average, at {size[0]}x{size[1]}."
+            )
+
+
+def _moving_portrait(height: int, width: int) -> Tensor:
+    """Return two frames of a person in front of a moving camera, (2, 3, height, width)."""
+    name, bust = next(iter(PORTRAITS["test"].items()))
+    picture = read_bundled(name)[bust][None]
+    wide = interpolate(picture, (height, width + 1), mode="bilinear")
+    first_frame = wide[..., :-1]
+    second_frame = wide[..., 1:]
+    return torch.cat([first_frame, second_frame])

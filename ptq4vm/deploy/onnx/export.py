@@ -1,0 +1,305 @@
+"""ONNX export of a network as a graph over one frame and its recurrent state."""
+
+import copy
+import json
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import onnx
+import torch
+from torch import Tensor, nn
+
+from ptq4vm.deploy.onnx.compilers import QuantNodeLayer, define_quant
+from ptq4vm.deploy.onnx.dead_channels import drop_idle_channels_
+from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter, trace_to
+from ptq4vm.deploy.onnx.layout import (
+    STATE_CODES,
+    declare,
+    make_layout,
+    quantize_states,
+    store_pixels_as_bytes,
+)
+from ptq4vm.deploy.onnx.operators import fit_options
+from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
+from ptq4vm.deploy.passes import simplify
+from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
+from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
+from ptq4vm.deploy.passes.splitting import split_convolutions
+from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
+from ptq4vm.deploy.targets import require_executable
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.files import atomic_write
+from ptq4vm.graph import fold_batch_norm_, network_facts, quantized_layers, require_calibrated
+from ptq4vm.graph.float_model import without_path
+from ptq4vm.matting.description import FORMAT_VERSION, METADATA, Layout, state_names
+from ptq4vm.models.base import MattingModel, frame_channels
+from ptq4vm.models.rvm_layers import ConvGRU
+from ptq4vm.settings.export import ExportOptions
+from ptq4vm.settings.targets import find_target
+from ptq4vm.video import require_size
+
+_NOT_EXPRESSIBLE = (
+    torch.onnx.OnnxExporterError,
+    onnx.checker.ValidationError,
+    onnx.shape_inference.InferenceError,
+)
+
+
+def export_onnx(
+    network: MattingModel,
+    height: int,
+    width: int,
+    path: Path,
+    options: ExportOptions = ExportOptions(),  # noqa: B008  (frozen)
+) -> Path:
+    """Export a float or quantized network as an ONNX graph over one frame.
+
+    Inputs are ``src`` (B, 3, height, width), RGB in [0, 1], with the mask as fourth channel of a
+    network that takes one, and the recurrent states ``r1i``, ``r2i``, ... with the shapes of
+    :meth:`MattingModel.initial_state`. Outputs are ``fgr`` (B, 3, height, width), ``pha`` (B, 1,
+    height, width) and the new states ``r1o``, ``r2o``, ... :class:`~ptq4vm.deploy.onnx.layout.Layout`
+    has what the options change about them. A per-frame network has no states. The downsample ratio
+    is constant and BatchNorm is folded.
+    Layers of a quantized network are exported in QDQ format: QuantizeLinear and DequantizeLinear
+    around the activations and DequantizeLinear behind the integer weights; γ, β and learned
+    rounding are folded into the codes. For OpenVINO and ONNX Runtime, codes of up to 4 bits are
+    stored two in a byte. For targets ``qonnx`` and ``aimet`` the layers are float layers
+    with Quant nodes, which :func:`ptq4vm.deploy.export` turns into encodings for ``aimet``.
+
+    Args:
+        network: network in evaluation mode; it isn't modified.
+        height: frame height in pixels.
+        width: frame width in pixels.
+        path: file to write, atomically; parent folders are created.
+        options: target, opset and storage.
+
+    Returns:
+        ``path``.
+
+    Raises:
+        PTQ4VMError: the network isn't calibrated, the target doesn't execute it, the size isn't
+            supported, ONNX can't express an operation, or the file can't be written.
+    """
+    require_exportable(network, height, width, options)
+    options = fit_options(options, network)
+    scale = _state_scale(network, options)
+    is_runtime = find_target(options.graph_target).is_runtime
+    body = exportable(network, IntegerLayer if is_runtime else QuantNodeLayer, options.graph_target)
+    example, layout = signature(body, height, width, options)
+    description = describe(network, height, width, options, layout) | {"state_scale": scale}
+    try:
+        with atomic_write(Path(path)) as temporary:
+            _trace(temporary, body, example, layout, options)
+            model = onnx.load(temporary)
+            declare(model, layout, example, options.dynamic_size)
+            simplify_graph(model, options)
+            if scale is not None:
+                quantize_states(model, state_names(layout.states), scale)
+            if layout.frame_bits == 8:
+                store_pixels_as_bytes(model, move_bytes=options.graph_target != "tensorrt")
+            if options.pack:
+                simplify.pack_four_bits(model)
+            if options.graph_target == "tensorrt":
+                simplify.store_biases_as_floats(model)
+            simplify.drop_unread(model)
+            simplify.share_weights(model)
+            if options.graph_target in ("openvino", "onnxruntime"):
+                pack_in_bytes(model)
+            onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
+            if not is_runtime:
+                define_quant(model)
+            onnx.save(model, temporary)
+            onnx.checker.check_model(str(temporary), full_check=True)
+    except _NOT_EXPRESSIBLE as error:
+        raise PTQ4VMError(
+            f"ONNX opset {options.graph_opset} can't express this model: {error}. Replace the "
+            "operation in the network, or choose an --opset that has it."
+        ) from error
+    return Path(path)
+
+
+def _trace(
+    path: Path,
+    body: MattingModel,
+    example: tuple[Tensor, ...],
+    layout: Layout,
+    options: ExportOptions,
+) -> None:
+    """Write the graph of a network's frame function."""
+    names = layout.inputs[: len(example)]
+    constant: tuple[str, ...] = ()
+    if layout.short_start and not has_torchscript_exporter():
+        # The other exporter would drop the expansion of a state that has its size already.
+        src, *states = example
+        example = (src, *(torch.zeros(1, 1, 1, 1) for _ in states))
+        constant = tuple(names[1:])
+    trace_to(path, FrameFunction(body, layout), example, names, layout.outputs, options, constant)
+
+
+def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
+    """Apply the exact transformations that make a graph faster in its runtime, in place."""
+    simplify.drop_whole_slices(model)
+    simplify.unshare_constants(model)
+    simplify.drop_unread_channels(model)
+    simplify.scale_before_concat(model)
+    if options.graph_target == "onnxruntime":
+        simplify.align_channels(model)
+        simplify.quantize_before_concat(model)
+        simplify.quantize_before_pooling(model)
+        simplify.repeat_sums(model)
+    elif options.graph_target == "openvino":
+        split_convolutions(model)
+        if options.dynamic_size:
+            simplify.keep_zero_biases(model)
+
+
+def require_exportable(
+    network: MattingModel, height: int, width: int, options: ExportOptions
+) -> None:
+    """Check the arguments of :func:`export_onnx`, without exporting.
+
+    Raises:
+        PTQ4VMError: the network isn't calibrated, its weights aren't fixed, the target doesn't
+            execute it, or the size isn't supported, by the network or by the layout.
+    """
+    require_size(height, width)
+    if not isinstance(network, MattingModel):
+        raise PTQ4VMError(
+            f"{type(network).__name__} is already exported. Give the model's weights or checkpoint."
+        )
+    require_calibrated(network)
+    for name, layer in quantized_layers(network).items():
+        if not layer.weight_quantizer.fixed or layer.affine is not None:
+            raise PTQ4VMError(
+                f"The weights of {name} aren't final. Let the fit run to the end, or call fix_() "
+                "and absorb_affine_() of each of quantized_layers(network)."
+            )
+    _state_scale(network, options)
+    signature(network, height, width, options)
+    if not options.simulate:
+        require_executable(network, find_target(options.graph_target))
+
+
+def _state_scale(network: MattingModel, options: ExportOptions) -> float | None:
+    """Return the scale of 8-bit states, or None for 32 bits."""
+    if options.state_bits == 32:
+        return None
+    if network.state_bound is None:
+        raise PTQ4VMError(
+            f"{network.name} has no state_bound, which 8-bit states need. Leave state_bits out."
+        )
+    return network.state_bound / STATE_CODES
+
+
+def describe(
+    network: MattingModel, height: int, width: int, options: ExportOptions, layout: Layout
+) -> dict[str, Any]:
+    """Return the description stored in the file, as plain JSON values."""
+    facts = network_facts(network, height, width)._asdict()
+    optional: dict[str, Any] = {}
+    if options.dynamic_size and (states := state_strides(network)) is not None:
+        optional["states"] = states
+        if network.working_multiple is not None:
+            optional["working_multiple"] = network.working_multiple
+    if network.mask is not None:
+        optional["mask"] = network.mask
+    return (
+        optional
+        | {
+            "format_version": FORMAT_VERSION - 1 if network.mask is None else FORMAT_VERSION,
+            "network": network.name,
+            "float_model": without_path(network.float_model),
+            "downsample_ratio": network.downsample_ratio,
+            "arguments": dict(network.arguments),
+            "target": options.graph_target,
+            "layout": asdict(layout),
+            "size": None if options.dynamic_size else [height, width],
+        }
+        | {key: facts[key] for key in ("bits", "placement", "bit_operations", "effective_flops")}
+    )
+
+
+def state_strides(network: MattingModel) -> list[tuple[int, int]] | None:
+    """Return channels and stride of each state; None if the network takes only one frame size."""
+    network = copy.copy(network)
+    if network.working_multiple is not None:
+        network.downsample_ratio = 1.0
+    shapes = compare_state_shapes(network)
+    if shapes is None:
+        return None
+    large, odd = shapes
+    strides = [(channels, 512 // height) for channels, height, _ in large]
+    sides = [-(-330 // stride) for _, stride in strides]
+    return strides if sides == [width for _, _, width in odd] else None
+
+
+def compare_state_shapes(
+    network: MattingModel,
+) -> tuple[list[tuple[int, ...]], list[tuple[int, ...]]] | None:
+    """Return the shapes of the states, (C, h, w), for square frames of 512 and of 330 pixels.
+
+    None if the network takes only one frame size.
+    """
+    frames = (torch.zeros(1, frame_channels(network), side, side) for side in (512, 330))
+    try:
+        large, odd = map(network.initial_state, frames)
+    except PTQ4VMError:  # it is traced for another size
+        return None
+    return [tuple(state.shape[1:]) for state in large], [tuple(state.shape[1:]) for state in odd]
+
+
+def signature(
+    network: MattingModel, height: int, width: int, options: ExportOptions
+) -> tuple[tuple[Tensor, ...], Layout]:
+    """Return zeros for the network's frame and states, and the names they have in the graph."""
+    src = torch.zeros(options.batch, frame_channels(network), height, width)
+    example = (src, *network.initial_state(src))
+    layout = make_layout(options.layout, options.graph_outputs, network, example)
+    return example, replace(layout, frame_bits=options.frame_bits)
+
+
+def exportable(
+    network: MattingModel, integer_layer: type[IntegerLayer], target: str = ""
+) -> MattingModel:
+    """Return a copy on the CPU with integer layers, or with BatchNorm folded in a float network.
+
+    With a ``target``, RVM gets the form that is fastest there.
+    """
+    body = copy.deepcopy(with_fast_tail(network, target)).eval().cpu().float()
+    fold_input_scales_(body)
+    layers = quantized_layers(body)
+    for name, layer in layers.items():
+        body.set_submodule(name, integer_layer(layer))
+    if not layers:
+        fold_batch_norm_(body)
+    if target and find_target(target).is_runtime:
+        drop_idle_channels_(body)
+    zero_tiny_values_(body)
+    return body
+
+
+class FrameFunction(nn.Module):
+    """Frame function of a network with only tensors as arguments and results, for tracing."""
+
+    def __init__(self, network: MattingModel, layout: Layout) -> None:
+        super().__init__()
+        self.network = network
+        self.layout = layout
+        if layout.short_start:
+            for module in network.modules():
+                if isinstance(module, ConvGRU):
+                    module.register_forward_pre_hook(_expand_state)
+
+    def forward(self, src: Tensor, *state: Tensor) -> tuple[Tensor, ...]:
+        """Return the layout's mattes and the new state of one frame."""
+        output = self.network.forward_frame(src, state)
+        mattes = [getattr(output, name) for name in self.layout.mattes]
+        return (*mattes, *output.state)
+
+
+def _expand_state(module: nn.Module, inputs: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+    """Expand the state of a :class:`ConvGRU`, which may be a single zero, to the features' size."""
+    x, state = inputs
+    return x, state.expand_as(x)

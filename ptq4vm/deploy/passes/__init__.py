@@ -1,0 +1,1 @@
+"""Graph passes that make an exported model faster or smaller."""

@@ -1,0 +1,59 @@
+"""Two convolutions instead of one whose output is split: OpenVINO copies maps to split them."""
+
+import onnx
+from onnx import NodeProto
+from onnx.helper import get_node_attr_value
+
+from ptq4vm.deploy.passes.simplify import Links, nodes_of, set_nodes, store
+
+_VECTOR = 16
+"""Floats in a vector of AVX-512; halves that don't fill theirs are slower than the copy."""
+
+
+def split_convolutions(model: onnx.ModelProto) -> None:
+    """Replace an integer convolution, its activation and a Split into halves, in place."""
+    links = Links(model)
+    replacements: dict[str, list[NodeProto]] = {}
+    for split in nodes_of(model, "Split"):
+        activation = links.sole(split.input[0], "Relu") or links.sole(split.input[0], "Sigmoid")
+        conv = activation and links.sole(activation.input[0], "Conv")
+        weight = conv and links.sole(conv.input[1], "DequantizeLinear")
+        if not (activation and conv and weight) or get_node_attr_value(conv, "group") != 1:
+            continue
+        if not links.constants.keys() >= {*weight.input, *conv.input[2:], *split.input[1:]}:
+            continue
+        half = len(links.constants[weight.input[0]]) // 2
+        sizes = [links.constants[name].tolist() for name in split.input[1:]]
+        in_halves = len(split.output) == 2 and sizes in ([], [[half, half]])
+        if get_node_attr_value(split, "axis") != 1 or not in_halves or half % _VECTOR:
+            continue
+        nodes = []
+        for number, output in enumerate(split.output):
+            rows = slice(number * half, (number + 1) * half)
+            nodes += _copy_rows(model, links, [weight, conv, activation], rows)
+            nodes[-1].output[0] = output
+        replacements[split.output[0]] = nodes
+    # The nodes that were copied are dropped later, since nothing reads them.
+    nodes = [new for node in model.graph.node for new in replacements.get(node.output[0], [node])]
+    set_nodes(model, nodes)
+
+
+def _copy_rows(
+    model: onnx.ModelProto, links: Links, nodes: list[NodeProto], rows: slice
+) -> list[NodeProto]:
+    """Return copies of successive nodes that compute only some output channels."""
+    suffix = f"_from_{rows.start}"
+    inner = {node.output[0] for node in nodes}
+    copies = []
+    for node in nodes:
+        copy = NodeProto()
+        copy.CopyFrom(node)
+        copy.name += suffix
+        copy.output[0] += suffix
+        for position, name in enumerate(node.input):
+            if name in inner:
+                copy.input[position] += suffix
+            elif name in links.constants:
+                copy.input[position] = store(model, name + suffix, links.constants[name][rows])
+        copies.append(copy)
+    return copies

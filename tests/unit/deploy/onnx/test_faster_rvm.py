@@ -1,0 +1,140 @@
+"""Forms of RVM that are faster in a runtime compute the same mattes."""
+
+from copy import deepcopy
+
+import numpy as np
+import onnx
+import pytest
+import tiny
+import torch
+
+from ptq4vm import QConfig, load_model
+from ptq4vm.calibration.refiner import measure_refiner
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
+from ptq4vm.deploy.onnx import rvm_tail
+from ptq4vm.deploy.onnx.any_size import _moving_portrait, export_any_size
+from ptq4vm.deploy.onnx.dead_channels import _choose_channels
+from ptq4vm.deploy.onnx.export import exportable
+from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.parity import ParityError
+from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers, save_quantized
+from ptq4vm.matting import open_model
+from ptq4vm.models.rvm_layers import DeepGuidedFilter
+from ptq4vm.phases.biq.method import find_ranges
+from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
+from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair
+from ptq4vm.settings.targets import find_target
+
+FRAMES = _moving_portrait(96, 128)
+
+
+def quantized_rvm(target):
+    network = fold_batch_norm_(load_model("rvm_mobilenetv3"))
+    quantized = quantize_network(network, find_target(target).fit(QConfig(range_method="minmax")))
+    layers = quantized_layers(quantized)
+
+    def run():
+        quantized.unroll(FRAMES[None])
+
+    last = [layer for name, layer in layers.items() if name.startswith(("decoder.decode0", "proj"))]
+    set_input_scales(last, choose_input_scales(last, run))
+    find_ranges(list(layers.values()), run)
+    for layer in layers.values():
+        layer.fix_()
+    quantized.refiner_ranges = measure_refiner(network, FRAMES)
+    return quantized
+
+
+@pytest.fixture(scope="module")
+def for_openvino():
+    return quantized_rvm("openvino")
+
+
+@torch.no_grad()
+def matte(network, frames, ratio):
+    network.downsample_ratio = ratio
+    return network.unroll(frames[None])
+
+
+def count_weights(network):
+    layers = [module for module in network.backbone.modules() if isinstance(module, IntegerLayer)]
+    return sum(layer.codes.numel() for layer in layers)
+
+
+@pytest.mark.slow
+def test_a_checkpoint_without_ranges_only_loses_idle_channels(for_openvino):
+    stored = deepcopy(for_openvino)
+    stored.refiner_ranges = None
+    plain, faster = exportable(stored, IntegerLayer), exportable(stored, IntegerLayer, "openvino")
+    assert count_weights(faster) < count_weights(plain)
+    assert not any(isinstance(module, IntegerLayer) for module in faster.refiner.modules())
+    difference = matte(faster, FRAMES, 0.75).pha - matte(plain, FRAMES, 0.75).pha
+    assert difference.abs().mean() < 5e-4  # sums in another order round differently
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [(96, 128), (95, 127)])
+@pytest.mark.parametrize("ratio", [1.0, 0.75])
+def test_the_rewritten_tail_gives_the_same_mattes(for_openvino, size, ratio):
+    frames = FRAMES[..., : size[0], : size[1]]
+    expected = matte(exportable(for_openvino, IntegerLayer, "tensorrt"), frames, ratio)
+    actual = matte(exportable(for_openvino, IntegerLayer, "openvino"), frames, ratio)
+    assert expected.pha.mean() > 0.2
+    exact = matte(load_model("rvm_mobilenetv3"), frames, ratio)
+    for name, weight in (("pha", 1), ("fgr", exact.pha)):
+        rewritten, quantized, floats = (getattr(x, name) for x in (actual, expected, exact))
+        by_rewrite = ((rewritten - quantized) * weight).abs().mean()
+        assert by_rewrite < 0.3 * ((quantized - floats) * weight).abs().mean()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("target", "integer"), [("openvino", 81), ("onnxruntime", 69)])
+@pytest.mark.stress
+def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, target, integer):
+    network = for_openvino if target == "openvino" else quantized_rvm(target)
+    network.downsample_ratio = 1.0
+    save_quantized(network, network.qconfig, tmp_path / "a.safetensors", {})
+    path = export_any_size(load_model(tmp_path / "a.safetensors"), tmp_path / "a.onnx", target)
+    opened = open_model(path).open((192, 256), 0.5)
+    splits = sum("_from_0" in node.name for node in onnx.load(path).graph.node) // 3
+    assert (splits > 0) == (target == "openvino")
+    assert opened.session.count_layers()["int8"] == integer + splits
+
+    # `matte` feeds bytes, which must give what floats give.
+    frame = (_moving_portrait(192, 256)[0] * 255).round().byte()
+    exported = ExportedNetwork(path)
+    exported.downsample_ratio = 0.5
+    expected = exported.unroll(frame[None, None] / 255).pha[0, 0, 0].numpy() * 255
+    _, alpha, _ = opened(frame.permute(1, 2, 0).numpy(), None)
+    assert np.abs(alpha - expected).mean() < 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.stress
+def test_an_export_notices_a_wrong_rewrite(for_openvino, tmp_path, monkeypatch):
+    halved = (torch.tensor(rvm_tail._UPSAMPLING) / 2).tolist()
+    monkeypatch.setattr(rvm_tail, "_UPSAMPLING", halved)
+    with pytest.raises(ParityError, match="calibrated model"):
+        export_any_size(for_openvino, tmp_path / "any.onnx", "openvino")
+    with pytest.raises(ParityError, match="calibrated model"):
+        export(for_openvino, 64, 96, tmp_path / "one.onnx", ExportOptions("openvino"))
+    assert not list(tmp_path.iterdir())
+
+
+def test_another_network_with_the_refiner_of_rvm_gets_no_ranges():
+    network = tiny.TinyMatting().eval()
+    network.refiner = DeepGuidedFilter()
+    assert measure_refiner(network, FRAMES) is None
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_removing_channels_keeps_all_that_are_read_and_sums_that_fit(seed):
+    generator = torch.Generator().manual_seed(seed)
+    codes = torch.randint(-127, 128, (3, 64), generator=generator, dtype=torch.int8)
+    codes[:, 1::2] //= 128  # so that pairs fit
+    codes[:, torch.rand(64, generator=generator) < 0.4] = 0
+    kept = _choose_channels(codes)
+    assert len(set(kept)) == len(kept) < 64
+    assert len(kept) % 8 == 0
+    assert codes[:, kept].count_nonzero() == codes.count_nonzero()
+    assert largest_pair(codes[:, kept].float()).max() <= LARGEST_PAIR
