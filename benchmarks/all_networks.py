@@ -33,8 +33,8 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.module_network import ModuleNetwork
-from ptq4vm.models.own_network import open_network
+from ptq4vm.models.custom_network import open_network
+from ptq4vm.models.tracing.network import ModuleNetwork
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.settings.targets import find_target

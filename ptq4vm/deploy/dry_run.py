@@ -15,7 +15,7 @@ from ptq4vm.deploy.litert.translate import export_litert
 from ptq4vm.deploy.onnx.export import export_onnx
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.module_network import ModuleNetwork
+from ptq4vm.models.tracing.network import ModuleNetwork
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import find_target
 

@@ -343,7 +343,7 @@ def _without_names(today: Any, *args: Any, names: Any = None, **kwargs: Any) -> 
     return today(*args, **kwargs)
 
 
-@accept("models.frame_graph.FrameGraph", "program", 3, given="placeholders")
+@accept("models.tracing.frame_graph.FrameGraph", "program", 3, given="placeholders")
 def _without_program(today: Any, *args: Any, program: Any = None, **kwargs: Any) -> Any:
     """Ignore the exported program, of which the graph was made."""
     return today(*args[:4], **kwargs)

@@ -123,7 +123,7 @@ _CAME_FROM = {
     "models.modnet": "models.modnet_modules",
     "models.registry": "graph.described",
     "models.rvm_layers": "models.guided_filter models.rvm_encoders models.rvm_modules",
-    "models.tracing": "models.frame_graph:trace_frame",
+    "models.tracing.export": "models.frame_graph:trace_frame",
     "models.weights": "models.onnx_weights",
     "phases": "phases.settings",
     "phases.base": "phases.settings",
@@ -319,6 +319,18 @@ _RELOCATED: dict[str, str] = {
     "deploy.tflite": "deploy.litert.flatbuffer",
     "deploy.tiny_values": "deploy.passes.tiny_values",
     "deploy.trial": "deploy.dry_run",
+    "models.cutting": "models.tracing.partition",
+    "models.frame_graph": "models.tracing.frame_graph",
+    "models.graph_passes": "models.tracing.graph_passes",
+    "models.idle_channels": "models.dead_channels",
+    "models.known_buffers": "models.tracing.known_buffers",
+    "models.lengths": "models.tracing.lengths",
+    "models.module_network": "models.tracing.network",
+    "models.own_network": "models.custom_network",
+    "models.plain_layers": "models.tracing.plain_layers",
+    "models.plain_operators": "models.tracing.plain_operators",
+    "models.states": "models.tracing.states",
+    "models.tracing": "models.tracing.export",
 }
 """Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
 

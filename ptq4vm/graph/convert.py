@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.trace import TracedLayer, example_frame, is_constant_norm, trace, without_values
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.frame_graph import LAYERS
-from ptq4vm.models.module_network import ModuleNetwork
 from ptq4vm.models.rvm import RobustVideoMatting
+from ptq4vm.models.tracing.frame_graph import LAYERS
+from ptq4vm.models.tracing.network import ModuleNetwork
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantizedLayer, QuantizedLinear, QuantSpec
 from ptq4vm.types import FrameModel, NetworkFacts
 

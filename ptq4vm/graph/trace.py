@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel, frame_channels
-from ptq4vm.models.frame_graph import ACTIVATIONS, LAYERS
+from ptq4vm.models.tracing.frame_graph import ACTIVATIONS, LAYERS
 from ptq4vm.quantizers import QuantizedLayer
 
 Result = TypeVar("Result")

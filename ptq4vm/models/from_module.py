@@ -16,14 +16,14 @@ from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel, frame_channels, never_in_place
 from ptq4vm.models.devices import full_float32
-from ptq4vm.models.frame_graph import FrameGraph
-from ptq4vm.models.known_buffers import buffers_as_constants, find_known_buffers
-from ptq4vm.models.lengths import LenCallers
-from ptq4vm.models.module_network import ModuleNetwork
-from ptq4vm.models.plain_layers import PlainWeights, add_layers, plain_copy, unwrapped
 from ptq4vm.models.registry import register_copies
-from ptq4vm.models.states import InitialState, find_states, initial_state, state_at
-from ptq4vm.models.tracing import FixedBatch, Untraceable, describe_error, trace_frame
+from ptq4vm.models.tracing.export import FixedBatch, Untraceable, describe_error, trace_frame
+from ptq4vm.models.tracing.frame_graph import FrameGraph
+from ptq4vm.models.tracing.known_buffers import buffers_as_constants, find_known_buffers
+from ptq4vm.models.tracing.lengths import LenCallers
+from ptq4vm.models.tracing.network import ModuleNetwork
+from ptq4vm.models.tracing.plain_layers import PlainWeights, add_layers, plain_copy, unwrapped
+from ptq4vm.models.tracing.states import InitialState, find_states, initial_state, state_at
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import RecurrentState
 
@@ -47,7 +47,7 @@ def from_module(
     a tuple ``(pha, *states)`` or ``(fgr, pha, *states)``, or a dictionary with ``pha`` and, if it
     has them, ``fgr`` and ``state``, a tuple. Without ``fgr`` the frame stands in for it. Each
     recurrent state, squeeze-and-excitation and residual unit is within one block, see
-    :func:`ptq4vm.models.cutting.cut`. The network is copied, and its name is registered, so that
+    :func:`ptq4vm.models.tracing.partition.cut`. The network is copied, and its name is registered, so that
     checkpoints of this name can be loaded wherever ``from_module`` was called before.
 
     Args:
@@ -84,7 +84,7 @@ def from_module(
         >>> [block.name for block in network.blocks()]
         ['net', 'compose']
     """
-    from ptq4vm.models.cutting import cut  # networkx takes half a second
+    from ptq4vm.models.tracing.partition import cut  # networkx takes half a second
 
     if not isinstance(max_layers, int) or max_layers < 1:
         raise PTQ4VMError(f"Expected max_layers of at least 1, got {max_layers!r}. Raise it.")

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.models.idle_channels import expanding_blocks, keep_channels_
+from ptq4vm.models.dead_channels import expanding_blocks, keep_channels_
 from ptq4vm.models.registry import register_model
 from ptq4vm.models.rvm_layers import (
     LRASPP,

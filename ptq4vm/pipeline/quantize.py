@@ -21,7 +21,7 @@ from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, SLIM_CHECKPOINT
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, on_cpu
-from ptq4vm.models.own_network import with_any_weights
+from ptq4vm.models.custom_network import with_any_weights
 from ptq4vm.phases import (
     BlockReconstructionModule,
     BlockReconstructionSettings,

@@ -14,7 +14,7 @@ from ptq4vm import load_model
 from ptq4vm.cli.commands import quantize
 from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
-from ptq4vm.models.own_network import open_network
+from ptq4vm.models.custom_network import open_network
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.settings.network import merge_network

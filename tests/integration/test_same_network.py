@@ -20,7 +20,7 @@ from ptq4vm.graph import probe
 from ptq4vm.graph.probe import are_alike, take_probe
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network, registry
-from ptq4vm.models.own_network import open_network
+from ptq4vm.models.custom_network import open_network
 from ptq4vm.phases import GACModule
 from ptq4vm.reporting import read_run
 

@@ -20,7 +20,7 @@ from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.cli.parsing.options import console, parse_settings, split_print_config
 from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.own_network import open_network, with_any_weights
+from ptq4vm.models.custom_network import open_network, with_any_weights
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.fitting.trainer_checks import usable_options

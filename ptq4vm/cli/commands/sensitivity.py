@@ -75,8 +75,8 @@ def _sensitivity(
     from ptq4vm.cli.devices import print_device
     from ptq4vm.flow import create_flow
     from ptq4vm.models import float_network
+    from ptq4vm.models.custom_network import open_network
     from ptq4vm.models.devices import pick_device
-    from ptq4vm.models.own_network import open_network
     from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
 
     several = [bits] if isinstance(bits, str) else bits

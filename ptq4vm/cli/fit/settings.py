@@ -12,7 +12,7 @@ from jsonargparse import ArgumentParser, Namespace
 from ptq4vm.cli.fit.checkpoints import choose_start, describe_start
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.own_network import is_path, open_network, with_any_weights
+from ptq4vm.models.custom_network import is_path, open_network, with_any_weights
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import (
     BlockReconstructionModule,

@@ -26,7 +26,7 @@ def open_named_network(words: Sequence[str]) -> str | None:
     choice = merge_network(sources)
     if choice is None or (isinstance(choice, str) and "." not in choice):
         return choice
-    from ptq4vm.models.own_network import open_network  # `matte` needs no PyTorch without it
+    from ptq4vm.models.custom_network import open_network  # `matte` needs no PyTorch without it
 
     return open_network(choice)
 

@@ -22,8 +22,8 @@ from ptq4vm.deploy.onnx.missing_functions import MissingFunctions
 from ptq4vm.deploy.passes.few_channels import FewChannels
 from ptq4vm.deploy.passes.simplify import rename, set_nodes
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.module_network import ModuleNetwork
-from ptq4vm.models.tracing import describe_error, errors_only
+from ptq4vm.models.tracing.export import describe_error, errors_only
+from ptq4vm.models.tracing.network import ModuleNetwork
 from ptq4vm.settings.export import ExportOptions
 
 _FIRST_OPSET = 18

@@ -8,7 +8,7 @@ import torch
 from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter
 from ptq4vm.graph import float_multiplications, quantized_layers
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.module_network import ModuleNetwork
+from ptq4vm.models.tracing.network import ModuleNetwork
 from ptq4vm.settings.export import ExportOptions
 
 _DEFORMABLE_OPSET = 19

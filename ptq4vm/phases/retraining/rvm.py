@@ -16,8 +16,8 @@ from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph import run_block, run_blocks
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.dead_channels import expanding_blocks, fill_idle_channels_
 from ptq4vm.models.devices import send
-from ptq4vm.models.idle_channels import expanding_blocks, fill_idle_channels_
 from ptq4vm.models.rvm_layers import MobileNetFeatures
 from ptq4vm.phases.augmentation import vary_frames
 from ptq4vm.phases.edge_crops import draw_crop

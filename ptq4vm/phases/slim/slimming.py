@@ -19,7 +19,7 @@ from ptq4vm.graph import fold_batch_norm_, run_blocks
 from ptq4vm.graph.blocks import named_blocks, owns
 from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.idle_channels import active_channels, expanding_blocks
+from ptq4vm.models.dead_channels import active_channels, expanding_blocks
 from ptq4vm.models.rvm import RobustVideoMatting, checked_widths
 from ptq4vm.phases.losses import alpha_loss
 from ptq4vm.quantizers import clamp_ste

@@ -4,7 +4,7 @@ from dataclasses import asdict
 from typing import Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.own_network import is_path
+from ptq4vm.models.custom_network import is_path
 from ptq4vm.pipeline.recipe import Recipe
 from ptq4vm.settings.decide import changed
 from ptq4vm.settings.qconfig import QConfig, parse_bits

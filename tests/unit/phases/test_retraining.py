@@ -12,7 +12,7 @@ from torch.nn import functional
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_
 from ptq4vm.models import create_model
-from ptq4vm.models.idle_channels import active_channels, fill_idle_channels_
+from ptq4vm.models.dead_channels import active_channels, fill_idle_channels_
 from ptq4vm.phases import BlockReconstructionSettings
 from ptq4vm.phases.biq.plan import plan_stages
 from ptq4vm.phases.optimizers import Muon, MuonAdam

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode
 
-from ptq4vm.models.tracing import KNOWN_VALUES
+from ptq4vm.models.tracing.export import KNOWN_VALUES
 
 _TO_PYTHON = (
     Tensor.item, Tensor.tolist, Tensor.numpy, Tensor.__bool__, Tensor.__int__, Tensor.__float__,

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from ptq4vm.models.frame_graph import (
+from ptq4vm.models.tracing.frame_graph import (
     ACTIVATIONS,
     call_instead,
     first_names,
@@ -18,7 +18,7 @@ from ptq4vm.models.frame_graph import (
     is_view,
     operator_name,
 )
-from ptq4vm.models.plain_operators import PLAIN_FUNCTIONS, PLAIN_OPERATORS, slice_
+from ptq4vm.models.tracing.plain_operators import PLAIN_FUNCTIONS, PLAIN_OPERATORS, slice_
 
 _NOT_IN_ONNX = (
     nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool2d, nn.ChannelShuffle, nn.Threshold, nn.Upsample,

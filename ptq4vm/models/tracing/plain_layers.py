@@ -19,7 +19,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.frame_graph import FrameGraph, call_instead, first_names
+from ptq4vm.models.tracing.frame_graph import FrameGraph, call_instead, first_names
 
 
 def plain_copy(net: nn.Module) -> nn.Module:

@@ -10,7 +10,7 @@ from typing import Any
 import networkx as nx
 from torch import fx, nn, ops
 
-from ptq4vm.models.frame_graph import ACTIVATIONS, LAYERS, FrameGraph, is_tensor
+from ptq4vm.models.tracing.frame_graph import ACTIVATIONS, LAYERS, FrameGraph, is_tensor
 
 _JOINS = {ops.aten.add.Tensor, ops.aten.mul.Tensor}
 _FRAMES = -1

@@ -17,10 +17,10 @@ from torch._subclasses import fake_tensor
 from torch.export import ExportedProgram
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.frame_graph import FrameGraph, as_number
-from ptq4vm.models.graph_passes import call_modules, finish_constants, remove_in_place
+from ptq4vm.models.tracing.frame_graph import FrameGraph, as_number
+from ptq4vm.models.tracing.graph_passes import call_modules, finish_constants, remove_in_place
 
-_LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parents[1]))
+_LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parents[2]))
 """Folders of torch and ptq4vm, whose lines are not the network's."""
 KNOWN_VALUES = 64
 """Largest number of values of a constant on which the network's code may depend."""

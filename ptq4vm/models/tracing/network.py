@@ -13,12 +13,12 @@ from torch import Tensor, fx, nn
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import Block, MattingModel, frame_channels
-from ptq4vm.models.frame_graph import FrameGraph
+from ptq4vm.models.tracing.frame_graph import FrameGraph
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import RecurrentState
 
 if TYPE_CHECKING:
-    from ptq4vm.models.cutting import Piece
+    from ptq4vm.models.tracing.partition import Piece
 
 
 class ModuleNetwork(MattingModel):

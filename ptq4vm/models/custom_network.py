@@ -13,7 +13,7 @@ from ptq4vm.models.registry import (
     origin_of,
     register_trained,
 )
-from ptq4vm.models.tracing import describe_error
+from ptq4vm.models.tracing.export import describe_error
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import Choice, find_callable
 from ptq4vm.settings.network import typed_arguments
