@@ -19,9 +19,9 @@ import numpy as np
 from common import CONSOLE, markdown, to_and_fro
 from gpu_speed import make_frames
 
-from ptq4vm.files import cache_folder
 from ptq4vm.graph import load_model
 from ptq4vm.models import fetch_weights
+from ptq4vm.utils.files import cache_folder
 from ptq4vm.video import open_frames, open_writer
 from ptq4vm.video.frames import Frame
 

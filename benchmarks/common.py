@@ -15,8 +15,8 @@ from typing import Any
 import yaml
 from rich.console import Console
 
-from ptq4vm.files import atomic_write
-from ptq4vm.machine import available_cores, available_memory
+from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.machine import available_cores, available_memory
 from ptq4vm.video.frames import Frame
 
 DOCUMENTS = Path(__file__).parents[1] / "docs"

@@ -24,9 +24,9 @@ from common import CONSOLE, make_parser, markdown, publish
 from gpu_parts import ROWS, Part, list_parts, run_process
 from gpu_speed import write_clip
 
-from ptq4vm.files import read_json, write_json
 from ptq4vm.reporting.results import read_rows
 from ptq4vm.reporting.run_folder import METRICS
+from ptq4vm.utils.files import read_json, write_json
 
 SIZES = ("720x1280", "1080x1920", "2160x3840")
 COLUMNS = {

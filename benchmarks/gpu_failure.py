@@ -13,7 +13,7 @@ from pathlib import Path
 from common import CONSOLE, make_parser
 from gpu_parts import FAILURE, run_process
 
-from ptq4vm.files import write_json
+from ptq4vm.utils.files import write_json
 
 MOST = 30
 """Seconds after the failure in which the command has to end."""

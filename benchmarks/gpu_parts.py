@@ -15,8 +15,8 @@ import lightning.pytorch as L
 import torch
 from common import QUANTIZE
 
-from ptq4vm import distributed
 from ptq4vm.models import weights_checksum
+from ptq4vm.utils import distributed
 
 SCRIPTS = Path(__file__).parent
 CONFIGS = SCRIPTS.parent / "lightning_configs"

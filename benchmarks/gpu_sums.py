@@ -17,10 +17,10 @@ from torch import Tensor
 
 from ptq4vm import load_model, types
 from ptq4vm.deploy.backends import to_tensor
-from ptq4vm.files import write_json
 from ptq4vm.graph import quantized_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
+from ptq4vm.utils.files import write_json
 
 ORDERS = {"channels last": torch.channels_last, "channels first": torch.contiguous_format}
 

@@ -23,12 +23,12 @@ import torch
 from common import CONSOLE, CORES, make_parser, markdown, quantize
 from rich.progress import track
 
-from ptq4vm.files import atomic_write
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.recipes import find_recipe, read_recipe, recipes_folder
 from ptq4vm.reporting.results import ResultRow, read_rows
 from ptq4vm.reporting.tables import format_number
 from ptq4vm.settings.qconfig import parse_bits
+from ptq4vm.utils.files import atomic_write
 
 PAPER = recipes_folder().parent / "paper"
 WIDTHS = ("W8A8", "W4A8", "W4A4")

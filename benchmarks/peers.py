@@ -43,8 +43,8 @@ from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
-from ptq4vm.terminal import plain_console
 from ptq4vm.types import FlowEstimator
+from ptq4vm.utils.terminal import plain_console
 
 Feed = dict[str, NDArray[np.float32]]
 """Graph inputs by name."""

@@ -40,7 +40,6 @@ from ptq4vm import load_model
 from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER
-from ptq4vm.digests import short_hash
 from ptq4vm.flow import create_flow
 from ptq4vm.phases.fitting.matting_module import MattingModule, NoisyFrames
 from ptq4vm.recipes import find_recipe, read_recipe
@@ -48,6 +47,7 @@ from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import read_rows
 from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
+from ptq4vm.utils.digests import short_hash
 
 NOT_RETRAINED = "w4a4_not_retrained"
 """Stands for the recipe `w4a4` with a `retrain_factor` of 0."""

@@ -20,8 +20,8 @@ import torch
 from clips import PROGRAM, fresh_cache, measure_process
 from common import CONSOLE, make_parser, markdown
 
-from ptq4vm.files import read_json, write_json
 from ptq4vm.reporting.run_folder import find_runs, read_run
+from ptq4vm.utils.files import read_json, write_json
 
 JOBS = {
     "biq_w8a8": ("fit/biq_w8a8.yaml",),

@@ -9,7 +9,7 @@ from typing import Any
 import yaml
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.yaml_files import read_yaml
+from ptq4vm.utils.yaml_files import read_yaml
 
 DEFAULT_RECIPE = "w8a8"
 _HERE = Path(__file__).parent

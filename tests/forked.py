@@ -22,9 +22,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from ptq4vm import cli, files
+from ptq4vm import cli
 from ptq4vm.deploy import benchmark
 from ptq4vm.pipeline.run.trainers import fork_ranks
+from ptq4vm.utils import files
 
 _requests = None
 

@@ -6,10 +6,10 @@ from random import Random
 import tiny
 import torch
 
-from ptq4vm import distributed
 from ptq4vm.graph import run_block
 from ptq4vm.phases.biq import plan
 from ptq4vm.phases.retraining.part import FeatureDistance, Part
+from ptq4vm.utils import distributed
 
 
 class Encoder(Part):

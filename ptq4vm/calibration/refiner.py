@@ -7,10 +7,10 @@ from itertools import islice
 import torch
 from torch import Tensor, nn
 
-from ptq4vm import distributed
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.models.rvm_layers import DeepGuidedFilter
+from ptq4vm.utils import distributed
 
 _SEQUENCES = 24
 """Sequences on whose first frame the ranges are measured, by all processes together."""

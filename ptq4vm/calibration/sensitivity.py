@@ -17,7 +17,6 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.data.teacher_keys import PROBED
 from ptq4vm.earlier.stored import read_stored
 from ptq4vm.errors import PTQ4VMError, differences
-from ptq4vm.files import read_json, write_json
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import (
     SequenceStore,
@@ -43,6 +42,7 @@ from ptq4vm.quantizers import (
 )
 from ptq4vm.settings.quantize import BASE_BITS
 from ptq4vm.types import CalibrationClip, RecurrentState
+from ptq4vm.utils.files import read_json, write_json
 
 SEQUENCES = 4
 """Default number of calibration sequences to measure on."""

@@ -32,7 +32,7 @@ from ptq4vm.cli.parsing.argv import (
 from ptq4vm.cli.parsing.short_help import SHORT_HELP
 from ptq4vm.earlier.command_line import help_on_earlier, translate
 from ptq4vm.errors import PTQ4VMError, remedy
-from ptq4vm.quiet import quiet_lightning
+from ptq4vm.utils.quiet import quiet_lightning
 
 _LIGHTNING = ("fit", "validate", "test", "predict")
 _HELP = """\
@@ -116,8 +116,8 @@ def main(args: list[str] | None = None) -> int:
             status, message = _explain(end, stopped)
             if status is None and (shortage := explain_memory(end, args[0] if args else "")):
                 status, message = _ERROR, shortage
-            if is_program and "ptq4vm.distributed" in sys.modules:
-                atexit.register(sys.modules["ptq4vm.distributed"].end_run, status or 1)
+            if is_program and "ptq4vm.utils.distributed" in sys.modules:
+                atexit.register(sys.modules["ptq4vm.utils.distributed"].end_run, status or 1)
             if status is None:
                 raise
             if message:
@@ -135,7 +135,7 @@ def _begin_program() -> list[str]:
         program.__spec__ = find_spec("ptq4vm.__main__")
         os.environ["PYTHONSAFEPATH"] = "1"  # or -m would prefer files of the working directory
     if "LOCAL_RANK" in os.environ:
-        import_module("ptq4vm.distributed").follow_starter()
+        import_module("ptq4vm.utils.distributed").follow_starter()
     if sys.platform == "win32":
         # Files and pipes get a code page, which has no Δ and only one alphabet.
         for stream in (sys.stdout, sys.stderr):
@@ -223,7 +223,7 @@ def by_todays_names(command: str, words: list[str]) -> list[str]:
 def tell_notes(notes: list[str]) -> None:
     """Print notes on earlier names, in the main process."""
     if notes:
-        from ptq4vm import distributed  # it imports torch
+        from ptq4vm.utils import distributed
 
         for note in notes if distributed.is_main_process() else ():
             _tell(note, "yellow")
@@ -320,7 +320,7 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
     # jsonargparse wraps an exception of a constructor in a ValueError that lists the types tried.
     mistake = end.__cause__ if isinstance(end, ValueError) else end
     # Not imported here: the interruption may have hit an import.
-    distributed = sys.modules.get("ptq4vm.distributed")
+    distributed = sys.modules.get("ptq4vm.utils.distributed")
     if isinstance(mistake, PTQ4VMError) or type(mistake).__name__ == "MisconfigurationException":
         # Before the processes of a run are connected, each finds the same mistake.
         speaks = distributed is None or distributed.is_main_process() or distributed.count() > 1
@@ -342,7 +342,7 @@ def _refused_setting(error: BaseException) -> str | None:
 
 def _stop_all(message: str) -> str:
     """End the other processes of the run; return the message on the leading process, else ""."""
-    distributed = sys.modules.get("ptq4vm.distributed")
+    distributed = sys.modules.get("ptq4vm.utils.distributed")
     if distributed is None:
         return message
     distributed.end_others()
@@ -358,6 +358,6 @@ def _nobody_reads() -> bool:
 
 
 def _tell(message: str, style: str) -> None:
-    from ptq4vm.terminal import plain_console
+    from ptq4vm.utils.terminal import plain_console
 
     plain_console(stderr=True).print(f"ptq4vm: {message}", style=style, soft_wrap=True)

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from ptq4vm import distributed
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.calibration import dataset
 from ptq4vm.data.calibration.loader import ShuffledPasses, clip_loader
@@ -26,14 +25,15 @@ from ptq4vm.data.sources.roles import Roles, describe_roles
 from ptq4vm.data.teacher_keys import identified
 from ptq4vm.earlier.stored import saved_framing
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import cache_folder
 from ptq4vm.flow import create_flow
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network
 from ptq4vm.settings.batches import choose_global_batch
 from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
-from ptq4vm.values import to_builtin
+from ptq4vm.utils import distributed
+from ptq4vm.utils.files import cache_folder
+from ptq4vm.utils.values import to_builtin
 
 _PASSED_ON = (
     "labels", "evaluation", "score_held_out", "num_sequences", "seq_length", "enlarge", "settle",

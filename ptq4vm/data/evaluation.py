@@ -14,7 +14,6 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, Dataset, Subset
 from torch.utils.data.distributed import DistributedSampler
 
-from ptq4vm import distributed
 from ptq4vm.data.calibration.dataset import CalibrationSet, build_sequences
 from ptq4vm.data.calibration.people import require_people
 from ptq4vm.data.calibration.sampling import SequencePlace, draw_sequences
@@ -29,10 +28,11 @@ from ptq4vm.data.sources.image_folders import EvaluationTree
 from ptq4vm.data.sources.videos import Videos, working_size
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.data.workers import worker_options
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.scoring import LEAST_ALPHA, has_person
 from ptq4vm.types import FlowEstimator, MattingClip, Teacher
+from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import short_hash
 from ptq4vm.video.cuts import CutDetector
 
 HELD_OUT_CLIPS, HELD_OUT_FRAMES = 8, 24

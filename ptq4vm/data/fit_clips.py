@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 from torch.utils.data import ConcatDataset, DataLoader
 
-from ptq4vm import distributed
 from ptq4vm.data.evaluation import EvaluationChunks, evaluation_loader
 from ptq4vm.types import MattingClip
+from ptq4vm.utils import distributed
 
 
 class FitClips(NamedTuple):

@@ -5,7 +5,6 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-from ptq4vm import distributed
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.calibration import dataset
 from ptq4vm.data.calibration.sampling import SequencePlace, draw_from_all, fingerprint_sequences
@@ -19,9 +18,10 @@ from ptq4vm.data.sources.roles import Roles, assign_roles
 from ptq4vm.data.sources.videos import Videos
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
 from ptq4vm.data.workers import choose_workers
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import FlowEstimator, Teacher
+from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import short_hash
 
 
 @dataclass

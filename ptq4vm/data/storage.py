@@ -10,8 +10,8 @@ from safetensors.torch import save
 from torch import Tensor
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write
-from ptq4vm.torch_files import load_safetensors
+from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.torch_files import load_safetensors
 
 FORMAT_VERSION = 7
 """Part of every cache key; increment when the content of the cache or its computation changes."""

@@ -3,13 +3,13 @@
 from contextlib import suppress
 from pathlib import Path
 
-from ptq4vm import distributed
 from ptq4vm.data.storage import make_folder
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import read_json, write_json
 from ptq4vm.graph.probe import are_alike
 from ptq4vm.types import Teacher
+from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import short_hash
+from ptq4vm.utils.files import read_json, write_json
 
 PROBED = "@"
 """Separator before the probe's name, in cache keys and folder names."""

@@ -13,8 +13,8 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from ptq4vm import distributed
-from ptq4vm.machine import available_cores, available_memory
+from ptq4vm.utils import distributed
+from ptq4vm.utils.machine import available_cores, available_memory
 
 _SHARED_MEMORY = Path("/dev/shm")
 _USUAL = 4

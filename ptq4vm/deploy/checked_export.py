@@ -35,7 +35,6 @@ from ptq4vm.deploy.parity import (
     require_calibrated_alpha,
 )
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write, require_writable
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting.description import Layout
 from ptq4vm.matting.runtimes import require_runtime
@@ -43,6 +42,7 @@ from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import find_target
+from ptq4vm.utils.files import atomic_write, require_writable
 from ptq4vm.video import open_frames, require_size
 
 MIN_FRAMES = 30

@@ -19,11 +19,11 @@ from ptq4vm.deploy.onnx.export import (
 )
 from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLayer, like
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write
 from ptq4vm.matting.description import METADATA
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedLayer
 from ptq4vm.settings.export import ExportOptions
+from ptq4vm.utils.files import atomic_write
 
 # Registered by the import of executorch.exir.
 _OPERATORS: Any = torch.ops.quantized_decomposed

@@ -12,13 +12,13 @@ import torch
 
 from ptq4vm.deploy.checked_export import Exported, export
 from ptq4vm.deploy.onnx.layout import state_names
-from ptq4vm.downloads import Attempt, Report, SourceError, fetch_file, from_url
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write, cache_folder, write_json
 from ptq4vm.matting.runtimes import import_runtime
 from ptq4vm.models.base import MattingModel
-from ptq4vm.processes import run_program
 from ptq4vm.settings.export import ExportOptions
+from ptq4vm.utils.downloads import Attempt, Report, SourceError, fetch_file, from_url
+from ptq4vm.utils.files import atomic_write, cache_folder, write_json
+from ptq4vm.utils.processes import run_program
 
 _PAGE = Path(__file__).parent / "page"
 _OPTIONS = ExportOptions(target="onnxruntime", dynamic_size=True, pack=True, simulate=True)

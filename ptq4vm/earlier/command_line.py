@@ -12,7 +12,7 @@ import yaml
 from ptq4vm.earlier.settings import BESIDE_SOURCE, has_earlier_source, renamed, source_settings
 from ptq4vm.earlier.warning import message, other_budget, other_ratio
 from ptq4vm.recipes import is_plain, read_settings
-from ptq4vm.yaml_files import quote_names
+from ptq4vm.utils.yaml_files import quote_names
 
 _STAGES = ("fit", "validate", "test", "predict")
 _CUTS_SHORT = (

@@ -111,9 +111,9 @@ def is_whole(path: Path, names: Iterable[str]) -> bool:
 
 def files_fingerprint(root: Path, paths: Iterable[Path]) -> str:
     """Write ptq4vm.data.scan.files.content_digest, for each file."""
-    digest = todays("digests").content_digest
+    digest = todays("utils.digests").content_digest
     files = [[path.relative_to(root).as_posix(), digest(path)] for path in paths]
-    return str(todays("digests").short_hash({"files": files}))
+    return str(todays("utils.digests").short_hash({"files": files}))
 
 
 def numbered(kind: Kind, content: Mapping[str, Any]) -> dict[str, Any]:

@@ -87,12 +87,12 @@ _CAME_FROM = {
     ),
     "deploy.targets": "deploy.options export.targets",
     "deploy.web": "deploy.web_runtime",
-    "digests": "data.files:content_digest data.storage:short_hash",
-    "distributed": (
+    "utils.digests": "data.files:content_digest data.storage:short_hash",
+    "utils.distributed": (
         "processes:count,first_alone,gather,once=run_on_main,rank,share,together "
         "distributed:leads=is_main_process,once=run_on_main"
     ),
-    "files": (
+    "utils.files": (
         "atomic_io cache ownership reading writing models.download:cache_folder "
         "models.weights:cache_folder reading:typed=validate "
         "files:typed=validate,written_whole=atomic_write"
@@ -155,7 +155,7 @@ _CAME_FROM = {
     "pipeline": "pipeline:Row=Method pipeline.rows:Row=Method",
     "pipeline.fit.resume": "cli.fit:version_folder=claim_folder",
     "pipeline.run.steps": "pipeline.folder:ClaimedFolder=Run",
-    "processes": "programs ownership:is_running,process_id,this_process",
+    "utils.processes": "programs ownership:is_running,process_id,this_process",
     "quantizers": (
         "quantizers.adaround "
         "quantizers:LatentRounding=LearnedCodes,LearnedRounding=AdaRound "
@@ -163,7 +163,7 @@ _CAME_FROM = {
         "quantizers.layers:left_float=disable_quantization,weights_prepared=cached_weights "
         "quantizers.rounding:LatentRounding=LearnedCodes,LearnedRounding=AdaRound"
     ),
-    "progress": "reporting.progress reporting.usage",
+    "utils.progress": "reporting.progress reporting.usage",
     "quantizers.convolution": (
         "quantizers.fast:ConvGeometry,affine_conv2d,conv2d,pad_and_shift,plain_affine_conv2d"
     ),
@@ -188,9 +188,9 @@ _CAME_FROM = {
     "settings.export": "export_options",
     "settings.qconfig": "quantizers.qconfig",
     "settings.quantize": "pipeline.rows pipeline.settings",
-    "settings.stated": "settings.resolve:list_stated",
+    "settings.explicit": "settings.resolve:list_stated",
     "settings.targets": "deploy.options export.targets deploy.targets:TARGETS,find_target",
-    "torch_files": "reading:load_safetensors",
+    "utils.torch_files": "reading:load_safetensors",
     "video": "inference inference.video_io video:COLOURS=COLORS",
     "video.alpha": "matting.alpha data.true_alpha:find_white,read_levels",
     "video.backgrounds": (
@@ -331,6 +331,19 @@ _RELOCATED: dict[str, str] = {
     "models.plain_operators": "models.tracing.plain_operators",
     "models.states": "models.tracing.states",
     "models.tracing": "models.tracing.export",
+    "digests": "utils.digests",
+    "distributed": "utils.distributed",
+    "downloads": "utils.downloads",
+    "files": "utils.files",
+    "machine": "utils.machine",
+    "processes": "utils.processes",
+    "progress": "utils.progress",
+    "quiet": "utils.quiet",
+    "settings.stated": "settings.explicit",
+    "terminal": "utils.terminal",
+    "torch_files": "utils.torch_files",
+    "values": "utils.values",
+    "yaml_files": "utils.yaml_files",
 }
 """Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
 

@@ -57,8 +57,8 @@ def open_model(config: Any) -> Any:
 
 
 def model_cache() -> Path:
-    """Write ptq4vm.files.cache_folder() / "models"."""
-    return Path(todays("files").cache_folder() / "models")
+    """Write ptq4vm.utils.files.cache_folder() / "models"."""
+    return Path(todays("utils.files").cache_folder() / "models")
 
 
 def find_fastest(

@@ -15,7 +15,7 @@ from ptq4vm.earlier import stored_runs
 from ptq4vm.earlier.names import todays
 from ptq4vm.earlier.settings import todays_qconfig
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import read_json, validate
+from ptq4vm.utils.files import read_json, validate
 
 if TYPE_CHECKING:  # exported models are read without PyTorch
     from torch import Tensor, nn
@@ -73,7 +73,7 @@ def read_stored(
     Args:
         kind: what the file holds.
         path: file to read.
-        form: expected type, as for :func:`ptq4vm.files.validate`.
+        form: expected type, as for :func:`ptq4vm.utils.files.validate`.
         expected: description of the content, for the error message.
         remedy: remedy for other content, for the error message.
         facts: as for :func:`upgrade`.

@@ -17,8 +17,8 @@ from torchvision.models.optical_flow import raft_large, raft_small
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow.functional import forward_backward_mask, photometric_mask
 from ptq4vm.settings.phases import FlowName
-from ptq4vm.torch_files import load_plain, load_safetensors
 from ptq4vm.types import FlowEstimator
+from ptq4vm.utils.torch_files import load_plain, load_safetensors
 
 RaftArch = Literal["auto", "large", "small"]
 

@@ -19,7 +19,6 @@ from typing_extensions import TypedDict
 
 from ptq4vm.earlier.stored import complete_tensors, upgrade, without_wrappers
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write, parse_json, validate
 from ptq4vm.graph.convert import quantize_network, quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
 from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
@@ -28,7 +27,8 @@ from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import FixedRounding, QConfig, QuantSpec
-from ptq4vm.torch_files import load_safetensors
+from ptq4vm.utils.files import atomic_write, parse_json, validate
+from ptq4vm.utils.torch_files import load_safetensors
 
 FORMAT_VERSION = 3
 _HEADER = "ptq4vm"

@@ -33,7 +33,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described, origin_of
 from ptq4vm.quantizers import ROUNDINGS, AdaRound, LearnedCodes, QConfig, QuantizedLayer, Rounding
 from ptq4vm.settings.choices import find_imported
-from ptq4vm.torch_files import load_plain
+from ptq4vm.utils.torch_files import load_plain
 
 _KEY = "ptq4vm_network"
 """Key of the network's description in a Lightning checkpoint."""

@@ -10,13 +10,13 @@ from torch import Tensor
 from typing_extensions import TypedDict
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write, parse_json, validate
 from ptq4vm.graph.checkpoint import check_tensors, has_header
 from ptq4vm.graph.convert import fold_batch_norm_
 from ptq4vm.graph.float_model import FLOAT_MODEL
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
-from ptq4vm.torch_files import load_safetensors
+from ptq4vm.utils.files import atomic_write, parse_json, validate
+from ptq4vm.utils.torch_files import load_safetensors
 
 FORMAT_VERSION = 1
 SLIM_HEADER = "ptq4vm_slim"

@@ -6,9 +6,9 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from ptq4vm.digests import digest_file
-from ptq4vm.files import cache_folder
 from ptq4vm.model_files import FINAL_CHECKPOINT, find_checkpoint
+from ptq4vm.utils.digests import digest_file
+from ptq4vm.utils.files import cache_folder
 
 _PUBLISHED = ("rvm_mobilenetv3", "rvm_resnet50")
 """Models whose weights are downloaded by name."""

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.machine import available_cores
+from ptq4vm.utils.machine import available_cores
 
 
 def count_threads(threads: int | None) -> int:

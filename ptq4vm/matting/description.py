@@ -13,8 +13,8 @@ from typing_extensions import TypedDict
 
 from ptq4vm.earlier.stored import NUMBER, upgrade
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
-from ptq4vm.files import parse_json, validate
 from ptq4vm.settings.frames import Bits, MaskUse
+from ptq4vm.utils.files import parse_json, validate
 
 METADATA = "ptq4vm"
 """Metadata key of the JSON description of an exported model."""

@@ -2,7 +2,7 @@
 
 import os
 
-from ptq4vm.machine import available_memory
+from ptq4vm.utils.machine import available_memory
 
 _STREAM, _PIXEL = 130e6, 170
 """Bytes that matting a clip takes, and those for each pixel of a frame.

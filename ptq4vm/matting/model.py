@@ -9,7 +9,6 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
-from ptq4vm.digests import content_digest
 from ptq4vm.earlier.stored import state_shapes_by_network
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions, is_arm
@@ -30,6 +29,7 @@ from ptq4vm.matting.runtimes import (
     open_session,
 )
 from ptq4vm.settings.frames import MaskUse, OutputNames, auto_downsample_ratio
+from ptq4vm.utils.digests import content_digest
 from ptq4vm.video.frames import Frame
 
 Ratio = float | Literal["auto"]

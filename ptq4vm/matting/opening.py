@@ -8,7 +8,6 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal
 
-from ptq4vm.digests import digest_file
 from ptq4vm.errors import ModelError
 from ptq4vm.matting.cache import cache_key, cached_path
 from ptq4vm.matting.description import is_exported, read_description, read_metadata
@@ -17,6 +16,7 @@ from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
 from ptq4vm.matting.runtimes import Runtime
 from ptq4vm.model_files import FINAL_CHECKPOINT, MODEL_FILE, find_checkpoint
+from ptq4vm.utils.digests import digest_file
 
 RuntimeName = Runtime | Literal["pytorch"]
 """Runtime of an exported model, or PyTorch, where quantization is simulated."""

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from typing_extensions import TypedDict
 
-from ptq4vm.files import atomic_write, owned, read_json, write_json
 from ptq4vm.matting.outputs import MatteOutputs
+from ptq4vm.utils.files import atomic_write, owned, read_json, write_json
 from ptq4vm.video.frames import FrameReader
 from ptq4vm.video.videos import is_folder
 

@@ -17,7 +17,7 @@ from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import FrameModel, MattingOutput, NetworkFacts, RecurrentState
-from ptq4vm.values import to_builtin
+from ptq4vm.utils.values import to_builtin
 
 
 @dataclass(frozen=True)

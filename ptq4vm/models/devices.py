@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from ptq4vm import distributed
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils import distributed
 
 Setting = TypeVar("Setting")
 _OLDER_BUILD = "install PyTorch 2.14 for CUDA 12.6, which works with older GPUs and drivers"

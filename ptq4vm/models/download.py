@@ -7,11 +7,18 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ptq4vm.digests import sha256_of
-from ptq4vm.downloads import Attempt, Report, SourceError, UntrustedError, fetch_file, from_url
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import cache_folder
-from ptq4vm.processes import python_program, run_program
+from ptq4vm.utils.digests import sha256_of
+from ptq4vm.utils.downloads import (
+    Attempt,
+    Report,
+    SourceError,
+    UntrustedError,
+    fetch_file,
+    from_url,
+)
+from ptq4vm.utils.files import cache_folder
+from ptq4vm.utils.processes import python_program, run_program
 
 _TORCHVISION = "https://download.pytorch.org/models/"
 _RELEASES = "https://github.com/PeterL1n/RobustVideoMatting/releases/download/v1.0.0/"

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
-from ptq4vm.torch_files import load_plain, load_safetensors
+from ptq4vm.utils.torch_files import load_plain, load_safetensors
 
 _SAVE_ALONE = (
     "Save only the weights with `torch.save(model.state_dict(), path)`, or use a .safetensors or "

@@ -12,7 +12,6 @@ import torch
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
-from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher, teacher_key
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
@@ -53,6 +52,7 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
 from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, Teacher
+from ptq4vm.utils import distributed
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 

@@ -19,7 +19,6 @@ import yaml
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
 
-from ptq4vm import distributed
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
@@ -27,6 +26,7 @@ from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.pictures import PANELS, last_step, log_picture, side_by_side
 from ptq4vm.types import MattingClip, MattingOutput
+from ptq4vm.utils import distributed
 from ptq4vm.video import open_writer
 
 _RUNS_OF_JOBS: set[str] = set()

@@ -9,13 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.phases.losses import cosine
-from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import (
     LearnedScaleFakeQuantize,
     NearestRounding,
     QuantizedLayer,
     find_rounding,
 )
+from ptq4vm.utils.progress import print_notes
 
 if TYPE_CHECKING:
     from ptq4vm.phases.biq.method import ReconstructionSettings

@@ -15,10 +15,10 @@ from ptq4vm.phases import MattingModule
 from ptq4vm.phases.fitting.matting_module import NoisyFrames
 from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.pipeline.scoring.cache import NOISY, cache_path, mean_scores, measure_once
-from ptq4vm.quiet import quiet_lightning
 from ptq4vm.reporting.camera_noise import Curves
 from ptq4vm.reporting.results import write_scores
 from ptq4vm.types import FrameModel
+from ptq4vm.utils.quiet import quiet_lightning
 
 
 @quiet_lightning()

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import torch
 
-from ptq4vm import distributed
 from ptq4vm.calibration.bit_allocation import CANDIDATE_BITS, choose_bits
 from ptq4vm.calibration.sensitivity import BASE_BITS, measure_sensitivity
 from ptq4vm.data import VideoMattingDataModule
@@ -39,14 +38,15 @@ from ptq4vm.pipeline.run.resume import choose_folder, claim, describe_run
 from ptq4vm.pipeline.run.settings import decide_run, stated_options
 from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.pipeline.scoring.exported import judge_models
-from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import QConfig, find_rounding
-from ptq4vm.quiet import quiet_lightning
 from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting.run_folder import read_run, record_end
+from ptq4vm.settings.explicit import Source
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
-from ptq4vm.settings.stated import Source
+from ptq4vm.utils import distributed
+from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.quiet import quiet_lightning
 from ptq4vm.video import require_size
 
 _SLIM_EPOCH = 100

@@ -17,13 +17,13 @@ from ptq4vm.recipes import find_configuration, read_settings
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import changed
+from ptq4vm.settings.explicit import Source, list_stated, read_sources
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.resolve import add_job_settings, resolve
 from ptq4vm.settings.sizes import parse_size
-from ptq4vm.settings.stated import Source, list_stated, read_sources
-from ptq4vm.yaml_files import parse_yaml
+from ptq4vm.utils.yaml_files import parse_yaml
 
 # Under a name of its own, so that other parsers of the caller's program stay as they are.
 _load_yaml = get_loader("yaml")

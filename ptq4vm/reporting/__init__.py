@@ -4,12 +4,12 @@ The report is one file and needs no internet connection. Names from files are es
 Color scales are fixed, so that pictures of different runs compare.
 """
 
-from ptq4vm.progress import SteadyProgress, WorkBar, measured
 from ptq4vm.reporting.comparison import compare_runs, list_runs
 from ptq4vm.reporting.pictures import LayerBar, Strip, draw_sensitivity, draw_strips
 from ptq4vm.reporting.results import Cost, Fidelity, ResultRow, write_metrics, write_speeds
 from ptq4vm.reporting.run_folder import read_run
 from ptq4vm.reporting.tables import markdown_table, render_table, speed_cells
+from ptq4vm.utils.progress import SteadyProgress, WorkBar, measured
 
 __all__ = [
     "Cost",

@@ -13,11 +13,11 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import NamedTuple
 
-from ptq4vm.files import atomic_write
 from ptq4vm.reporting.repetitions import Group, label_clips, telling_settings
 from ptq4vm.reporting.results import FLOAT, flat_rows
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.tables import HEADINGS, NOTHING, Cells
+from ptq4vm.utils.files import atomic_write
 
 _HEADINGS = {
     **HEADINGS,

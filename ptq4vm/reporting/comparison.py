@@ -12,7 +12,6 @@ from rich.table import Table
 from rich.text import Text
 
 from ptq4vm.errors import PTQ4VMError, flat_settings
-from ptq4vm.files import write_json
 from ptq4vm.reporting.averages import (
     MAIN_COLUMNS,
     average_cells,
@@ -25,7 +24,8 @@ from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
 from ptq4vm.reporting.results import ResultRow, row_values
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, find_runs, read_run, require_finished
 from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, render_cells, table_cells
-from ptq4vm.terminal import plain_console
+from ptq4vm.utils.files import write_json
+from ptq4vm.utils.terminal import plain_console
 
 _SIDE_BY_SIDE = 3
 """Most runs that get a column each. More would not fit into a terminal."""

@@ -15,7 +15,6 @@ from matplotlib import colormaps
 from torch import Tensor
 
 from ptq4vm.deploy import TARGETS
-from ptq4vm.files import atomic_write
 from ptq4vm.reporting.camera_noise import Curves, noise_ratio
 from ptq4vm.reporting.charts import (
     block_charts,
@@ -33,6 +32,7 @@ from ptq4vm.reporting.summary import count_scored, next_command, summarise_run
 from ptq4vm.reporting.tables import format_number, ratio, speed_cells, table_cells
 from ptq4vm.reporting.verdict import read_verdict
 from ptq4vm.types import CAMERA_NOISE
+from ptq4vm.utils.files import atomic_write
 from ptq4vm.video import open_writer
 
 REPORT = "report.html"

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write
+from ptq4vm.utils.files import atomic_write
 
 if TYPE_CHECKING:  # imported by the functions that draw, so that run folders are read without them
     import numpy as np

@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 
 from ptq4vm.earlier.stored import NUMBER, read_stored
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import parsed, write_json
+from ptq4vm.utils.files import parsed, write_json
 
 if TYPE_CHECKING:  # results are read without torch
     from ptq4vm.deploy import Speed

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ptq4vm.earlier.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import parse_number, read_json, write_json
 from ptq4vm.reporting.results import FLOAT, is_timing, read_speeds
 from ptq4vm.reporting.run_folder import METRICS, SPEED, USAGE, RunFolder, _read
 from ptq4vm.reporting.run_folder import values_by_frame as values_by_frame
+from ptq4vm.utils.files import parse_number, read_json, write_json
 
 if TYPE_CHECKING:  # run folders are listed without torch
     from ptq4vm.deploy import Speed

@@ -36,15 +36,15 @@ from typing import Any, NotRequired
 from typing_extensions import TypedDict
 
 from ptq4vm import __version__
-from ptq4vm.digests import digest_file
 from ptq4vm.earlier.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write, read_json, validate, write_json
 from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT
-from ptq4vm.processes import run_program
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
-from ptq4vm.terminal import format_command
+from ptq4vm.utils.digests import digest_file
+from ptq4vm.utils.files import atomic_write, read_json, validate, write_json
+from ptq4vm.utils.processes import run_program
+from ptq4vm.utils.terminal import format_command
 
 SETTINGS = "settings.json"
 METRICS = "metrics.json"

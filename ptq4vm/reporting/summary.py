@@ -13,7 +13,7 @@ from ptq4vm.reporting.row_files import read_latencies, values_by_frame
 from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, NOISE, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
 from ptq4vm.reporting.verdict import read_verdict
-from ptq4vm.terminal import format_command
+from ptq4vm.utils.terminal import format_command
 from ptq4vm.video.folders import is_video
 
 if TYPE_CHECKING:  # run folders are read without torch

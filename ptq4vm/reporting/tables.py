@@ -14,7 +14,7 @@ from rich.text import Text
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.reporting.results import FLOAT, ResultRow, Scores
-from ptq4vm.terminal import plain_console
+from ptq4vm.utils.terminal import plain_console
 
 if TYPE_CHECKING:  # run folders are listed and compared without torch
     from ptq4vm.deploy import Speed

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing_extensions import TypedDict
 
 from ptq4vm.earlier.stored import NUMBER, latest, read_stored
-from ptq4vm.files import parsed, write_json
+from ptq4vm.utils.files import parsed, write_json
 
 VERDICT = "verdict.json"
 

@@ -11,9 +11,9 @@ from typing import Any, Literal, NamedTuple
 from jsonargparse import ArgumentParser
 
 from ptq4vm.errors import flat_settings
+from ptq4vm.settings.explicit import Source, is_covered, is_stated
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.qconfig import QConfig
-from ptq4vm.settings.stated import Source, is_covered, is_stated
 from ptq4vm.settings.targets import TARGETS, find_target
 
 Values = dict[str, Any]

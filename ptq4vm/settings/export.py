@@ -5,8 +5,8 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal, get_args
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import check_fields
 from ptq4vm.settings.frames import Bits, OutputNames
+from ptq4vm.utils.files import check_fields
 
 TargetName = Literal[
     "onnxruntime", "openvino", "tensorrt", "litert", "executorch", "qonnx", "aimet"

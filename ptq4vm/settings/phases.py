@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any, Literal, get_args
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import check_fields
 from ptq4vm.settings.choices import Choice, require_choice
 from ptq4vm.settings.qconfig import QConfig
+from ptq4vm.utils.files import check_fields
 
 FlowName = Literal["dis", "raft"]
 RoundingName = Literal["adaround", "codes", "solved"]

@@ -7,7 +7,7 @@ from typing import Any, Literal, Self, get_args
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import Choice, require_choice
-from ptq4vm.values import use_builtin_fields_
+from ptq4vm.utils.values import use_builtin_fields_
 
 Grid = Literal["affine", "unsigned", "symmetric"]
 Granularity = Literal["per_tensor", "per_channel"]

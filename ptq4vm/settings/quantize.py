@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import check_fields
 from ptq4vm.settings.batches import GLOBAL_BATCHES, choose_global_batch
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import (
@@ -21,7 +20,8 @@ from ptq4vm.settings.qconfig import QConfig, canonical_bits
 from ptq4vm.settings.scoring import Scoring
 from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.settings.targets import find_target
-from ptq4vm.values import use_builtin_fields_
+from ptq4vm.utils.files import check_fields
+from ptq4vm.utils.values import use_builtin_fields_
 
 Settings = TypeVar("Settings")
 AUTO = "auto"

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ptq4vm.errors import PTQ4VMError, SourceError, reason
-from ptq4vm.files import decode_text
+from ptq4vm.utils.files import decode_text
 from ptq4vm.video.frames import Frame
 
 CutTest = Callable[[Frame], bool]

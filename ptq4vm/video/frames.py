@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ptq4vm.errors import OutputError, PTQ4VMError, SourceError, reason, remedy
-from ptq4vm.files import temporary_path
+from ptq4vm.utils.files import temporary_path
 from ptq4vm.video.cropping import Cropping
 
 Frame = NDArray[np.uint8]

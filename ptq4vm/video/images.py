@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from PIL import ExifTags, Image
 
 from ptq4vm.errors import OutputError, SourceError, reason, remedy
-from ptq4vm.files import temporary_path
+from ptq4vm.utils.files import temporary_path
 from ptq4vm.video.cuts import show_other_things
 from ptq4vm.video.frames import (
     DEFAULT_RATE,

@@ -17,8 +17,9 @@ from jobs import SMALL, flags
 
 import ptq4vm.cli.commands.matte
 import ptq4vm.cli.commands.quantize_job  # noqa: F401  (imported before forking)
-from ptq4vm import cli, files
+from ptq4vm import cli
 from ptq4vm.matting import clip
+from ptq4vm.utils import files
 from ptq4vm.video.videos import open_writer
 
 PARTS = ".alpha.mp4.parts"

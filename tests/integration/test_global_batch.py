@@ -15,13 +15,13 @@ from test_interruptions import use_slurm
 from tiny_parts import use_tiny_parts
 from torch.utils.data import get_worker_info
 
-from ptq4vm import distributed
 from ptq4vm.data import CutOuts, Videos, prepared
 from ptq4vm.graph import read_header
 from ptq4vm.phases import BlockReconstructionModule, PTQPhase
 from ptq4vm.phases.retraining.stage import Retraining
 from ptq4vm.quantizers import observers
 from ptq4vm.reporting import read_run
+from ptq4vm.utils import distributed
 
 pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning")]
 TINY = "--model.network tiny --model.weights tiny.pth"

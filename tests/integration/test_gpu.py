@@ -15,7 +15,7 @@ from pretend_device import pretend_gpus
 from safetensors.torch import load_file
 from torch import nn
 
-from ptq4vm import distributed, evaluate
+from ptq4vm import evaluate
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportOptions, backends, export
 from ptq4vm.deploy.benchmark import _Plan, _serve
@@ -30,6 +30,7 @@ from ptq4vm.pipeline import Method
 from ptq4vm.quantizers import QConfig, observers
 from ptq4vm.reporting import measured
 from ptq4vm.types import FlowEstimator
+from ptq4vm.utils import distributed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 LEARNING = {"scale_inputs": True, "rounding": "codes", "affine_lr": 1e-3}  # as the recipes

@@ -108,9 +108,9 @@ def test_a_part_that_hangs_is_ended(script, tmp_path):
 def test_processes_that_end_with_different_networks_fail(script, monkeypatch):
     parts = script("gpu_parts")
     phase = Namespace(network=tiny.TinyMatting())
-    monkeypatch.setattr("ptq4vm.distributed.gather", lambda checksum: [checksum] * 2)
+    monkeypatch.setattr("ptq4vm.utils.distributed.gather", lambda checksum: [checksum] * 2)
     parts.EqualRanks().on_fit_end(None, phase)
-    monkeypatch.setattr("ptq4vm.distributed.gather", lambda checksum: [checksum, "another"])
+    monkeypatch.setattr("ptq4vm.utils.distributed.gather", lambda checksum: [checksum, "another"])
     with pytest.raises(RuntimeError, match="another"):
         parts.EqualRanks().on_fit_end(None, phase)
 

@@ -19,10 +19,11 @@ from lightning.fabric.plugins.environments.lightning import find_free_network_po
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, OnExceptionCheckpoint
 from tiny_parts import use_tiny_parts
 
-from ptq4vm import QConfig, distributed
+from ptq4vm import QConfig
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.quantizers import observers
+from ptq4vm.utils import distributed
 
 pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning")]
 JOB = {

@@ -15,13 +15,14 @@ from lightning.pytorch.callbacks import LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from tiny_parts import Encoder, use_tiny_parts
 
-from ptq4vm import QConfig, distributed
+from ptq4vm import QConfig
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.phases.biq.method import BlockReconstruction
 from ptq4vm.phases.optimizers import make_optimizer
+from ptq4vm.utils import distributed
 
 pytestmark = pytest.mark.usefixtures("_coarse_ranges")
 SETTINGS = {"rounding": "solved", "scale_inputs": True, "retrain_factor": 3}

@@ -18,11 +18,12 @@ from jobs import SMALL, flags, make_data, stress
 from jobs import program_without_report as program
 from jobs import quantize as quantize_here
 
-from ptq4vm import cli, distributed
+from ptq4vm import cli
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.pipeline import Method
 from ptq4vm.pipeline.run.trainers import Trainers
-from ptq4vm.processes import is_running, this_process
+from ptq4vm.utils import distributed
+from ptq4vm.utils.processes import is_running, this_process
 
 STOPS = 24
 

@@ -11,7 +11,7 @@ set -euo pipefail
 
 bin=$(realpath "${1:?Name the bin folder of a Linux environment with ptq4vm, such as .venv/bin.}")
 repository=$(realpath "$(dirname "$0")/../..")
-cache=$("$bin/python" -c 'from ptq4vm.files import cache_folder; print(cache_folder())')
+cache=$("$bin/python" -c 'from ptq4vm.utils.files import cache_folder; print(cache_folder())')
 home=$cache/wine
 drive=$home/prefix/drive_c
 clone=$drive/ptq4vm

@@ -53,13 +53,15 @@ def quantize_and_matte(folder):
     """Quantize the tiny network, time its graph, and matte a clip with that."""
     take_away()
     tiny, cli = import_module("tiny"), import_module("ptq4vm.cli")
-    import_module("ptq4vm.machine")._available_on_windows = lambda: 8 * 10**9  # asks kernel32
+    import_module("ptq4vm.utils.machine")._available_on_windows = lambda: 8 * 10**9  # asks kernel32
     weights = tiny.save_weights(folder / "tiny.safetensors")
     clip = folder / "judged/set/two"
     quantize = f"quantize tiny --weights {weights} --data {clip} --recipe w8a8 --size 32x48"
     quantize += f" --output {folder}/run --block_steps 1 --trainer.accelerator cpu"
     data = flags("data.", **SMALL, cache_dir=folder / "cache", num_workers=1)
-    import_module("ptq4vm.files").temporary_path(folder / "alpha").touch()  # does its owner live?
+    import_module("ptq4vm.utils.files").temporary_path(
+        folder / "alpha"
+    ).touch()  # does its owner live?
     matte = f"matte {clip}/com --model {folder}/run/w8a8/openvino_32x48.onnx --alpha {folder}/alpha"
     for words in ([*quantize.split(), *data], matte.split()):
         sys.argv[1:] = words

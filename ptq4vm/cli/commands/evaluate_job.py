@@ -13,7 +13,6 @@ from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Inventory
 from ptq4vm.data.sources.image_folders import SUITES, find_suite, is_in_tree
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
-from ptq4vm.digests import digest_file
 from ptq4vm.earlier.warning import other_ratio
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
@@ -39,6 +38,7 @@ from ptq4vm.reporting.run_folder import (
     values_by_frame,
 )
 from ptq4vm.types import FrameModel
+from ptq4vm.utils.digests import digest_file
 
 
 def run_job(config: Namespace) -> None:

@@ -12,9 +12,9 @@ from ptq4vm.cli.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.runtimes import require_runtime
-from ptq4vm.progress import WorkBar
 from ptq4vm.settings.export import OBS_SIZE, ExportOptions
 from ptq4vm.settings.targets import TARGETS
+from ptq4vm.utils.progress import WorkBar
 
 
 def run_export(args: list[str]) -> None:

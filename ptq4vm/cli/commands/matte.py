@@ -17,8 +17,8 @@ from ptq4vm.matting.live import Screen, matte_live
 from ptq4vm.matting.model import Backend, Precision, Ratio
 from ptq4vm.matting.opening import RuntimeName, open_model
 from ptq4vm.matting.outputs import MatteOutputs
-from ptq4vm.progress import SteadyProgress
-from ptq4vm.terminal import text_column
+from ptq4vm.utils.progress import SteadyProgress
+from ptq4vm.utils.terminal import text_column
 from ptq4vm.video.cuts import CutList
 from ptq4vm.video.videos import open_frames
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from ptq4vm.cli.parsing.options import command, console
 from ptq4vm.data import fetch_public_data
-from ptq4vm.terminal import format_command
+from ptq4vm.utils.terminal import format_command
 
 
 @command

@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
-from ptq4vm import distributed
 from ptq4vm.cli.commands.quantize import GROUPS, make_options
 from ptq4vm.cli.commands.row_options import join_row_options
 from ptq4vm.cli.devices import print_device, trainer_device
@@ -29,12 +28,13 @@ from ptq4vm.pipeline.recipe import Recipe, add_data_settings, add_trainer_settin
 from ptq4vm.pipeline.run.resume import describe_run, find_interrupted
 from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.pipeline.run.trainers import can_fork, fork_ranks
-from ptq4vm.progress import print_notes
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.decide import data_arguments
+from ptq4vm.utils import distributed
+from ptq4vm.utils.progress import print_notes
 
 
 def print_settings(group: str, configurations: Sequence[str] = ()) -> None:

@@ -9,10 +9,10 @@ from ptq4vm.cli.parsing.early_check import check_options
 from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.cli.parsing.network_option import open_named_network
 from ptq4vm.cli.parsing.options import TRUST, console, make_parser, parse_settings
-from ptq4vm.files import owned
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
+from ptq4vm.utils.files import owned
 
 
 def run_sensitivity(args: list[str]) -> None:

@@ -34,7 +34,6 @@ from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.dry_run import require_expressible
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import owned
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
     AlphaStrips,
@@ -65,14 +64,15 @@ from ptq4vm.pipeline.fit.resume import (
     remove_requeued,
 )
 from ptq4vm.pipeline.run.trainers import start_other_ranks, trainer_settings
-from ptq4vm.progress import print_notes
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.reporting import WorkBar
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import add_rule_keys
+from ptq4vm.settings.explicit import list_stated, read_sources
 from ptq4vm.settings.export import ExportOptions
-from ptq4vm.settings.stated import list_stated, read_sources
+from ptq4vm.utils.files import owned
+from ptq4vm.utils.progress import print_notes
 
 
 class _Parser(ShortErrors, LightningArgumentParser):

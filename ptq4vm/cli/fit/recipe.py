@@ -16,9 +16,9 @@ from ptq4vm.phases.fitting.resume_fingerprint import plain
 from ptq4vm.pipeline.fit.recipe import Phase, choose_recipe, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.choices import import_class
+from ptq4vm.settings.explicit import Source
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.quantize import AUTO
-from ptq4vm.settings.stated import Source
 from ptq4vm.settings.targets import find_target
 
 _PHASES: dict[type, Phase] = {

@@ -27,8 +27,8 @@ from ptq4vm.phases.fitting.resume_fingerprint import plain
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
+from ptq4vm.settings.explicit import Source, list_stated
 from ptq4vm.settings.network import merge_network
-from ptq4vm.settings.stated import Source, list_stated
 
 
 def open_given_network(given: Namespace, sources: Sequence[Source]) -> str | None:

@@ -13,7 +13,7 @@ from ptq4vm.phases.fitting.trainer_checks import is_trial
 from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.summary import network_option, next_command
-from ptq4vm.terminal import format_command
+from ptq4vm.utils.terminal import format_command
 
 
 class FitSummary(L.Callback):

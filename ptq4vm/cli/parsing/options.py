@@ -16,8 +16,8 @@ from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
 from ptq4vm.settings.frames import WORKING_SIDE
 from ptq4vm.settings.sizes import parse_size as parse_size
-from ptq4vm.terminal import plain_console, text_column
-from ptq4vm.yaml_files import parse_yaml
+from ptq4vm.utils.terminal import plain_console, text_column
+from ptq4vm.utils.yaml_files import parse_yaml
 
 console = plain_console()
 COLUMNS = (

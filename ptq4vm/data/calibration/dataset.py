@@ -14,7 +14,6 @@ from torch.nn import functional
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, Dataset
 
-from ptq4vm import distributed
 from ptq4vm.data.calibration.sampling import SequencePlace
 from ptq4vm.data.calibration.transforms import (
     CameraAugmentation,
@@ -29,9 +28,10 @@ from ptq4vm.data.sources.composites import CutOuts
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
 from ptq4vm.data.teacher_keys import PROBED
 from ptq4vm.data.workers import worker_options
-from ptq4vm.digests import short_hash
 from ptq4vm.settings.scoring import LEAST_ALPHA
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
+from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import short_hash
 
 _NEEDED = ("src", "teacher_pha", "flow", "visible")
 """Tensors of every file; src, pha and fgr are codes of 8 bits, pha and fgr only there if known."""

@@ -13,9 +13,9 @@ from torch import Generator, Tensor
 
 from ptq4vm.data.scan.files import cover_crop_clip, fit_whole_clip
 from ptq4vm.data.scan.inventory import Entry, Inventory
-from ptq4vm.digests import content_digest
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingClip, Teacher
+from ptq4vm.utils.digests import content_digest
 
 Progress = Callable[[int, int, str], None]
 """progress(done, total, description): called after each step of a long operation."""
@@ -313,7 +313,7 @@ class ClipSource(SourceSettings):
         """Hash names and contents of the frames' files, for cache keys and run folders.
 
         Location and time stamps of the files don't matter. Files of other frames are not read.
-        Large files are sampled, see :func:`~ptq4vm.digests.content_digest`.
+        Large files are sampled, see :func:`~ptq4vm.utils.digests.content_digest`.
 
         Args:
             places: (clip, start, stop) of frames [start, stop); all frames if not given.

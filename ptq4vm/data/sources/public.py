@@ -37,10 +37,10 @@ from ptq4vm.data.sources.base import HELD_OUT_FOLDER, ClipSource, DataSettings
 from ptq4vm.data.sources.composites import CutOuts
 from ptq4vm.data.sources.videos import Videos
 from ptq4vm.data.storage import make_folder
-from ptq4vm.digests import digest_file
-from ptq4vm.downloads import GoneError, Report, SourceError, fetch_file, from_url
 from ptq4vm.errors import PTQ4VMError, remedy
-from ptq4vm.files import cache_folder, temporary_path
+from ptq4vm.utils.digests import digest_file
+from ptq4vm.utils.downloads import GoneError, Report, SourceError, fetch_file, from_url
+from ptq4vm.utils.files import cache_folder, temporary_path
 from ptq4vm.video import Frame
 from ptq4vm.video.images import IMAGE_SUFFIXES
 from ptq4vm.video.packets import open_stream

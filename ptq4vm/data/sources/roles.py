@@ -9,8 +9,8 @@ from ptq4vm.data.scan.files import matching
 from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Entry
 from ptq4vm.data.scan.listing import NO_FOOTAGE
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER, ClipSource, DataSettings
-from ptq4vm.digests import content_digest, short_hash
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils.digests import content_digest, short_hash
 
 ROLES = ("calibration", "held out", "background", "true alpha", "skipped")
 Roles = dict[Path, tuple[str, str]]

@@ -24,10 +24,10 @@ from ptq4vm.data.scan.photographs import MOVED_FRAMES, film_photograph
 from ptq4vm.data.sources.base import ClipSource, DataSettings
 from ptq4vm.data.sources.roles import explain_unused, for_calibration
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import MattingClip
+from ptq4vm.utils.digests import short_hash
 from ptq4vm.video.cuts import MEMORY, CutDetector, find_cuts
 from ptq4vm.video.folders import is_image
 from ptq4vm.video.frames import Frame

@@ -33,7 +33,6 @@ from ptq4vm.deploy.litert.static_graph import Node, StaticGraph
 from ptq4vm.deploy.onnx.export import export_onnx
 from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.matting.description import METADATA
@@ -41,6 +40,7 @@ from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedConv2d
 from ptq4vm.settings.export import ExportOptions
+from ptq4vm.utils.files import atomic_write
 
 _PIXELS = dict.fromkeys(("src", "fgr", "pha"), Grid(1 / 255, 0, "uint8"))
 """Grids of the frame and the mattes. States are floats."""

@@ -39,7 +39,6 @@ from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
 from ptq4vm.deploy.passes.few_channels import resize
 from ptq4vm.deploy.passes.simplify import drop_unread, share_weights
 from ptq4vm.deploy.targets import misfits
-from ptq4vm.files import atomic_write
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting.description import METADATA, Layout
 from ptq4vm.matting.runtimes import is_installed
@@ -47,6 +46,7 @@ from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.targets import TARGETS
+from ptq4vm.utils.files import atomic_write
 
 _RUNTIMES: tuple[TargetName, ...] = ("openvino", "onnxruntime")
 """Runtimes that models are made for, the fastest first."""

@@ -15,8 +15,8 @@ from ptq4vm.deploy.onnx.exporters import in_torch_export
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.passes.simplify import Links, drop_unread, set_nodes
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import write_json
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec, fake_quantize
+from ptq4vm.utils.files import write_json
 
 DOMAIN = "qonnx.custom_op.general"
 ROUNDING = "ROUND"

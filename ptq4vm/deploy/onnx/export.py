@@ -30,7 +30,6 @@ from ptq4vm.deploy.passes.splitting import split_convolutions
 from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write
 from ptq4vm.graph import fold_batch_norm_, network_facts, quantized_layers, require_calibrated
 from ptq4vm.graph.float_model import without_path
 from ptq4vm.matting.description import FORMAT_VERSION, METADATA, Layout, state_names
@@ -38,6 +37,7 @@ from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.rvm_layers import ConvGRU
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import find_target
+from ptq4vm.utils.files import atomic_write
 from ptq4vm.video import require_size
 
 _NOT_EXPRESSIBLE = (

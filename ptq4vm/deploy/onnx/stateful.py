@@ -10,10 +10,10 @@ from torch import Tensor
 
 from ptq4vm.deploy.passes.simplify import parse_nodes, rename, store
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write
 from ptq4vm.matting.description import Layout, state_names
 from ptq4vm.matting.runtimes import _openvino_core, import_runtime
 from ptq4vm.types import MattingOutput, RecurrentState
+from ptq4vm.utils.files import atomic_write
 
 _BLACK = 1e-3
 """Highest mean of a black frame in [0, 1]: a quarter of one of 256 levels."""

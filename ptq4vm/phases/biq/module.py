@@ -13,7 +13,6 @@ import lightning.pytorch as L
 import torch
 from torch import Tensor, nn
 
-from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
@@ -59,6 +58,7 @@ from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import MattingClip, MattingOutput
+from ptq4vm.utils import distributed
 
 _MOVED_WEIGHTS = "ptq4vm_moved_weights"
 _SCORED_SEQUENCES = 2

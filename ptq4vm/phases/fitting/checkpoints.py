@@ -13,11 +13,11 @@ from torch import Tensor
 
 from ptq4vm.earlier.stored import NUMBER, former_contract, upgrade
 from ptq4vm.errors import PTQ4VMError, differences
-from ptq4vm.files import atomic_write
 from ptq4vm.phases.fitting.resume_position import reached
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
 from ptq4vm.settings.phases import RETRAINING_RATES
-from ptq4vm.torch_files import load_plain
+from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.torch_files import load_plain
 
 CONTRACT = "ptq4vm"
 """Key of the contract in a checkpoint."""

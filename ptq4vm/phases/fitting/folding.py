@@ -14,12 +14,12 @@ from weakref import WeakValueDictionary
 import lightning.pytorch as L
 import torch
 
-from ptq4vm import distributed
 from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import RESULTS
 from ptq4vm.phases.fitting.snapshot import snapshot
 from ptq4vm.phases.fitting.trainer_checks import is_trial
+from ptq4vm.utils import distributed
 
 _ORIGINALS: WeakValueDictionary[str, "ReportingCallback"] = WeakValueDictionary()
 """Callbacks that were created in this process, by the token that their copies share."""

@@ -11,7 +11,7 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from ptq4vm.phases.fitting.trainer_checks import is_trial
-from ptq4vm.progress import print_notes
+from ptq4vm.utils.progress import print_notes
 
 
 class LastGoodCheckpoint(L.Callback):

@@ -7,7 +7,6 @@ import lightning.pytorch as L
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm import distributed
 from ptq4vm.data.masks import frames_for
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
@@ -17,6 +16,7 @@ from ptq4vm.phases.fitting.pictures import worst_frame
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState
+from ptq4vm.utils import distributed
 
 
 class _FullFloat32(L.Callback):

@@ -11,8 +11,8 @@ from lightning.pytorch.callbacks import RichProgressBar
 from torch import Tensor
 
 from ptq4vm.phases.fitting.trainer_checks import max_epochs
-from ptq4vm.progress import LINE_SECONDS
-from ptq4vm.terminal import plain_console
+from ptq4vm.utils.progress import LINE_SECONDS
+from ptq4vm.utils.terminal import plain_console
 
 
 class ProgressLines(L.Callback):

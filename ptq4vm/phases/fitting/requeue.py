@@ -20,8 +20,8 @@ from lightning.pytorch.plugins.environments import (
     TorchElasticEnvironment,
 )
 
-from ptq4vm import distributed
-from ptq4vm.processes import run_program
+from ptq4vm.utils import distributed
+from ptq4vm.utils.processes import run_program
 
 REQUEUED = "hpc_ckpt_*[0-9].ckpt"
 """Lightning's name of the checkpoint of a requeue."""

@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import (
 )
 
 from ptq4vm.phases.fitting.trainer_checks import max_epochs
-from ptq4vm.values import to_builtin
+from ptq4vm.utils.values import to_builtin
 
 TRAINER_OPTIONS = (
     "max_steps",

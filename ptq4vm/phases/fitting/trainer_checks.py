@@ -26,7 +26,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.devices import usable_accelerator, usable_devices
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
-from ptq4vm.progress import print_notes
+from ptq4vm.utils.progress import print_notes
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase

@@ -13,7 +13,6 @@ from lightning.pytorch.callbacks import Callback, WeightAveraging
 from torch import Tensor
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
-from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import derive_seed
@@ -53,6 +52,7 @@ from ptq4vm.phases.optimizers import (
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth, warn_of_window
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
+from ptq4vm.utils import distributed
 
 _BYTES_PER_PIXEL = 4000
 """Memory of a step by the pixels of its frames, rounded up; measured with RVM MobileNetV3."""

@@ -10,7 +10,7 @@ import torch
 from torch import Generator, Tensor
 from torch.nn import functional
 
-from ptq4vm import distributed, types
+from ptq4vm import types
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph import run_block, run_blocks
@@ -23,6 +23,7 @@ from ptq4vm.phases.augmentation import vary_frames
 from ptq4vm.phases.edge_crops import draw_crop
 from ptq4vm.phases.retraining.part import Batch, FeatureDistance, Maps, Part, Rates, record_inputs
 from ptq4vm.quantizers import QConfig, clamp_ste
+from ptq4vm.utils import distributed
 
 _CROPS_A_STEP, _MEASURED_CROPS = 4, 128
 """Crops at batch size 1, and crops of a part's sample."""

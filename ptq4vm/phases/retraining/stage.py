@@ -6,7 +6,6 @@ from typing import Any
 import torch
 from torch import Generator, Tensor, nn
 
-from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
 from ptq4vm.phases.retraining.part import Maps, Part, Rates, frozen_copy, record_inputs
@@ -15,6 +14,7 @@ from ptq4vm.phases.solver.gptq import measure_moments
 from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs
 from ptq4vm.quantizers import QuantizedLayer
 from ptq4vm.settings.phases import BlockReconstructionSettings
+from ptq4vm.utils import distributed
 
 _SETTINGS = {
     "mixing": "rounding_lr",

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
@@ -28,6 +27,7 @@ from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
 from ptq4vm.phases.slim.channels import choose_channels, input_moments
 from ptq4vm.settings.slim import SlimSettings
+from ptq4vm.utils import distributed
 
 _MEASURED_CROPS = 96
 """Crops on which each process measures the channels, before some are chosen."""

@@ -12,9 +12,9 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.graph import quantized_layers, run_blocks
+from ptq4vm.utils import distributed
 
 _LOUD, _QUIET_SHARE = 4, 0.25
 """A loud sequence spans so many times the range that this share of the sequences keeps within."""

@@ -8,12 +8,9 @@ from typing import Any
 
 import lightning.pytorch as L
 
-from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.roles import fingerprint_calibration
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import parsed
 from ptq4vm.graph import bits_label, network_cost, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
@@ -42,6 +39,9 @@ from ptq4vm.reporting.run_folder import (
     record_start,
     write_roles,
 )
+from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import short_hash
+from ptq4vm.utils.files import parsed
 
 _ROW = "fit"
 """Method of the row of a fit."""

@@ -11,7 +11,6 @@ import lightning.pytorch as L
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
@@ -19,7 +18,8 @@ from ptq4vm.phases.fitting.requeue import REQUEUED, slurm_job
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, plain
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, read_record
-from ptq4vm.settings.stated import Source
+from ptq4vm.settings.explicit import Source
+from ptq4vm.utils.digests import short_hash
 
 _NAMED = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Lightning's names of checkpoints, and their files below ``default_root_dir``."""

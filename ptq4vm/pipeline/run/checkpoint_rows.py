@@ -4,11 +4,11 @@ import shutil
 from pathlib import Path
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write
 from ptq4vm.graph import find_checkpoint, load_quantized
 from ptq4vm.models import weights_checksum
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.quantize import AUTO, QuantizeSettings
+from ptq4vm.utils.files import atomic_write
 
 
 def check_checkpoints(settings: QuantizeSettings) -> None:

@@ -23,13 +23,13 @@ from ptq4vm.deploy import (
 from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.targets import misfits
-from ptq4vm.digests import digest_file
 from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.devices import usable_gpus
 from ptq4vm.reporting import write_speeds
 from ptq4vm.reporting.run_folder import GPU, SPEED
+from ptq4vm.utils.digests import digest_file
 
 _HD = (720, 1280)
 _ROUNDS = 10

@@ -15,7 +15,6 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
-from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.graph import TracedLayer
 from ptq4vm.graph.blocks import named_blocks, owns
@@ -23,10 +22,11 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import GACSettings
 from ptq4vm.phases.biq.plan import choose_parts
 from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work
-from ptq4vm.progress import SteadyProgress
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings
-from ptq4vm.terminal import plain_console, text_column
+from ptq4vm.utils import distributed
+from ptq4vm.utils.progress import SteadyProgress
+from ptq4vm.utils.terminal import plain_console, text_column
 
 WORK_IN_FRAMES, EXPORT_IN_FRAMES = 4.0, 150
 """Time of a unit of work, in frames of the float network, and that of exporting, comparing and

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ptq4vm.files import atomic_write
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.metrics import Scoring
 from ptq4vm.reporting import ResultRow, markdown_table, write_metrics
@@ -12,6 +11,7 @@ from ptq4vm.reporting.page import REPORT
 from ptq4vm.reporting.results import Scores, row_values
 from ptq4vm.reporting.run_folder import METRICS, SETTINGS, UNWANTED, read_run
 from ptq4vm.reporting.summary import summary_lines
+from ptq4vm.utils.files import atomic_write
 
 
 @dataclass(frozen=True)

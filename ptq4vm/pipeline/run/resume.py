@@ -18,7 +18,6 @@ from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
 from ptq4vm.earlier.stored import upgrade
 from ptq4vm.earlier.stored_runs import with_later_rates
 from ptq4vm.errors import PTQ4VMError, differences
-from ptq4vm.files import read_json, write_json
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.graph.probe import Probe, are_alike
 from ptq4vm.models import weights_checksum
@@ -29,7 +28,8 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.targets import find_target
-from ptq4vm.values import to_builtin
+from ptq4vm.utils.files import read_json, write_json
+from ptq4vm.utils.values import to_builtin
 
 FORMAT_VERSION = 2
 """Format of the settings."""

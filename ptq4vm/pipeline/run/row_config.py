@@ -6,12 +6,12 @@ from typing import Any
 
 import yaml
 
-from ptq4vm import distributed
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.files import atomic_write
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, plain
+from ptq4vm.utils import distributed
+from ptq4vm.utils.files import atomic_write
 
 CONFIG = "config.yaml"
 _KEPT = ("accelerator", "devices", "num_nodes", "deterministic", *TRAINER_OPTIONS)

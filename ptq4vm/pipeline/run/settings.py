@@ -13,9 +13,9 @@ from ptq4vm.pipeline.run.resume import as_json, has_same_clips, is_alike, list_r
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
+from ptq4vm.settings.explicit import chosen_recipe, is_stated
 from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import Method, QuantizeSettings
-from ptq4vm.settings.stated import chosen_recipe, is_stated
 
 
 def decide_run(recipe: Recipe, network: MattingModel, numbered: bool = True) -> Recipe:

@@ -13,13 +13,11 @@ import torch
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from PIL import Image
 
-from ptq4vm import distributed
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.evaluation import HELD_OUT_CLIPS
 from ptq4vm.data.sources.roles import fingerprint_calibration
 from ptq4vm.data.sources.videos import working_size
-from ptq4vm.files import atomic_write, owned
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import bits_label, load_quantized, network_cost, trace
 from ptq4vm.graph.teacher import scoring_copy
@@ -66,6 +64,8 @@ from ptq4vm.reporting.run_folder import (
     write_roles,
 )
 from ptq4vm.settings.quantize import QuantizeSettings
+from ptq4vm.utils import distributed
+from ptq4vm.utils.files import atomic_write, owned
 
 
 class Run:

@@ -14,11 +14,11 @@ from lightning.fabric.plugins.environments.lightning import find_free_network_po
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import rank_zero_only
 
-from ptq4vm import distributed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.registry import has_copied_models
 from ptq4vm.phases.callbacks import ResultLog
 from ptq4vm.phases.fitting.trainer_checks import usable_options
+from ptq4vm.utils import distributed
 
 
 class Trainers:

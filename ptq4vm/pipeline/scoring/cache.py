@@ -7,10 +7,9 @@ from statistics import fmean
 
 import torch
 
-from ptq4vm import __version__, distributed
+from ptq4vm import __version__
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.sources.base import Progress
-from ptq4vm.digests import short_hash
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.teacher import device_folder
 from ptq4vm.metrics import Scoring
@@ -20,6 +19,8 @@ from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES, values_by_frame
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import MattingClip
+from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import short_hash
 
 NOISY = "noise"
 """Name in the cache of the float model on frames with camera noise."""

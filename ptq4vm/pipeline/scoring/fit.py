@@ -8,10 +8,8 @@ import lightning.pytorch as L
 import torch
 from lightning.pytorch.utilities import move_data_to_device
 
-from ptq4vm import distributed
 from ptq4vm.data.evaluation import EvaluationChunks, evaluation_loader
 from ptq4vm.data.sources.base import Progress
-from ptq4vm.digests import digest_file
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
@@ -21,10 +19,12 @@ from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.pictures import PANELS, decode_picture, log_picture
 from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.pipeline.scoring.summary import FitScores
-from ptq4vm.progress import WorkBar
 from ptq4vm.reporting.camera_noise import Curves
-from ptq4vm.terminal import plain_console
 from ptq4vm.types import MattingClip
+from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import digest_file
+from ptq4vm.utils.progress import WorkBar
+from ptq4vm.utils.terminal import plain_console
 
 _TITLES = {
     "float_model": "the float model",

@@ -11,8 +11,9 @@ import pytest
 import tiny
 from lightning.pytorch.loggers import CSVLogger
 
-from ptq4vm import cli, distributed
-from ptq4vm.processes import _started, this_process
+from ptq4vm import cli
+from ptq4vm.utils import distributed
+from ptq4vm.utils.processes import _started, this_process
 
 ROOT = Path(__file__).parents[3]
 
@@ -67,7 +68,7 @@ def command(body, *args):
 WRITES = """
     import time
     from pathlib import Path
-    from ptq4vm.files import owned, atomic_write
+    from ptq4vm.utils.files import owned, atomic_write
     with owned(Path(args[1]), folder=True), atomic_write(Path(args[1]) / "a.json") as part:
         part.write_text("half")
         print("ready", flush=True)
@@ -157,7 +158,7 @@ def test_another_broken_pipe_is_an_error(monkeypatch, capsys):
 @pytest.fixture
 def ended():
     """Return the name of a process that has ended."""
-    code = "from ptq4vm.processes import this_process; print(this_process())"
+    code = "from ptq4vm.utils.processes import this_process; print(this_process())"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True).strip()
 

@@ -18,7 +18,6 @@ from layouts import (
 )
 from torch.utils.data import DataLoader
 
-from ptq4vm import distributed
 from ptq4vm.data import (
     Auto,
     Builtin,
@@ -37,6 +36,7 @@ from ptq4vm.data.sources.composites import BackgroundClips
 from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingOutput, Teacher
+from ptq4vm.utils import distributed
 from ptq4vm.video import open_frames, open_writer
 
 COMPOSITES = Composites("fg", "bg")

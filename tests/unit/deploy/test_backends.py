@@ -14,7 +14,6 @@ from tiny import TinyMatting
 from ptq4vm.deploy import benchmark
 from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.deploy.onnx.any_size import export_any_size
-from ptq4vm.digests import digest_file
 from ptq4vm.graph import load_model, quantized_layers, save_quantized
 from ptq4vm.matting import (
     ExportedModel,
@@ -26,6 +25,7 @@ from ptq4vm.matting import (
 )
 from ptq4vm.models import create_model
 from ptq4vm.quantizers import QConfig, QuantizedLayer
+from ptq4vm.utils.digests import digest_file
 from ptq4vm.video import open_writer
 
 

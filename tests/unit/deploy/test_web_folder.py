@@ -10,11 +10,11 @@ from urllib.error import URLError
 
 import pytest
 
-from ptq4vm import downloads
 from ptq4vm.deploy import web, write_web_page
 from ptq4vm.deploy.checked_export import Exported
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.download import WEIGHTS, are_official
+from ptq4vm.utils import downloads
 
 NAMES = {"ort.js": b"api", "wasm.js": b"loader", "wasm.wasm": b"code"}
 

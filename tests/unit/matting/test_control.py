@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from ptq4vm import machine
 from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.errors import OutputError, SourceError
 from ptq4vm.matting import jobs, matte_video, memory
+from ptq4vm.utils import machine
 from ptq4vm.video import open_frames
 
 

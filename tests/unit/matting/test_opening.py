@@ -12,7 +12,6 @@ import torch
 from networks import Enlarged, PerFrame, calibrated
 from safetensors.torch import save_file
 
-from ptq4vm import machine
 from ptq4vm.deploy import as_network, backends, export_onnx
 from ptq4vm.deploy.onnx import any_size
 from ptq4vm.deploy.parity import ParityError
@@ -21,6 +20,7 @@ from ptq4vm.matting import ExportedModel, matte_video, open_model
 from ptq4vm.matting import model as matting_model
 from ptq4vm.model_files import find_checkpoint
 from ptq4vm.quantizers import QConfig
+from ptq4vm.utils import machine
 
 SIZE = 36, 52
 

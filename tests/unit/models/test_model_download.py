@@ -17,9 +17,9 @@ from urllib.request import urlopen
 import pytest
 from torchvision.models.optical_flow import Raft_Large_Weights, Raft_Small_Weights
 
-from ptq4vm import downloads
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import download, fetch_weights
+from ptq4vm.utils import downloads
 
 CONTENT = b"weights" * 1000
 SHA256 = hashlib.sha256(CONTENT).hexdigest()

@@ -13,7 +13,7 @@ from weight_files import save
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import load_weights
-from ptq4vm.torch_files import load_plain
+from ptq4vm.utils.torch_files import load_plain
 
 
 @pytest.fixture

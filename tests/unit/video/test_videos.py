@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from skimage import data
 
-from ptq4vm import files
 from ptq4vm.errors import OutputError, PTQ4VMError
+from ptq4vm.utils import files
 from ptq4vm.video import open_frames, open_writer, reader
 from ptq4vm.video.pictures import BT709, to_yuv420
 

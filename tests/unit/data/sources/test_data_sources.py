@@ -21,8 +21,8 @@ from layouts import (
 
 from ptq4vm.data import Composites, DataSettings, EvaluationTree, Videos
 from ptq4vm.data.scan.files import cover_crop_clip
-from ptq4vm.digests import content_digest
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils.digests import content_digest
 
 SIZE = (HEIGHT, WIDTH)
 

@@ -17,12 +17,13 @@ import pytest
 from forked import Forked
 from layouts import write_video
 
-from ptq4vm import cli, downloads
+from ptq4vm import cli
 from ptq4vm.cli.commands import public_data
 from ptq4vm.data import VideoMattingDataModule, fetch_public_data
 from ptq4vm.data.inputs import discover
 from ptq4vm.data.sources import public
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils import downloads
 
 HEIGHT, WIDTH = 72, 128
 USES = {

@@ -174,7 +174,7 @@ def test_a_silent_channel_does_not_raise_the_rate_of_the_other_scales():
 
 def test_a_block_is_reconstructed_by_one_process_alone(monkeypatch):
     """Check that processes may take a block each: they wait for no other."""
-    monkeypatch.setattr("ptq4vm.distributed.gather", None)
+    monkeypatch.setattr("ptq4vm.utils.distributed.gather", None)
     _, arguments = quantized_block("encoder")
     reconstruct_block(*arguments, ReconstructionSettings(scale_inputs=True), steps=1)
 

@@ -8,7 +8,6 @@ from jobs import QUIET, make_data, stress
 from safetensors.torch import load, save_file
 from torch import nn
 
-from ptq4vm import distributed
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data.sources.base import ClipSource
 from ptq4vm.graph import SequenceStore, partition, quantize_network, quantized_layers
@@ -18,6 +17,7 @@ from ptq4vm.phases.biq.method import BlockReconstruction, ReconstructionSettings
 from ptq4vm.phases.solver.outliers import find_loud_sequences
 from ptq4vm.quantizers import QConfig
 from ptq4vm.types import MattingClip
+from ptq4vm.utils import distributed
 
 SIZE, LOUD = (16, 16), [1, 2, 5, 7]
 

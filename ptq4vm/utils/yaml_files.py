@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import decode_text
+from ptq4vm.utils.files import decode_text
 
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _NAME_OF_DIGITS = re.compile(r"0\d+|(?<!\d)\d+([_:T -]\d+)+")

@@ -12,7 +12,7 @@ import pytest
 import ptq4vm
 from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.reporting import Fidelity, ResultRow, render_table
-from ptq4vm.terminal import format_command, plain_console
+from ptq4vm.utils.terminal import format_command, plain_console
 
 NAMES = ("a[/b]c", "[red]x[/red]", ":warning:", "back\\")
 SOURCES = sorted(Path(ptq4vm.__file__).parent.rglob("*.py"))
@@ -82,7 +82,7 @@ def test_the_shell_of_this_system_passes_on_the_words_of_a_formatted_command():
     ],
 )
 def test_words_are_quoted_for_cmd_and_powershell(monkeypatch, word, in_cmd, in_powershell):
-    monkeypatch.setattr("ptq4vm.terminal.sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr("ptq4vm.utils.terminal.sys", SimpleNamespace(platform="win32"))
     monkeypatch.setenv("PROMPT", "$P$G")
     assert format_command("ptq4vm", word) == f"ptq4vm {in_cmd}"
     monkeypatch.delenv("PROMPT")

@@ -16,7 +16,7 @@ from jsonargparse import get_loader
 
 from ptq4vm.errors import flat_settings
 from ptq4vm.recipes import recipes_folder
-from ptq4vm.yaml_files import parse_yaml
+from ptq4vm.utils.yaml_files import parse_yaml
 
 _RECIPE = "recipe."
 

@@ -8,7 +8,7 @@ import yaml
 
 from ptq4vm import cli
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.yaml_files import quote_names, read_yaml
+from ptq4vm.utils.yaml_files import quote_names, read_yaml
 
 
 @pytest.mark.parametrize("name", ["0012", "0008", "20250101_120000", "2025-01-01", "10:11:12"])

@@ -7,7 +7,7 @@ import torch
 from rich.console import Console
 from rich.progress import BarColumn
 
-from ptq4vm.progress import SteadyProgress, WorkBar, measured
+from ptq4vm.utils.progress import SteadyProgress, WorkBar, measured
 
 
 class Pipe(io.StringIO):

@@ -7,7 +7,7 @@ import pytest
 from typing_extensions import TypedDict
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import parse_json, parse_number, read_json, validate
+from ptq4vm.utils.files import parse_json, parse_number, read_json, validate
 
 
 class Method(TypedDict):

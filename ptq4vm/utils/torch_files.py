@@ -13,7 +13,7 @@ from safetensors.torch import load
 from torch import Tensor
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import parse_json
+from ptq4vm.utils.files import parse_json
 
 _FOREIGN_CLASS = re.compile(r"GLOBAL (\S+) (?:was not|whose)")
 _DAMAGE = (

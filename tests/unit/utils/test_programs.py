@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from ptq4vm.processes import python_program, run_program
+from ptq4vm.utils.processes import python_program, run_program
 
 MODULES = (
     "pip",

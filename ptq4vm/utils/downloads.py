@@ -11,8 +11,8 @@ from ssl import SSLCertVerificationError, SSLEOFError
 from urllib.error import HTTPError, URLError
 from urllib.request import urlopen
 
-from ptq4vm.digests import sha256_of
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils.digests import sha256_of
 
 _CONNECT_SECONDS = 10
 _PAUSES = (1, 3, 9)

@@ -21,8 +21,8 @@ from typing import IO, Any, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import uuid4
 
 from ptq4vm.errors import OutputError, PTQ4VMError, reason, remedy
-from ptq4vm.processes import is_running, this_process
-from ptq4vm.values import use_builtin_fields_
+from ptq4vm.utils.processes import is_running, this_process
+from ptq4vm.utils.values import use_builtin_fields_
 
 _ABANDONED_AFTER = 24 * 3600.0
 """Seconds after the last write at which another machine's temporary file counts as abandoned."""

@@ -15,7 +15,7 @@ from torch import Tensor, distributed
 from torch.utils._pytree import tree_map_only
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.processes import is_running, parent_process, process_id, this_process
+from ptq4vm.utils.processes import is_running, parent_process, process_id, this_process
 
 Result = TypeVar("Result")
 Items = TypeVar("Items", bound=Sequence[Any])
@@ -33,7 +33,7 @@ _joint = 0
 """Number of runs, fits and tests under way in which no process can end before the others."""
 
 _known: list[str] = []
-"""Names of all processes of this run by rank, from :func:`ptq4vm.processes.this_process`."""
+"""Names of all processes of this run by rank, from :func:`ptq4vm.utils.processes.this_process`."""
 
 
 def count() -> int:

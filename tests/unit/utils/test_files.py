@@ -12,12 +12,12 @@ from pathlib import Path
 import filelock
 import pytest
 
-from ptq4vm import files
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.files import atomic_write, owned, temporary_path, write_json
-from ptq4vm.processes import is_running, process_id, this_process
+from ptq4vm.utils import files
+from ptq4vm.utils.files import atomic_write, owned, temporary_path, write_json
+from ptq4vm.utils.processes import is_running, process_id, this_process
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def start(code, *args):
@@ -37,13 +37,13 @@ def kill(process):
 
 
 SLEEPS = (
-    "import time; from ptq4vm.processes import this_process; "
+    "import time; from ptq4vm.utils.processes import this_process; "
     "print(this_process(), flush=True); time.sleep(60)"
 )
 OWNS = """
 import os, sys, time
 from pathlib import Path
-from ptq4vm.files import owned
+from ptq4vm.utils.files import owned
 with owned(Path(sys.argv[1]), folder=True):
     if len(sys.argv) == 2 or not os.fork():
         print(os.getpid(), flush=True)
@@ -52,7 +52,7 @@ with owned(Path(sys.argv[1]), folder=True):
 WRITES = """
 import sys, time
 from pathlib import Path
-from ptq4vm.files import atomic_write
+from ptq4vm.utils.files import atomic_write
 with atomic_write(Path(sys.argv[1])) as part:
     part.write_text("half")
     print(part.name, flush=True)
@@ -108,7 +108,7 @@ def test_another_machines_temporary_folder_is_left_alone_for_a_day(tmp_path):
 
 def test_what_nobody_cleared_goes_when_the_process_ends(tmp_path):
     code = (
-        "import sys; from pathlib import Path; from ptq4vm.files import temporary_path\n"
+        "import sys; from pathlib import Path; from ptq4vm.utils.files import temporary_path\n"
         "folder = temporary_path(Path(sys.argv[1])); folder.mkdir(); (folder / 'a').touch()\n"
         "temporary_path(Path(sys.argv[1])).touch(); print('ready', flush=True)"
     )
@@ -195,7 +195,7 @@ def test_of_many_that_start_at_once_one_gets_it(tmp_path):
     (tmp_path / ".lock").write_text("process 12 on elsewhere")
     code = (
         "import sys; from pathlib import Path; from ptq4vm.errors import PTQ4VMError\n"
-        "from ptq4vm.files import owned\n"
+        "from ptq4vm.utils.files import owned\n"
         "print('ready', flush=True); sys.stdin.readline()\n"
         "try:\n    with owned(Path(sys.argv[1]), folder=True): "
         "print('owns', flush=True); sys.stdin.readline()\n"

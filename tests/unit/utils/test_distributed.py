@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from ptq4vm import distributed
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils import distributed
 
 
 def test_one_process_does_it_all():

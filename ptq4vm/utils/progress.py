@@ -15,8 +15,8 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
-from ptq4vm.processes import peak_memory
-from ptq4vm.terminal import plain_console, text_column
+from ptq4vm.utils.processes import peak_memory
+from ptq4vm.utils.terminal import plain_console, text_column
 
 if TYPE_CHECKING:  # commands that only matte don't import PyTorch
     import torch
@@ -69,7 +69,7 @@ class SteadyProgress(Progress):
 
 def print_notes(notes: Sequence[str]) -> None:
     """Print lines on the settings; to standard error, since ``--print_config`` has them too."""
-    from ptq4vm import distributed  # it imports torch
+    from ptq4vm.utils import distributed
 
     if distributed.is_main_process():
         plain_console(stderr=True).print("\n".join(notes), soft_wrap=True)

@@ -1,0 +1,1 @@
+"""Utilities for files, processes and the terminal, which know nothing about quantization."""
