@@ -1,7 +1,7 @@
 """Sphinx: `make docs` builds these pages, and the API reference from the docstrings, into site/."""
 
 from ptq4vm import __version__
-from ptq4vm.earlier import changes
+from ptq4vm._compat import changes
 
 changes.in_signatures = False
 

@@ -4,7 +4,7 @@ import os
 
 import lazy_loader
 
-from ptq4vm.earlier.finder import install
+from ptq4vm._compat.finder import install
 
 # Read when torch is first imported. By default its threads wait in a loop for each other, on cores
 # that other processes need: beside a busy one, calibration took ten times as long. Without any loop

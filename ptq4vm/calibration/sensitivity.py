@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 from typing_extensions import TypedDict
 
+from ptq4vm._compat.stored import read_stored
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import Progress
 from ptq4vm.data.teacher_keys import PROBED
-from ptq4vm.earlier.stored import read_stored
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import (

@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from types import FrameType
 
 from ptq4vm import __version__
+from ptq4vm._compat.command_line import help_on_earlier, translate
 from ptq4vm.cli.memory import explain_memory
 from ptq4vm.cli.parsing.argv import (
     configurations_first,
@@ -30,7 +31,6 @@ from ptq4vm.cli.parsing.argv import (
     with_wildcards_expanded,
 )
 from ptq4vm.cli.parsing.short_help import SHORT_HELP
-from ptq4vm.earlier.command_line import help_on_earlier, translate
 from ptq4vm.errors import PTQ4VMError, remedy
 from ptq4vm.utils.quiet import quiet_lightning
 
@@ -168,7 +168,7 @@ def _run(args: list[str]) -> None:
     if args[0] in _LIGHTNING:
         words = with_base_configurations(words)
     if args[0] != "quantize":  # which translates its options together with its recipe
-        words = by_todays_names(args[0], words)
+        words = translate_legacy_options(args[0], words)
     from ptq4vm.cli.parsing import network_option
 
     opens_model = args[0] in network_option.COMMANDS
@@ -210,7 +210,7 @@ def _own_warnings_in_one_line() -> Iterator[None]:
         warnings.formatwarning = usual
 
 
-def by_todays_names(command: str, words: list[str]) -> list[str]:
+def translate_legacy_options(command: str, words: list[str]) -> list[str]:
     """Return the words behind a subcommand by today's names; say so of each earlier one.
 
     Configurations come first, so that options win wherever they stand.

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from ptq4vm._compat.stored import saved_framing
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.calibration import dataset
 from ptq4vm.data.calibration.loader import ShuffledPasses, clip_loader
@@ -23,7 +24,6 @@ from ptq4vm.data.prepared import SharedResults
 from ptq4vm.data.sources.base import DataSettings, Framing, Progress, check_numbers
 from ptq4vm.data.sources.roles import Roles, describe_roles
 from ptq4vm.data.teacher_keys import identified
-from ptq4vm.earlier.stored import saved_framing
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph.teacher import make_teacher

@@ -17,7 +17,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 from typing_extensions import TypedDict
 
-from ptq4vm.earlier.stored import complete_tensors, upgrade, without_wrappers
+from ptq4vm._compat.stored import complete_tensors, upgrade, without_wrappers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.convert import quantize_network, quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, NotRequired, cast
 from annotated_types import Gt, Interval
 from typing_extensions import TypedDict
 
-from ptq4vm.earlier.stored import NUMBER, upgrade
+from ptq4vm._compat.stored import NUMBER, upgrade
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
 from ptq4vm.settings.frames import Bits, MaskUse
 from ptq4vm.utils.files import parse_json, validate

@@ -9,7 +9,7 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
-from ptq4vm.earlier.stored import state_shapes_by_network
+from ptq4vm._compat.stored import state_shapes_by_network
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions, is_arm
 from ptq4vm.matting.description import (

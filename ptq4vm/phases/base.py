@@ -12,11 +12,11 @@ import torch
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
+from ptq4vm._compat.alias import Alias
+from ptq4vm._compat.stored import with_linear_scales
 from ptq4vm.calibration import make_teacher, teacher_key
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
-from ptq4vm.earlier.alias import Alias
-from ptq4vm.earlier.stored import with_linear_scales
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, save_quantized

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from typing_extensions import TypedDict
 
-from ptq4vm.earlier.stored import NUMBER, read_stored
+from ptq4vm._compat.stored import NUMBER, read_stored
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.files import parsed, write_json
 

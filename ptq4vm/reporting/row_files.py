@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ptq4vm.earlier.stored import read_stored, upgrade
+from ptq4vm._compat.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.reporting.results import FLOAT, is_timing, read_speeds
 from ptq4vm.reporting.run_folder import METRICS, SPEED, USAGE, RunFolder, _read

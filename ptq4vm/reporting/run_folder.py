@@ -36,7 +36,7 @@ from typing import Any, NotRequired
 from typing_extensions import TypedDict
 
 from ptq4vm import __version__
-from ptq4vm.earlier.stored import read_stored, upgrade
+from ptq4vm._compat.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT
 from ptq4vm.reporting.camera_noise import noise_ratio

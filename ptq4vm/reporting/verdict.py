@@ -6,7 +6,7 @@ from pathlib import Path
 
 from typing_extensions import TypedDict
 
-from ptq4vm.earlier.stored import NUMBER, latest, read_stored
+from ptq4vm._compat.stored import NUMBER, latest, read_stored
 from ptq4vm.utils.files import parsed, write_json
 
 VERDICT = "verdict.json"

@@ -8,7 +8,7 @@ from pkgutil import resolve_name
 from traceback import extract_tb
 from typing import Any
 
-from ptq4vm.earlier.names import relocated_path
+from ptq4vm._compat.names import relocated_path
 from ptq4vm.errors import PTQ4VMError
 
 Choice = str | dict[str, Any]

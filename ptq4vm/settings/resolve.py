@@ -8,8 +8,8 @@ from typing import Any
 
 from jsonargparse import ArgumentParser
 
-from ptq4vm.earlier.command_line import translate
-from ptq4vm.earlier.stored import upgrade
+from ptq4vm._compat.command_line import translate
+from ptq4vm._compat.stored import upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import (
     find_classes_beside,

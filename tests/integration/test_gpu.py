@@ -16,10 +16,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 from ptq4vm import evaluate
+from ptq4vm._compat.functions import measure_noise
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportOptions, backends, export
 from ptq4vm.deploy.benchmark import _Plan, _serve
-from ptq4vm.earlier.functions import measure_noise
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import SequenceStore, load_model, quantize_network, quantized_layers
 from ptq4vm.matting import matte, open_model

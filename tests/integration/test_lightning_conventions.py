@@ -15,8 +15,8 @@ from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, TensorDataset
 
 from ptq4vm import QConfig, VideoMattingDataModule
+from ptq4vm._compat.functions import measure_noise
 from ptq4vm.calibration import make_teacher
-from ptq4vm.earlier.functions import measure_noise
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model

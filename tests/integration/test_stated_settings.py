@@ -9,7 +9,7 @@ import yaml
 from jobs import SMALL, execute, flags, refused
 
 from ptq4vm import QConfig, load_model
-from ptq4vm.earlier.functions import published_qconfig
+from ptq4vm._compat.functions import published_qconfig
 from ptq4vm.errors import flat_settings
 from ptq4vm.settings.published import METHODS
 

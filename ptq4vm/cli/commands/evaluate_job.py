@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from jsonargparse import Namespace
 from lightning.pytorch.callbacks import LambdaCallback
 
+from ptq4vm._compat.warning import other_ratio
 from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.parsing.options import console
@@ -13,7 +14,6 @@ from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Inventory
 from ptq4vm.data.sources.image_folders import SUITES, find_suite, is_in_tree
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
-from ptq4vm.earlier.warning import other_ratio
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model, network_facts

@@ -12,12 +12,12 @@ from typing import Any
 import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
+from ptq4vm._compat.command_line import help_on_earlier
 from ptq4vm.cli.commands.quantize import GROUPS, make_options
 from ptq4vm.cli.commands.row_options import join_row_options
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.cli.parsing.options import console, parse_settings, split_print_config
-from ptq4vm.earlier.command_line import help_on_earlier
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.custom_network import open_network, with_any_weights
 from ptq4vm.models.registry import origin_of

@@ -13,11 +13,11 @@ import lightning.pytorch as L
 import torch
 from torch import Tensor, nn
 
+from ptq4vm._compat.retrained_fits import add_groups, place_in_plan
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import derive_seed
-from ptq4vm.earlier.retrained_fits import add_groups, place_in_plan
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
 from ptq4vm.graph.float_model import describe_float_model

@@ -11,7 +11,7 @@ import torch
 from lightning.fabric.plugins import TorchCheckpointIO
 from torch import Tensor
 
-from ptq4vm.earlier.stored import NUMBER, former_contract, upgrade
+from ptq4vm._compat.stored import NUMBER, former_contract, upgrade
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.phases.fitting.resume_position import reached
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS

@@ -15,7 +15,7 @@ from itertools import takewhile
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm.earlier.retrained_fits import ENCODER_SHARE
+from ptq4vm._compat.retrained_fits import ENCODER_SHARE
 from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel

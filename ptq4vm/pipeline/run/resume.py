@@ -12,11 +12,11 @@ from typing import Any
 
 from filelock import FileLock
 
+from ptq4vm._compat.stored import upgrade
+from ptq4vm._compat.stored_runs import with_later_rates
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
-from ptq4vm.earlier.stored import upgrade
-from ptq4vm.earlier.stored_runs import with_later_rates
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.graph.probe import Probe, are_alike

@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from ptq4vm.earlier.stored_runs import is_from_other_files, stated_in_command, with_later_rates
+from ptq4vm._compat.stored_runs import is_from_other_files, stated_in_command, with_later_rates
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.recipe import Recipe

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from ptq4vm.earlier.functions import published_qconfig
+from ptq4vm._compat.functions import published_qconfig
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.quantizers import QConfig
 from ptq4vm.recipes import read_recipe

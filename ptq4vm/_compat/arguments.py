@@ -9,10 +9,10 @@ from pathlib import Path
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 
-from ptq4vm.earlier import settings
-from ptq4vm.earlier.changes import accept
-from ptq4vm.earlier.names import todays
-from ptq4vm.earlier.warning import other_budget, warn, warn_once
+from ptq4vm._compat import settings
+from ptq4vm._compat.changes import accept
+from ptq4vm._compat.names import import_current
+from ptq4vm._compat.warning import other_budget, warn, warn_once
 
 if TYPE_CHECKING:
     import torch  # which takes seconds
@@ -62,15 +62,15 @@ accept("quantizers.layers.QuantizedLayer", sum_step="accumulator_scale")
 
 def _start_rounding(self: Any, weight: "torch.Tensor", *, straight: bool = False) -> None:
     warn("WeightQuantizer.start_rounding()", "quantizer.rounding = AdaRound(weight, grid)")
-    kind = todays("quantizers").ROUNDINGS["codes" if straight else "adaround"]
+    kind = import_current("quantizers").ROUNDINGS["codes" if straight else "adaround"]
     self.rounding = kind.from_float(weight, self.grid)
 
 
 accept(
     "quantizers.weight_quantizer.WeightQuantizer",
     mode=property(
-        lambda quantizer: todays("earlier.weight_rounding").get_mode(quantizer),
-        lambda quantizer, mode: todays("earlier.weight_rounding").set_mode(quantizer, mode),
+        lambda quantizer: import_current("_compat.weight_rounding").get_mode(quantizer),
+        lambda quantizer, mode: import_current("_compat.weight_rounding").set_mode(quantizer, mode),
     ),
     start_rounding=_start_rounding,
 )
@@ -101,8 +101,8 @@ _TODAY = "network data settings output weights downsample_ratio trainer"
 @accept("pipeline.quantize.quantize", _QUANTIZE)
 def _quantize(today: Any, *args: Any, **kwargs: Any) -> Any:
     """Take the data first, and the fields of QuantizeSettings as arguments."""
-    job, phases = todays("pipeline").QuantizeSettings, todays("phases")
-    data_first = bool(args) and isinstance(args[0], todays("data").VideoMattingDataModule)
+    job, phases = import_current("pipeline").QuantizeSettings, import_current("phases")
+    data_first = bool(args) and isinstance(args[0], import_current("data").VideoMattingDataModule)
     order = (_QUANTIZE if data_first else _TODAY).split()
     arguments = {**dict(zip(order, args, strict=False)), **kwargs}
     options = _taken(" ".join(job.__dataclass_fields__), arguments)
@@ -134,7 +134,7 @@ def _phase(today: Any, *args: Any, **kwargs: Any) -> Any:
     flow = _taken("flow flow_weights", kwargs)
     if len(args) < 5 and "settings" not in kwargs:  # the phase itself comes first
         warn("PTQPhase(flow=..., flow_weights=...)", "settings=FlowSettings(...)")
-        kwargs["settings"] = todays("phases.base").FlowSettings(**flow)
+        kwargs["settings"] = import_current("phases.base").FlowSettings(**flow)
         kwargs.setdefault("output", None)
     return today(*args, **kwargs)
 
@@ -162,7 +162,7 @@ def _export(today: Any, *args: Any, **kwargs: Any) -> Any:
         warn("export(target=...)", "export(..., ExportOptions(target=...))")
         if options.get("pack"):
             options.pop("opset", None)  # which had no effect on it
-        kwargs["options"] = todays("deploy").ExportOptions(**options)
+        kwargs["options"] = import_current("deploy").ExportOptions(**options)
     return today(*args, **kwargs)
 
 
@@ -186,7 +186,7 @@ def _qconfig(today: Any, *args: Any, **kwargs: Any) -> Any:
         warn(f"{name}=...", f"{settings.RENAMED[name]}=...")
     if "equalize" in kwargs:
         warn_once(settings.NOT_EQUALIZED)
-    return today(*args, **settings.todays_qconfig(kwargs))
+    return today(*args, **settings.current_qconfig(kwargs))
 
 
 @accept("metrics.classes.matting_metrics", "conn normalize_grad", 2, _is(bool))
@@ -233,7 +233,7 @@ def _data_module(today: Any, *args: Any, **kwargs: Any) -> Any:
 def _open(source: Any) -> Any:
     if isinstance(source, str):
         source = {"class_path": source, "init_args": {}}
-    return getattr(todays("data"), source["class_path"])(**source["init_args"])
+    return getattr(import_current("data"), source["class_path"])(**source["init_args"])
 
 
 def _build(
@@ -249,7 +249,7 @@ def _build(
     what: str = "calibration sequences",
 ) -> Any:
     settings = replace(sequences.settings, num_workers=num_workers)
-    return todays("data.calibration.dataset").build_sequences(
+    return import_current("data.calibration.dataset").build_sequences(
         sequences.places, settings, sequences.key, teacher, flow, cache, progress, files, what
     )
 
@@ -268,7 +268,7 @@ def _calibration_set(today: Any, *args: Any, **kwargs: Any) -> Any:
     warn("CalibrationSet(folder, teacher, flow, count)", "build_sequences, of data.calibration")
     teacher, flow = Path(kwargs.pop("teacher")), Path(kwargs.pop("flow"))
 
-    class Joined(todays("data.storage").CheckedFiles):  # type: ignore[misc, name-defined]
+    class Joined(import_current("data.storage").CheckedFiles):  # type: ignore[misc, name-defined]
         def read(self, path: Path) -> dict[str, Any]:
             targets = super().read(teacher / path.name)
             alpha, _ = targets.pop("pha"), targets.pop("fgr")
@@ -322,7 +322,7 @@ def _result_row(today: Any, *args: Any, **kwargs: Any) -> Any:
     if not fields:
         return today(*args, **kwargs)
     warn("ResultRow(size_mb=..., bit_operations=..., extra=...)", "cost=Cost(...), fidelity=...")
-    reporting, extra = todays("reporting"), fields.get("extra") or {}
+    reporting, extra = import_current("reporting"), fields.get("extra") or {}
     usage = {name: extra.get(name) for name in ("peak_gb", "minutes")}
     kwargs["cost"] = reporting.Cost(fields.get("size_mb"), fields.get("bit_operations"), **usage)
     mad, dtssd = extra.get("mad_to_float"), extra.get("dtssd_to_float")
@@ -353,15 +353,19 @@ def _take_videos(self: Any, names: list[str], paths: list[Path], settings: Any) 
     """Use these clips, by these names."""
     clips = []
     for name, path in zip(names, paths, strict=True):
-        frames = todays("video.images").list_frames(path)
-        kind = "photograph" if todays("video.folders").is_image(path) and not frames else "video"
-        clips.append(todays("data.scan.inventory").Entry(kind, path, frames, name))
+        frames = import_current("video.images").list_frames(path)
+        kind = (
+            "photograph"
+            if import_current("video.folders").is_image(path) and not frames
+            else "video"
+        )
+        clips.append(import_current("data.scan.inventory").Entry(kind, path, frames, name))
     self.use_entries(getattr(self, "root", settings.root), clips, settings)
 
 
 def _find_root(root: Path) -> Path:
     """Return the folder that holds the sets: `root`, also if it is one, or its only subfolder."""
-    data = todays("data")
+    data = import_current("data")
     found = data.EvaluationTree(str(root)).open(data.DataSettings(labels=False)).root
     return root if found == root.parent else Path(found)
 

@@ -10,9 +10,9 @@ from typing import Any, Literal
 
 from torch import Tensor
 
-from ptq4vm.earlier.names import todays
+from ptq4vm._compat.names import import_current
 
-data, calibration = todays("data"), todays("data.calibration.dataset")
+data, calibration = import_current("data"), import_current("data.calibration.dataset")
 Size = tuple[int, int]
 
 
@@ -27,7 +27,7 @@ class _Settings(data.DataSettings):  # type: ignore[misc, name-defined]
 
 
 class VideoSource(data.Videos):  # type: ignore[misc, name-defined]
-    """Write Videos(...).open(DataSettings(...)), of ptq4vm.data."""
+    """Deprecated: use Videos(...).open(DataSettings(...)), of ptq4vm.data."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class VideoSource(data.Videos):  # type: ignore[misc, name-defined]
 
 
 class VideoMatteSource(data.Composites):  # type: ignore[misc, name-defined]
-    """Write Composites(...).open(DataSettings(...)), of ptq4vm.data."""
+    """Deprecated: use Composites(...).open(DataSettings(...)), of ptq4vm.data."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class VideoMatteSource(data.Composites):  # type: ignore[misc, name-defined]
 
 
 class EvaluationSource(data.EvaluationTree):  # type: ignore[misc, name-defined]
-    """Write EvaluationTree(...).open(DataSettings(...)), of ptq4vm.data."""
+    """Deprecated: use EvaluationTree(...).open(DataSettings(...)), of ptq4vm.data."""
 
     def __init__(
         self, root: Path, size: Size | None = None, labels: bool = True, sparse: bool = False
@@ -68,7 +68,7 @@ class EvaluationSource(data.EvaluationTree):  # type: ignore[misc, name-defined]
 
 
 class CutoutSource(data.CutOuts):  # type: ignore[misc, name-defined]
-    """Write CutOuts(...).open(DataSettings(...)), of ptq4vm.data."""
+    """Deprecated: use CutOuts(...).open(DataSettings(...)), of ptq4vm.data."""
 
     def __init__(self, people: Any, backgrounds: Any, size: Size, seed: int = 0) -> None:
         super().__init__()
@@ -77,7 +77,7 @@ class CutoutSource(data.CutOuts):  # type: ignore[misc, name-defined]
 
 
 class BuiltinSource(data.Builtin):  # type: ignore[misc, name-defined]
-    """Write Builtin().make(...), of ptq4vm.data."""
+    """Deprecated: use Builtin().make(...), of ptq4vm.data."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class BuiltinSource(data.Builtin):  # type: ignore[misc, name-defined]
 
     def use(self, cutout: Any) -> None:
         """Take a function that cuts people out, or the float network."""
-        if isinstance(cutout, todays("types").Teacher):
+        if isinstance(cutout, import_current("types").Teacher):
             super().use(cutout)
         else:
             self.cutout: Any = cutout
@@ -107,7 +107,7 @@ class BuiltinSource(data.Builtin):  # type: ignore[misc, name-defined]
 
 
 class DrawnSequences:
-    """Write ptq4vm.data.calibration.dataset.build_sequences(..., DataSettings(...))."""
+    """Deprecated: use ptq4vm.data.calibration.dataset.build_sequences(..., DataSettings(...))."""
 
     def __init__(
         self,
@@ -151,7 +151,7 @@ class DrawnSequences:
 
 
 class CalibrationBuilder(DrawnSequences):
-    """Write ptq4vm.data.calibration.dataset.build_sequences(..., DataSettings(...))."""
+    """Deprecated: use ptq4vm.data.calibration.dataset.build_sequences(..., DataSettings(...))."""
 
     def __init__(
         self,
@@ -172,8 +172,8 @@ class CalibrationBuilder(DrawnSequences):
         return kind.build(self, teacher, flow, folder, progress, num_workers=workers)
 
 
-class ReferencedChunks(todays("data.evaluation").EvaluationChunks):  # type: ignore[misc, name-defined]
-    """Write EvaluationChunks(...).add_mattes(...), of ptq4vm.data.evaluation."""
+class ReferencedChunks(import_current("data.evaluation").EvaluationChunks):  # type: ignore[misc, name-defined]
+    """Deprecated: use EvaluationChunks(...).add_mattes(...), of ptq4vm.data.evaluation."""
 
     chunks: Any = ()
     source: Any = None
@@ -191,13 +191,13 @@ class ReferencedChunks(todays("data.evaluation").EvaluationChunks):  # type: ign
 
 
 def readable(chunks: Any) -> Any:
-    """Write chunks.source.prepare()."""
+    """Deprecated: use chunks.source.prepare()."""
     chunks.source.prepare()
     return chunks
 
 
 class PreparedClips:
-    """Write VideoMattingDataModule, of ptq4vm.data."""
+    """Deprecated: use VideoMattingDataModule, of ptq4vm.data."""
 
     def __init__(self, given: Any) -> None:
         others = ("scored", "size", "_inventory")

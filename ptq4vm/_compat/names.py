@@ -6,42 +6,46 @@ from typing import Any
 
 _CAME_FROM = {
     # Replacements come first: they do what the functions and classes of today do otherwise.
-    "earlier.clips": (
+    "_compat.clips": (
         "data.building data.cutouts data.datasets data.references "
         "data:BuiltinSource,EvaluationSource,VideoMatteSource,VideoSource "
         "data.builtin:BuiltinSource data.calibration:CalibrationBuilder,DrawnSequences "
         "data.videos:VideoSource"
     ),
-    "earlier.functions": (
+    "_compat.functions": (
         "export export.onnx former_names graph.equalize inference inference.runner "
         "mixed_precision cli.common:add_size_option cli.quantize_job:run=run_quantize_job "
         "cli.fit:find_checkpoint,newest_checkpoint "
         "cli.setting_names:list_settings,require_settings "
         "data.builtin:cut_out_portrait data.files:files_fingerprint data.storage:is_whole "
-        "earlier.stored:numbered "
+        "_compat.stored:numbered "
         "graph:float_twin_ graph.convert:float_twin_ models.module_network:as_traced "
         "phases.base:make_float_network calibration.global_calibration:end_global_calibration "
         "phases.global_calibration:end_global_calibration pipeline.evaluation:measure_noise "
         "settings.published:published_qconfig"
     ),
-    "earlier.opening": (
+    "_compat.opening": (
         "deploy:MatteFrame,Way,composite_over,find_fastest,matte,open_network,write_mattes "
         "deploy.frames deploy.opening deploy.outputs deploy.runner inference inference.runner "
         "cli.devices:open_model matting.cache:model_cache"
     ),
-    "earlier.stored": (
-        "earlier.stored:present=upgrade deploy.exported:network_of "
+    "_compat.stored": (
+        "_compat.stored:present=upgrade deploy.exported:network_of "
         "matting.pytorch:state_shapes_by_network"
     ),
-    "earlier.names": (
-        "deploy.encodings:ENCODINGS_VERSION deploy.layout:Matte deploy.options:BITS_OUTSIDE"
+    "_compat.names": (
+        "deploy.encodings:ENCODINGS_VERSION deploy.layout:Matte deploy.options:BITS_OUTSIDE "
+        "_compat.names:todays=import_current _compat.names:todays_place=current_place "
+        "_compat.names:todays_path=current_path"
     ),
     # ---- today's modules ----
+    "_compat.settings": "_compat.settings:todays_qconfig=current_qconfig",
     "calibration": "phases:make_teacher phases.base:make_teacher,teacher_key",
     "calibration.sensitivity": (
         "calibration.layer_errors sensitivity "
         "calibration.sensitivity:list_layers=quantizable_layers"
     ),
+    "cli.__init__": "cli.__init__:by_todays_names=translate_legacy_options",
     "cli.commands.export": "cli.benchmark cli.web cli.weights",
     "cli.fit.recipe": "cli.fit_options:recipe_words",
     "pipeline.fit.recipe": "settings.fit_recipe",
@@ -344,6 +348,22 @@ _RELOCATED: dict[str, str] = {
     "torch_files": "utils.torch_files",
     "values": "utils.values",
     "yaml_files": "utils.yaml_files",
+    "earlier": "_compat",
+    "earlier.alias": "_compat.alias",
+    "earlier.arguments": "_compat.arguments",
+    "earlier.changes": "_compat.changes",
+    "earlier.clips": "_compat.clips",
+    "earlier.command_line": "_compat.command_line",
+    "earlier.finder": "_compat.finder",
+    "earlier.functions": "_compat.functions",
+    "earlier.names": "_compat.names",
+    "earlier.opening": "_compat.opening",
+    "earlier.retrained_fits": "_compat.retrained_fits",
+    "earlier.settings": "_compat.settings",
+    "earlier.stored": "_compat.stored",
+    "earlier.stored_runs": "_compat.stored_runs",
+    "earlier.warning": "_compat.warning",
+    "earlier.weight_rounding": "_compat.weight_rounding",
 }
 """Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
 
@@ -361,8 +381,8 @@ for _place, _sources in _CAME_FROM.items():
         if not _names:
             MOVED.setdefault(f"ptq4vm.{_module}", []).append(f"ptq4vm.{_place}")
         for _earlier, _, _today in (name.partition("=") for name in _names.split(",") if name):
-            _todays = NAMES.setdefault(f"ptq4vm.{_RELOCATED.get(_module, _module)}", {})
-            _todays[_earlier] = f"ptq4vm.{_place}", _today or _earlier
+            _current = NAMES.setdefault(f"ptq4vm.{_RELOCATED.get(_module, _module)}", {})
+            _current[_earlier] = f"ptq4vm.{_place}", _today or _earlier
 
 
 BITS_OUTSIDE = 8, 32
@@ -370,10 +390,10 @@ ENCODINGS_VERSION = "1.0.0"
 
 
 class Matte(str):
-    """Write Literal["fgr", "pha"], of typing."""
+    """Deprecated: use Literal["fgr", "pha"], of typing."""
 
 
-def todays(module: str) -> Any:
+def import_current(module: str) -> Any:
     """Import one of today's modules, named below ``ptq4vm``.
 
     They build on this layer, which therefore imports them only when it is asked for them.
@@ -386,19 +406,19 @@ def public_names(module: ModuleType) -> list[str]:
     return getattr(module, "__all__", [name for name in vars(module) if name[0] != "_"])
 
 
-def todays_place(module: str, name: str) -> tuple[str, str]:
+def current_place(module: str, name: str) -> tuple[str, str]:
     """Return today's module and name of an earlier one, which may have moved several times.
 
     Names that aren't earlier ones are returned as they are.
     """
     module = RELOCATED.get(module, module)
     if name in NAMES.get(module, {}):
-        return todays_place(*NAMES[module][name])
+        return current_place(*NAMES[module][name])
     if module not in MOVED:
         return module, name
     *others, last = MOVED[module]
     places = (place for place in others if name in public_names(import_module(place)))
-    return todays_place(next(places, last), name)
+    return current_place(next(places, last), name)
 
 
 def relocated_path(path: str) -> str:
@@ -407,7 +427,7 @@ def relocated_path(path: str) -> str:
     return f"{RELOCATED.get(module, module)}{dot}{name}"
 
 
-def todays_path(path: str) -> str:
+def current_path(path: str) -> str:
     """Return a class path such as ``ptq4vm.callbacks.AlphaStrips`` by today's names."""
     module, dot, name = path.rpartition(".")
-    return dot.join(todays_place(module, name)) if dot else path
+    return dot.join(current_place(module, name)) if dot else path

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ptq4vm.earlier.names import todays
+from ptq4vm._compat.names import import_current
 
 ENCODER_SHARE = 0.75
 """Share of the blocks that GAC keeps in a model that is marked as retrained, without any names."""
@@ -14,7 +14,7 @@ def place_in_plan(checkpoint: dict[str, Any], stages: Sequence[Any]) -> None:
     contract = checkpoint.get("ptq4vm")
     if not isinstance(contract, dict) or contract.get("format_version") != 2:
         return
-    position = todays("phases.fitting.resume_position")
+    position = import_current("phases.fitting.resume_position")
     block, batches = position.reached(checkpoint)
     epoch = epochs = stages[-1].epochs.stop
     for stage in stages:

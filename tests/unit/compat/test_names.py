@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import ptq4vm
-from ptq4vm.earlier import names
+from ptq4vm._compat import names
 from ptq4vm.errors import PTQ4VMError
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"

@@ -4,7 +4,7 @@ import pytest
 import yaml
 
 from ptq4vm import cli
-from ptq4vm.earlier.command_line import translate
+from ptq4vm._compat.command_line import translate
 
 RECIPE = """\
 network: rvm_mobilenetv3

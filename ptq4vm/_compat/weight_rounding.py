@@ -4,10 +4,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from ptq4vm.earlier.names import todays
-from ptq4vm.earlier.warning import warn
+from ptq4vm._compat.names import import_current
+from ptq4vm._compat.warning import warn
 
-_quantizers = todays("quantizers")
+_quantizers = import_current("quantizers")
 
 
 class ModalWeightQuantizer(_quantizers.WeightQuantizer):  # type: ignore[misc, name-defined]

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ptq4vm.earlier.settings import BESIDE_SOURCE, SOURCES, todays_qconfig
+from ptq4vm._compat.settings import BESIDE_SOURCE, SOURCES, current_qconfig
 
 Content = Mapping[str, Any]
 
@@ -49,7 +49,7 @@ def run_settings(settings: Content) -> dict[str, Any]:
     rows = {name: _METHOD | row for name, row in (settings["rows"] or _ROWS).items()}
     # With a target, the present default widens the range of weights whose sums may saturate.
     added = {"small_layers": 0.0, "weight_range": "full" if settings["target"] else "auto"}
-    qconfig = todays_qconfig(settings["qconfig"]) | added
+    qconfig = current_qconfig(settings["qconfig"]) | added
     translated = {**settings, **phases, "rows": rows, "qconfig": qconfig, "scale": 1.0}
     translated["content"] = None  # fingerprints of weights and clips, which aren't known
     translated["data"] = _data(settings["data"])
@@ -147,7 +147,7 @@ def sensitivity(file: Content) -> dict[str, Any]:
     settings = file["settings"]
     if "float_modules" not in settings["qconfig"]:
         return dict(file)
-    qconfig = todays_qconfig(settings["qconfig"]) | {"small_layers": 0.0, "weight_range": "auto"}
+    qconfig = current_qconfig(settings["qconfig"]) | {"small_layers": 0.0, "weight_range": "auto"}
     return {**file, "settings": {**settings, "calibration": None, "qconfig": qconfig}}
 
 

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from ptq4vm.earlier.names import relocated_path, todays_path
-from ptq4vm.earlier.warning import message
+from ptq4vm._compat.names import current_path, relocated_path
+from ptq4vm._compat.warning import message
 
 RENAMED = {"edge_bits": "first_last_bits", "float_modules": "ignored_modules"}
 """Settings of quantization."""
@@ -26,10 +26,12 @@ BESIDE_SOURCE = {name for names in _OF_CLASSES.values() for name in names}
 """Settings that stood below ``data``, and belong to a source today."""
 
 
-def todays_qconfig(settings: Mapping[str, Any]) -> dict[str, Any]:
+def current_qconfig(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return settings of :class:`QConfig` by their present names, without ``equalize``."""
-    todays = {name: value for name, value in settings.items() if name != "equalize"}
-    return todays | {today: todays.pop(name) for name, today in RENAMED.items() if name in todays}
+    import_current = {name: value for name, value in settings.items() if name != "equalize"}
+    return import_current | {
+        today: import_current.pop(name) for name, today in RENAMED.items() if name in import_current
+    }
 
 
 def source_settings(source: Any, beside: Mapping[str, Any]) -> Any:
@@ -70,7 +72,7 @@ def renamed(settings: Any, notes: dict[str, str]) -> Any:
     if isinstance(settings, list):
         return [renamed(item, notes) for item in settings]
     if isinstance(settings, str):
-        today = todays_path(settings)
+        today = current_path(settings)
         if today == relocated_path(settings):
             return settings
         notes[settings] = message(settings, today)
@@ -80,4 +82,4 @@ def renamed(settings: Any, notes: dict[str, str]) -> Any:
     if "equalize" in settings:
         notes["equalize"] = NOT_EQUALIZED
     notes |= {name: message(name, today) for name, today in RENAMED.items() if name in settings}
-    return {key: renamed(value, notes) for key, value in todays_qconfig(settings).items()}
+    return {key: renamed(value, notes) for key, value in current_qconfig(settings).items()}

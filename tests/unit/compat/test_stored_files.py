@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from ptq4vm import load_model
+from ptq4vm._compat.stored import latest
 from ptq4vm.calibration import sensitivity
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork
-from ptq4vm.earlier.stored import latest
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import checkpoint
 from ptq4vm.matting import description

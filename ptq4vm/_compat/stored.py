@@ -11,9 +11,9 @@ from pathlib import Path
 from pickle import UnpicklingError
 from typing import TYPE_CHECKING, Any, Literal
 
-from ptq4vm.earlier import stored_runs
-from ptq4vm.earlier.names import todays
-from ptq4vm.earlier.settings import todays_qconfig
+from ptq4vm._compat import stored_runs
+from ptq4vm._compat.names import import_current
+from ptq4vm._compat.settings import current_qconfig
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.files import read_json, validate
 
@@ -109,7 +109,7 @@ def _checkpoint(header: Mapping[str, Any]) -> dict[str, Any]:
     if header["qconfig"].get("equalize"):
         # Its weights are no longer the float network's, times a known γ.
         provenance = {"phase": "equalization", "then": provenance}
-    return {**header, "qconfig": todays_qconfig(header["qconfig"]), "made": provenance}
+    return {**header, "qconfig": current_qconfig(header["qconfig"]), "made": provenance}
 
 
 def without_wrappers(
@@ -322,4 +322,6 @@ def state_shapes_by_network(
 def network_of(description: Mapping[str, Any], path: Path) -> Any:
     """Create the network of an exported model, with any weights."""
     arguments = {**description["arguments"], "downsample_ratio": description["downsample_ratio"]}
-    return todays("models.registry").create_described(description["network"], arguments, path)
+    return import_current("models.registry").create_described(
+        description["network"], arguments, path
+    )

@@ -7,8 +7,8 @@ from operator import attrgetter
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from ptq4vm.earlier.names import todays_path
-from ptq4vm.earlier.warning import warn, warn_once
+from ptq4vm._compat.names import current_path
+from ptq4vm._compat.warning import warn, warn_once
 
 in_signatures = True
 """Whether signatures show earlier arguments; the reference, which is built without, doesn't."""
@@ -48,7 +48,7 @@ def accept(
     Returns:
         Decorator for a function that is called in place of it, with it as the first argument.
     """
-    module, _, name = todays_path(f"ptq4vm.{path}").rpartition(".")
+    module, _, name = current_path(f"ptq4vm.{path}").rpartition(".")
     changes = CHANGES.setdefault(module, {})
 
     def translated_by(translate: Any) -> Any:

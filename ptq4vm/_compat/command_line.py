@@ -9,8 +9,8 @@ from typing import Any
 
 import yaml
 
-from ptq4vm.earlier.settings import BESIDE_SOURCE, has_earlier_source, renamed, source_settings
-from ptq4vm.earlier.warning import message, other_budget, other_ratio
+from ptq4vm._compat.settings import BESIDE_SOURCE, has_earlier_source, renamed, source_settings
+from ptq4vm._compat.warning import message, other_budget, other_ratio
 from ptq4vm.recipes import is_plain, read_settings
 from ptq4vm.utils.yaml_files import quote_names
 
@@ -73,9 +73,9 @@ def _translate(command: str, args: Sequence[str]) -> tuple[list[str], list[str]]
     options, notes = list(_options(args)), dict[str, str]()
     data = []
     for option in options:
-        option.todays = renamed(option.settings, notes)
-        data += _data_groups(option.todays)
-        _keep_retraining_rates(option.todays, notes)
+        option.import_current = renamed(option.settings, notes)
+        data += _data_groups(option.import_current)
+        _keep_retraining_rates(option.import_current, notes)
     source_option = []
     if any(map(has_earlier_source, data)):
         source = _text(_take_source(data))
@@ -123,7 +123,7 @@ class _Option:
     """All that it sets, as a YAML file has it; None if it is no setting."""
     is_plain: bool = True
     """Whether the command's parser can read it."""
-    todays: Any = None
+    import_current: Any = None
     """The settings by today's names."""
 
 
@@ -217,12 +217,12 @@ def _keep_retraining_rates(settings: Any, notes: dict[str, str]) -> None:
 
 def _check_job(options: list[_Option], notes: dict[str, str]) -> None:
     """Take out what `quantize` has no use for, and note what has another meaning."""
-    jobs = [option for option in options if isinstance(option.todays, dict)]
+    jobs = [option for option in options if isinstance(option.import_current, dict)]
     bits = ""
     for option in jobs:
-        bits = option.todays.get("bits", bits)
+        bits = option.import_current.get("bits", bits)
     for option in jobs:
-        settings = option.todays
+        settings = option.import_current
         if settings != option.settings and "auto" not in str(bits):
             settings.pop("budget", None)  # all saved settings had one, which then decided nothing
         trainer: Any = settings.get("trainer")
@@ -248,7 +248,7 @@ def _check_ratio(options: list[_Option], notes: dict[str, str]) -> None:
 
 def _words(option: _Option, notes: dict[str, str]) -> list[str]:
     """Return an option with today's settings; nothing if it does nothing today."""
-    settings = option.todays
+    settings = option.import_current
     if settings == {"downsample_ratio": None}:
         notes["ratio"] = message("downsample_ratio null", "auto")
         settings = {"downsample_ratio": "auto"}

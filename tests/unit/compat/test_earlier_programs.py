@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 import tiny
 import torch
+from ptq4vm.data.builtin import BuiltinSource
 
 from ptq4vm import deploy, load_model, video
+from ptq4vm._compat import arguments, warning
+from ptq4vm._compat.names import MOVED, NAMES, current_path
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Composites, CutOuts, VideoMattingDataModule, Videos
-from ptq4vm.data.builtin import BuiltinSource
 from ptq4vm.data.calibration import CalibrationSet
 from ptq4vm.data.storage import write_tensors
-from ptq4vm.earlier import arguments, warning
-from ptq4vm.earlier.names import MOVED, NAMES, todays_path
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import quantize_network, quantized_layers
@@ -57,7 +57,7 @@ def test_a_module_that_moved_as_a_whole_answers_for_all_its_names(monkeypatch):
         from ptq4vm.former import Mistake as moved_twice
     assert moved is moved_twice is PTQ4VMError
     assert "PTQ4VMError" in importlib.import_module("ptq4vm.mistakes").__all__
-    assert todays_path("ptq4vm.former.Mistake") == "ptq4vm.errors.PTQ4VMError"
+    assert current_path("ptq4vm.former.Mistake") == "ptq4vm.errors.PTQ4VMError"
     with pytest.raises(ImportError, match="cannot import name 'slips'"):
         from ptq4vm.mistakes import slips  # noqa: F401
 
@@ -228,11 +228,11 @@ def test_parts_of_reports_take_what_they_took():
 
 
 def test_helpers_that_are_gone_do_what_they_did(tmp_path, weights):
+    from ptq4vm.data.builtin import cut_out_portrait
+    from ptq4vm.data.files import files_fingerprint
     from ptq4vm.graph.equalize import equalize_
     from ptq4vm.mixed_precision import require_budget
 
-    from ptq4vm.data.builtin import cut_out_portrait
-    from ptq4vm.data.files import files_fingerprint
     from ptq4vm.data.storage import is_whole
     from ptq4vm.phases.base import make_float_network
 

@@ -10,10 +10,17 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
-import ptq4vm.earlier.arguments  # noqa: F401  (says what is accepted)
-from ptq4vm.earlier.changes import CHANGES, accept_earlier
-from ptq4vm.earlier.names import MOVED, NAMES, RELOCATED, public_names, todays, todays_place
-from ptq4vm.earlier.warning import warn
+import ptq4vm._compat.arguments  # noqa: F401  (says what is accepted)
+from ptq4vm._compat.changes import CHANGES, accept_earlier
+from ptq4vm._compat.names import (
+    MOVED,
+    NAMES,
+    RELOCATED,
+    current_place,
+    import_current,
+    public_names,
+)
+from ptq4vm._compat.warning import warn
 
 _NEW_PACKAGES = {old for old, new in RELOCATED.items() if new.startswith(f"{old}.")}
 """Modules that became packages, such as ``ptq4vm.phases.gac.module``."""
@@ -25,6 +32,7 @@ def install() -> None:
     """Let this package's modules answer for their earlier names."""
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
+        _complete(sys.modules["ptq4vm"])  # it was imported without the finder
 
 
 class _Finder(MetaPathFinder):
@@ -71,7 +79,7 @@ class _Gone(Loader):
 class _Module(ModuleType):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call `ptq4vm.export`, which was a module, as the function that it is today."""
-        return todays("deploy").export(*args, **kwargs)
+        return import_current("deploy").export(*args, **kwargs)
 
 
 def _complete(module: ModuleType) -> None:
@@ -98,14 +106,16 @@ def _find_in_submodule(package: str, name: str) -> Any:
 def _find(module: str, get_attribute: Callable[[str], Any] | None, name: str) -> Any:
     if f"{module}.{name}" in RELOCATED:
         return import_module(f"{module}.{name}")
-    place, today = (module, name) if name.startswith("__") else todays_place(module, name)
+    place, today = (module, name) if name.startswith("__") else current_place(module, name)
     if (place, today) == (module, name):
         if get_attribute is not None:
             return get_attribute(name)
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     value = getattr(import_module(place), today)
     advice = f"{place}.{today}"
-    if place.startswith("ptq4vm.earlier.") and callable(value):
-        advice = str(value.__doc__).splitlines()[0].removeprefix("Write ").removesuffix(".")
+    if place.startswith("ptq4vm._compat.") and callable(value):
+        advice = (
+            str(value.__doc__).splitlines()[0].removeprefix("Deprecated: use ").removesuffix(".")
+        )
     warn(f"{module}.{name}", advice)
     return value

@@ -6,6 +6,6 @@ line in a table here.
 
 Stored files have the number of their format, ``FORMAT_VERSION`` in the module that writes them. To
 change a format, raise the number, add the translation from the last format at the end of the kind's
-line in ``_TRANSLATIONS`` (:mod:`ptq4vm.earlier.stored`), and keep a small file of the former format
+line in ``_TRANSLATIONS`` (:mod:`ptq4vm._compat.stored`), and keep a small file of the former format
 in ``tests/data/earlier``. A key that may be missing needs no new format.
 """

@@ -8,7 +8,7 @@ from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ptq4vm.earlier.names import todays
+from ptq4vm._compat.names import import_current
 from ptq4vm.errors import PTQ4VMError
 
 if TYPE_CHECKING:
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 
 class Way(NamedTuple):
-    """Write ptq4vm.matting.open_model, whose result says why."""
+    """Deprecated: use ptq4vm.matting.open_model, whose result says why."""
 
     network: Any
     why: str
 
 
 class MatteFrame(NamedTuple):
-    """Write ptq4vm.matting.matte, whose mattes are arrays."""
+    """Deprecated: use ptq4vm.matting.matte, whose mattes are arrays."""
 
     src: "Tensor"
     fgr: "Tensor"
@@ -41,24 +41,24 @@ def open_network(
     accept_runtime: bool = False,
     exports: bool = False,
 ) -> Any:
-    """Write ptq4vm.load_model, or ptq4vm.deploy.ExportedNetwork for an exported model."""
+    """Deprecated: use ptq4vm.load_model, or ptq4vm.deploy.ExportedNetwork for an exported model."""
     if not isinstance(model, str | Path):
         return model
-    if todays("deploy").is_exported(Path(model)):
-        return todays("deploy").ExportedNetwork(Path(model), runtime, threads)
+    if import_current("deploy").is_exported(Path(model)):
+        return import_current("deploy").ExportedNetwork(Path(model), runtime, threads)
     if runtime is not None and not accept_runtime | exports:
         raise PTQ4VMError(f"{model} isn't an exported model. Make one with `ptq4vm export`.")
-    return todays("graph").load_model(str(model), network)
+    return import_current("graph").load_model(str(model), network)
 
 
 def open_model(config: Any) -> Any:
-    """Write ptq4vm.matting.open_model(config.model)."""
+    """Deprecated: use ptq4vm.matting.open_model(config.model)."""
     return open_network(config.model, config.network, config.runtime, config.threads, exports=True)
 
 
 def model_cache() -> Path:
-    """Write ptq4vm.utils.files.cache_folder() / "models"."""
-    return Path(todays("utils.files").cache_folder() / "models")
+    """Deprecated: use ptq4vm.utils.files.cache_folder() / "models"."""
+    return Path(import_current("utils.files").cache_folder() / "models")
 
 
 def find_fastest(
@@ -74,9 +74,9 @@ def find_fastest(
     precision: Any = "float32",
     streams: int = 1,
 ) -> Way:
-    """Write ptq4vm.deploy.as_network(ptq4vm.matting.open_model(network))."""
-    backend = todays("matting").open_model(network, runtime=runtime, precision=precision)
-    opened = todays("deploy").as_network(backend, downsample_ratio, size, threads)
+    """Deprecated: use ptq4vm.deploy.as_network(ptq4vm.matting.open_model(network))."""
+    backend = import_current("matting").open_model(network, runtime=runtime, precision=precision)
+    opened = import_current("deploy").as_network(backend, downsample_ratio, size, threads)
     return Way(opened, backend.why)
 
 
@@ -88,11 +88,11 @@ def matte(
     runtime: str | None = None,
     precision: Any = None,
 ) -> Generator[MatteFrame, None, None]:
-    """Write ptq4vm.matting.matte, whose mattes are arrays."""
+    """Deprecated: use ptq4vm.matting.matte, whose mattes are arrays."""
     import torch
 
-    to_tensor, state = todays("deploy.backends").to_tensor, None
-    is_cut, network = todays("video.cuts").cut_test(cuts), open_network(model, exports=True)
+    to_tensor, state = import_current("deploy.backends").to_tensor, None
+    is_cut, network = import_current("video.cuts").cut_test(cuts), open_network(model, exports=True)
     if getattr(network, "mask", None) is not None:
         raise PTQ4VMError("This model takes a mask. Call matte_video with mask.")
     if device is not None:
@@ -123,16 +123,16 @@ def write_mattes(
     part: Any = (0, None),
     comment: str | None = None,
 ) -> Any:
-    """Write ptq4vm.matte_video."""
+    """Deprecated: use ptq4vm.matte_video."""
     opened = (
-        todays("matting")
+        import_current("matting")
         .open_model(model)
         .open((reader.height, reader.width), downsample_ratio, outputs.needed)
     )
-    write = todays("matting.runner").write_mattes
+    write = import_current("matting.runner").write_mattes
     return write(opened, reader, outputs, cuts, progress, part, comment)
 
 
 def composite_over(fgr: "Tensor", pha: "Tensor", bgr: "Tensor") -> "Tensor":
-    """Write fgr * pha + bgr * (1 - pha)."""
+    """Deprecated: use fgr * pha + bgr * (1 - pha)."""
     return fgr * pha + bgr * (1 - pha)
