@@ -25,7 +25,7 @@ from jobs import skip_report, use_small_samples
 from ptq4vm.cli.commands import quantize_job
 from ptq4vm.data.sources import builtin
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry
-from ptq4vm.phases.fitting.seeds import seeded_inside
+from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.utils.files import cache_folder
 
 torch.set_num_threads(1)
@@ -80,7 +80,7 @@ def _usual_algorithms():
 @pytest.fixture(autouse=True)
 def _no_global_seed():
     """Undo ``seed_everything``, which would seed the fits of later tests."""
-    with seeded_inside():
+    with isolated_seed():
         yield
 
 

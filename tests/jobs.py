@@ -84,8 +84,8 @@ def skip_report(replace=setattr):
 
 def skip_export(replace=setattr):
     """Let `quantize` end without exported models and their speed."""
-    replace(JOB, "deliver", lambda *_, **__: {})
-    replace(JOB, "judge_models", lambda *_: None)
+    replace(JOB, "export_and_benchmark", lambda *_, **__: {})
+    replace(JOB, "evaluate_exports", lambda *_: None)
 
 
 def program_without_report(*args):

@@ -169,7 +169,7 @@ def _export(today: Any, *args: Any, **kwargs: Any) -> Any:
 # ---- quantizers and metrics ----------------------------------------------------------------------
 
 
-@accept("reporting.page.Inside", "float_modules", float_modules="ignored_modules")
+@accept("reporting.page.LayerReport", "float_modules", float_modules="ignored_modules")
 @accept(
     "settings.qconfig.QConfig",
     "activation_grid depthwise_granularity equalize range_method float_modules layer_bits "

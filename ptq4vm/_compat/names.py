@@ -47,7 +47,20 @@ _CAME_FROM = {
     ),
     "cli.__init__": "cli.__init__:by_todays_names=translate_legacy_options",
     "cli.commands.export": "cli.benchmark cli.web cli.weights",
-    "cli.fit.recipe": "cli.fit_options:recipe_words",
+    "cli.fit.recipe": "cli.fit_options:recipe_words cli.fit.recipe:recipe_words=recipe_argv",
+    "data.prepared": "data.prepared:SharedResults=PreparedData",
+    "data.scan.alpha_folders": "data.scan.alpha_folders:split_words=split_argv",
+    "data.teacher_keys": "data.teacher_keys:identified=with_cache_key",
+    "deploy.dry_run": "deploy.dry_run:require_expressible=check_exportable",
+    "deploy.onnx.dead_channels": (
+        "deploy.onnx.dead_channels:drop_idle_channels_=drop_dead_channels_"
+    ),
+    "models.dead_channels": "models.dead_channels:fill_idle_channels_=fill_dead_channels_",
+    "phases.solver.headroom": (
+        "phases.solver.headroom:ROOMS=HEADROOM_FACTORS "
+        "phases.solver.headroom:leave_room_=add_headroom_"
+    ),
+    "phases.solver.outliers": "phases.solver.outliers:find_loud_sequences=find_outlier_sequences",
     "pipeline.fit.recipe": "settings.fit_recipe",
     "cli.fit.summary": "cli.fit:saved_checkpoints",
     "cli.commands.runs": "cli.adapt",
@@ -74,7 +87,9 @@ _CAME_FROM = {
     ),
     "deploy.checked_export": "deploy:MIN_FRAMES,export_checked=export",
     "deploy.parity": (
-        "inference.parity deploy.checked_export:INVISIBLE,TOLERANCE,WAVERING,ParityError"
+        "inference.parity deploy.checked_export:INVISIBLE,TOLERANCE,WAVERING,ParityError "
+        "deploy.parity:WAVERING=NOISE_FLOOR_FACTOR "
+        "deploy.parity:measure_wavering=measure_noise_floor"
     ),
     "deploy.onnx.compilers": "deploy.encodings deploy.quant_nodes",
     "deploy.backends": (
@@ -89,12 +104,21 @@ _CAME_FROM = {
         "deploy.packing export.packing export.simplify "
         "export.simplify:unshare_zero_points=unshare_constants"
     ),
-    "deploy.targets": "deploy.options export.targets",
+    "deploy.targets": "deploy.options export.targets deploy.targets:misfits=target_violations",
     "deploy.web": "deploy.web_runtime",
+    "pipeline.run.checkpoint_rows": "pipeline.run.checkpoint_rows:copy_whole=atomic_copy",
+    "pipeline.run.export": "pipeline.run.export:deliver=export_and_benchmark",
+    "pipeline.run.report": "pipeline.run.report:look_inside=analyze_layers",
+    "pipeline.scoring.exported": "pipeline.scoring.exported:judge_models=evaluate_exports",
+    "reporting.page": "reporting.page:Inside=LayerReport",
+    "reporting.verdict": "reporting.verdict:JudgedClip=ClipScore",
     "utils.digests": "data.files:content_digest data.storage:short_hash",
     "utils.distributed": (
         "processes:count,first_alone,gather,once=run_on_main,rank,share,together "
-        "distributed:leads=is_main_process,once=run_on_main"
+        "distributed:leads=is_main_process,once=run_on_main utils.distributed:count=world_size "
+        "utils.distributed:share=shard utils.distributed:gather_shares=gather_shards "
+        "utils.distributed:ask_main=broadcast_from_main "
+        "utils.distributed:first_alone=main_process_first"
     ),
     "utils.files": (
         "atomic_io cache ownership reading writing models.download:cache_folder "
@@ -133,20 +157,32 @@ _CAME_FROM = {
     "phases.base": "phases.settings",
     "phases.callbacks": "callbacks",
     "phases.edge_crops": "phases.slim.slimming:draw_crop",
-    "phases.fitting.checkpoints": "phases.checkpoints",
+    "phases.fitting.checkpoints": (
+        "phases.checkpoints phases.fitting.checkpoints:has_earlier_framing=has_legacy_framing"
+    ),
     "phases.fitting.resume_fingerprint": "phases.contract",
-    "phases.fitting.folding": "phases.finishing",
+    "phases.fitting.folding": (
+        "phases.finishing phases.fitting.folding:FinishingModule=FoldingModule"
+    ),
     "phases.fitting.custom_loader": "phases.plain_clips",
     "phases.fitting.progress_lines": "phases.progress_lines",
     "phases.fitting.interruptions": "phases.fitting.interruptions:RecentState=LastGoodCheckpoint",
     "phases.fitting.requeue": "phases.fitting.interruptions:DeferredRequeue",
     "phases.fitting.matting_module": "phases.scoring phases.base:FloatMattes,MattingModule",
-    "phases.fitting.seeds": "phases.seeds",
+    "phases.fitting.seeds": "phases.seeds phases.fitting.seeds:seeded_inside=isolated_seed",
     "phases.fitting.snapshot": "phases.snapshot",
-    "phases.fitting.initial_model": "phases.starts phases.gac:find_start",
+    "phases.fitting.initial_model": (
+        "phases.starts phases.gac:find_start "
+        "phases.fitting.initial_model:load_start=load_initial_model "
+        "phases.fitting.initial_model:bits_of_start=initial_bits"
+    ),
     "phases.fitting.stops": "phases.stops",
-    "phases.fitting.teacher_student": "phases.taught",
-    "phases.fitting.trainer_checks": "phases.trainer_checks",
+    "phases.fitting.teacher_student": (
+        "phases.taught phases.fitting.teacher_student:TaughtModule=TeacherStudentModule"
+    ),
+    "phases.fitting.trainer_checks": (
+        "phases.trainer_checks phases.fitting.trainer_checks:is_trial=is_fast_dev_run"
+    ),
     "phases.gac.method": "calibration.global_calibration calibration.windows",
     "phases.losses": "calibration.layerwise calibration.losses",
     "phases.optimizers": "calibration.block_steps calibration.optimizers phases.muon",
@@ -155,7 +191,7 @@ _CAME_FROM = {
     "phases.slim.slimming": "phases.slimming",
     "phases.solver.input_scales": "calibration.input_scales phases.input_scales",
     "phases.solver.layer_samples": "phases.layer_samples",
-    "phases.solver.gptq": "phases.least_squares",
+    "phases.solver.gptq": "phases.least_squares phases.solver.gptq:round_with_feedback=gptq_round",
     "pipeline": "pipeline:Row=Method pipeline.rows:Row=Method",
     "pipeline.fit.resume": "cli.fit:version_folder=claim_folder",
     "pipeline.run.steps": "pipeline.folder:ClaimedFolder=Run",
@@ -192,7 +228,10 @@ _CAME_FROM = {
     "settings.export": "export_options",
     "settings.qconfig": "quantizers.qconfig",
     "settings.quantize": "pipeline.rows pipeline.settings",
-    "settings.explicit": "settings.resolve:list_stated",
+    "settings.explicit": (
+        "settings.resolve:list_stated settings.explicit:list_stated=explicit_keys "
+        "settings.explicit:is_stated=is_explicit"
+    ),
     "settings.targets": "deploy.options export.targets deploy.targets:TARGETS,find_target",
     "utils.torch_files": "reading:load_safetensors",
     "video": "inference inference.video_io video:COLOURS=COLORS",
@@ -201,7 +240,9 @@ _CAME_FROM = {
         "inference.backgrounds video.backgrounds:COLOURS=COLORS,parse_colour=parse_color"
     ),
     "video.folders": "data.videos:VIDEO_SUFFIXES video.reader:VIDEO_SUFFIXES",
-    "reporting.camera_noise": "reporting.verdict:mean_ratio",
+    "reporting.camera_noise": (
+        "reporting.verdict:mean_ratio reporting.camera_noise:Curves=PerFrameScores"
+    ),
     "video.frames": "inference.frames",
     "video.images": "inference.image_io data.files:IMAGE_SUFFIXES,list_frames,natural_key",
     "video.reader": (

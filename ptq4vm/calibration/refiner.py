@@ -42,7 +42,7 @@ def measure_refiner(network: MattingModel, frames: Iterable[Tensor]) -> list[lis
     with ExitStack() as hooks:
         for layer in layers:
             hooks.enter_context(layer.register_forward_pre_hook(observe))
-        for frame in islice(frames, max(1, _SEQUENCES // distributed.count())):
+        for frame in islice(frames, max(1, _SEQUENCES // distributed.world_size())):
             src = frame[None].to(network.runs_on)
             values, _ = network.forward_values(src, network.initial_state(src))
             if network.downsample_ratio == 1:  # its layers work at this size for any frame

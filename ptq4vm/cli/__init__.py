@@ -159,30 +159,30 @@ def _run(args: list[str]) -> None:
         if args[1:] in (["-h"], ["--help"]):
             sys.stdout.write(SHORT_HELP[args[0]])
             return
-        args = ["--help" if word == "--help=all" else word for word in args]
-    words = with_long_config(args[1:]) if args[0] in _LIGHTNING else args[1:]
-    words = with_shipped_configurations(with_home(with_underscores(words)))
+        args = ["--help" if arg == "--help=all" else arg for arg in args]
+    argv = with_long_config(args[1:]) if args[0] in _LIGHTNING else args[1:]
+    argv = with_shipped_configurations(with_home(with_underscores(argv)))
     if args[0] in (*_LIGHTNING, "quantize"):
-        words = with_null_for_none(words)
-    configurations = list_configurations(words)
+        argv = with_null_for_none(argv)
+    configurations = list_configurations(argv)
     if args[0] in _LIGHTNING:
-        words = with_base_configurations(words)
+        argv = with_base_configurations(argv)
     if args[0] != "quantize":  # which translates its options together with its recipe
-        words = translate_legacy_options(args[0], words)
+        argv = translate_legacy_options(args[0], argv)
     from ptq4vm.cli.parsing import network_option
 
     opens_model = args[0] in network_option.COMMANDS
     if opens_model:
-        words = network_option.with_opened_network(args[0], words)
+        argv = network_option.with_opened_network(args[0], argv)
     module, function = _COMMANDS[args[0]][0].rsplit(".", 1)
     command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
     try:
         if args[0] in _LIGHTNING:
-            command([args[0], *words], configurations)
+            command([args[0], *argv], configurations)
         else:
-            command(words)
+            command(argv)
     except SystemExit as end:
-        if not end.code and {"-h", "--help"} & set(words):  # a parser has printed its help
+        if not end.code and {"-h", "--help"} & set(argv):  # a parser has printed its help
             sys.stdout.write(network_option.HELP if opens_model else help_on_earlier(args[0]))
         raise
 
@@ -210,14 +210,14 @@ def _own_warnings_in_one_line() -> Iterator[None]:
         warnings.formatwarning = usual
 
 
-def translate_legacy_options(command: str, words: list[str]) -> list[str]:
+def translate_legacy_options(command: str, argv: list[str]) -> list[str]:
     """Return the words behind a subcommand by today's names; say so of each earlier one.
 
     Configurations come first, so that options win wherever they stand.
     """
-    words, notes = translate(command, configurations_first(words))
+    argv, notes = translate(command, configurations_first(argv))
     tell_notes(notes)
-    return words
+    return argv
 
 
 def tell_notes(notes: list[str]) -> None:
@@ -323,7 +323,9 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
     distributed = sys.modules.get("ptq4vm.utils.distributed")
     if isinstance(mistake, PTQ4VMError) or type(mistake).__name__ == "MisconfigurationException":
         # Before the processes of a run are connected, each finds the same mistake.
-        speaks = distributed is None or distributed.is_main_process() or distributed.count() > 1
+        speaks = (
+            distributed is None or distributed.is_main_process() or distributed.world_size() > 1
+        )
         return _ERROR, getattr(mistake, "details", str(mistake)) if speaks else ""
     lost = None if distributed is None else distributed.lost(end)
     if distributed is None or lost is None:

@@ -20,10 +20,10 @@ from ptq4vm.data.calibration.people import describe_sequences
 from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.data.hyperparameters import open_sources, plain_arguments
 from ptq4vm.data.inputs import Auto, Builtin, SourceSettings, default_source, list_sources
-from ptq4vm.data.prepared import SharedResults
+from ptq4vm.data.prepared import PreparedData
 from ptq4vm.data.sources.base import DataSettings, Framing, Progress, check_numbers
 from ptq4vm.data.sources.roles import Roles, describe_roles
-from ptq4vm.data.teacher_keys import identified
+from ptq4vm.data.teacher_keys import with_cache_key
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph.teacher import make_teacher
@@ -164,7 +164,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         require_choices(settings, framing=Framing)
         self.save_hyperparameters(plain_arguments(arguments, settings))
         self._given = settings
-        self._made = SharedResults(settings)
+        self._made = PreparedData(settings)
         self.batch_size: int = arguments["batch_size"]
         self.global_batch_size = choose_global_batch(
             self.batch_size, arguments["global_batch_size"]
@@ -189,7 +189,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
     @property
     def local_batch_size(self) -> int:
         """Sequences per training batch in this process."""
-        return self._share_of_batch(distributed.count())
+        return self._share_of_batch(distributed.world_size())
 
     def _share_of_batch(self, processes: int) -> int:
         # A step takes as long as its largest share, so that smaller shares would save no time.
@@ -241,7 +241,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         height, width = self.size
         size = (settings.pop("height", height), settings.pop("width", width))
         other._given = replace(self._given, size=size, **settings)
-        other._made = SharedResults(other._given)
+        other._made = PreparedData(other._given)
         return other
 
     @classmethod
@@ -303,7 +303,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         if self.hparams["framing"] is None:
             sources = [Builtin()] if self._is_source_default else self.sources
             self._given = replace(self._given, framing="center", sources=sources)
-            self._made = SharedResults(self._given)
+            self._made = PreparedData(self._given)
             self.hparams.update(plain_arguments({**self.hparams, "framing": "center"}, self._given))
 
     def attach(
@@ -325,7 +325,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             PTQ4VMError: Files can't be read or written.
         """
         progress = progress or self.progress
-        teacher = identified(teacher, self.cache_dir)
+        teacher = with_cache_key(teacher, self.cache_dir)
 
         made = self._made
 
@@ -336,7 +336,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             for source in made.sources:
                 source.prepare()  # fills the cache on the first rank, before others read it
 
-        distributed.first_alone(prepare)
+        distributed.main_process_first(prepare)
         if made.skipped is None:
             made.skipped = made.chunks().find_people(teacher)
         if flow is not None:
@@ -356,7 +356,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             PTQ4VMError: Files can't be read or written, ``held_out`` matches no videos or no
                 backgrounds, or the float network finds nobody in the videos that are scored.
         """
-        teacher = identified(teacher, self.cache_dir)
+        teacher = with_cache_key(teacher, self.cache_dir)
         self._made.add_references(teacher, flow, self.cache_dir, progress or self.progress)
 
     def _fit_clips(self, teacher: Teacher, stage: str, limit: int | float) -> FitClips | None:
@@ -366,7 +366,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         has_few = self._val_clips is not None and stage in ("fit", "validate")
         limit = 1.0 if has_few else limit  # Lightning then limits only those few
         with_held_out = has_few or stage == "fit"
-        teacher = identified(teacher, self.cache_dir)
+        teacher = with_cache_key(teacher, self.cache_dir)
         return self._made.fit_clips(teacher, self.cache_dir, self.progress, limit, with_held_out)
 
     def content(self, progress: Progress | None = None) -> dict[str, Any]:
@@ -419,9 +419,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
         elif self.global_batch_size is not None:  # as many steps as a single process takes
             samples = math.ceil(count * batch_size / self.global_batch_size)
         else:
-            samples = math.ceil(count / distributed.count())  # the longest share
+            samples = math.ceil(count / distributed.world_size())  # the longest share
         seed = getattr(module, "seed", self.seed)
-        sampler = ShuffledPasses(distributed.share(range(count)), samples, seed)
+        sampler = ShuffledPasses(distributed.shard(range(count)), samples, seed)
         sampler.go_on(epoch, batches, batch_size)
         if getattr(module, "keeps_sequences", False):
             return DataLoader(torch.arange(count), batch_size=batch_size, sampler=sampler)  # type: ignore[arg-type]

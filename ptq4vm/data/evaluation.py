@@ -230,7 +230,7 @@ class EvaluationChunks(Dataset[MattingClip]):
     def _skip_titles(self, teacher: Teacher) -> None:
         """Search this rank's share of the videos for their first people."""
         needs_first = teacher.mask == "first"  # its mask must show them, also after a fade
-        for clip, _, length in distributed.share(self.clips()):
+        for clip, _, length in distributed.shard(self.clips()):
             has_later = self.source._count_up_to(clip, length + 1) > length
             is_open = (has_later or needs_first) and clip not in self.skipped
             for frame, start in self._probes(clip, length) if is_open else ():
@@ -275,7 +275,7 @@ class EvaluationChunks(Dataset[MattingClip]):
             progress: Called after each clip.
         """
         self.folder = make_folder(folder)
-        share = distributed.share(self.by_clip())
+        share = distributed.shard(self.by_clip())
         for done, clip in enumerate(share):
             paths = {index: folder / self._file_names[self.chunks[index][:2]] for index in clip}
             if not all(files.is_whole(path, ["pha"]) for path in paths.values()):
@@ -309,7 +309,7 @@ class EvaluationChunks(Dataset[MattingClip]):
             PTQ4VMError: There are no others.
         """
         empty = []
-        for indices in distributed.share(self.by_clip()):
+        for indices in distributed.shard(self.by_clip()):
             means = [self._stored(index)["pha"].mean((1, 2, 3)) for index in indices]
             if not has_person(torch.cat(means).tolist()):
                 empty.append(self.source.names[self.chunks[indices[0]].clip])
@@ -377,7 +377,7 @@ def evaluation_loader(
 
     ``by_clip`` has the indices of each clip's chunks.
     """
-    share = list(chain.from_iterable(distributed.share(by_clip)))
+    share = list(chain.from_iterable(distributed.shard(by_clip)))
     chunks: Dataset[MattingClip] = Subset(clips, share) if share else NoFrames()
     # Any other sampler is replaced by Lightning, which would split clips across ranks.
     sampler = DistributedSampler[int](chunks, num_replicas=1, rank=0, shuffle=False)

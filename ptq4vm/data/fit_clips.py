@@ -37,7 +37,7 @@ class FitClips(NamedTuple):
 def within_limit(clips: EvaluationChunks, limit: int | float) -> EvaluationChunks:
     """Return the chunks that all ranks together read under a limit like ``limit_val_batches``."""
     kept = []
-    for rank in range(distributed.count()):
-        share = list(chain.from_iterable(clips.by_clip()[rank :: distributed.count()]))
+    for rank in range(distributed.world_size()):
+        share = list(chain.from_iterable(clips.by_clip()[rank :: distributed.world_size()]))
         kept += share[: limit if isinstance(limit, int) else int(limit * len(share))]
     return clips.select(clips.chunks[index] for index in sorted(kept))

@@ -25,7 +25,7 @@ from ptq4vm.utils.digests import short_hash
 
 
 @dataclass
-class SharedResults:
+class PreparedData:
     """Results that a datamodule shares with its views, each made once."""
 
     unresolved: DataSettings
@@ -148,9 +148,9 @@ class SharedResults:
         # Outputs of a GPU are cached in a folder of their own.
         workers = choose_workers(self.unresolved.num_workers, on_gpu=bool(teacher.cache_folder))
         settings = replace(self.settings, num_workers=workers)
-        if settings.num_sequences < distributed.count():
+        if settings.num_sequences < distributed.world_size():
             raise PTQ4VMError(
-                f"Expected a calibration sequence for each of {distributed.count()} processes, got "
+                f"Expected a calibration sequence for each of {distributed.world_size()} processes, got "
                 f"num_sequences = {settings.num_sequences}. Raise it, or lower devices."
             )
         self.calibration_set = dataset.build_sequences(
@@ -217,7 +217,7 @@ class SharedResults:
         limit: int | float = 1.0,
     ) -> scored.EvaluationChunks:
         """Return the chunks within a limit, with float mattes; ``content`` is their fingerprint."""
-        distributed.first_alone(chunks.source.prepare)
+        distributed.main_process_first(chunks.source.prepare)
         key: dict[str, Any] = {"teacher": teacher.key, "clips": content, "chunks": chunks.chunks}
         key["composed"] = chunks.source.size
         if isinstance(chunks.source, Videos):

@@ -15,9 +15,9 @@ PROBED = "@"
 """Separator before the probe's name, in cache keys and folder names."""
 
 
-def identified(teacher: Teacher, cache: Path) -> Teacher:
+def with_cache_key(teacher: Teacher, cache: Path) -> Teacher:
     """Return the teacher with a key that also depends on what it computes; a collective call."""
-    return teacher._replace(key=distributed.ask_main(_find_key, teacher, cache))
+    return teacher._replace(key=distributed.broadcast_from_main(_find_key, teacher, cache))
 
 
 def _find_key(teacher: Teacher, cache: Path) -> str:

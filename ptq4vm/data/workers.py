@@ -36,7 +36,7 @@ def choose_workers(count: int | None, on_gpu: bool) -> int:
     """
     if count is not None or not on_gpu:
         return count or 0
-    cores = available_cores() // distributed.count()
+    cores = available_cores() // distributed.world_size()
     return max(0, min(_USUAL, cores - 2))  # which launch kernels and pin batches
 
 
@@ -61,7 +61,7 @@ def worker_options(
         memory = available_memory()
         if is_pinned and memory is not None:
             free = min(free, memory // 2)
-        free //= distributed.count()
+        free //= distributed.world_size()
         # Each worker has two batches under way, and the trainer two in use.
         fitting = max(0, (free // max(size, 1) - 2) // 2)
         if fitting < count:

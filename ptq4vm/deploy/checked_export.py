@@ -26,12 +26,12 @@ from ptq4vm.deploy.onnx.operators import describe_float_operations
 from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
 from ptq4vm.deploy.onnx.stateful import StatefulModel, weights_path
 from ptq4vm.deploy.parity import (
+    NOISE_FLOOR_FACTOR,
     TOLERANCE,
-    WAVERING,
     Parity,
     ParityError,
+    measure_noise_floor,
     measure_parity,
-    measure_wavering,
     require_calibrated_alpha,
 )
 from ptq4vm.errors import PTQ4VMError
@@ -140,8 +140,8 @@ def export(
         with cached_weights(quantized_layers(network).values()):
             parity = measure_parity(network, checked, src, report, exported.state_scale)
         if not parity.mean <= tolerance:
-            by_noise = measure_wavering(network, src, parity.mean, report)
-            if not parity.mean <= WAVERING * by_noise:
+            by_noise = measure_noise_floor(network, src, parity.mean, report)
+            if not parity.mean <= NOISE_FLOOR_FACTOR * by_noise:
                 raise ParityError(_difference(exported, parity, by_noise, tolerance))
         if network is not calibrated:
             require_calibrated_alpha(

@@ -22,7 +22,7 @@ from ptq4vm.settings.targets import find_target
 _OPERATOR = re.compile(r"operator '?((?:aten::)?\w+)")
 
 
-def require_expressible(
+def check_exportable(
     network: MattingModel,
     options: ExportOptions = ExportOptions(),  # noqa: B008  (frozen)
 ) -> None:

@@ -15,7 +15,7 @@ TOLERANCE = 5e-4
 """Largest mean |Δα| between PyTorch and a runtime."""
 INVISIBLE = 1e-6
 """Noise on frames in [0, 1] that tips over as many roundings as another order of sums does."""
-WAVERING = 2.0
+NOISE_FLOOR_FACTOR = 2.0
 """Largest difference from PyTorch, relative to that which such noise makes in PyTorch."""
 
 
@@ -107,7 +107,7 @@ def measure_parity(
     )
 
 
-def measure_wavering(
+def measure_noise_floor(
     network: FrameModel,
     src: Tensor,
     difference: float,
@@ -120,7 +120,7 @@ def measure_wavering(
     largest = 0.0
     for noise in (INVISIBLE, -INVISIBLE, 2 * INVISIBLE, -2 * INVISIBLE):
         largest = max(largest, measure_parity(network, network, src, progress, noise=noise).mean)
-        if difference <= WAVERING * largest:
+        if difference <= NOISE_FLOOR_FACTOR * largest:
             break
     return largest
 
@@ -151,7 +151,7 @@ def require_calibrated_alpha(
     if difference <= tolerance:
         return
     by_noise = measure_parity(calibrated, calibrated, src, noise=CAMERA_NOISE / 255).mean
-    if not difference <= tolerance + WAVERING * by_noise:
+    if not difference <= tolerance + NOISE_FLOOR_FACTOR * by_noise:
         raise ParityError(
             f"The exported alpha differs from the calibrated model's by {difference:.2g} on "
             f"average, while camera noise changes it by {by_noise:.2g}. Nothing was written. "

@@ -14,11 +14,11 @@ def require_executable(network: MattingModel, target: Target) -> None:
     Raises:
         PTQ4VMError: it doesn't; the message says why, and what to do.
     """
-    if problem := next(misfits(network, target), None):
+    if problem := next(target_violations(network, target), None):
         raise PTQ4VMError(f"{target.title} can't run this model as integers: {problem}")
 
 
-def misfits(network: MattingModel, target: Target) -> Iterator[str]:
+def target_violations(network: MattingModel, target: Target) -> Iterator[str]:
     """Yield why a target doesn't execute a network as integers, with remedies."""
     layers = quantized_layers(network)
     remedy = f"Quantize again with --target {target.name}."

@@ -53,7 +53,7 @@ def keep_channels_(block: nn.Sequential, channels: Sequence[int]) -> None:
 
 
 @torch.no_grad()
-def fill_idle_channels_(block: Any, x: Tensor) -> None:
+def fill_dead_channels_(block: Any, x: Tensor) -> None:
     """Let idle channels copy those whose rounding matters most, in place; the output is the same.
 
     Retraining then gives the copies different grids, which together are finer.

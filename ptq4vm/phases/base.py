@@ -34,11 +34,11 @@ from ptq4vm.phases.fitting.checkpoints import (
     RETRAINED,
     TEACHER,
     describe_resumption,
-    has_earlier_framing,
+    has_legacy_framing,
     require_contract,
     require_shapes,
 )
-from ptq4vm.phases.fitting.folding import FinishingModule
+from ptq4vm.phases.fitting.folding import FoldingModule
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
@@ -46,7 +46,7 @@ from ptq4vm.phases.fitting.resume_fingerprint import plain, trainer_contract
 from ptq4vm.phases.fitting.resume_position import reached, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
 from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_taken_last_step
-from ptq4vm.phases.fitting.teacher_student import TaughtModule
+from ptq4vm.phases.fitting.teacher_student import TeacherStudentModule
 from ptq4vm.phases.fitting.trainer_checks import check_callbacks, check_trainer, max_epochs
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.choices import own_parameters
@@ -57,7 +57,7 @@ from ptq4vm.utils import distributed
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 
 
-class PTQPhase(TaughtModule, FinishingModule):
+class PTQPhase(TeacherStudentModule, FoldingModule):
     """Base class of learning phases: has a float teacher and writes a quantized checkpoint.
 
     Arguments that a subclass of yours adds are settings of the fit too, which a resumed fit must
@@ -229,7 +229,7 @@ class PTQPhase(TaughtModule, FinishingModule):
             data.setup(stage)
             return None
         content = trainer.strategy.load_checkpoint(checkpoint, weights_only=True)
-        if stage == "fit" and has_earlier_framing(content):
+        if stage == "fit" and has_legacy_framing(content):
             data.keep_earlier_framing()
         data.setup(stage)
         self._require_same(content, checkpoint, trainer, data, stage)
@@ -435,7 +435,7 @@ class PTQPhase(TaughtModule, FinishingModule):
         self._unfold()
         restore_ranges(checkpoint, self.network)
         if self.is_fitting:
-            if self.matting_data is not None and has_earlier_framing(checkpoint):
+            if self.matting_data is not None and has_legacy_framing(checkpoint):
                 self.matting_data.keep_earlier_framing()
                 self.setup("fit")  # which Lightning calls before it reads the checkpoint
             self._require_same(

@@ -15,7 +15,7 @@ from ptq4vm.phases import MattingModule
 from ptq4vm.phases.fitting.matting_module import NoisyFrames
 from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.pipeline.scoring.cache import NOISY, cache_path, mean_scores, measure_once
-from ptq4vm.reporting.camera_noise import Curves
+from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.results import write_scores
 from ptq4vm.types import FrameModel
 from ptq4vm.utils.quiet import quiet_lightning
@@ -79,7 +79,7 @@ def cache_noise(
     """
     trainer = _trainer(accelerator)
 
-    def measure() -> Curves:
+    def measure() -> PerFrameScores:
         module = NoisyFrames(scoring_copy(network), scoring)
         _test(module, data, trainer)
         return module.per_frame

@@ -12,7 +12,7 @@ import torch
 from ptq4vm.calibration.bit_allocation import CANDIDATE_BITS, choose_bits
 from ptq4vm.calibration.sensitivity import BASE_BITS, measure_sensitivity
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy.dry_run import require_expressible
+from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.graph.probe import require_alpha, take_probe
@@ -30,14 +30,14 @@ from ptq4vm.phases import (
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.slim.slimming import require_slimmable
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
-from ptq4vm.pipeline.run.checkpoint_rows import check_checkpoints, copy_whole, take_checkpoint
-from ptq4vm.pipeline.run.export import choose_size, deliver
+from ptq4vm.pipeline.run.checkpoint_rows import atomic_copy, check_checkpoints, take_checkpoint
+from ptq4vm.pipeline.run.export import choose_size, export_and_benchmark
 from ptq4vm.pipeline.run.report import load_networks, write_report
 from ptq4vm.pipeline.run.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run.resume import choose_folder, claim, describe_run
 from ptq4vm.pipeline.run.settings import decide_run, stated_options
 from ptq4vm.pipeline.run.steps import Run
-from ptq4vm.pipeline.scoring.exported import judge_models
+from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting.run_folder import read_run, record_end
@@ -162,7 +162,7 @@ def quantize(
     run.launch()
     with requeue_on_signal(trainer), run.owned(), run.progress.show(), teacher.evaluating():
         if export and settings.target is not None:
-            require_expressible(teacher, ExportOptions(settings.target))
+            check_exportable(teacher, ExportOptions(settings.target))
         distributed.run_on_main(claim, run.folder, described, probe)
         distributed.run_on_main(run.begin, teacher, settings, stated)
 
@@ -194,7 +194,7 @@ def quantize(
                     _calibrate_globally(run, origin or teacher, settings, method, start, path)
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
-            distributed.run_on_main(copy_whole, path, folder / FINAL_CHECKPOINT)
+            distributed.run_on_main(atomic_copy, path, folder / FINAL_CHECKPOINT)
             run.progress.announce(f"ready       {folder / FINAL_CHECKPOINT}")
         result = describe_result(run.folder, list(plans), rows, noise, models={})
 
@@ -215,7 +215,7 @@ def quantize(
             run.progress.say("exporting the models and measuring their speed")
             try:
                 with run.progress.second_bar() as bar:
-                    models = deliver(
+                    models = export_and_benchmark(
                         run.folder,
                         networks,
                         teacher,
@@ -226,7 +226,7 @@ def quantize(
                         for_other_programs=size is not None,
                     )
                     float_file = run.folder / "w32a32" / MODEL_FILE
-                    played = judge_models(models, float_file, teacher, data, bar)
+                    played = evaluate_exports(models, float_file, teacher, data, bar)
                 result = replace(result, models=models)
             except Exception as error:  # also any that a user's network raises
                 failure = error

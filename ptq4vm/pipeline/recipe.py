@@ -17,7 +17,7 @@ from ptq4vm.recipes import find_configuration, read_settings
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import changed
-from ptq4vm.settings.explicit import Source, list_stated, read_sources
+from ptq4vm.settings.explicit import Source, explicit_keys, read_sources
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.quantize import QuantizeSettings
@@ -53,7 +53,7 @@ class Recipe:
     @cached_property
     def stated(self) -> set[str]:
         """Paths of the settings that the user has given."""
-        return list_stated(self.sources)
+        return explicit_keys(self.sources)
 
 
 def read_job(config: Namespace, words: Sequence[str]) -> Recipe:

@@ -6,12 +6,15 @@ from statistics import fmean, geometric_mean
 
 from ptq4vm.settings.scoring import FLOAT_ALPHA, has_person
 
-Curves = Mapping[str, Mapping[str, Sequence[float]]]
+PerFrameScores = Mapping[str, Mapping[str, Sequence[float]]]
 """Values of each frame, by clip and metric."""
 
 
 def noise_ratio(
-    errors: Curves, noise: Curves, metric: str = "mad_to_float", frames: slice = slice(None)
+    errors: PerFrameScores,
+    noise: PerFrameScores,
+    metric: str = "mad_to_float",
+    frames: slice = slice(None),
 ) -> float | None:
     """Return a model's error in multiples of camera noise; None if no clip counts.
 
@@ -31,13 +34,13 @@ def noise_ratio(
     return mean_ratio(ratios)
 
 
-def worst_first(errors: Curves, noise: Curves) -> dict[str, float]:
+def worst_first(errors: PerFrameScores, noise: PerFrameScores) -> dict[str, float]:
     """Return each clip's error in multiples of camera noise, sorted; 0 if it doesn't count."""
     ratios = {name: noise_ratio(errors, {name: noise.get(name, {})}) or 0.0 for name in errors}
     return dict(sorted(ratios.items(), key=lambda item: -item[1]))
 
 
-def fog_without_people(errors: Curves, noise: Curves) -> dict[str, float]:
+def fog_without_people(errors: PerFrameScores, noise: PerFrameScores) -> dict[str, float]:
     """Return a model's mean difference to float, ×10³, in each clip that the score leaves out."""
     empty = [name for name in errors if not shows_person(noise.get(name, {}))]
     return {name: fmean(errors[name]["mad_to_float"]) for name in empty}

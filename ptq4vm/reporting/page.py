@@ -15,7 +15,7 @@ from matplotlib import colormaps
 from torch import Tensor
 
 from ptq4vm.deploy import TARGETS
-from ptq4vm.reporting.camera_noise import Curves, noise_ratio
+from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio
 from ptq4vm.reporting.charts import (
     block_charts,
     curves,
@@ -79,7 +79,7 @@ class PlayedClip(NamedTuple):
         )
 
 
-class Inside(NamedTuple):
+class LayerReport(NamedTuple):
     """Layers, blocks and signal-to-noise ratios of a quantized network."""
 
     layers: Sequence[Layer]
@@ -96,7 +96,7 @@ class Inside(NamedTuple):
 def write_page(
     run: RunFolder,
     clips: Sequence[PlayedClip],
-    inside: Mapping[str, Inside],
+    inside: Mapping[str, LayerReport],
     path: Path,
     problem: str | None = None,
 ) -> None:
@@ -191,7 +191,7 @@ _PARTS = {
 """Metrics and frames that stand apart in the comparison with noise."""
 
 
-def _mean(clips: Curves, metric: str) -> float | None:
+def _mean(clips: PerFrameScores, metric: str) -> float | None:
     """Return a metric's mean over all frames, None if no clip has it."""
     values: list[float] = []
     for metrics in clips.values():

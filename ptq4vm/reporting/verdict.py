@@ -13,7 +13,7 @@ VERDICT = "verdict.json"
 
 
 @dataclass(frozen=True)
-class JudgedClip:
+class ClipScore:
     """Errors of alpha on one clip, against the float model."""
 
     name: str
@@ -32,13 +32,13 @@ class _File(TypedDict):
     clips: list[dict[str, object]]
 
 
-def write_verdict(folder: Path, clips: Sequence[JudgedClip]) -> None:
+def write_verdict(folder: Path, clips: Sequence[ClipScore]) -> None:
     """Write the verdict next to an exported model."""
     content = {NUMBER: latest("verdict"), "clips": [asdict(clip) for clip in clips]}
     write_json(folder / VERDICT, content)
 
 
-def read_verdict(folder: Path) -> list[JudgedClip]:
+def read_verdict(folder: Path) -> list[ClipScore]:
     """Read the verdict next to an exported model; empty if there is none.
 
     Raises:
@@ -49,4 +49,4 @@ def read_verdict(folder: Path) -> list[JudgedClip]:
         return []
     expected = "the scores of an exported model"
     clips = read_stored("verdict", path, _File, expected)["clips"]
-    return parsed(clips, list[JudgedClip], expected, path, "Remove it.")  # type: ignore[no-any-return]
+    return parsed(clips, list[ClipScore], expected, path, "Remove it.")  # type: ignore[no-any-return]

@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 from jsonargparse import ArgumentParser
 
 from ptq4vm.errors import flat_settings
-from ptq4vm.settings.explicit import Source, is_covered, is_stated
+from ptq4vm.settings.explicit import Source, is_covered, is_explicit
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.targets import TARGETS, find_target
@@ -40,7 +40,7 @@ class Job(NamedTuple):
     """The network, with any weights; None if it isn't known."""
     only_biq: bool
     """False if the clips are for another phase too, which may compare frames."""
-    as_begun: Callable[[Values], tuple[object, Values] | None]
+    resumed_settings: Callable[[Values], tuple[object, Values] | None]
     """Returns the place of the stopped job with these settings, and :func:`keep_stored` of it."""
 
     def permits(self, key: str, path: str, default: bool = False) -> Any:
@@ -48,12 +48,12 @@ class Job(NamedTuple):
 
         The key of a shipped file never covers a value from a file of the user's.
         """
-        stating = [source for source in self.sources if is_stated(path, source.paths)]
+        stating = [source for source in self.sources if is_explicit(path, source.paths)]
         is_users = bool(stating) and not stating[-1].is_shipped
         for source in reversed(self.sources):
             if source.settings.get(key) is not None and not (is_users and source.is_shipped):
                 return source.settings[key]
-            if is_stated(path, source.paths):
+            if is_explicit(path, source.paths):
                 return False
         return default
 
@@ -81,7 +81,7 @@ def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
     lines = []
     for path, reason in reasons.items():
         if first.get(path) != after.get(path):
-            files = [each.file for each in job.sources if is_stated(path, each.paths)]
+            files = [each.file for each in job.sources if is_explicit(path, each.paths)]
             origin = "default" if not files else files[-1].name if files[-1] else "given"
             change = f"{path} is {after.get(path)}, not {first.get(path)} ({origin})"
             lines.append(f"changed     {change}: {reason}")
@@ -203,7 +203,7 @@ def _follow_target(values: Values, job: Job) -> str:
 
 
 def _follow_stopped(values: Values, job: Job) -> str:
-    place, begun = job.as_begun(values) or (None, {})
+    place, begun = job.resumed_settings(values) or (None, {})
     values |= begun
     return f"{place} was started with it"
 
@@ -214,7 +214,7 @@ def keep_stored(today: Values, stored: Values, stated: Collection[str], prefix: 
     for key in {**today, **stored}:
         path = f"{prefix}{key}"
         are_groups = isinstance(today.get(key), dict) and isinstance(stored.get(key), dict)
-        source = today if is_stated(path, stated) else stored
+        source = today if is_explicit(path, stated) else stored
         if are_groups and not is_covered(path, stated):
             merged[key] = keep_stored(today[key], stored[key], stated, f"{path}.")
         elif key in source:

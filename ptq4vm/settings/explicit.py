@@ -43,13 +43,13 @@ class Source(NamedTuple):
         return self.file is not None and self.file.resolve().is_relative_to(folder.resolve())
 
 
-def read_sources(words: Sequence[str]) -> list[Source]:
+def read_sources(argv: Sequence[str]) -> list[Source]:
     """Return the files and options of a command line, in order; the parser reports mistakes."""
     sources = []
-    for word, following in pairwise([*words, ""]):
-        if not word.startswith("--"):
+    for arg, following in pairwise([*argv, ""]):
+        if not arg.startswith("--"):
             continue
-        name, has_value, text = word.removeprefix("--").partition("=")
+        name, has_value, text = arg.removeprefix("--").partition("=")
         value: Any = text if has_value else following
         file = Path(value) if name in ("config", "model") and isfile(value) else None  # noqa: PTH113  # takes any text
         with suppress(OSError, ValueError, RecursionError, yaml.YAMLError):
@@ -62,7 +62,7 @@ def read_sources(words: Sequence[str]) -> list[Source]:
     return sources
 
 
-def list_stated(sources: Sequence[Source]) -> set[str]:
+def explicit_keys(sources: Sequence[Source]) -> set[str]:
     """Return the paths that the user states, and ``recipe.NAME`` for a shipped recipe.
 
     Shipped files don't count: they may change between the start of a job and its resumption.
@@ -78,7 +78,7 @@ def chosen_recipe(stated: Collection[str]) -> str | None:
     return next((name.removeprefix(_RECIPE) for name in stated if name.startswith(_RECIPE)), None)
 
 
-def is_stated(path: str, stated: Collection[str]) -> bool:
+def is_explicit(path: str, stated: Collection[str]) -> bool:
     """Return whether a setting, its whole group, or a part of it is among these paths."""
     return is_covered(path, stated) or any(name.startswith(f"{path}.") for name in stated)
 

@@ -36,7 +36,7 @@ _known: list[str] = []
 """Names of all processes of this run by rank, from :func:`ptq4vm.utils.processes.this_process`."""
 
 
-def count() -> int:
+def world_size() -> int:
     """Return the number of processes."""
     return (
         distributed.get_world_size()
@@ -47,12 +47,12 @@ def count() -> int:
 
 def rank() -> int:
     """Return the rank of this process; 0 without a process group, see :func:`is_main_process`."""
-    return distributed.get_rank() if count() > 1 else 0
+    return distributed.get_rank() if world_size() > 1 else 0
 
 
-def share(items: Items) -> Items:
+def shard(items: Items) -> Items:
     """Return this process's share, a strided slice; shares differ in length by at most one."""
-    return items[rank() :: count()]  # type: ignore[return-value]
+    return items[rank() :: world_size()]  # type: ignore[return-value]
 
 
 def gather(value: Result) -> list[Result]:
@@ -61,22 +61,22 @@ def gather(value: Result) -> list[Result]:
     Tensors in lists, tuples and dictionaries arrive on the CPU, since processes use different
     devices. With a single process, the value is returned unchanged.
     """
-    if count() == 1:
+    if world_size() == 1:
         return [value]
-    values: list[Any] = [None] * count()
+    values: list[Any] = [None] * world_size()
     distributed.all_gather_object(values, tree_map_only(Tensor, Tensor.cpu, value))
     return values
 
 
-def gather_shares(items: Sequence[Result]) -> list[Result]:
-    """Return the items of all processes in their order before :func:`share`; a collective call."""
+def gather_shards(items: Sequence[Result]) -> list[Result]:
+    """Return the items of all processes in their order before :func:`shard`; a collective call."""
     shares = gather(list(items))
     return [own[turn] for turn in range(len(shares[0])) for own in shares if turn < len(own)]
 
 
 def merge(values: Mapping[str, Result]) -> dict[str, Result]:
     """Return the dictionaries of all processes as one; a collective call."""
-    return {name: value for share in gather(values) for name, value in share.items()}
+    return {name: value for shard in gather(values) for name, value in shard.items()}
 
 
 def together(work: Callable[[], Result]) -> Result:
@@ -105,7 +105,7 @@ def run_on_main(work: Callable[..., Any], *arguments: Any) -> None:
     together(lambda: work(*arguments) if rank() == 0 else None)
 
 
-def ask_main(work: Callable[..., Result], *arguments: Any) -> Result:
+def broadcast_from_main(work: Callable[..., Result], *arguments: Any) -> Result:
     """Run work in rank 0, and return its result in every process; errors as for :func:`together`.
 
     Use it to look for files that rank 0 writes. On NFS, a machine that has looked for a file
@@ -115,7 +115,7 @@ def ask_main(work: Callable[..., Result], *arguments: Any) -> Result:
     return gather(result)[0]  # type: ignore[return-value]
 
 
-def first_alone(work: Callable[[], Result]) -> Result:
+def main_process_first(work: Callable[[], Result]) -> Result:
     """Run work in rank 0 and then in the others, which can use its files; see :func:`together`."""
     result = together(lambda: work() if rank() == 0 else None)
     others = together(lambda: work() if rank() > 0 else None)
@@ -126,7 +126,7 @@ def leave() -> None:
     """End the process group. Afterwards, each process works alone."""
     global _joint
     _joint = 0
-    if count() > 1:
+    if world_size() > 1:
         distributed.destroy_process_group()
 
 
@@ -140,7 +140,7 @@ def introduce(jointly: bool = True) -> None:
     global _joint
     _joint += jointly
     _known[:] = gather(this_process())
-    if count() > 1:
+    if world_size() > 1:
         atexit.unregister(_end_joint_run)
         atexit.register(_end_joint_run)
     if rank() > 0:
@@ -163,13 +163,13 @@ def end_run(status: int = 1) -> None:
     Args:
         status: exit status of this process, by which W&B marks its run as failed.
     """
-    if count() > 1 and rank() == 0:
+    if world_size() > 1 and rank() == 0:
         _wait_for_end(_others(), _PATIENCE)  # they may have errors of their own to print
         end_others()
     if "wandb" in sys.modules and rank() == 0:
         # W&B's own exit handler doesn't see a returned status, and the timer would cut its upload.
         sys.modules["wandb"].teardown(status)
-    if count() == 1:
+    if world_size() == 1:
         return
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError):  # closed
@@ -180,7 +180,7 @@ def end_run(status: int = 1) -> None:
 
 
 def _end_joint_run() -> None:
-    if _joint and count() > 1:
+    if _joint and world_size() > 1:
         end_run()
 
 
@@ -206,7 +206,7 @@ def _watch(first: str) -> None:
     While it waits in an NCCL call, it can't notice that or handle a signal, and would keep its GPU
     for half an hour. This thread still runs.
     """
-    while count() > 1 or not _known:
+    while world_size() > 1 or not _known:
         first = _known[0] if _known else first
         if (_joint or not _known) and not is_running(first):
             time.sleep(_GRACE)
@@ -237,7 +237,7 @@ def is_main_process() -> bool:
 
     Without a group, the environment variables of torchrun, Lightning or SLURM decide.
     """
-    if count() > 1:
+    if world_size() > 1:
         return rank() == 0
     # torchrun sets LOCAL_RANK too, and SLURM's PROCID is that of the shell which Lightning was
     # started from.

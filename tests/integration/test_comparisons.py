@@ -29,8 +29,8 @@ def go(tmp_path, cache):
 
 def test_models_are_exported_only_if_wanted(go, monkeypatch, capsys):
     exports = []
-    monkeypatch.setattr(JOB, "deliver", lambda *_, **__: exports.append(1) or {})
-    monkeypatch.setattr(JOB, "judge_models", lambda *_: None)
+    monkeypatch.setattr(JOB, "export_and_benchmark", lambda *_, **__: exports.append(1) or {})
+    monkeypatch.setattr(JOB, "evaluate_exports", lambda *_: None)
     run = go("run", "--export", "false")
     assert run.rows
     assert "--export true" in capsys.readouterr().out

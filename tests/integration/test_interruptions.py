@@ -195,7 +195,7 @@ def requeue_by_second_process(cache):
     expected = fit(make_biq(), cache, devices=2)
     torch.linalg.cholesky = factor
     steps = []
-    for path in distributed.ask_main(lambda: sorted(Path().glob("hpc_ckpt_*"))):
+    for path in distributed.broadcast_from_main(lambda: sorted(Path().glob("hpc_ckpt_*"))):
         steps.append(torch.load(path)["global_step"])
         assert fit(make_biq(), cache, path, devices=2) == expected
     # They agree when the next epoch begins.

@@ -11,7 +11,7 @@ from jobs import QUIET, SMALL, execute, make_data
 
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.phases.fitting.checkpoints import CONTRACT
-from ptq4vm.phases.fitting.seeds import seeded_inside
+from ptq4vm.phases.fitting.seeds import isolated_seed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -80,7 +80,7 @@ def test_seed_everything_counts_in_scripts(folder, cache):
     def train(seed):
         phase = BlockReconstructionModule("tiny", "tiny.safetensors")
         trainer = L.Trainer(max_epochs=phase.epochs, default_root_dir=folder, **QUIET)
-        with seeded_inside():
+        with isolated_seed():
             if seed is not None:
                 L.seed_everything(seed)
             trainer.fit(phase, datamodule=make_data(cache, steps_per_epoch=2))

@@ -148,7 +148,7 @@ def test_chunks_of_a_clip_stay_together(monkeypatch, folder):
     data.attach(make_teacher(tiny.TinyMatting().eval(), "tiny"))
     chunks_by_rank = []
     for rank in range(2):
-        monkeypatch.setattr("ptq4vm.utils.distributed.count", lambda: 2)
+        monkeypatch.setattr("ptq4vm.utils.distributed.world_size", lambda: 2)
         monkeypatch.setattr("ptq4vm.utils.distributed.rank", lambda rank=rank: rank)
         chunks_by_rank.append([(clip.name, int(clip.start)) for clip in data.test_dataloader()])
     first, second = chunks_by_rank

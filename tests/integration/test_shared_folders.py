@@ -107,7 +107,12 @@ def test_a_requeued_fit_continues_its_run_in_wandb(be_task):
 
 
 @pytest.mark.parametrize(
-    "place", [(VideoMattingDataModule, "attach"), (MattingModule, "test_step"), (JOB, "deliver")]
+    "place",
+    [
+        (VideoMattingDataModule, "attach"),
+        (MattingModule, "test_step"),
+        (JOB, "export_and_benchmark"),
+    ],
 )
 def test_quantize_is_requeued_outside_of_its_fits(place, be_task):
     def send(*_, **__):

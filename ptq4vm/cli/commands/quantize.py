@@ -78,18 +78,18 @@ def run_quantize(args: list[str]) -> None:
     if named.size is not None:
         parse_size(named.size)  # a mistake is told at once
     if named.help:
-        words, notes = resolve(files)
+        argv, notes = resolve(files)
     else:
-        words, notes = resolve(files, named.data, _as_options(named, rest))
-        _require_runtime(words)
+        argv, notes = resolve(files, named.data, _as_options(named, rest))
+        _require_runtime(argv)
     tell_notes(notes)
-    check_options(make_options(), words)
+    check_options(make_options(), argv)
     from ptq4vm.cli.commands import quantize_job
 
     if named.help:
-        quantize_job.print_settings(named.help, words)
+        quantize_job.print_settings(named.help, argv)
     else:
-        quantize_job.run_job(words, named.verbose, without_recipe)
+        quantize_job.run_job(argv, named.verbose, without_recipe)
 
 
 def make_options() -> ArgumentParser:
@@ -99,9 +99,9 @@ def make_options() -> ArgumentParser:
     return parser
 
 
-def _require_runtime(words: list[str]) -> None:
+def _require_runtime(argv: list[str]) -> None:
     """Check that the runtime for which models are exported is installed, before slow imports."""
-    settings = {key: x for source in read_sources(words) for key, x in source.settings.items()}
+    settings = {key: x for source in read_sources(argv) for key, x in source.settings.items()}
     if settings.get("target") in tuple(RUNTIMES) and settings.get("export", True):
         require_runtime(settings["target"])
 

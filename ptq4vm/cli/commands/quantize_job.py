@@ -77,18 +77,18 @@ def run_job(
             They resume a run that began so.
     """
     parser = _settings()
-    words, printing = split_print_config(args)
-    numbered = not any(word.partition("=")[0] == "--output" for word in words)
-    job, interrupted = _decide(parser, words, numbered)
+    argv, printing = split_print_config(args)
+    numbered = not any(arg.partition("=")[0] == "--output" for arg in argv)
+    job, interrupted = _decide(parser, argv, numbered)
     earlier_output = Recipe.output if numbered else job.output
     if without_recipe and interrupted is None and (earlier_output / SETTINGS).is_file():
         earlier_words, _ = split_print_config(without_recipe)
         earlier, folder = _decide(parser, earlier_words, numbered)
         if folder is not None and not (numbered and read_record(folder).get("finished")):
-            words, job, interrupted = earlier_words, earlier, folder
+            argv, job, interrupted = earlier_words, earlier, folder
     print_notes(job.notes)
     if printing:
-        parser.parse_args([*join_row_options(parser, words), *_as_options(job), *printing])
+        parser.parse_args([*join_row_options(parser, argv), *_as_options(job), *printing])
 
     trainer = usable_options(job.trainer)  # before forking
     device = trainer_device(trainer["accelerator"])
@@ -111,9 +111,9 @@ def run_job(
         print_result(result, verbose or not job.export)  # the table is all that it makes
 
 
-def _decide(parser: ArgumentParser, words: list[str], numbered: bool) -> tuple[Recipe, Path | None]:
+def _decide(parser: ArgumentParser, argv: list[str], numbered: bool) -> tuple[Recipe, Path | None]:
     """Return the job with the settings that run, and the folder that it probably resumes."""
-    job = read_job(parse_settings(parser, join_row_options(parser, words)), words)
+    job = read_job(parse_settings(parser, join_row_options(parser, argv)), argv)
     name, ratio = open_network(job.network), job.downsample_ratio
     job = decide_run(replace(job, network=name), with_any_weights(name, ratio), numbered)
     with suppress(PTQ4VMError):  # the job itself reports missing clips; --print_config needs none

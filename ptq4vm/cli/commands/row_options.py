@@ -14,23 +14,23 @@ from ptq4vm.pipeline import DEFAULT_ROWS
 _PREFIX = "--rows."
 
 
-def join_row_options(parser: ArgumentParser, words: list[str]) -> list[str]:
+def join_row_options(parser: ArgumentParser, argv: list[str]) -> list[str]:
     """Replace all options below ``--rows.`` by one ``--rows`` with all methods.
 
     jsonargparse can only replace all methods, which would lose what the configuration says of them.
 
     Args:
         parser: parser of the command.
-        words: options, without the command.
+        argv: options, without the command.
 
     Raises:
         PTQ4VMError: There is no method of a name.
     """
-    options, others = split_options(words, "--rows")
-    others += [word for word in options if not word.startswith(_PREFIX)]
-    changes = [word.removeprefix(_PREFIX).split("=", 1) for word in options if word not in others]
+    options, others = split_options(argv, "--rows")
+    others += [arg for arg in options if not arg.startswith(_PREFIX)]
+    changes = [arg.removeprefix(_PREFIX).split("=", 1) for arg in options if arg not in others]
     if not changes:
-        return words
+        return argv
     given = parser.parse_args(configurations_first(others)).as_dict()["rows"]
     rows = given or {name: asdict(method) for name, method in DEFAULT_ROWS.items()}
     for name, text in changes:

@@ -20,7 +20,7 @@ def run_sensitivity(args: list[str]) -> None:
     if name := open_named_network(args):
         files, options = split_options(split_options(args, "--network")[1], "--config")
         args = [*files, f"--config=network: {name}", *options]
-    names = {word.partition("=")[0] for word in args}
+    names = {arg.partition("=")[0] for arg in args}
     if not names & {"-h", "--help", "--config"}:  # a file may name the model
         check_options(make_options(), args)
     from ptq4vm.data import VideoMattingDataModule

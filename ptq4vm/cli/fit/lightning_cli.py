@@ -19,7 +19,7 @@ from ptq4vm.cli.fit.checkpoints import (
     load_result_,
     refuse_model_as_checkpoint,
 )
-from ptq4vm.cli.fit.recipe import recipe_words
+from ptq4vm.cli.fit.recipe import recipe_argv
 from ptq4vm.cli.fit.settings import (
     decide_fit,
     join_seeds,
@@ -32,7 +32,7 @@ from ptq4vm.cli.fit.sweeps import configured_loggers, go_online_
 from ptq4vm.cli.parsing.errors import ShortErrors
 from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy.dry_run import require_expressible
+from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
@@ -44,10 +44,10 @@ from ptq4vm.phases.callbacks import (
     continue_wandb_run,
 )
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
-from ptq4vm.phases.fitting.seeds import seeded_inside
+from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.phases.fitting.trainer_checks import (
     check_trainer,
-    is_trial,
+    is_fast_dev_run,
     require_new_output,
     usable_options,
 )
@@ -69,7 +69,7 @@ from ptq4vm.reporting import WorkBar
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import add_rule_keys
-from ptq4vm.settings.explicit import list_stated, read_sources
+from ptq4vm.settings.explicit import explicit_keys, read_sources
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.files import owned
 from ptq4vm.utils.progress import print_notes
@@ -121,23 +121,23 @@ class _CLI(LightningCLI):
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
         """Decide the settings, with those of the recipe as defaults; print them if asked to."""
-        words, printing = split_print_config(args)
-        sources = read_sources(words)
+        argv, printing = split_print_config(args)
+        sources = read_sources(argv)
         find_classes_beside(source.file for source in sources if source.file)
-        given = parser.parse_args(words, defaults=False)[self.command]
+        given = parser.parse_args(argv, defaults=False)[self.command]
         self.experiment = Experiment.of(sources)
         self._find_checkpoint(given)
         scored = None if self.command == "fit" else self.resumed or self.result
         self.network = open_given_network(given, sources)  # first, since checkpoints need it
-        recipe, defaults, of_recipe = recipe_words(given, self.resumed, scored)
+        recipe, defaults, of_recipe = recipe_argv(given, self.resumed, scored)
         sources = [*of_recipe, *sources]
-        self.stated = list_stated(sources)
-        super().parse_arguments(parser, [self.command, *defaults, *words[1:]])
+        self.stated = explicit_keys(sources)
+        super().parse_arguments(parser, [self.command, *defaults, *argv[1:]])
         settings = self.config[self.command]
         settings.base = None  # its settings are among the files
         join_seeds(settings, given)
         require_effect(settings)
-        go_online_(settings, words)
+        go_online_(settings, argv)
         seed = given_seed(given)
         notes = decide_fit(settings, sources, self.network, self.resumed, seed, scored)
         print_notes([f"recipe      {recipe}", *notes])
@@ -194,7 +194,7 @@ class _CLI(LightningCLI):
         """Check model, data and checkpoint before anything is written; then choose the folder."""
         for settings in (self.config, self.config_init):
             settings[self.command].ckpt_path = self.resumed
-        if self.command == "fit" and is_restarted() and not is_trial(self.trainer):
+        if self.command == "fit" and is_restarted() and not is_fast_dev_run(self.trainer):
             described = describe_fit(self.model, self.datamodule, self.trainer)
             self.finished = find_finished(self.trainer.default_root_dir, described)
         if self.finished is not None:
@@ -206,7 +206,7 @@ class _CLI(LightningCLI):
             return
         print_processes(self.trainer, self.datamodule if self.command == "fit" else None)
         message = self.model.check(self.trainer, self.datamodule, self.command, self.resumed)
-        if is_trial(self.trainer):
+        if is_fast_dev_run(self.trainer):
             return
         if self.command == "fit" and self.model.output is not None:
             # Two fits with the same output would overwrite each other.
@@ -270,7 +270,7 @@ class _CLI(LightningCLI):
 
     def _try_export(self) -> None:
         try:
-            require_expressible(self.model.teacher, ExportOptions(self.model.hparams.get("target")))
+            check_exportable(self.model.teacher, ExportOptions(self.model.hparams.get("target")))
         except Exception as error:  # also any that a user's network raises
             reason = str(error).partition("\n")[0].removesuffix(", or add --export false.")
             warnings.warn(f"The model of this fit will run only in PyTorch. {reason}", stacklevel=1)
@@ -297,7 +297,7 @@ def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:
         args: subcommand and options.
         configurations: the files that the user has named; ``args`` may have their text instead.
     """
-    with ExitStack() as locks, seeded_inside(), WorkBar(console=console) as bar:
+    with ExitStack() as locks, isolated_seed(), WorkBar(console=console) as bar:
         _CLI(
             PTQPhase,
             VideoMattingDataModule,

@@ -11,7 +11,7 @@ from jsonargparse import Namespace
 from ptq4vm.cli.fit.checkpoints import choose_start, given_seed
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
-from ptq4vm.phases.fitting.initial_model import bits_of_start
+from ptq4vm.phases.fitting.initial_model import initial_bits
 from ptq4vm.phases.fitting.resume_fingerprint import plain
 from ptq4vm.pipeline.fit.recipe import Phase, choose_recipe, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
@@ -29,7 +29,7 @@ _PHASES: dict[type, Phase] = {
 _NONE: tuple[str, list[str], list[Source]] = ("none: the given settings, and the defaults", [], [])
 
 
-def recipe_words(
+def recipe_argv(
     given: Namespace, resumed: str | None, scored: str | Path | None = None
 ) -> tuple[str, list[str], list[Source]]:
     """Return the name of the ``recipe``, its settings as a first ``--config``, and their sources.
@@ -56,7 +56,7 @@ def recipe_words(
         if "checkpoint" not in stated:  # the parser asks for it
             return _NONE
         start, _ = choose_start(given.model.init_args.checkpoint, given_seed(given), {}, scored)
-        bits = bits_of_start(start)
+        bits = initial_bits(start)
     name = choose_recipe(phase, bits) if given.recipe == "auto" else given.recipe
     recipe = open_recipe(name)
     if given.recipe == "auto":

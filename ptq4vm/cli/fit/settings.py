@@ -22,12 +22,17 @@ from ptq4vm.phases import (
     SlimSettings,
 )
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
-from ptq4vm.phases.fitting.initial_model import Seed, latest_checkpoint, latest_slim, load_start
+from ptq4vm.phases.fitting.initial_model import (
+    Seed,
+    latest_checkpoint,
+    latest_slim,
+    load_initial_model,
+)
 from ptq4vm.phases.fitting.resume_fingerprint import plain
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
-from ptq4vm.settings.explicit import Source, list_stated
+from ptq4vm.settings.explicit import Source, explicit_keys
 from ptq4vm.settings.network import merge_network
 
 
@@ -82,14 +87,14 @@ def decide_fit(
     contract = stopped.get(CONTRACT)
     is_same = isinstance(contract, dict) and contract.get("phase") == kind.__name__
 
-    def as_begun(values: Values) -> tuple[object, Values] | None:
+    def resumed_settings(values: Values) -> tuple[object, Values] | None:
         if not is_same:  # a new fit; or the phase says what is wrong
             return None
-        return resumed, keep_stored(values, _stored_values(stopped, values), list_stated(sources))
+        return resumed, keep_stored(values, _stored_values(stopped, values), explicit_keys(sources))
 
     # Without a contract, nothing would restore the data with which the fit began.
     known = _find_network(settings.model) if resumed is None or is_same else None
-    job = Job(sources, known, issubclass(kind, BlockReconstructionModule), as_begun)
+    job = Job(sources, known, issubclass(kind, BlockReconstructionModule), resumed_settings)
     groups = {"model": model, "data": settings.data, "trainer": settings.trainer}
     given = plain({name: group.as_dict() for name, group in groups.items()})
     values, notes = decide(given, job)
@@ -108,7 +113,7 @@ def _find_network(model: Namespace) -> MattingModel | None:
         if isinstance(arguments.get("network"), str):
             return with_any_weights(arguments.network, arguments.get("downsample_ratio", 1.0))
         if "checkpoint" in arguments and not isinstance(arguments.get("weights"), Namespace):
-            return load_start(latest_checkpoint(arguments.checkpoint))[0]
+            return load_initial_model(latest_checkpoint(arguments.checkpoint))[0]
         parser = ArgumentParser()  # only the user's code knows it
         parser.add_subclass_arguments(PTQPhase, "model", fail_untyped=False)
         return parser.instantiate(Namespace(model=model)).model.teacher  # type: ignore[no-any-return]

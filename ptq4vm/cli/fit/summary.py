@@ -9,7 +9,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from ptq4vm.cli.parsing.options import console
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.phases.callbacks import LoggedConfig
-from ptq4vm.phases.fitting.trainer_checks import is_trial
+from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.summary import network_option, next_command
@@ -23,7 +23,7 @@ class FitSummary(L.Callback):
         """Print the scores of the :class:`FitRecord` before this callback, and the files."""
         if stage != "fit" or not trainer.is_global_zero:
             return
-        if is_trial(trainer):
+        if is_fast_dev_run(trainer):
             console.print("fast_dev_run finished, nothing was written")
             return
         kind = "slim" if pl_module.qconfig is None else "quantized"

@@ -15,24 +15,24 @@ def configured_loggers(settings: Namespace) -> list[Namespace]:
     return [logger.init_args for logger in classes if "init_args" in logger]
 
 
-def go_online_(settings: Namespace, words: Sequence[str]) -> None:
+def go_online_(settings: Namespace, argv: Sequence[str]) -> None:
     """Put W&B's logger online if the environment asks for that, unless an option says otherwise.
 
     A sweep gets no result from an offline run, and ``logger/wandb.yaml`` is offline.
 
     Args:
         settings: parsed settings of a command, with ``trainer``; changed in place.
-        words: its command line.
+        argv: its command line.
     """
-    is_trial = "WANDB_SWEEP_ID" in os.environ
-    if os.environ.get("WANDB_MODE", "online" if is_trial else None) != "online":
+    is_sweep = "WANDB_SWEEP_ID" in os.environ
+    if os.environ.get("WANDB_MODE", "online" if is_sweep else None) != "online":
         return
     arguments = [logger for logger in configured_loggers(settings) if "offline" in logger]
-    options = [word.partition("=")[0] for word in words if word.startswith("--trainer.logger")]
+    options = [arg.partition("=")[0] for arg in argv if arg.startswith("--trainer.logger")]
     if not any(option.endswith(".offline") for option in options):
         for of_logger in arguments:
             of_logger.offline = False
-    if is_trial and all(of_logger.offline for of_logger in arguments):
+    if is_sweep and all(of_logger.offline for of_logger in arguments):
         warnings.warn(
             "The sweep gets no result from this trial, which has no online logger of W&B. Add "
             "--config logger/wandb.yaml, without the option offline.",

@@ -17,37 +17,37 @@ _MAPPINGS = ("rows", "layer_bits", "dict_kwargs")
 _OPTION_WITH_SPACE = re.compile(r"^--\S*[\u00a0\u202f]|[\u00a0\u202f]--")
 
 
-def did_you_mean(word: str, known: Iterable[str]) -> str:
+def did_you_mean(arg: str, known: Iterable[str]) -> str:
     """Return " Did you mean ...?" with the most similar known word; empty if none is similar."""
-    matches = get_close_matches(word, known, n=1, cutoff=0.75)
+    matches = get_close_matches(arg, known, n=1, cutoff=0.75)
     return f" Did you mean {matches[0]}?" if matches else ""
 
 
-def with_plain_dashes(words: Sequence[str]) -> list[str]:
+def with_plain_dashes(argv: Sequence[str]) -> list[str]:
     """Return the words with ``--`` for the long dash that web pages and chats make of it.
 
     Raises:
         PTQ4VMError: A word has a non-breaking space before or after an option, likewise copied.
     """
-    for word in words:
-        if _OPTION_WITH_SPACE.search(word):
+    for arg in argv:
+        if _OPTION_WITH_SPACE.search(arg):
             raise PTQ4VMError(
-                f"{word!r} has a non-breaking space, as copied text often does. Type an ordinary "
+                f"{arg!r} has a non-breaking space, as copied text often does. Type an ordinary "
                 "space instead."
             )
-    return [re.sub(r"^[\u2013\u2014]-?(?=[a-z])", "--", word) for word in words]
+    return [re.sub(r"^[\u2013\u2014]-?(?=[a-z])", "--", arg) for arg in argv]
 
 
-def with_underscores(words: Sequence[str]) -> list[str]:
+def with_underscores(argv: Sequence[str]) -> list[str]:
     """Return the words with underscores in names of options, in which dashes may be typed too."""
-    end = words.index("--") if "--" in words else len(words)
-    return [*map(_with_underscores, words[:end]), *words[end:]]
+    end = argv.index("--") if "--" in argv else len(argv)
+    return [*map(_with_underscores, argv[:end]), *argv[end:]]
 
 
-def _with_underscores(word: str) -> str:
-    if not word.startswith("--"):
-        return word
-    name, equals, value = word[2:].partition("=")
+def _with_underscores(arg: str) -> str:
+    if not arg.startswith("--"):
+        return arg
+    name, equals, value = arg[2:].partition("=")
     groups = name.split(".")
     for level, group in enumerate(groups):
         groups[level] = group.replace("-", "_")
@@ -56,64 +56,64 @@ def _with_underscores(word: str) -> str:
     return f"--{'.'.join(groups)}{equals}{value}"
 
 
-def with_long_config(words: Sequence[str]) -> list[str]:
+def with_long_config(argv: Sequence[str]) -> list[str]:
     """Return the words with ``--config`` for ``-c``, which Lightning's commands take too."""
-    return ["--config" if word == "-c" else re.sub("^-c=?", "--config=", word) for word in words]
+    return ["--config" if arg == "-c" else re.sub("^-c=?", "--config=", arg) for arg in argv]
 
 
-def with_home(words: Sequence[str]) -> list[str]:
+def with_home(argv: Sequence[str]) -> list[str]:
     """Return the words with the home folder for a ~ that shells leave, as in ``--out=~/a.mkv``."""
     expanded = []
-    for word in words:
-        name, equals, value = word.partition("=") if word.startswith("--") else ("", "", word)
+    for arg in argv:
+        name, equals, value = arg.partition("=") if arg.startswith("--") else ("", "", arg)
         value = os.path.expanduser(value)  # noqa: PTH111  Path would drop a slash at the end
         expanded.append(f"{name}{equals}{value}")
     return expanded
 
 
-def with_wildcards_expanded(words: Sequence[str]) -> list[str]:
+def with_wildcards_expanded(argv: Sequence[str]) -> list[str]:
     """Return the words with the matching paths for ``*`` and ``?``, which Windows shells leave.
 
     Brackets are no wildcards on Windows. A pattern that matches nothing stays as it is.
     """
     expanded = []
-    for word in words:
-        is_pattern = not word.startswith("-") and ("*" in word or "?" in word)
-        paths = glob.glob(word.replace("[", "[[]")) if is_pattern else []  # noqa: PTH207
-        expanded += sorted(paths) or [word]
+    for arg in argv:
+        is_pattern = not arg.startswith("-") and ("*" in arg or "?" in arg)
+        paths = glob.glob(arg.replace("[", "[[]")) if is_pattern else []  # noqa: PTH207
+        expanded += sorted(paths) or [arg]
     return expanded
 
 
-def with_shipped_configurations(words: Sequence[str]) -> list[str]:
+def with_shipped_configurations(argv: Sequence[str]) -> list[str]:
     """Return the words with the package's files for paths such as ``--config fit/biq.yaml``."""
     found: list[str] = []
-    for word in words:
-        option = "--config=" if word.startswith("--config=") else ""
+    for arg in argv:
+        option = "--config=" if arg.startswith("--config=") else ""
         is_configuration = option or found[-1:] == ["--config"]
-        shipped = find_shipped(word.removeprefix(option)) if is_configuration else None
-        found.append(word if shipped is None else f"{option}{shipped}")
-        if is_configuration and is_empty(word.removeprefix(option)):
+        shipped = find_shipped(arg.removeprefix(option)) if is_configuration else None
+        found.append(arg if shipped is None else f"{option}{shipped}")
+        if is_configuration and is_empty(arg.removeprefix(option)):
             raise PTQ4VMError(
-                f"The configuration {word.removeprefix(option)} is empty. Write settings into it, "
+                f"The configuration {arg.removeprefix(option)} is empty. Write settings into it, "
                 "or leave it out."
             )
     return found
 
 
-def list_configurations(words: Sequence[str]) -> list[Path]:
+def list_configurations(argv: Sequence[str]) -> list[Path]:
     """Return the files that the words name with ``--config``."""
-    options, _ = split_options(words, "--config")
+    options, _ = split_options(argv, "--config")
     names = [option.partition("=")[2] for option in options]
     return [Path(name) for name in names if os.path.isfile(name)]  # noqa: PTH113  # takes any text
 
 
-def with_base_configurations(words: Sequence[str]) -> list[str]:
+def with_base_configurations(argv: Sequence[str]) -> list[str]:
     """Return the words of a fit with the ``base`` files of each configuration before it.
 
     Raises:
         PTQ4VMError: A base is missing, or is a recipe of `quantize`.
     """
-    options, others = split_options(words, "--config")
+    options, others = split_options(argv, "--config")
     expanded = []
     for option in options:
         for file in list_configurations([option]):
@@ -125,44 +125,44 @@ def with_base_configurations(words: Sequence[str]) -> list[str]:
                 )
             expanded += [f"--config={base}" for base in bases]
         expanded.append(option)
-    return list(words) if expanded == options else [*expanded, *others]
+    return list(argv) if expanded == options else [*expanded, *others]
 
 
-def with_null_for_none(words: Sequence[str]) -> list[str]:
+def with_null_for_none(argv: Sequence[str]) -> list[str]:
     """Return the words with YAML's ``null`` for Python's ``None``, which a W&B agent passes."""
     if Path("None").exists():
-        return list(words)
-    return [re.sub(r"^(--[^=]+=)None$", r"\1null", word) for word in words]
+        return list(argv)
+    return [re.sub(r"^(--[^=]+=)None$", r"\1null", arg) for arg in argv]
 
 
-def split_options(words: Sequence[str], *groups: str) -> tuple[list[str], list[str]]:
+def split_options(argv: Sequence[str], *groups: str) -> tuple[list[str], list[str]]:
     """Return the options of these names or below them, as ``--name=value``, and all other words."""
     chosen, others = [], []
-    rest = iter(words)
-    for word in rest:
-        name, has_value, _ = word.partition("=")
+    rest = iter(argv)
+    for arg in rest:
+        name, has_value, _ = arg.partition("=")
         if name.partition(".")[0] in groups:
-            chosen.append(word if has_value else f"{word}={next(rest, '')}")
+            chosen.append(arg if has_value else f"{arg}={next(rest, '')}")
         else:
-            others.append(word)
+            others.append(arg)
     return chosen, others
 
 
-def configurations_first(words: Sequence[str]) -> list[str]:
+def configurations_first(argv: Sequence[str]) -> list[str]:
     """Return the words with configurations in front, so that options win wherever they stand.
 
     Parsers let the later one win. W&B gives the options of a sweep in alphabetical order, so that
     ``--bits`` comes before ``--config``.
     """
-    if not any(word.partition("=")[0] == "--config" for word in words):
-        return list(words)
-    configurations, options, rest = [], [], list(words)
+    if not any(arg.partition("=")[0] == "--config" for arg in argv):
+        return list(argv)
+    configurations, options, rest = [], [], list(argv)
     while rest:
-        word = rest.pop(0)
-        if word in ("--config", "--model") and rest and not rest[0].startswith("--"):
-            word = f"{word}={rest.pop(0)}"
-        if word.startswith(("--config=", "--model=")):  # a file may have the class's settings alone
-            configurations.append(word)
-        if not word.startswith("--config="):
-            options.append(word)
+        arg = rest.pop(0)
+        if arg in ("--config", "--model") and rest and not rest[0].startswith("--"):
+            arg = f"{arg}={rest.pop(0)}"
+        if arg.startswith(("--config=", "--model=")):  # a file may have the class's settings alone
+            configurations.append(arg)
+        if not arg.startswith("--config="):
+            options.append(arg)
     return configurations + options

@@ -10,12 +10,12 @@ _LATER = ("config", "print_config", "help", "data", "trainer", "rows")
 """Options that need Lightning, or the settings of a configuration."""
 
 
-def check_options(parser: ArgumentParser, words: Iterable[str]) -> None:
+def check_options(parser: ArgumentParser, argv: Iterable[str]) -> None:
     """Parse the options that need no PyTorch, and check the names of those below ``--data``.
 
     Args:
         parser: parser of the command, without the groups ``data`` and ``trainer``. It is changed.
-        words: words behind the command.
+        argv: words behind the command.
 
     Raises:
         PTQ4VMError: An option doesn't exist, or its value has another type.
@@ -24,15 +24,15 @@ def check_options(parser: ArgumentParser, words: Iterable[str]) -> None:
     add_data_names(parser)
     checked = []
     awaits_value = False  # after an option that is left out
-    for word in words:
-        name, has_value, _ = word.partition("=")
+    for arg in argv:
+        name, has_value, _ = arg.partition("=")
         group, *below = name.removeprefix("--").split(".")
-        is_option = word.startswith("--")
+        is_option = arg.startswith("--")
         is_later = is_option and group in _LATER
         if is_later and group == "data" and below:
             checked.append(f"--data.{below[0].removesuffix('+')}=")
         elif not is_later and (is_option or not awaits_value):
-            checked.append(word)
+            checked.append(arg)
         awaits_value = is_later and not has_value
     parser.parse_args(checked)
 

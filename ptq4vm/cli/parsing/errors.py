@@ -49,9 +49,9 @@ def explain(message: str, options: list[str]) -> str:
         options: All options, such as ``--data.height``.
     """
     if message.startswith(_UNKNOWN_WORDS):
-        word = message.removeprefix(_UNKNOWN_WORDS).split()[0].partition("=")[0]
-        kind = "option" if word.startswith("-") else "argument"
-        return f"Unknown {kind} {word}.{did_you_mean(word, options)}"
+        arg = message.removeprefix(_UNKNOWN_WORDS).split()[0].partition("=")[0]
+        kind = "option" if arg.startswith("-") else "argument"
+        return f"Unknown {kind} {arg}.{did_you_mean(arg, options)}"
     if match := _UNKNOWN_SETTING.search(message):
         option = f"--{match[1]}.{match[2]}"
         return f"Unknown option {option}.{did_you_mean(option, options)}"

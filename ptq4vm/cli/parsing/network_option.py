@@ -19,9 +19,9 @@ a network of your own:
 """
 
 
-def open_named_network(words: Sequence[str]) -> str | None:
+def open_named_network(argv: Sequence[str]) -> str | None:
     """Open the network that files and options name, and return its name; None if they name none."""
-    sources = read_sources(words)
+    sources = read_sources(argv)
     find_classes_beside(source.file for source in sources if source.file)
     choice = merge_network(sources)
     if choice is None or (isinstance(choice, str) and "." not in choice):
@@ -31,11 +31,11 @@ def open_named_network(words: Sequence[str]) -> str | None:
     return open_network(choice)
 
 
-def with_opened_network(command: str, words: list[str]) -> list[str]:
+def with_opened_network(command: str, argv: list[str]) -> list[str]:
     """Return a command's words with the network's name in place of its path and its files."""
-    naming, others = split_options(words, "--config", "--network")
+    naming, others = split_options(argv, "--config", "--network")
     if not naming:
-        return words
+        return argv
     bases = [file for each in read_sources(naming) if each.file for file in with_bases(each.file)]
     naming = [*(f"--config={file}" for file in bases), *naming]
     stated = {path: x for source in read_sources(naming) for path, x in source.paths.items()}

@@ -103,8 +103,8 @@ def parse_settings(parser: ArgumentParser, args: list[str]) -> Namespace:
 
 def split_print_config(args: list[str]) -> tuple[list[str], list[str]]:
     """Return the settings, and ``--print_config``, which must wait until they are decided."""
-    printing = [word for word in args if word.startswith("--print_config")]
-    return [word for word in args if word not in printing], printing
+    printing = [arg for arg in args if arg.startswith("--print_config")]
+    return [arg for arg in args if arg not in printing], printing
 
 
 def _require_values(parser: ArgumentParser, config: Namespace) -> None:

@@ -177,7 +177,7 @@ def build_sequences(
     key = {**key, "teacher": weights, "flow": flow_key, "format": FORMAT_VERSION}
     folder = make_folder(folder / teacher.cache_folder / f"{short_hash(key)}{mark}{probe}")
     sequences = CalibrationSet(folder, len(places), files)
-    share = distributed.share(range(len(places)))
+    share = distributed.shard(range(len(places)))
     missing = []
     for done, number in enumerate(share):
         if progress is not None:

@@ -75,20 +75,20 @@ def is_alpha_file(path: Path) -> bool:
     return path.is_file() and has_word(folder.name, _ALPHA) and is_layer(folder)
 
 
-def split_words(name: str) -> list[str]:
+def split_argv(name: str) -> list[str]:
     """Return the words of a name such as JPEGImages or blurred_image, in lower case."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
 
 
 def has_word(name: str, words: Collection[str]) -> bool:
     """Return whether a short name has one of these words."""
-    parts = split_words(name)
+    parts = split_argv(name)
     return len(parts) <= _MOST_WORDS and any(part in words for part in parts)
 
 
 def is_named_alpha(path: Path) -> bool:
     """Return whether the name of a file has a word such as ``alpha`` or ``mask``."""
-    return not _ALPHA.isdisjoint(split_words(path.stem))
+    return not _ALPHA.isdisjoint(split_argv(path.stem))
 
 
 def _layer_names(names: Collection[str]) -> list[tuple[str, str]]:

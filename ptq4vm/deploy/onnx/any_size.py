@@ -28,17 +28,17 @@ from ptq4vm.deploy.onnx.operators import fit_options
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
 from ptq4vm.deploy.parity import (
+    NOISE_FLOOR_FACTOR,
     TOLERANCE,
-    WAVERING,
     ParityError,
+    measure_noise_floor,
     measure_parity,
-    measure_wavering,
     require_calibrated_alpha,
 )
 from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
 from ptq4vm.deploy.passes.few_channels import resize
 from ptq4vm.deploy.passes.simplify import drop_unread, share_weights
-from ptq4vm.deploy.targets import misfits
+from ptq4vm.deploy.targets import target_violations
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting.description import METADATA, Layout
 from ptq4vm.matting.runtimes import is_installed
@@ -119,7 +119,7 @@ def export_any_size(
 def choose_target(network: MattingModel) -> TargetName:
     """Return the fastest installed runtime, if possible one that executes all as integers."""
     installed = [name for name in _RUNTIMES if is_installed(name)] or [_RUNTIMES[0]]
-    return min(installed, key=lambda name: any(misfits(network, TARGETS[name])))
+    return min(installed, key=lambda name: any(target_violations(network, TARGETS[name])))
 
 
 def _constant_state_sizes(network: MattingModel) -> list[tuple[int, ...]] | None:
@@ -210,8 +210,8 @@ def _compare(
             difference = measure_parity(network, exported, frames).mean
             if difference <= tolerance:
                 continue
-            by_noise = measure_wavering(network, frames, difference)
-        if not difference <= WAVERING * by_noise:
+            by_noise = measure_noise_floor(network, frames, difference)
+        if not difference <= NOISE_FLOOR_FACTOR * by_noise:
             raise ParityError(
                 f"The alpha of {network.name} in {exported.runtime} differs from PyTorch's by "
                 f"{difference:.2g} on average, at {size[0]}x{size[1]}."

@@ -13,7 +13,7 @@ from ptq4vm.quantizers.saturation import LARGEST_PAIR
 _VECTOR = 8
 
 
-def drop_idle_channels_(network: nn.Module) -> None:
+def drop_dead_channels_(network: nn.Module) -> None:
     """Remove idle channels from blocks that are all float or all integer; mattes stay the same."""
     backbone = getattr(network, "backbone", None)
     if not isinstance(backbone, MobileNetFeatures):

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.deploy.onnx.compilers import QuantNodeLayer, define_quant
-from ptq4vm.deploy.onnx.dead_channels import drop_idle_channels_
+from ptq4vm.deploy.onnx.dead_channels import drop_dead_channels_
 from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter, trace_to
 from ptq4vm.deploy.onnx.layout import (
     STATE_CODES,
@@ -275,7 +275,7 @@ def exportable(
     if not layers:
         fold_batch_norm_(body)
     if target and find_target(target).is_runtime:
-        drop_idle_channels_(body)
+        drop_dead_channels_(body)
     zero_tiny_values_(body)
     return body
 

@@ -52,7 +52,7 @@ from ptq4vm.phases.optimizers import (
     tell_of_unmoved_weights,
 )
 from ptq4vm.phases.retraining.stage import Retraining
-from ptq4vm.phases.solver.outliers import find_loud_sequences
+from ptq4vm.phases.solver.outliers import find_outlier_sequences
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
@@ -245,7 +245,7 @@ class BlockReconstructionModule(PTQPhase):
             self.settings,
             scored=slice(0, _SCORED_SEQUENCES),
             gather=distributed.gather,
-            share=distributed.share,
+            share=distributed.shard,
             compare=self.losses,
         )
 
@@ -307,7 +307,7 @@ class BlockReconstructionModule(PTQPhase):
             complete_optimizer_(optimizer, self._retrained_groups())
             optimizer.register_load_state_dict_pre_hook(add_groups)
         clips = self.calibration.calibration_set
-        share = distributed.share(range(len(clips)))
+        share = distributed.shard(range(len(clips)))
         store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
         layers = {block.name: self._layers(block) for block in self.blocks}
         float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
@@ -323,7 +323,7 @@ class BlockReconstructionModule(PTQPhase):
         )
         self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)
         if self.settings.solves:
-            self._walk.loud_sequences = find_loud_sequences(self._walk)
+            self._walk.loud_sequences = find_outlier_sequences(self._walk)
 
     def on_train_start(self) -> None:
         """Set the first learning rates, before callbacks read them."""
@@ -368,7 +368,7 @@ class BlockReconstructionModule(PTQPhase):
     def _reconstruct(self, batch: Tensor, batch_idx: int) -> Tensor:
         """Return ‖Q(x_q) − y‖² for these sequences, plus the rounding's penalty if it has one."""
         # Their places in this process's share.
-        index = batch // distributed.count()
+        index = batch // distributed.world_size()
         reconstruction = self.reconstruction
         losses = reconstruction.losses(index, batch_idx / self._batches)
         if losses.rounding is not None:

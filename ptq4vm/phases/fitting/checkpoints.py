@@ -161,7 +161,7 @@ def require_contract(
         )
 
 
-def has_earlier_framing(checkpoint: Mapping[str, Any]) -> bool:
+def has_legacy_framing(checkpoint: Mapping[str, Any]) -> bool:
     """Return whether a fit began on clips as versions up to 0.2 prepared them."""
     contract = checkpoint.get(CONTRACT)
     data = contract.get("data") if isinstance(contract, dict) else None

@@ -18,7 +18,7 @@ from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import RESULTS
 from ptq4vm.phases.fitting.snapshot import snapshot
-from ptq4vm.phases.fitting.trainer_checks import is_trial
+from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.utils import distributed
 
 _ORIGINALS: WeakValueDictionary[str, "ReportingCallback"] = WeakValueDictionary()
@@ -41,7 +41,7 @@ class ReportingCallback(L.Callback):
         raise NotImplementedError
 
 
-class FinishingModule(L.LightningModule):
+class FoldingModule(L.LightningModule):
     """Module whose roundings, γ and β are folded into its network when the fit ends."""
 
     network: Any
@@ -70,7 +70,7 @@ class FinishingModule(L.LightningModule):
 
     def writes(self, trainer: L.Trainer) -> bool:
         """Return whether a fit ends with a quantized checkpoint."""
-        return self.output is not None and not is_trial(trainer)
+        return self.output is not None and not is_fast_dev_run(trainer)
 
     def _finish(self, save: Callable[..., object] | None = None, *arguments: Any) -> None:
         """Put every weight on its grid, in place, and keep the network as the fit had it.

@@ -79,7 +79,7 @@ def latest_checkpoint(path: Places, seed: Seed | None = None) -> Path:
     )
 
 
-def load_start(path: Path) -> tuple[MattingModel, QConfig]:
+def load_initial_model(path: Path) -> tuple[MattingModel, QConfig]:
     """Load a quantized checkpoint, or the network in a Lightning checkpoint as a fit writes it.
 
     Raises:
@@ -91,15 +91,15 @@ def load_start(path: Path) -> tuple[MattingModel, QConfig]:
     return load_quantized(path)
 
 
-def bits_of_start(path: Path) -> str:
-    """Return the bits of what :func:`load_start` loads."""
+def initial_bits(path: Path) -> str:
+    """Return the bits of what :func:`load_initial_model` loads."""
     if path.suffix == ".ckpt":
-        return load_start(path)[1].bits
+        return load_initial_model(path)[1].bits
     return str(read_header(path)["qconfig"]["bits"])
 
 
 def is_solved(path: Path) -> bool:
-    """Return whether the weights of what :func:`load_start` loads come from the solver."""
+    """Return whether the weights of what :func:`load_initial_model` loads come from the solver."""
     if path.suffix != ".ckpt":
         return bool((read_header(path)["made"] or {}).get("solved"))
     settings = WholeCheckpoints().load_checkpoint(path).get(CONTRACT, {})
@@ -107,7 +107,7 @@ def is_solved(path: Path) -> bool:
 
 
 def retrained_blocks(path: Path) -> list[str] | bool:
-    """Return the names of the retrained blocks of what :func:`load_start` loads.
+    """Return the names of the retrained blocks of what :func:`load_initial_model` loads.
 
     Version 0.4 stored only True, if the whole encoder was among them.
     """
@@ -157,7 +157,7 @@ def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
     """
     start = (resumed.get(CONTRACT) or {}).get("start")
     for path in list_checkpoints(folder) if start is not None else ():
-        if start == weights_checksum(load_start(path)[0]):
+        if start == weights_checksum(load_initial_model(path)[0]):
             return path
     return None
 

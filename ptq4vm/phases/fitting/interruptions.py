@@ -10,7 +10,7 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
-from ptq4vm.phases.fitting.trainer_checks import is_trial
+from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.utils.progress import print_notes
 
 
@@ -24,7 +24,7 @@ class LastGoodCheckpoint(L.Callback):
         self._saved_step: int | None = None
 
     def on_train_epoch_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
-        for callback in () if is_trial(trainer) else trainer.checkpoint_callbacks:
+        for callback in () if is_fast_dev_run(trainer) else trainer.checkpoint_callbacks:
             if isinstance(callback, OnExceptionCheckpoint):
                 trainer.save_checkpoint(callback.ckpt_path)
             elif isinstance(callback, ModelCheckpoint) and callback.save_on_exception:
@@ -73,7 +73,7 @@ class FirstCheckpoint(L.Callback):
 def save_now(trainer: L.Trainer, filename: str | None = None) -> None:
     """Let the trainer's ModelCheckpoints save, or those of one filename, unless they monitor."""
     for callback in trainer.checkpoint_callbacks:
-        if not isinstance(callback, ModelCheckpoint) or is_trial(trainer):
+        if not isinstance(callback, ModelCheckpoint) or is_fast_dev_run(trainer):
             continue
         if filename not in (None, callback.filename):
             continue

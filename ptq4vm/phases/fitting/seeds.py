@@ -8,7 +8,7 @@ _NAMES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
 
 
 @contextmanager
-def seeded_inside() -> Iterator[None]:
+def isolated_seed() -> Iterator[None]:
     """Context whose calls of ``lightning.seed_everything`` have no effect on later fits.
 
     Lightning keeps the seed in environment variables, and a phase reads it from there.

@@ -14,7 +14,7 @@ from ptq4vm.phases.fitting.matting_module import MattingModule
 from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
 
 
-class TaughtModule(MattingModule):
+class TeacherStudentModule(MattingModule):
     """Scoring of a network against its teacher, and of both against true alpha.
 
     Batches are chunks of evaluation clips, or whole clips as tensors, (B, T, 3, H, W).

@@ -143,7 +143,7 @@ def require_float32(precision: object) -> None:
         )
 
 
-def is_trial(trainer: L.Trainer) -> bool:
+def is_fast_dev_run(trainer: L.Trainer) -> bool:
     """Return whether the trainer has ``fast_dev_run``."""
     return bool(trainer.fast_dev_run)  # type: ignore[attr-defined]
 
@@ -167,7 +167,7 @@ def _require_end(trainer: L.Trainer) -> None:
 
 def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
     """Let a trainer that was given no number of epochs have the phase's."""
-    if is_trial(trainer):
+    if is_fast_dev_run(trainer):
         # A step of each epoch, and one validation at the end; Lightning would stop after a step.
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.check_val_every_n_epoch = epochs

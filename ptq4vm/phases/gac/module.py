@@ -29,7 +29,7 @@ from ptq4vm.phases.fitting.custom_loader import with_targets
 from ptq4vm.phases.fitting.initial_model import (
     is_solved,
     latest_checkpoint,
-    load_start,
+    load_initial_model,
     retrained_blocks,
     with_start,
 )
@@ -129,7 +129,7 @@ class GACModule(PTQPhase):
             message = "flow is raft, but flow_weight 0 turns OFA off. For OFA, set it to 0.05."
             warnings.warn(message, stacklevel=1)
         checkpoint = latest_checkpoint(checkpoint)
-        network, qconfig = load_start(checkpoint)
+        network, qconfig = load_initial_model(checkpoint)
         self._start = weights_checksum(network)
         self._is_solved = is_solved(checkpoint)
         if isinstance(weights, MattingModel):

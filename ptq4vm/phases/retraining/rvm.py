@@ -16,7 +16,7 @@ from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph import run_block, run_blocks
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.dead_channels import expanding_blocks, fill_idle_channels_
+from ptq4vm.models.dead_channels import expanding_blocks, fill_dead_channels_
 from ptq4vm.models.devices import send
 from ptq4vm.models.rvm_layers import MobileNetFeatures
 from ptq4vm.phases.augmentation import vary_frames
@@ -56,7 +56,7 @@ class _RVMPart(Part):
         if not blocks:
             return
         for name, x in record_inputs(blocks, lambda: self.run(network, self.sample)).items():
-            fill_idle_channels_(blocks[name], x)
+            fill_dead_channels_(blocks[name], x)
 
 
 class FirstPart(_RVMPart):
@@ -302,7 +302,7 @@ class CropSampler:
 
 def _gather_frames(walk: BlockWalk) -> Tensor:
     """Return one frame of each sequence of all processes, as the encoder reads it, (N, 3, H, W)."""
-    sequences = slice(math.ceil(_MOST_FRAMES / distributed.count()))
+    sequences = slice(math.ceil(_MOST_FRAMES / distributed.world_size()))
     (clips,) = walk.inputs(walk.blocks["quantized"][FirstPart.blocks[0]], "quantized", sequences)
     return torch.cat(distributed.gather(clips[:, 0].clone())).to(clips.device)
 

@@ -132,7 +132,7 @@ class Retraining(nn.Module):
 
     def run(self, step: int, batch_size: int) -> tuple[Maps, Maps]:
         """Return the outputs and the targets of a step; each process draws a batch of its own."""
-        number = step * distributed.count() + distributed.rank()
+        number = step * distributed.world_size() + distributed.rank()
         batch = self.part.draw(number, batch_size)
         return self.part.run(self._student[0], batch), self.part.targets(batch)
 
@@ -140,7 +140,7 @@ class Retraining(nn.Module):
     def end(self, layers: Mapping[str, QuantizedLayer]) -> None:
         """Give the quantized layers the learned grids, and the learned weights, rounded."""
         learners = self.named_learners()
-        own_names = distributed.share(self.names)
+        own_names = distributed.shard(self.names)
         inputs = self._record_inputs({name: learners[name] for name in own_names})
         for name in own_names:
             learners[name].copy_to(layers[name])

@@ -119,7 +119,7 @@ class SlimModule(PTQPhase):
         """Store the features that the decoder reads, and choose the channels."""
         super().on_fit_start()
         clips = self.calibration.calibration_set
-        share = distributed.share(range(len(clips)))
+        share = distributed.shard(range(len(clips)))
         self._store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
         self._fit.callback(self._store.close)
         walk = BlockWalk(self._store, None, self.teacher, {}, batch_size=1)
@@ -160,7 +160,7 @@ class SlimModule(PTQPhase):
         process_seed = derive_seed(self.seed, distributed.rank())
         epoch_seed = derive_seed(process_seed, self.current_epoch)
         generator = Generator().manual_seed(derive_seed(epoch_seed, batch_idx))
-        places = (batch // distributed.count()).tolist()  # in this process's share
+        places = (batch // distributed.world_size()).tolist()  # in this process's share
         features = self._draw_crops(places, generator)
         most = self.settings.lead_in  # a third of the steps begin with an empty state
         settle = max(0, int(torch.randint(-most // 2, most + 1, (), generator=generator)))

@@ -24,11 +24,11 @@ from ptq4vm.phases.solver.gptq import (
     add_moments,
     damped,
     fit_correction,
+    gptq_round,
     measure_moments,
-    round_with_feedback,
     search_scales,
 )
-from ptq4vm.phases.solver.headroom import fine_grids, leave_room_
+from ptq4vm.phases.solver.headroom import add_headroom_, fine_grids
 from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
 from ptq4vm.quantizers import QuantizedLayer, disable_quantization, temporary_rounding
 from ptq4vm.quantizers.functional import quantize_tensor
@@ -132,7 +132,7 @@ class BlockSolver:
     @torch.no_grad()
     def leave_room(self) -> None:
         """Widen these grids for new scenes, once their ranges are found."""
-        leave_room_(self.layers, self._channels)
+        add_headroom_(self.layers, self._channels)
 
     def _index(self, batch: slice) -> Tensor | slice:
         """Return a batch's places in the store; if possible as a slice, which copies nothing."""
@@ -252,7 +252,7 @@ def solve_layer_(
     device = layer.weight.device
     workplace = device if scales > 1 and device.type == "cuda" else torch.device("cpu")
     moments = tree_map_only(Tensor, lambda x: x.to(workplace), moments)
-    groups, inputs, _ = moments.xx.shape
+    groups, inputs, _ = moments.hessian.shape
     scarcity = inputs / moments.samples
     floats = layer.weight.reshape(groups, -1, inputs).to(workplace, copy=True)
     weight = floats + fit_correction(moments, _RIDGE + max(scarcity, inputs / observations))
@@ -262,11 +262,11 @@ def solve_layer_(
     if quantizer.spec.fits_pairs:
         quantizer.scale *= _ROOM_FOR_PAIRS
     grid = tree_map_only(Tensor, lambda x: x.to(workplace), quantizer.grid)
-    xx = damped(moments.xx, _DAMPING + scarcity / 10)
+    hessian = damped(moments.hessian, _DAMPING + scarcity / 10)
     if scales > 1 and quantizer.spec.granularity == "per_channel" and not quantizer.spec.fits_pairs:
-        grid = grid._replace(scale=search_scales(weight, xx, grid, scales))
+        grid = grid._replace(scale=search_scales(weight, hessian, grid, scales))
         quantizer.scale.copy_(grid.scale)
-    codes = round_with_feedback(weight, xx, grid)
+    codes = gptq_round(weight, hessian, grid)
     _set_codes(layer, codes.reshape(layer.weight.shape))
 
     change = layer.weight.reshape(groups, -1, inputs).to(workplace) - floats

@@ -26,7 +26,7 @@ class Moments(NamedTuple):
     """(groups, 1, inputs)"""
     mean_e: Tensor
     """(groups, 1, outputs)"""
-    xx: Tensor
+    hessian: Tensor
     """(groups, inputs, inputs)"""
     xe: Tensor
     """(groups, inputs, outputs)"""
@@ -62,35 +62,35 @@ def add_moments(parts: Iterable[Moments]) -> Moments:
             samples,
             mean_x=total.mean_x + share * step_x,
             mean_e=total.mean_e + share * step_e,
-            xx=(total.xx + part.xx).addcmul_(weighted, step_x),
+            hessian=(total.hessian + part.hessian).addcmul_(weighted, step_x),
             xe=(total.xe + part.xe).addcmul_(weighted, step_e),
         )
     return total
 
 
-def damped(xx: Tensor, damping: float) -> Tensor:
+def damped(hessian: Tensor, damping: float) -> Tensor:
     """Add a share of the mean variance to each input's; 1 if all are constant.
 
     The result is in float64 unless the damping bounds its condition enough for float32.
     """
-    is_tame = xx.shape[1] <= _FLOAT32_CONDITION * damping
-    xx = xx.to(torch.float32 if is_tame else torch.float64, copy=True)
-    variances = xx.diagonal(dim1=1, dim2=2)
+    is_tame = hessian.shape[1] <= _FLOAT32_CONDITION * damping
+    hessian = hessian.to(torch.float32 if is_tame else torch.float64, copy=True)
+    variances = hessian.diagonal(dim1=1, dim2=2)
     mean = variances.mean(1, keepdim=True)
     variances += torch.where(mean > 0, damping * mean, 1.0)
-    return xx
+    return hessian
 
 
 def fit_correction(moments: Moments, damping: float) -> Tensor:
     """Return the change of weights that best explains the errors, (groups, outputs, inputs)."""
-    factor = torch.linalg.cholesky(damped(moments.xx, damping))
+    factor = torch.linalg.cholesky(damped(moments.hessian, damping))
     return torch.cholesky_solve(moments.xe.to(factor), factor).mT.float()
 
 
-def search_scales(weight: Tensor, xx: Tensor, grid: WeightGrid, count: int) -> Tensor:
+def search_scales(weight: Tensor, hessian: Tensor, grid: WeightGrid, count: int) -> Tensor:
     """Return the best of so many scales near the grid's for each output, shaped as the grid's.
 
-    With few inputs, the error after :func:`round_with_feedback` is largely a matter of luck.
+    With few inputs, the error after :func:`gptq_round` is largely a matter of luck.
     """
     groups, outputs, _ = weight.shape
     factors = torch.linspace(*_SCALE_FACTORS, count, device=weight.device)
@@ -98,13 +98,13 @@ def search_scales(weight: Tensor, xx: Tensor, grid: WeightGrid, count: int) -> T
     scales = (factors[:, None] * grid.scale.view(groups, 1, outputs)).view(groups, -1, 1)
     zero_points = grid.zero_point.view(groups, outputs, 1).repeat(1, count, 1)
     weights = weight.repeat(1, count, 1)
-    codes = round_with_feedback(weights, xx, grid._replace(scale=scales, zero_point=zero_points))
+    codes = gptq_round(weights, hessian, grid._replace(scale=scales, zero_point=zero_points))
     change = (codes - zero_points) * scales - weights
-    errors = (change @ xx.float() * change).sum(2).view(groups, count, outputs)
+    errors = (change @ hessian.float() * change).sum(2).view(groups, count, outputs)
     return factors[errors.argmin(1)].view_as(grid.scale) * grid.scale
 
 
-def round_with_feedback(weight: Tensor, xx: Tensor, grid: WeightGrid) -> Tensor:
+def gptq_round(weight: Tensor, hessian: Tensor, grid: WeightGrid) -> Tensor:
     """Round one input after the other, and let the later ones make up for each error.
 
     This is GPTQ (arXiv 2210.17323), in its form without an inverse (LDLQ, arXiv 2307.13304).
@@ -112,7 +112,7 @@ def round_with_feedback(weight: Tensor, xx: Tensor, grid: WeightGrid) -> Tensor:
 
     Args:
         weight: (groups, outputs, inputs).
-        xx: positive definite moments of the inputs, (groups, inputs, inputs).
+        hessian: positive definite moments of the inputs, (groups, inputs, inputs).
         grid: with a scale and a zero point for each output.
 
     Returns:
@@ -120,8 +120,8 @@ def round_with_feedback(weight: Tensor, xx: Tensor, grid: WeightGrid) -> Tensor:
     """
     groups, _, inputs = weight.shape
     exact = weight / grid.scale.view(groups, -1, 1) + grid.zero_point.view(groups, -1, 1)
-    order = xx.diagonal(dim1=1, dim2=2).sum(0).argsort()
-    factor = torch.linalg.cholesky(xx.index_select(1, order).index_select(2, order))
+    order = hessian.diagonal(dim1=1, dim2=2).sum(0).argsort()
+    factor = torch.linalg.cholesky(hessian.index_select(1, order).index_select(2, order))
     feedback = (factor / factor.diagonal(dim1=1, dim2=2)[:, None]).float().mT.contiguous()
     exact = exact.mT[:, order].contiguous()  # (groups, inputs, outputs)
     errors = torch.zeros_like(exact)

@@ -8,7 +8,7 @@ from torch import nn
 from ptq4vm.phases.solver.channel_stats import Channels, expected_errors, input_gains
 from ptq4vm.quantizers import QuantizedLayer
 
-ROOMS = torch.logspace(0, 1, 17, base=2)
+HEADROOM_FACTORS = torch.logspace(0, 1, 17, base=2)
 """Factors by which a grid can be widened, from 1 to 2."""
 
 
@@ -18,7 +18,7 @@ def fine_grids(layers: Sequence[QuantizedLayer]) -> dict[nn.Module, QuantizedLay
     return {grid: layer for grid, layer in grids.items() if grid.spec.bits >= 8}
 
 
-def leave_room_(layers: Sequence[QuantizedLayer], measured: Mapping[nn.Module, Channels]) -> None:
+def add_headroom_(layers: Sequence[QuantizedLayer], measured: Mapping[nn.Module, Channels]) -> None:
     """Widen the measured grids in place, as far as less clipping outweighs the coarser steps."""
     for layer in layers:
         for grid in layer.activation_quantizers:
@@ -28,10 +28,10 @@ def leave_room_(layers: Sequence[QuantizedLayer], measured: Mapping[nn.Module, C
             gains = torch.ones_like(channels.mean)
             if grid is layer.input_quantizer:
                 gains = input_gains(layer.weight, len(gains))
-            steps = ROOMS[:, None] * grid.scale.flatten().cpu()
+            steps = HEADROOM_FACTORS[:, None] * grid.scale.flatten().cpu()
             zero_point = grid.zero_point.flatten().cpu()
             codes = torch.stack(
                 [grid.spec.quant_max - zero_point, zero_point - grid.spec.quant_min]
             )
             errors = expected_errors(channels, steps[:, None] * codes, steps, gains)
-            grid.log_scale.add_(float(ROOMS[errors.argmin()].log()))
+            grid.log_scale.add_(float(HEADROOM_FACTORS[errors.argmin()].log()))

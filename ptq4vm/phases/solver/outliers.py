@@ -27,7 +27,7 @@ _Hook = Callable[[nn.Module, tuple[Tensor, ...]], Tensor | None]
 
 
 @torch.no_grad()
-def find_loud_sequences(walk: BlockWalk) -> dict[str, list[int]]:
+def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
     """Return the sequences of this process that the solver leaves out, by block.
 
     All processes decide together, on all sequences.
@@ -46,17 +46,17 @@ def find_loud_sequences(walk: BlockWalk) -> dict[str, list[int]]:
     loud: dict[str, list[int]] = {}
     narrow: dict[nn.Module, Tensor] = {}
     # A sequence stays loud: later blocks would spend their weights on undoing the clipping.
-    is_loud = torch.zeros(count, dtype=torch.bool)
+    is_outlier = torch.zeros(count, dtype=torch.bool)
     for block, quantized in walk.layers.items():
         layers = [floats[layer] for layer in quantized]
         for layer in layers:
             spans = reach[layer].sum(1)
-            more = is_loud | (spans > _LOUD * spans.quantile(_QUIET_SHARE))
+            more = is_outlier | (spans > _LOUD * spans.quantile(_QUIET_SHARE))
             if (~more).float().mean() >= _QUIET_SHARE:
-                is_loud = more
-        if is_loud.any():
-            loud[block] = is_loud.nonzero().flatten().tolist()
-            narrow |= {layer: reach[layer][~is_loud].amax(0) for layer in layers}
+                is_outlier = more
+        if is_outlier.any():
+            loud[block] = is_outlier.nonzero().flatten().tolist()
+            narrow |= {layer: reach[layer][~is_outlier].amax(0) for layer in layers}
     earliest_first = [*dict.fromkeys(number for numbers in loud.values() for number in numbers)]
     if not _can_clip(walk, narrow, _own(earliest_first[:_MOST_TRIED])):
         return {}
@@ -65,7 +65,7 @@ def find_loud_sequences(walk: BlockWalk) -> dict[str, list[int]]:
 
 def _own(numbers: list[int]) -> list[int]:
     """Return the places in this process's share of those sequences that belong to it."""
-    rank, count = distributed.rank(), distributed.count()
+    rank, count = distributed.rank(), distributed.world_size()
     return [number // count for number in numbers if number % count == rank]
 
 
@@ -81,7 +81,7 @@ def _measure_reach(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Modu
     for number in range(count):
         _matte(walk, number, layers, partial(keep, number))
     by_sequence = torch.stack([*reach.values()], 1).tolist()
-    of_all = torch.tensor(distributed.gather_shares(by_sequence))
+    of_all = torch.tensor(distributed.gather_shards(by_sequence))
     return dict(zip(reach, of_all.unbind(1), strict=True))
 
 

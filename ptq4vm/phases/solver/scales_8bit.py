@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from ptq4vm.phases.solver.channel_stats import Channels, expected_errors, input_gains
-from ptq4vm.phases.solver.headroom import ROOMS
+from ptq4vm.phases.solver.headroom import HEADROOM_FACTORS
 from ptq4vm.phases.solver.scale_search import (
     EXPONENTS,
     GAIN,
@@ -73,7 +73,7 @@ def _error(
     ends = scaled.reach.amax((0, 2)).clamp(min=0)
     if layer.activation_spec.grid == "symmetric":
         ends = ends.max().expand(2)
-    ends = ROOMS[:, None] * ends
+    ends = HEADROOM_FACTORS[:, None] * ends
     steps = ends.sum(1, keepdim=True) / (2**layer.activation_spec.bits - 1)
     gains = input_gains(weight, len(scale)) * scale.square()
     error = expected_errors(scaled, ends[..., None], steps, gains).min()

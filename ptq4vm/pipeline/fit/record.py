@@ -18,7 +18,7 @@ from ptq4vm.phases.callbacks import wandb_run_id
 from ptq4vm.phases.fitting.folding import ReportingCallback
 from ptq4vm.phases.fitting.initial_model import sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
-from ptq4vm.phases.fitting.trainer_checks import is_trial
+from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.resume import Experiment, claim_folder
 from ptq4vm.pipeline.run.resume import FORMAT_VERSION, as_json
 from ptq4vm.pipeline.scoring.fit import score_fit
@@ -90,15 +90,15 @@ class FitRecord(ReportingCallback):
 
     def setup(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Choose the folder."""
-        if stage != "fit" or is_trial(trainer):
+        if stage != "fit" or is_fast_dev_run(trainer):
             return
-        self.folder = distributed.ask_main(lambda: self.folder or claim_folder(trainer))
+        self.folder = distributed.broadcast_from_main(lambda: self.folder or claim_folder(trainer))
         if pl_module.output is None:
             pl_module.output = Path(self.folder, pl_module.output_name)
 
     def on_fit_start(self, trainer: L.Trainer, pl_module: Any) -> None:
         """Write the settings."""
-        if self.folder is not None and trainer.is_global_zero and not is_trial(trainer):
+        if self.folder is not None and trainer.is_global_zero and not is_fast_dev_run(trainer):
             begin_fit_record(
                 Path(self.folder),
                 pl_module,
@@ -110,7 +110,7 @@ class FitRecord(ReportingCallback):
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Score the model that was written, and mark the fit as finished."""
-        if stage != "fit" or self.folder is None or is_trial(trainer):
+        if stage != "fit" or self.folder is None or is_fast_dev_run(trainer):
             return
         folder = Path(self.folder)
         if trainer.limit_val_batches and pl_module.matting_data is not None:

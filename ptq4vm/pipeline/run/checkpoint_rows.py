@@ -48,7 +48,7 @@ def take_checkpoint(source: Path, output: Path) -> None:
     source = find_checkpoint(source)
     network, _ = load_quantized(source)
     if not output.is_file():
-        copy_whole(source, output)
+        atomic_copy(source, output)
     elif weights_checksum(network) != weights_checksum(load_quantized(output)[0]):
         raise PTQ4VMError(
             f"{output} was copied from another checkpoint than {source} has now. Put the former "
@@ -56,7 +56,7 @@ def take_checkpoint(source: Path, output: Path) -> None:
         )
 
 
-def copy_whole(source: Path, target: Path) -> None:
+def atomic_copy(source: Path, target: Path) -> None:
     """Copy a file atomically."""
     with atomic_write(target) as part:
         shutil.copyfile(source, part)

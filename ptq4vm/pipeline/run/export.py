@@ -22,7 +22,7 @@ from ptq4vm.deploy import (
 )
 from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.deploy.onnx.any_size import export_any_size
-from ptq4vm.deploy.targets import misfits
+from ptq4vm.deploy.targets import target_violations
 from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, frame_channels
@@ -48,7 +48,7 @@ def choose_size(model: MattingModel, calibrated: tuple[int, int]) -> tuple[int, 
     return calibrated if model.working_multiple is None else _HD
 
 
-def deliver(
+def export_and_benchmark(
     folder: Path,
     quantized: Mapping[str, MattingModel],
     float_model: MattingModel,
@@ -185,7 +185,7 @@ def _export_for_size(
 ) -> None:
     """Export a model for frames of one size, if its target executes it."""
     description = find_target(target)
-    if not description.is_runtime or any(misfits(model, description)):
+    if not description.is_runtime or any(target_violations(model, description)):
         return
     resized = copy(model)
     resized.downsample_ratio = auto_downsample_ratio(*size)

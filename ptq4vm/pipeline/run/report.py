@@ -12,7 +12,7 @@ from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
 from ptq4vm.deploy import TARGETS, as_network, is_exported
-from ptq4vm.deploy.targets import misfits
+from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.graph.float_model import find_weights
@@ -29,7 +29,7 @@ from ptq4vm.reporting.page import (
     PLAYED_CLIPS,
     PLAYED_FRAMES,
     REPORT,
-    Inside,
+    LayerReport,
     PlayedClip,
     write_page,
 )
@@ -72,7 +72,7 @@ def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]
     except PTQ4VMError as error:  # data or float weights were moved; report the rest
         problem = str(error)
     path = out or run.folder / REPORT
-    write_page(run, clips, look_inside(networks, teacher, clips), path, problem)
+    write_page(run, clips, analyze_layers(networks, teacher, clips), path, problem)
     return path, problem
 
 
@@ -99,7 +99,7 @@ def write_report(
     *_, last_bits = networks
     strips = [clip.strip(clip.shown_frames[0], last_bits) for clip in clips]
     draw_strips(strips, result.pictures)
-    inside = look_inside(networks, teacher, clips)
+    inside = analyze_layers(networks, teacher, clips)
     write_page(read_run(result.folder), clips, inside, result.report)
 
 
@@ -137,9 +137,9 @@ def _sources_of_people(sources: Sequence[Any]) -> list[Videos | Composites]:
     return [*videos[:1], *(Composites(x["foregrounds"]) for x in described if "foregrounds" in x)]
 
 
-def look_inside(
+def analyze_layers(
     networks: dict[str, MattingModel], teacher: MattingModel | None, clips: Sequence[PlayedClip]
-) -> dict[str, Inside]:
+) -> dict[str, LayerReport]:
     """Describe the layers, learned blocks and runtimes of each quantized model, by bits.
 
     Args:
@@ -158,7 +158,7 @@ def look_inside(
         if teacher is not None and clips:
             first = MattingClip(clips[0].src[:_MEASURED], mask=clips[0].float_alpha[:_MEASURED])
             signals = measure_signal(teacher, network, frames_for(network, first))
-        insides[bits] = Inside(
+        insides[bits] = LayerReport(
             describe_layers(network, *size),
             learned_blocks(network),
             qconfig.placement,
@@ -174,7 +174,7 @@ def _find_runtimes(network: MattingModel) -> dict[str, str | None]:
     problems: dict[str, str | None] = {}
     for target in TARGETS.values():
         if target.is_runtime:
-            problem = next(misfits(network, target), None)
+            problem = next(target_violations(network, target), None)
             problems[target.title] = None if problem is None else f"not as it is: {problem}"
     return problems
 

@@ -35,7 +35,7 @@ def write_fit_config(
         epochs: number of epochs; None if the phase decides it.
     """
     trainer = {name: options[name] for name in _KEPT if options.get(name) is not None}
-    trainer.setdefault("devices", distributed.count())
+    trainer.setdefault("devices", distributed.world_size())
     # Not inside the run, whose folder would then have several models.
     trainer["default_root_dir"] = f"runs/{folder.parent.name}_{folder.name}"
     trainer |= {"max_epochs": epochs, "check_val_every_n_epoch": 1000}

@@ -13,7 +13,7 @@ from ptq4vm.pipeline.run.resume import as_json, has_same_clips, is_alike, list_r
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
-from ptq4vm.settings.explicit import chosen_recipe, is_stated
+from ptq4vm.settings.explicit import chosen_recipe, is_explicit
 from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import Method, QuantizeSettings
 
@@ -27,7 +27,12 @@ def decide_run(recipe: Recipe, network: MattingModel, numbered: bool = True) -> 
         numbered: it may also resume ``output_2``, ``output_3`` and so on.
     """
     only_biq = all(method.start is None for method in recipe.settings.methods.values())
-    job = Job(recipe.sources, network, only_biq, partial(_as_begun, recipe, network.name, numbered))
+    job = Job(
+        recipe.sources,
+        network,
+        only_biq,
+        partial(_resumed_settings, recipe, network.name, numbered),
+    )
     values, notes = decide(_values_of(recipe) | {"target": recipe.target}, job)
     name = (
         chosen_recipe(recipe.stated) or "none: the given settings, and the defaults of --help=all"
@@ -60,7 +65,7 @@ def _open_row(row: Values) -> Method:
     return Method(**{**row, "checkpoint": checkpoint and Path(checkpoint)})
 
 
-def _as_begun(
+def _resumed_settings(
     recipe: Recipe, network: str, numbered: bool, values: Values
 ) -> tuple[Path, Values] | None:
     """Find the run that differs only in values which the user has stated neither then nor now."""
@@ -81,7 +86,7 @@ def _as_begun(
             begun = keep_stored(values, _stored_values(stored, recipe, values), kept)
             if "framing" not in stored["data"] and begun["data"]["framing"] is None:
                 begun["data"] = begun["data"] | {"framing": "center"}  # which isn't stored
-            if is_stated("rows", kept):
+            if is_explicit("rows", kept):
                 begun["rows"] = {
                     key: begun["rows"].get(key, x) for key, x in values["rows"].items()
                 }
@@ -106,11 +111,11 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
 def stated_options(stated: Collection[str], row: str, settings: QuantizeSettings) -> set[str]:
     """Return the names of the options that the user has given to a row of block reconstruction."""
     method = settings.methods[row]
-    names = {name for name in method.options if is_stated(f"rows.{row}.options.{name}", stated)}
+    names = {name for name in method.options if is_explicit(f"rows.{row}.options.{name}", stated)}
     for name, value in vars(settings.options(method)).items():
         # Of a whole object, the user has given what differs from its defaults.
         is_changed = value != getattr(BlockReconstructionSettings, name)
         path = f"block_reconstruction.{name}"
-        if path in stated or (is_changed and is_stated(path, stated)):
+        if path in stated or (is_changed and is_explicit(path, stated)):
             names.add(name)
     return names

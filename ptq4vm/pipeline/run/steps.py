@@ -28,7 +28,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule, PTQPhase
 from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run, wandb_run_id
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
-from ptq4vm.phases.fitting.seeds import seeded_inside
+from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.pipeline.fit.resume import find_resumable, remove_hpc_checkpoints
 from ptq4vm.pipeline.run.progress import (
@@ -47,7 +47,7 @@ from ptq4vm.pipeline.run.trainers import Trainers
 from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
-from ptq4vm.reporting.camera_noise import Curves
+from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.results import Scores, read_scores, write_scores
 from ptq4vm.reporting.row_files import read_usage, write_sorted_json
 from ptq4vm.reporting.run_folder import (
@@ -204,7 +204,7 @@ class Run:
         is_resumed = any(self.folder.glob("*/*.safetensors"))
         if is_resumed:
             return
-        calibration = WORK_IN_FRAMES * (fits + scorings) / distributed.count()
+        calibration = WORK_IN_FRAMES * (fits + scorings) / distributed.world_size()
         export = 0.0
         if exported is not None:
             exported_pixels = math.prod(working_size(*exported)) / math.prod(self.data.size)
@@ -246,7 +246,7 @@ class Run:
         callbacks_of_run = (work, PromptStop())
         return self._trainers.make(folder, [*callbacks, *callbacks_of_run], **options)
 
-    @seeded_inside()
+    @isolated_seed()
     def fit(
         self,
         output: Path,
@@ -270,7 +270,7 @@ class Run:
         row = f"{output.parent.name}/{output.stem}"
         work = self._fit_work.get(row, self._slim_work)
         title = f"{output.parent.name.upper()}: {title}"
-        if distributed.ask_main(output.is_file):
+        if distributed.broadcast_from_main(output.is_file):
             self.progress.say(f"{title} (done before)")
             self.progress.skip(work)
             return
@@ -278,13 +278,13 @@ class Run:
         L.seed_everything(self.data.seed, verbose=False)
         batch_size, global_batch_size = batch
         data = self.data.batches(batch_size, steps, global_batch_size)
-        if distributed.count() > 1 and global_batch_size is not None:
-            self.progress.announce(data.describe_batch(distributed.count()))
+        if distributed.world_size() > 1 and global_batch_size is not None:
+            self.progress.announce(data.describe_batch(distributed.world_size()))
         # save_last with save_top_k=0 writes nothing since Lightning 2.6.
         keep = _SpacedCheckpoint(
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True
         )
-        resume = distributed.ask_main(find_resumable, folder)
+        resume = distributed.broadcast_from_main(find_resumable, folder)
         with measured(self.device) as usage, self.progress.step(work):
             phase = make()
             prefix = f"{row}/"
@@ -362,7 +362,7 @@ class Run:
             method=path.stem,
             plan=plan,
         )
-        row = distributed.ask_main(with_noise_ratios, row, path, self.folder / NOISE)
+        row = distributed.broadcast_from_main(with_noise_ratios, row, path, self.folder / NOISE)
         self.log_row(row)
         return row
 
@@ -376,9 +376,9 @@ class Run:
     ) -> Scores:
         """Return the scores of a network, measured unless they are cached at ``path``."""
         checksum = weights_checksum(network)
-        if distributed.ask_main(path.is_file):
+        if distributed.broadcast_from_main(path.is_file):
             self.progress.skip(self._scoring_work)
-            return distributed.ask_main(read_scores, path, checksum)
+            return distributed.broadcast_from_main(read_scores, path, checksum)
 
         self.progress.say(title)
         if kind is NoisyFrames:
@@ -386,7 +386,7 @@ class Run:
         module = kind(network, self.scoring, choose_protocol(*self._size))
         clips = self.data.evaluation_set
         measure = partial(self._test, path.parent, module, len(clips.clips()), datamodule=self.data)
-        held_out: Curves = {}
+        held_out: PerFrameScores = {}
         with self.progress.step(self._scoring_work):
             if kind is NoisyFrames:
                 cached = cache_path(clips, NOISY, self.scoring, self.device)
@@ -402,9 +402,11 @@ class Run:
                 distributed.run_on_main(write_sorted_json, frames_path, held_out)
         scores = mean_scores(per_frame, held_out)
         distributed.run_on_main(write_scores, path, scores, checksum)
-        return distributed.ask_main(read_scores, path, checksum)
+        return distributed.broadcast_from_main(read_scores, path, checksum)
 
-    def _test(self, folder: Path, module: MattingModule, total: int, **clips: Any) -> Curves:
+    def _test(
+        self, folder: Path, module: MattingModule, total: int, **clips: Any
+    ) -> PerFrameScores:
         """Score a network on ``total`` clips, which are an argument of ``Trainer.test``."""
         # They may belong to another row.
         distributed.run_on_main(remove_hpc_checkpoints, folder / "evaluation")

@@ -13,7 +13,7 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.teacher import device_folder
 from ptq4vm.metrics import Scoring
-from ptq4vm.reporting.camera_noise import Curves
+from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.results import Scores, fidelity_of, truth_metrics
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES, values_by_frame
@@ -26,13 +26,13 @@ NOISY = "noise"
 """Name in the cache of the float model on frames with camera noise."""
 
 
-def mean_scores(per_frame: Curves, held_out: Curves) -> Scores:
+def mean_scores(per_frame: PerFrameScores, held_out: PerFrameScores) -> Scores:
     """Return the means over all frames of the evaluation clips, and of held-out people."""
     means = _means(per_frame)
     return Scores(truth_metrics(means), fidelity_of(means), fidelity_of(_means(held_out)))
 
 
-def _means(per_frame: Curves) -> dict[str, float]:
+def _means(per_frame: PerFrameScores) -> dict[str, float]:
     joined: dict[str, list[float]] = defaultdict(list)
     for curves in per_frame.values():
         for metric, values in curves.items():
@@ -54,16 +54,16 @@ def cache_path(clips: EvaluationChunks, model: str, scoring: Scoring, device: to
     return clips.folder / device_folder(device) / f"{short_hash(key)}.json"
 
 
-def measure_once(path: Path, measure: Callable[[], Curves]) -> Curves:
+def measure_once(path: Path, measure: Callable[[], PerFrameScores]) -> PerFrameScores:
     """Return the values by frame at a :func:`cache_path`, measured if missing; collective."""
-    per_frame = distributed.ask_main(_read_cached, path)
+    per_frame = distributed.broadcast_from_main(_read_cached, path)
     if not per_frame:
         per_frame = measure()
         distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)
     return per_frame
 
 
-def _read_cached(path: Path) -> Curves:
+def _read_cached(path: Path) -> PerFrameScores:
     try:
         return values_by_frame(path)
     except PTQ4VMError:  # a damaged file is replaced
@@ -88,4 +88,4 @@ class ClipCounter:
         if int(chunk.start) == 0:
             line = f"{self.title}: {self._done} of {self.total} clips done"
             self.progress(self._done, self.total, line)
-            self._done += distributed.count()
+            self._done += distributed.world_size()

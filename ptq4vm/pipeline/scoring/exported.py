@@ -22,13 +22,13 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.reporting.camera_noise import fog_without_people, noise_ratio
 from ptq4vm.reporting.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
-from ptq4vm.reporting.verdict import JudgedClip, write_verdict
+from ptq4vm.reporting.verdict import ClipScore, write_verdict
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import MattingClip
 from ptq4vm.video import Frame
 
 
-def judge_models(
+def evaluate_exports(
     files: Mapping[str, Path],
     float_file: Path,
     teacher: MattingModel,
@@ -58,10 +58,10 @@ def judge_models(
     def opened(file: Path, size: tuple[int, int]) -> MatteFunction:
         return open_model(file).open(size, "auto", "alpha")
 
-    judged: dict[str, list[JudgedClip]] = {name: [] for name in files}
+    judged: dict[str, list[ClipScore]] = {name: [] for name in files}
     worst: list[tuple[float, PlayedClip]] = []
     for done, frames in enumerate(clips, 1):
-        scores, played = _judge_clip(chunks.parts(frames), files, float_file, teacher, opened)
+        scores, played = _score_clip(chunks.parts(frames), files, float_file, teacher, opened)
         for name, clip in scores.items():
             judged[name].append(clip)
         if played is not None:
@@ -76,13 +76,13 @@ def judge_models(
     return [tree_map_only(Tensor, lambda codes: codes / 255, played) for _, played in worst]
 
 
-def _judge_clip(
+def _score_clip(
     parts: Iterable[MattingClip],
     files: Mapping[str, Path],
     float_file: Path,
     teacher: MattingModel,
     opened: Callable[[Path, tuple[int, int]], MatteFunction],
-) -> tuple[dict[str, JudgedClip], PlayedClip | None]:
+) -> tuple[dict[str, ClipScore], PlayedClip | None]:
     """Matte the chunks of one clip with all models; its pictures are uint8, to save memory."""
     reference = None
     noise = ClipErrors()
@@ -104,7 +104,7 @@ def _judge_clip(
     judged = {}
     for name, errors in models.items():
         curves = {part.name: errors.curves}, {part.name: noise.curves}
-        judged[name] = JudgedClip(
+        judged[name] = ClipScore(
             name=part.name,
             frames=len(errors.curves[FLOAT_ALPHA]),
             size=size,

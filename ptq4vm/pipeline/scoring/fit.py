@@ -14,12 +14,12 @@ from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import GACModule, MattingModule, PTQPhase
-from ptq4vm.phases.fitting.initial_model import load_start
+from ptq4vm.phases.fitting.initial_model import load_initial_model
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.pictures import PANELS, decode_picture, log_picture
 from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.pipeline.scoring.summary import FitScores
-from ptq4vm.reporting.camera_noise import Curves
+from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.types import MattingClip
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import digest_file
@@ -76,9 +76,9 @@ class _Scorer:
         }
         self.cached = {"noise": NOISY}
         if isinstance(phase, GACModule):
-            self.modules["start"] = MattingModule(load_start(phase.checkpoint)[0], *metrics)
+            self.modules["start"] = MattingModule(load_initial_model(phase.checkpoint)[0], *metrics)
             self.cached["start"] = digest_file(phase.checkpoint)
-        self.validated: dict[str, Curves] = {"result": {}}
+        self.validated: dict[str, PerFrameScores] = {"result": {}}
         self.modules["result"].pictures = {}
         # A callback may have changed the model since, or have stopped the fit early.
         is_validated = phase.validated_model == weights_checksum(phase.network)
@@ -87,7 +87,7 @@ class _Scorer:
             self.validated["float_model"] = distributed.merge(phase.float_per_frame)
             self.modules["result"].pictures = phase.pictures
 
-    def score(self, clips: EvaluationChunks) -> dict[str, Curves]:
+    def score(self, clips: EvaluationChunks) -> dict[str, PerFrameScores]:
         """Return the values by frame of each model."""
         scoring, device = self.phase.scoring, self.trainer.strategy.root_device
         per_frame = {}
@@ -101,11 +101,11 @@ class _Scorer:
             else:
                 per_frame[model] = {}
         # The result is the start of the next fit.
-        written = distributed.ask_main(digest_file, self.phase.output)
+        written = distributed.broadcast_from_main(digest_file, self.phase.output)
         measure_once(cache_path(clips, written, scoring, device), lambda: per_frame["result"])
         return per_frame
 
-    def _measure(self, model: str, clips: EvaluationChunks) -> Curves:
+    def _measure(self, model: str, clips: EvaluationChunks) -> PerFrameScores:
         known = {}
         for clip in clips.clips() if model in self.validated else ():
             name = clips.source.names[clip.clip]
@@ -118,7 +118,7 @@ class _Scorer:
         count = ClipCounter(self.progress, f"scoring {_TITLES[model]}", len(rest.clips()))
         return {**known, **self._run([model], self._on_device(loader, count))[model]}
 
-    def score_own_loader(self) -> dict[str, Curves]:
+    def score_own_loader(self) -> dict[str, PerFrameScores]:
         """Return the values by frame on a subclass's validation batches, which have no cache."""
         loader, limit = self.phase.calibration.val_dataloader(), self.trainer.limit_val_batches
         chunks = islice(loader, limit if isinstance(limit, int) else int(limit * len(loader)))
@@ -140,7 +140,7 @@ class _Scorer:
 
     @full_float32()
     @torch.no_grad()
-    def _run(self, models: list[str], chunks: Iterable[MattingClip]) -> dict[str, Curves]:
+    def _run(self, models: list[str], chunks: Iterable[MattingClip]) -> dict[str, PerFrameScores]:
         """Take the steps of ``Trainer.test``, which can't be called before the fit has returned."""
         modules = {model: self.modules[model] for model in models}
         for module in modules.values():

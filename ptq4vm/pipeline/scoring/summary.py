@@ -3,7 +3,12 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ptq4vm.reporting.camera_noise import Curves, fog_without_people, noise_ratio, worst_first
+from ptq4vm.reporting.camera_noise import (
+    PerFrameScores,
+    fog_without_people,
+    noise_ratio,
+    worst_first,
+)
 from ptq4vm.reporting.results import Scores
 from ptq4vm.reporting.tables import format_number, ratio
 
@@ -17,16 +22,16 @@ class FitScores(NamedTuple):
     result: Scores
     start: Scores | None = None
     """Scores of the quantized model that the fit started from, if there is one."""
-    per_frame: Mapping[str, Curves] = {}
+    per_frame: Mapping[str, PerFrameScores] = {}
     """Values of each clip and frame, by the names of the fields above."""
-    held_out: Mapping[str, Curves] = {}
+    held_out: Mapping[str, PerFrameScores] = {}
     """The same for held-out videos, unless they are the evaluation clips."""
 
     def noise_ratio(self, model: str = "result") -> float | None:
         """Return the difference of ``result`` or ``start`` in multiples of camera noise."""
         return noise_ratio(self.per_frame.get(model, {}), self.per_frame.get("noise", {}))
 
-    def _of_people(self, model: str) -> tuple[Curves, Curves]:
+    def _of_people(self, model: str) -> tuple[PerFrameScores, PerFrameScores]:
         """Return a model's values and those of noise, on held-out videos if there are any."""
         per_frame = self.held_out or self.per_frame
         return per_frame.get(model, {}), per_frame.get("noise", {})

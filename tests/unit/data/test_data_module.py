@@ -540,7 +540,7 @@ def test_a_gpu_gets_processes_that_load_data(monkeypatch):
     monkeypatch.setattr(workers, "available_cores", lambda: 16)
     assert choose_workers(None, on_gpu=False) == choose_workers(0, on_gpu=True) == 0
     assert choose_workers(None, on_gpu=True) == 4
-    monkeypatch.setattr(distributed, "count", lambda: 4)
+    monkeypatch.setattr(distributed, "world_size", lambda: 4)
     assert choose_workers(None, on_gpu=True) == 2
 
 
@@ -576,9 +576,9 @@ def test_a_loader_process_does_not_wait_for_the_threads_of_an_abandoned_video(tm
 
 
 def test_each_process_makes_its_share_and_the_first_the_portrait(make, monkeypatch):
-    monkeypatch.setattr(distributed, "count", lambda: 2)
+    monkeypatch.setattr(distributed, "world_size", lambda: 2)
     monkeypatch.setattr(distributed, "gather", lambda value: [value])
-    monkeypatch.setattr(distributed, "ask_main", lambda function, *args: function(*args))
+    monkeypatch.setattr(distributed, "broadcast_from_main", lambda function, *args: function(*args))
     shares = []
     for rank in range(2):
         monkeypatch.setattr(distributed, "rank", lambda rank=rank: rank)

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy import export
-from ptq4vm.deploy.dry_run import require_expressible
+from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import from_module
 from ptq4vm.pipeline import QuantizeSettings, quantize
@@ -23,9 +23,9 @@ class Folds(nn.Module):
 
 
 def test_the_operation_is_named(capfd):
-    require_expressible(from_module(nn.Conv2d(3, 1, 1), (32, 48), name="plain"))
+    check_exportable(from_module(nn.Conv2d(3, 1, 1), (32, 48), name="plain"))
     with pytest.raises(PTQ4VMError, match=r"folds .*col2im"):
-        require_expressible(from_module(Folds(), (32, 48), name="folds"))
+        check_exportable(from_module(Folds(), (32, 48), name="folds"))
     assert capfd.readouterr().out == ""
 
 

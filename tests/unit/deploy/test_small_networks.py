@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.onnx.exact_sizes import SameSizes
-from ptq4vm.deploy.parity import INVISIBLE, measure_parity, measure_wavering
+from ptq4vm.deploy.parity import INVISIBLE, measure_noise_floor, measure_parity
 from ptq4vm.deploy.passes.simplify import Links
 from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.models import from_module
@@ -106,5 +106,5 @@ class OneRounding(MattingModel):
 def test_noise_that_tips_no_rounding_is_tried_again():
     network, src = OneRounding(), torch.zeros(1, 3, 2, 2)
     assert measure_parity(network, network, src, noise=INVISIBLE).mean == 0
-    assert measure_wavering(network, src, difference=1.0) == 1
-    assert measure_wavering(network, src + 1e-4, difference=1.0) == 0
+    assert measure_noise_floor(network, src, difference=1.0) == 1
+    assert measure_noise_floor(network, src + 1e-4, difference=1.0) == 0

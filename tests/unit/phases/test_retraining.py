@@ -12,7 +12,7 @@ from torch.nn import functional
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_
 from ptq4vm.models import create_model
-from ptq4vm.models.dead_channels import active_channels, fill_idle_channels_
+from ptq4vm.models.dead_channels import active_channels, fill_dead_channels_
 from ptq4vm.phases import BlockReconstructionSettings
 from ptq4vm.phases.biq.plan import plan_stages
 from ptq4vm.phases.optimizers import Muon, MuonAdam
@@ -71,7 +71,7 @@ def test_filled_channels_leave_the_output_as_it_is(index):
     x = torch.randn(2, 24, 8, 8)
     expected = block(x)
     assert len(active_channels(block)) == 56
-    fill_idle_channels_(block, x)
+    fill_dead_channels_(block, x)
     assert len(active_channels(block)) == 72
     torch.testing.assert_close(block(x), expected)
 

@@ -6,7 +6,7 @@ import torch
 
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.layers import Layer, Signal
-from ptq4vm.reporting.page import Inside, PlayedClip
+from ptq4vm.reporting.page import LayerReport, PlayedClip
 
 ROWS = {"biq": "BIQ", "ofa": "BIQ + <GAC>"}
 CLIPS = ("set/clip one", "set/two </script>")
@@ -118,5 +118,5 @@ def make_inside(bits=("W8A8", "W4A8")):
     ]
     signals = {"encoder.first": Signal(40.0, 30.0), "decoder.last": Signal(20.0, -3.0)}
     runtimes = {"OpenVINO": None, "TensorRT": "not as it is: an affine grid."}
-    inside = Inside(layers, ["encoder", "decoder"], "deploy", ["refiner"], runtimes, signals)
+    inside = LayerReport(layers, ["encoder", "decoder"], "deploy", ["refiner"], runtimes, signals)
     return dict.fromkeys(bits, inside)

@@ -13,7 +13,7 @@ from ptq4vm.reporting import Fidelity, write_speeds
 from ptq4vm.reporting.page import write_page
 from ptq4vm.reporting.results import Scores, write_scores
 from ptq4vm.reporting.run_folder import read_run
-from ptq4vm.reporting.verdict import JudgedClip, write_verdict
+from ptq4vm.reporting.verdict import ClipScore, write_verdict
 from ptq4vm.video import open_frames
 
 
@@ -176,8 +176,8 @@ def test_each_clip_has_a_video_of_all_models_side_by_side(tmp_path):
 
 def test_fog_in_a_clip_without_people_is_reported_and_does_not_count(tmp_path):
     run = write_run(tmp_path / "run", bits=("W8A8",))
-    room = JudgedClip("room.mp4", 9, (4, 4), None, None, fog=25.0)
-    write_verdict(run / "w8a8", [JudgedClip("anna.mp4", 9, (4, 4), 1.35, 1.0), room])
+    room = ClipScore("room.mp4", 9, (4, 4), None, None, fog=25.0)
+    write_verdict(run / "w8a8", [ClipScore("anna.mp4", 9, (4, 4), 1.35, 1.0), room])
     html = page(run, bits=["W8A8"])
     for text in ("1.35 times its effect", "9 frames of 1 clip", "2.50 % of alpha", "in room.mp4"):
         assert text in html

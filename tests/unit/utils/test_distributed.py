@@ -10,16 +10,16 @@ from ptq4vm.utils import distributed
 
 
 def test_one_process_does_it_all():
-    assert (distributed.count(), distributed.rank()) == (1, 0)
-    assert distributed.share([1, 2, 3]) == [1, 2, 3]
+    assert (distributed.world_size(), distributed.rank()) == (1, 0)
+    assert distributed.shard([1, 2, 3]) == [1, 2, 3]
     assert distributed.gather("a") == ["a"]
-    assert distributed.first_alone(lambda: 5) == distributed.together(lambda: 5) == 5
+    assert distributed.main_process_first(lambda: 5) == distributed.together(lambda: 5) == 5
 
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_what_fails_in_one_process_fails_in_all(monkeypatch, rank):
     """Simulate both ranks of one exchange in which rank 1 runs out of disk space."""
-    monkeypatch.setattr(distributed, "count", lambda: 2)
+    monkeypatch.setattr(distributed, "world_size", lambda: 2)
     monkeypatch.setattr(distributed, "rank", lambda: rank)
     monkeypatch.setattr(distributed, "gather", lambda value: [None, "OSError: disk full"])
 
@@ -32,12 +32,12 @@ def test_what_fails_in_one_process_fails_in_all(monkeypatch, rank):
 
 
 def test_the_first_process_works_before_the_others(monkeypatch):
-    monkeypatch.setattr(distributed, "count", lambda: 2)
+    monkeypatch.setattr(distributed, "world_size", lambda: 2)
     log = []
     monkeypatch.setattr(distributed, "gather", lambda value: log.append("met") or [value])
     for rank in range(2):
         monkeypatch.setattr(distributed, "rank", lambda rank=rank: rank)
-        assert distributed.first_alone(lambda rank=rank: log.append(rank) or rank) == rank
+        assert distributed.main_process_first(lambda rank=rank: log.append(rank) or rank) == rank
     assert log == [0, "met", "met", "met", 1, "met"]
     distributed.run_on_main(log.append, "never in the second")
     assert "never in the second" not in log
@@ -47,13 +47,13 @@ def test_only_the_first_process_looks_for_a_file(monkeypatch):
     sent = iter([[None, None], [True, None]])  # no errors, then the answers
     monkeypatch.setattr(distributed, "rank", lambda: 1)
     monkeypatch.setattr(distributed, "gather", lambda value: next(sent))
-    assert distributed.ask_main(pytest.fail, "the second process has looked") is True
+    assert distributed.broadcast_from_main(pytest.fail, "the second process has looked") is True
 
 
 def test_wandb_gets_the_status_and_uploads_before_the_timer_starts(monkeypatch):
     log = []
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(teardown=log.append))
-    monkeypatch.setattr(distributed, "count", lambda: 2)
+    monkeypatch.setattr(distributed, "world_size", lambda: 2)
     monkeypatch.setattr(distributed, "rank", lambda: 0)
     monkeypatch.setattr(distributed, "_known", [])
     monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: log.append("timer"))

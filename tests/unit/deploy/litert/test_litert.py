@@ -17,7 +17,7 @@ from torchvision.ops import Permute
 from ptq4vm import cli
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, is_exported
 from ptq4vm.deploy.backends import to_frame
-from ptq4vm.deploy.dry_run import require_expressible
+from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.deploy.litert.translate import export_litert
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import quantized_layers
@@ -192,7 +192,7 @@ def test_an_operator_computes_as_in_pytorch(name, tmp_path):
 ])  # fmt: skip
 def test_an_operator_that_cannot_be_written_is_named(function, operator):
     with pytest.raises(PTQ4VMError, match=f"wrapped .*LiteRT.* {operator}"):
-        require_expressible(Wrapped(function).eval(), OPTIONS)
+        check_exportable(Wrapped(function).eval(), OPTIONS)
 
 
 @pytest.mark.parametrize("name", ["linear gate", "shuffle", "slopes", "channels last", "groups"])

@@ -14,7 +14,7 @@ from ptq4vm.graph import SequenceStore, partition, quantize_network, quantized_l
 from ptq4vm.models import from_module, registry
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.phases.biq.method import BlockReconstruction, ReconstructionSettings, prepare_layers
-from ptq4vm.phases.solver.outliers import find_loud_sequences
+from ptq4vm.phases.solver.outliers import find_outlier_sequences
 from ptq4vm.quantizers import QConfig
 from ptq4vm.types import MattingClip
 from ptq4vm.utils import distributed
@@ -71,14 +71,14 @@ def solved_error(walk):
 
 def test_values_that_alpha_does_not_need_set_no_grid(make_walk):
     walk = make_walk()
-    walk.loud_sequences = find_loud_sequences(walk)
+    walk.loud_sequences = find_outlier_sequences(walk)
     assert [*walk.loud_sequences.values()] == [LOUD]
     assert solved_error(walk) < solved_error(make_walk()) / 10
 
 
 @pytest.mark.parametrize("options", [{"saturates": False}, {"loud": []}, {"bits": "W4A4"}])
 def test_otherwise_all_sequences_are_kept(make_walk, options):
-    assert find_loud_sequences(make_walk(**options)) == {}
+    assert find_outlier_sequences(make_walk(**options)) == {}
 
 
 class Scenes(ClipSource):

@@ -13,8 +13,8 @@ from ptq4vm.phases.solver.gptq import (
     add_moments,
     damped,
     fit_correction,
+    gptq_round,
     measure_moments,
-    round_with_feedback,
 )
 from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, observing, temporary_rounding
@@ -45,23 +45,25 @@ def test_moments_of_batches_give_plain_least_squares():
         np.testing.assert_allclose(correction.T, expected[:-1], atol=1e-4)
 
 
-def round_plainly(weight, xx, scale, zero_point):
+def round_plainly(weight, hessian, scale, zero_point):
     """Round one weight, solve for the best values of those that are left, and repeat."""
-    weight, left = weight.double(), list(xx.diagonal().argsort(descending=True).tolist())
+    weight, left = weight.double(), list(hessian.diagonal().argsort(descending=True).tolist())
     while left:
         i = left.pop(0)
         rounded = ((weight[i] / scale + zero_point).round().clamp(0, 15) - zero_point) * scale
-        weight[left] += torch.linalg.solve(xx[left][:, left], xx[left, i]) * (weight[i] - rounded)
+        weight[left] += torch.linalg.solve(hessian[left][:, left], hessian[left, i]) * (
+            weight[i] - rounded
+        )
         weight[i] = rounded
     return (weight / scale + zero_point).round().float()
 
 
 def test_rounding_is_that_of_a_plain_loop():
     x, weight = correlated(1, 200, 70), torch.randn(1, 3, 70)
-    xx = damped(x.mT @ x, 0.01)
+    hessian = damped(x.mT @ x, 0.01)
     grid = WeightGrid(torch.tensor([0.2, 0.3, 0.4]), torch.tensor([8.0, 7, 6]), 0, 15)
-    expected = map(round_plainly, weight[0], [xx[0]] * 3, grid.scale, grid.zero_point)
-    assert torch.equal(round_with_feedback(weight, xx, grid)[0], torch.stack(list(expected)))
+    expected = map(round_plainly, weight[0], [hessian[0]] * 3, grid.scale, grid.zero_point)
+    assert torch.equal(gptq_round(weight, hessian, grid)[0], torch.stack(list(expected)))
 
 
 LAYERS = {

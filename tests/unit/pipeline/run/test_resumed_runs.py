@@ -72,7 +72,7 @@ def described(settings, data):
     return describe_run("tiny", "official", 1.0, settings, data)
 
 
-def as_begun(folder, numbered, settings, data, sources=(), name="tiny"):
+def resumed_settings(folder, numbered, settings, data, sources=(), name="tiny"):
     network = TinyMatting()
     network.name = name
     given = Recipe(settings, data, folder, target=settings.target, sources=sources)
@@ -110,7 +110,7 @@ def test_the_same_command_gets_the_settings_of_the_start(
     stored = begin(tmp_path, version, earlier)
     today = decided(recipe)
     assert described(today.settings, today.data) != stored
-    settings, data = as_begun(tmp_path, numbered, today.settings, today.data)
+    settings, data = resumed_settings(tmp_path, numbered, today.settings, today.data)
     assert described(settings, data) == stored
 
 
@@ -132,14 +132,14 @@ def test_the_run_of_another_command_is_left_alone(tmp_path, record, recipe):
     begin(tmp_path, "0.1.0")
     (tmp_path / "run.json").write_text(json.dumps(record))
     today = decided(recipe)
-    same = as_begun(tmp_path, True, today.settings, today.data, today.sources)
+    same = resumed_settings(tmp_path, True, today.settings, today.data, today.sources)
     assert same == (today.settings, today.data)
 
 
 def test_the_run_of_another_network_is_left_alone(tmp_path):
     begin(tmp_path, "0.1.0")
     today = decided("w4a4")
-    same = as_begun(tmp_path, True, today.settings, today.data, today.sources, "modnet")
+    same = resumed_settings(tmp_path, True, today.settings, today.data, today.sources, "modnet")
     assert same == (today.settings, today.data)
 
 
@@ -150,7 +150,7 @@ def test_a_typed_option_is_not_replaced(tmp_path, option):
     data = today.data
     if "framing" in option:
         data = type(data)(**{**data.hparams, "framing": "whole"})
-    same = as_begun(tmp_path, True, today.settings, data, read_sources([option]))
+    same = resumed_settings(tmp_path, True, today.settings, data, read_sources([option]))
     assert same == (today.settings, data)
 
 
@@ -165,11 +165,13 @@ def test_a_run_keeps_its_framing_for_clips_that_have_moved_but_not_for_others(tm
     stored = described(settings, earlier) | {"content": {"weights": "0", **earlier.content()}}
     (tmp_path / "settings.json").write_text(json.dumps(stored))
     (tmp_path / "here").rename(tmp_path / "there")
-    _, data = as_begun(tmp_path, True, settings, data_of("there"))
+    _, data = resumed_settings(tmp_path, True, settings, data_of("there"))
     assert data.hparams["framing"] == "center"
     for frame in (tmp_path / "there/judged/set/two/com").iterdir():
         shutil.copy(frame, tmp_path / "there/clips/set/one/com")
-    assert as_begun(tmp_path, True, settings, data_of("there"))[1].hparams["framing"] is None
+    assert (
+        resumed_settings(tmp_path, True, settings, data_of("there"))[1].hparams["framing"] is None
+    )
 
 
 def test_a_datamodule_with_its_own_constructor_resumes(tmp_path):
@@ -180,7 +182,7 @@ def test_a_datamodule_with_its_own_constructor_resumes(tmp_path):
     settings, data = QuantizeSettings(), MyData()
     stored = described(settings, VideoMattingDataModule(num_sequences=3, framing="center"))
     (tmp_path / "settings.json").write_text(json.dumps(stored))
-    _, resumed = as_begun(tmp_path, True, settings, data)
+    _, resumed = resumed_settings(tmp_path, True, settings, data)
     assert isinstance(resumed, MyData)
     assert described(settings, resumed) == stored != described(settings, data)
 
@@ -221,7 +223,7 @@ data: {{colored_light: 0.0, {data}}}
 """
     stored = begin(tmp_path, "0.3.0", earlier)
     today = decided(recipe)
-    assert described(*as_begun(tmp_path, True, today.settings, today.data)) == stored
+    assert described(*resumed_settings(tmp_path, True, today.settings, today.data)) == stored
 
 
 @pytest.mark.parametrize("options", [[], ["--block_reconstruction.retrain_scale_lr=0.01"]])
@@ -231,7 +233,7 @@ def test_a_run_of_version_0_4_keeps_its_rates_of_retraining(tmp_path, options):
     now = begin(tmp_path, "0.4.0", "base: full") | {"content": {}}
     group = {k: x for k, x in now["block_reconstruction"].items() if not re.match("retr.*_lr", k)}
     (tmp_path / "settings.json").write_text(json.dumps(now | {"block_reconstruction": group}))
-    same = as_begun(tmp_path, False, today.settings, today.data, read_sources(options))
+    same = resumed_settings(tmp_path, False, today.settings, today.data, read_sources(options))
     assert same == (today.settings, today.data)
     repeated = decided(tmp_path / "settings.json").settings
     assert repeated.block_reconstruction == today.settings.block_reconstruction

@@ -9,9 +9,9 @@ import torch
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.phases.fitting.matting_module import add_noise
-from ptq4vm.pipeline.scoring.exported import judge_models
+from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.reporting.camera_noise import mean_ratio
-from ptq4vm.reporting.verdict import JudgedClip, read_verdict
+from ptq4vm.reporting.verdict import ClipScore, read_verdict
 
 
 @pytest.mark.slow
@@ -29,7 +29,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
     data = VideoMattingDataModule(tmp_path / "clips", cache_dir=tmp_path / "cache")
     data.setup("test")
     data.evaluation_set.source.own_sizes = False
-    (played,) = judge_models({"other": files[1]}, files[0], teacher, data)
+    (played,) = evaluate_exports({"other": files[1]}, files[0], teacher, data)
 
     src = torch.from_numpy(frames).permute(0, 3, 1, 2)[None] / 255
     with torch.no_grad():
@@ -48,6 +48,6 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
 
 
 def test_the_mean_is_geometric_and_skips_clips_without_people():
-    clips = [JudgedClip(str(x), 2, (4, 4), x, None) for x in (0.5, None, 8.0)]
+    clips = [ClipScore(str(x), 2, (4, 4), x, None) for x in (0.5, None, 8.0)]
     assert mean_ratio(clip.difference for clip in clips) == pytest.approx(2.0)
     assert mean_ratio(clip.flicker for clip in clips) is None
