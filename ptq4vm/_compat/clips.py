@@ -207,8 +207,8 @@ class PreparedClips:
             source=source, height=height, width=width, **settings
         )
 
-    settings = property(lambda self: self.module._made.settings)
-    evaluation_source = property(lambda self: self.module._made.evaluation_source)
+    settings = property(lambda self: self.module._prepared.settings)
+    evaluation_source = property(lambda self: self.module._prepared.evaluation_source)
 
     def draw(self, progress: Any = None) -> None:
         """Open the calibration sources and draw the sequences."""
@@ -228,7 +228,7 @@ class PreparedClips:
 
     def chunks(self) -> Any:
         """Return the chunks of evaluation clips."""
-        return self.module._made.chunks()
+        return self.module._prepared.chunks()
 
     def evaluation_set(self) -> Any:
         """Return the chunks of evaluation clips, with the float network's mattes if built."""
@@ -240,4 +240,4 @@ class PreparedClips:
 
     def calibration_contract(self) -> Any:
         """Return all that determines the drawn sequences."""
-        return self.module._made.calibration_key()
+        return self.module._prepared.calibration_key()

@@ -160,7 +160,9 @@ _CAME_FROM = {
     "phases.fitting.checkpoints": (
         "phases.checkpoints phases.fitting.checkpoints:has_earlier_framing=has_legacy_framing"
     ),
-    "phases.fitting.resume_fingerprint": "phases.contract",
+    "phases.fitting.resume_fingerprint": (
+        "phases.contract phases.fitting.resume_fingerprint:plain=to_jsonable"
+    ),
     "phases.fitting.folding": (
         "phases.finishing phases.fitting.folding:FinishingModule=FoldingModule"
     ),

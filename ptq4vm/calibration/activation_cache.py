@@ -52,7 +52,7 @@ class BlockWalk:
         count = store.num_sequences
         float_count = count if float_sequences is None else min(float_sequences, count)
         self.counts: dict[Side, int] = {"float": float_count, "quantized": count}
-        self.loud_sequences: Mapping[str, Sequence[int]] = {}
+        self.outlier_sequences: Mapping[str, Sequence[int]] = {}
         """Sequences that the solver leaves out, by block name."""
         self._position = 0
 

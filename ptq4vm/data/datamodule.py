@@ -163,8 +163,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         )
         require_choices(settings, framing=Framing)
         self.save_hyperparameters(plain_arguments(arguments, settings))
-        self._given = settings
-        self._made = PreparedData(settings)
+        self._arguments = settings
+        self._prepared = PreparedData(settings)
         self.batch_size: int = arguments["batch_size"]
         self.global_batch_size = choose_global_batch(
             self.batch_size, arguments["global_batch_size"]
@@ -175,16 +175,16 @@ class VideoMattingDataModule(pl.LightningDataModule):
         """Default progress callback of long operations; an argument takes precedence."""
 
     # Read-only: whatever the clips depend on is fixed from the start.
-    root = property(lambda self: self._given.root, doc="Folder of the data.")
-    sources = property(lambda self: self._given.sources, doc="Sources, as given.")
-    held_out = property(lambda self: self._given.held_out, doc="Patterns of excluded clips.")
-    labels = property(lambda self: self._given.labels, doc="Whether true alpha is used.")
-    num_sequences = property(lambda self: self._given.num_sequences, doc="Number of sequences.")
-    seq_length = property(lambda self: self._given.seq_length, doc="Frames per sequence.")
-    seed = property(lambda self: self._given.seed, doc="Seed of choice and order.")
-    cache_dir = property(lambda self: self._given.cache_dir, doc="Cache folder.")
-    num_workers = property(lambda self: self._given.num_workers or 0, doc="Worker processes.")
-    size = property(lambda self: self._given.size, doc="Height and width in pixels.")
+    root = property(lambda self: self._arguments.root, doc="Folder of the data.")
+    sources = property(lambda self: self._arguments.sources, doc="Sources, as given.")
+    held_out = property(lambda self: self._arguments.held_out, doc="Patterns of excluded clips.")
+    labels = property(lambda self: self._arguments.labels, doc="Whether true alpha is used.")
+    num_sequences = property(lambda self: self._arguments.num_sequences, doc="Number of sequences.")
+    seq_length = property(lambda self: self._arguments.seq_length, doc="Frames per sequence.")
+    seed = property(lambda self: self._arguments.seed, doc="Seed of choice and order.")
+    cache_dir = property(lambda self: self._arguments.cache_dir, doc="Cache folder.")
+    num_workers = property(lambda self: self._arguments.num_workers or 0, doc="Worker processes.")
+    size = property(lambda self: self._arguments.size, doc="Height and width in pixels.")
 
     @property
     def local_batch_size(self) -> int:
@@ -240,8 +240,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         other = self._copy(**settings)
         height, width = self.size
         size = (settings.pop("height", height), settings.pop("width", width))
-        other._given = replace(self._given, size=size, **settings)
-        other._made = PreparedData(other._given)
+        other._arguments = replace(self._arguments, size=size, **settings)
+        other._prepared = PreparedData(other._arguments)
         return other
 
     @classmethod
@@ -260,7 +260,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         Raises:
             PTQ4VMError: `Auto` finds no known layout, or several folders of one layout.
         """
-        return self._made.settings.plain()
+        return self._prepared.settings.plain()
 
     def setup(self, stage: str | None = None, progress: Progress | None = None) -> None:
         """Check files for `stage` (all for None) and draw calibration sequences; idempotent.
@@ -274,37 +274,39 @@ class VideoMattingDataModule(pl.LightningDataModule):
         Raises:
             PTQ4VMError: Files are missing or don't match, or no clip is as long as `seq_length`.
         """
-        _ = self._made.evaluation_source
+        _ = self._prepared.evaluation_source
         if stage not in (None, "fit"):
             return
-        self._made.open_sources()
+        self._prepared.open_sources()
         # In a fit, the other ranks get the sequences that the first one has drawn, in `attach`.
         if self.trainer is None or distributed.rank() == 0:
-            self._made.draw(progress or self.progress)
+            self._prepared.draw(progress or self.progress)
 
     def _draw(self) -> None:
         """Draw the calibration sequences in this process, unless it has them."""
         self.setup("fit")
-        self._made.draw(self.progress)
+        self._prepared.draw(self.progress)
 
     def describe(self, needs_many: bool = False) -> list[str]:
         """Return lines on the roles of files, with advice if a method ``needs_many`` people."""
         self._draw()
-        lines = describe_sequences(self._made.sources, self._made.places, needs_many)
-        return lines + describe_roles(self._made.roles)
+        lines = describe_sequences(self._prepared.sources, self._prepared.places, needs_many)
+        return lines + describe_roles(self._prepared.roles)
 
     def roles(self) -> Roles:
         """Return the role of each file, with the reason if it is skipped."""
         self.setup("fit")
-        return self._made.roles
+        return self._prepared.roles
 
     def keep_earlier_framing(self) -> None:
         """Prepare the clips as version 0.2 did, to resume its fit, unless a framing is stated."""
         if self.hparams["framing"] is None:
             sources = [Builtin()] if self._is_source_default else self.sources
-            self._given = replace(self._given, framing="center", sources=sources)
-            self._made = PreparedData(self._given)
-            self.hparams.update(plain_arguments({**self.hparams, "framing": "center"}, self._given))
+            self._arguments = replace(self._arguments, framing="center", sources=sources)
+            self._prepared = PreparedData(self._arguments)
+            self.hparams.update(
+                plain_arguments({**self.hparams, "framing": "center"}, self._arguments)
+            )
 
     def attach(
         self, teacher: Teacher, flow: FlowEstimator | None = None, progress: Progress | None = None
@@ -327,7 +329,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         progress = progress or self.progress
         teacher = with_cache_key(teacher, self.cache_dir)
 
-        made = self._made
+        made = self._prepared
 
         def prepare() -> None:
             self.setup("test" if flow is None else "fit", progress)
@@ -357,7 +359,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
                 backgrounds, or the float network finds nobody in the videos that are scored.
         """
         teacher = with_cache_key(teacher, self.cache_dir)
-        self._made.add_references(teacher, flow, self.cache_dir, progress or self.progress)
+        self._prepared.add_references(teacher, flow, self.cache_dir, progress or self.progress)
 
     def _fit_clips(self, teacher: Teacher, stage: str, limit: int | float) -> FitClips | None:
         """Return the clips that a phase scores; None if a subclass validates on its own."""
@@ -367,7 +369,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
         limit = 1.0 if has_few else limit  # Lightning then limits only those few
         with_held_out = has_few or stage == "fit"
         teacher = with_cache_key(teacher, self.cache_dir)
-        return self._made.fit_clips(teacher, self.cache_dir, self.progress, limit, with_held_out)
+        return self._prepared.fit_clips(
+            teacher, self.cache_dir, self.progress, limit, with_held_out
+        )
 
     def content(self, progress: Progress | None = None) -> dict[str, Any]:
         """Return fingerprints of the frames in use, by purpose; independent of file location.
@@ -379,7 +383,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         Raises:
             PTQ4VMError: A file can't be read, or ``held_out`` matches no videos or no backgrounds.
         """
-        return self._made.content(progress or self.progress)
+        return self._prepared.content(progress or self.progress)
 
     def contract(self) -> dict[str, Any]:
         """Return all data settings and fingerprints that affect a fit's result, as plain values."""
@@ -387,7 +391,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         batches = {"batch_size": self.batch_size, "steps_per_epoch": self.steps_per_epoch}
         if self.global_batch_size is not None:  # so that fits without this setting resume
             batches["global_batch_size"] = self.global_batch_size
-        return {**self._made.calibration_key(), **batches}
+        return {**self._prepared.calibration_key(), **batches}
 
     @property
     def calibration_set(self) -> dataset.CalibrationSet:
@@ -396,9 +400,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
         Raises:
             PTQ4VMError: :meth:`attach` hasn't been called with a teacher and a flow estimator.
         """
-        if self._made.calibration_set is None:
+        if self._prepared.calibration_set is None:
             raise PTQ4VMError("Expected a calibration set, got none. Call attach(teacher, flow).")
-        return self._made.calibration_set
+        return self._prepared.calibration_set
 
     def train_dataloader(self) -> DataLoader[CalibrationClip] | DataLoader[Tensor]:
         """Return a loader of CalibrationClip batches, (B, T, C, H, W), shuffled by seed and epoch.
@@ -407,7 +411,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         processes, all ranks yield the same number of batches, of their own shares of the
         sequences. If no phase has attached its teacher, that is the official RVM.
         """
-        if self._made.calibration_set is None:
+        if self._prepared.calibration_set is None:
             self.attach(make_teacher(float_network("rvm_mobilenetv3")), create_flow("dis"))
         trainer = self.trainer if self.trainer is not None and self.trainer.training else None
         module = None if trainer is None else trainer.lightning_module
@@ -426,7 +430,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         if getattr(module, "keeps_sequences", False):
             return DataLoader(torch.arange(count), batch_size=batch_size, sampler=sampler)  # type: ignore[arg-type]
         device = None if trainer is None else trainer.strategy.root_device
-        return clip_loader(sequences, sampler, batch_size, self._given.num_workers, device)
+        return clip_loader(sequences, sampler, batch_size, self._arguments.num_workers, device)
 
     def transfer_batch_to_device(
         self, batch: Any, device: torch.device, dataloader_idx: int
@@ -443,26 +447,26 @@ class VideoMattingDataModule(pl.LightningDataModule):
     @property
     def evaluation_set(self) -> scored.EvaluationChunks:
         """Chunks of evaluation clips in order: a map-style dataset of unbatched MattingClip."""
-        chunks = self._made.evaluation_set or self._made.chunks()
+        chunks = self._prepared.evaluation_set or self._prepared.chunks()
         chunks.source.prepare()
         return chunks
 
     def unscaled_clips(self) -> scored.EvaluationChunks:
         """Return the held-out videos at their own size; without any, the evaluation clips."""
-        self._made.unscaled.source.prepare()
-        return self._made.unscaled
+        self._prepared.unscaled.source.prepare()
+        return self._prepared.unscaled
 
     def _loader(self, clips: Any) -> DataLoader[MattingClip]:
         return scored.evaluation_loader(clips, clips.by_clip(), self.num_workers)
 
     def held_out_dataloader(self) -> DataLoader[MattingClip] | None:
         """Return a loader of held-out people, (1, T, C, H, W); None if there are none."""
-        return None if self._made.held_out is None else self._loader(self._made.held_out)
+        return None if self._prepared.held_out is None else self._loader(self._prepared.held_out)
 
     @property
     def held_out_frames(self) -> int:
         """Total number of frames of all held-out clips."""
-        return 0 if self._made.held_out is None else self._made.held_out.num_frames
+        return 0 if self._prepared.held_out is None else self._prepared.held_out.num_frames
 
     def val_dataloader(self) -> DataLoader[MattingClip]:
         """Return a loader like :meth:`test_dataloader`; for a phase, of ``val_clips`` clips."""

@@ -42,7 +42,7 @@ from ptq4vm.phases.fitting.folding import FoldingModule
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
-from ptq4vm.phases.fitting.resume_fingerprint import plain, trainer_contract
+from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable, trainer_contract
 from ptq4vm.phases.fitting.resume_position import reached, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
 from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_taken_last_step
@@ -191,7 +191,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     def save_settings(self, **arguments: Any) -> None:
         """Save these arguments and the settings as hyperparameters, in plain values."""
         settings = {**arguments, "scoring": self.scoring, **asdict(self.settings)}
-        self.save_hyperparameters(plain(settings))
+        self.save_hyperparameters(to_jsonable(settings))
 
     def configure_callbacks(self) -> list[L.Callback]:
         """Return the callbacks that let a fit resume, and end with scores when its work is done."""
@@ -402,7 +402,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             contract["data"] = {} if data is None else data.contract()
             if not self._draws_by_data:
                 contract["seed"] = _global_seed(0 if data is None else data.seed)
-        return plain(contract)  # type: ignore[no-any-return]
+        return to_jsonable(contract)  # type: ignore[no-any-return]
 
     def _own_settings(self) -> dict[str, Any]:
         """Return the arguments that subclasses outside of ptq4vm have added."""
@@ -421,7 +421,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         if self._retrained:
             checkpoint[RETRAINED] = self._retrained
         add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
-        arguments = plain({**self.hparams, **self._own_settings()})
+        arguments = to_jsonable({**self.hparams, **self._own_settings()})
         if arguments.get("weights") is None:  # given in memory; loading checks the default ones
             arguments.pop("weights", None)
         checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = arguments

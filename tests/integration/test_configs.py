@@ -107,7 +107,7 @@ def test_a_printed_configuration_is_accepted(options_of, tmp_path, capsys):
     options = options_of(f"--config {path}")
     data = options.pop("data")
     expected_data = expected.pop("data")
-    assert vars(data._given) == vars(expected_data._given)
+    assert vars(data._arguments) == vars(expected_data._arguments)
     # The file states what the recipe only supplied.
     assert "block_steps" in set(options.pop("recipe").stated) - set(expected.pop("recipe").stated)
     assert options == expected

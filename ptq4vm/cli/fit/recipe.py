@@ -12,7 +12,7 @@ from ptq4vm.cli.fit.checkpoints import choose_start, given_seed
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.phases.fitting.initial_model import initial_bits
-from ptq4vm.phases.fitting.resume_fingerprint import plain
+from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
 from ptq4vm.pipeline.fit.recipe import Phase, choose_recipe, recipe_arguments, rows_of
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.choices import import_class
@@ -67,7 +67,7 @@ def recipe_argv(
         arguments = _without_rows(recipe, name, phase)
     else:
         arguments = _named_recipe(recipe, name, phase, stated, bits)
-    model = {"class_path": given.model.class_path, "init_args": plain(arguments)}
+    model = {"class_path": given.model.class_path, "init_args": to_jsonable(arguments)}
     sources = [_as_fit(source, phase) for source in recipe.sources]
     return f"{name}, for the method alone", [f"--config={json.dumps({'model': model})}"], sources
 
@@ -124,7 +124,7 @@ def _named_recipe(
         if "qconfig.bits" not in stated and len(planned) == 1 and AUTO not in planned:
             bits = arguments["qconfig"]["bits"] = planned[0]
     kept = [] if phase == "slim" or bits in planned else [f"{bits} instead of {', '.join(planned)}"]
-    for key, value in flat_settings(plain(arguments)).items():
+    for key, value in flat_settings(to_jsonable(arguments)).items():
         if key in stated and stated[key] != value:
             kept.append(f"{key} {stated[key]} instead of {value}")
     warnings.warn(

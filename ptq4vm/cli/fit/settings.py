@@ -28,7 +28,7 @@ from ptq4vm.phases.fitting.initial_model import (
     latest_slim,
     load_initial_model,
 )
-from ptq4vm.phases.fitting.resume_fingerprint import plain
+from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
@@ -96,7 +96,7 @@ def decide_fit(
     known = _find_network(settings.model) if resumed is None or is_same else None
     job = Job(sources, known, issubclass(kind, BlockReconstructionModule), resumed_settings)
     groups = {"model": model, "data": settings.data, "trainer": settings.trainer}
-    given = plain({name: group.as_dict() for name, group in groups.items()})
+    given = to_jsonable({name: group.as_dict() for name, group in groups.items()})
     values, notes = decide(given, job)
     for name, group in groups.items():
         for key, value in changed(given[name], values[name]).items():

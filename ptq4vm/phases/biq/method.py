@@ -105,7 +105,7 @@ class BlockReconstruction:
             find_ranges(self.layers, run_each, self._choose_together)
         else:
             find_ranges(self.layers, solver.run_and_measure, self._choose_together)
-            solver.leave_room()
+            solver.add_headroom()
         # The baseline that learning has to beat.
         with temporary_rounding(self.layers, NearestRounding):
             nearest_loss = self._score()

@@ -323,7 +323,7 @@ class BlockReconstructionModule(PTQPhase):
         )
         self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)
         if self.settings.solves:
-            self._walk.loud_sequences = find_outlier_sequences(self._walk)
+            self._walk.outlier_sequences = find_outlier_sequences(self._walk)
 
     def on_train_start(self) -> None:
         """Set the first learning rates, before callbacks read them."""

@@ -65,7 +65,7 @@ def describe_callbacks(callbacks: Iterable[object]) -> dict[str, dict[str, Any]]
     return described
 
 
-def plain(value: Any) -> Any:
+def to_jsonable(value: Any) -> Any:
     """Return a value as JSON has it; paths become texts, and other objects their class names."""
     return json.loads(json.dumps(to_builtin(value), default=_describe))
 

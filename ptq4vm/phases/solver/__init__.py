@@ -2,7 +2,7 @@
 
 ``input_scales.py`` scales the inputs of its layers, by ``fine_scales.py`` or ``scale_search.py``.
 ``room.py`` widens their grids. Both judge new scenes by ``channels.py``. ``blocks.py`` solves the
-weights, by ``layer_samples.py`` and ``least_squares.py``. ``loud_sequences.py`` finds sequences
+weights, by ``layer_samples.py`` and ``least_squares.py``. ``outlier_sequences.py`` finds sequences
 that they all skip.
 """
 

@@ -85,7 +85,7 @@ class BlockSolver:
         self.block, self.walk, self.gather = block, walk, gather
         self.layers = walk.layers[block.name]
         inputs = walk.inputs(block, "quantized", slice(1))
-        loud = walk.loud_sequences.get(block.name, ())
+        loud = walk.outlier_sequences.get(block.name, ())
         self.numbers = [number for number in range(walk.store.num_sequences) if number not in loud]
         """Of the sequences that can be read. A batch is a slice of them."""
         stored = sum(gather(len(self.numbers)))
@@ -130,7 +130,7 @@ class BlockSolver:
         self._channels = measure_channels(grids, self.run_each, self.count, self.gather)
 
     @torch.no_grad()
-    def leave_room(self) -> None:
+    def add_headroom(self) -> None:
         """Widen these grids for new scenes, once their ranges are found."""
         add_headroom_(self.layers, self._channels)
 

@@ -15,7 +15,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 from ptq4vm.phases.fitting.requeue import REQUEUED, slurm_job
-from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, plain
+from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, read_record
 from ptq4vm.settings.explicit import Source
@@ -119,8 +119,8 @@ class Experiment(NamedTuple):
             elif source.file is not None and not source.is_in(configs / "logger"):
                 shipped.append(source.file.resolve().relative_to(configs).as_posix())
         paths = sorted(path for path in values if path not in _NODE_LOCAL)
-        own = plain({path: values[path] for path in paths if path.startswith(_GROUPS)})
-        trainer = plain({path: values[path] for path in paths if path in _TRAINER})
+        own = to_jsonable({path: values[path] for path in paths if path.startswith(_GROUPS)})
+        trainer = to_jsonable({path: values[path] for path in paths if path in _TRAINER})
         return cls(short_hash(own), {**own, **trainer, _SHIPPED: shipped})
 
     def has_model_of(self, record: Record) -> bool:

@@ -9,7 +9,7 @@ import yaml
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, plain
+from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.utils import distributed
 from ptq4vm.utils.files import atomic_write
 
@@ -53,4 +53,4 @@ def write_fit_config(
     if origin is not None:
         config["network"] = origin
     with atomic_write(folder / CONFIG) as part:
-        part.write_text(yaml.safe_dump(plain(config), sort_keys=False), encoding="utf-8")
+        part.write_text(yaml.safe_dump(to_jsonable(config), sort_keys=False), encoding="utf-8")

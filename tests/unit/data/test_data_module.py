@@ -295,7 +295,7 @@ def test_photographs_are_backgrounds_too(make):
     for photographs in (False, True):
         module = make(source=Composites("fg", "bg", photographs=photographs))
         module.setup("fit")
-        clips = module._made.sources[0].names
+        clips = module._prepared.sources[0].names
         backgrounds.append({clip.split("+")[1] for clip in clips})
     plain, with_photographs = backgrounds
     assert {"coffee.png", "brick.png"} <= with_photographs - plain
@@ -317,7 +317,7 @@ def test_label_free_calibration_knows_and_needs_no_labels(make, tmp_path, source
 
 def test_several_sources_take_turns(make):
     module = attached(make, source=[COMPOSITES, VIDEOS, CUT_OUTS], num_sequences=5, augment=False)
-    kinds = [type(place.source).__name__ for place in module._made.places]
+    kinds = [type(place.source).__name__ for place in module._prepared.places]
     assert kinds == ["Composites", "Videos", "CutOuts", "Composites", "Videos"]
     clips = module.calibration_set
     assert [clip.fgr is not None for clip in clips] == [True, False, True, True, False]
@@ -328,7 +328,7 @@ def test_several_sources_take_turns(make):
 
 def test_people_cut_out_are_composed_with_other_backgrounds(make, tmp_path):
     module = attached(make, source=CUT_OUTS, augment=False)
-    source, clip, start = module._made.places[0]
+    source, clip, start = module._prepared.places[0]
     stop = start + 3
     layers = source.read_layers(clip, start, stop)
     teacher, _ = make_teacher()
@@ -347,7 +347,7 @@ def test_held_out_clips_are_seen_by_scoring_alone(make, tmp_path):
     write_video(tmp_path / "vid" / "b.avi")
     sources = [COMPOSITES, VIDEOS, CUT_OUTS]
     module = attached(make, source=sources, num_sequences=12, held_out=["b", "room", "0001"])
-    for place in module._made.places:
+    for place in module._prepared.places:
         name = place.source.names[place.clip]
         assert not any(held_out in name for held_out in ("b.avi", "room", "0001"))
     assert module.held_out_dataloader() is None

@@ -39,7 +39,7 @@ def test_a_long_video_is_decoded_around_its_sequences(film, tmp_path, monkeypatc
     data.contract()
     assert len(data.evaluation_set[0].src) == 10
     assert frames.total() < 8 * 2 * (8 + 12) + 20
-    starts = [place.start for place in data._made.places]
+    starts = [place.start for place in data._prepared.places]
     assert len(set(starts)) == 8
     for start in starts:
         assert not any(start < cut < start + 12 for cut in CUTS)
@@ -94,7 +94,7 @@ def test_as_many_held_out_people_are_looked_at_as_are_drawn(tmp_path, monkeypatc
         height=32, width=48, cache_dir=tmp_path / "cache",
     )  # fmt: skip
     data.content()
-    assert len(data._made.scenes[1]) == 8
+    assert len(data._prepared.scenes[1]) == 8
     assert len(opened) == 8
 
 

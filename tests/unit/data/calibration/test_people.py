@@ -22,7 +22,7 @@ def make(tmp_path):
             height=32, width=48, eval_chunk=4, cache_dir=tmp_path / "cache",
         )  # fmt: skip
         data.attach(finder, make_flow()[0])
-        chunks = iter(data._made.chunks().chunks)
+        chunks = iter(data._prepared.chunks().chunks)
 
         def forward(src, state=None):
             output = finder.forward(src, state)

@@ -77,7 +77,7 @@ def test_portraits_are_calibrated_on_and_scored_with_their_alpha(tmp_path, name)
         assert not torch.equal(sequence.pha, sequence.teacher_pha)
     scored = list(data.val_dataloader())
     assert all(clip.pha is not None for clip in scored)
-    used = {place.source.names[place.clip].split("+")[0] for place in data._made.places}
+    used = {place.source.names[place.clip].split("+")[0] for place in data._prepared.places}
     assert used.isdisjoint(clip.name for clip in scored)
 
 
@@ -91,7 +91,7 @@ def test_videomatte240k_is_read_as_it_is_downloaded(tmp_path, part):
     for clip in scored.values():
         expected = torch.stack([to_unit(alpha(t)) for t in range(8)])
         assert (clip.pha[0] - expected).abs().mean() < 0.02  # it was compressed
-    used = {place.source.names[place.clip].split("+")[0] for place in data._made.places}
+    used = {place.source.names[place.clip].split("+")[0] for place in data._prepared.places}
     assert used <= {"train/0000", "train/0001", "train/0002"} - set(scored)
 
 
@@ -113,7 +113,7 @@ def test_validation_pictures_are_scored_only(tmp_path):
     assert {clip.name for clip in data.val_dataloader()} == {
         "validation/P3M-500-NP/0", "validation/P3M-500-P/0",
     }  # fmt: skip
-    assert len(data._made.sources[0].people) == 6
+    assert len(data._prepared.sources[0].people) == 6
 
 
 def test_videos_beside_a_data_set_are_used_too(tmp_path):

@@ -82,8 +82,8 @@ def test_auto_scores_videos_that_calibration_never_sees(tmp_path, monkeypatch):
         {"source": "CutOuts", "videos": ".", "backgrounds": None, "photographs": True},
         {"source": "Videos", "names": None, "videos": "."},
     ]
-    assert [type(source) for source in data._made.settings.sources] == [CutOuts, Videos]
-    for source in data._made.sources:
+    assert [type(source) for source in data._prepared.settings.sources] == [CutOuts, Videos]
+    for source in data._prepared.sources:
         assert not any("[4]" in name for name in source.names)
     clips = [data.evaluation_set[index] for index in range(len(data.evaluation_set))]
     assert {clip.name for clip in clips} == {"clips/clip [4].mkv"}
@@ -139,7 +139,7 @@ def test_one_of_two_clips_of_a_name_is_held_out(tmp_path):
         cache_dir=tmp_path / "cache",
     )  # fmt: skip
     data.setup("fit")
-    assert data._made.sources[1].names == ["clips/take.avi"]
+    assert data._prepared.sources[1].names == ["clips/take.avi"]
     assert data.evaluation_set.source.names == ["clips/take.mkv"]
 
 
@@ -216,7 +216,7 @@ def test_videos_of_one_name_are_told_apart_by_their_folders(tmp_path):
         cache_dir=tmp_path / "cache",
     )  # fmt: skip
     data.setup("fit")
-    assert data._made.sources[1].names == [f"{tmp_path.name}/card1/DCIM/DJI_0001.avi"]
+    assert data._prepared.sources[1].names == [f"{tmp_path.name}/card1/DCIM/DJI_0001.avi"]
     assert data.evaluation_set.source.names == [f"{tmp_path.name}/card2/DCIM/DJI_0001.avi"]
 
 

@@ -113,12 +113,12 @@ def test_random_trees(tmp_path):
             continue
         assert assigned.keys() == present.keys()
         assert all(bool(why) == (role == "skipped") for role, why in assigned.values())
-        read = {path for source in data._made.sources for path in contents(source)}
+        read = {path for source in data._prepared.sources for path in contents(source)}
         used = {x for x, (role, _) in assigned.items() if role in ("calibration", "background")}
         assert used >= read & present.keys()
         assert all(assigned[x][0] == "background" for x in used - read)  # of long clips
         assert not any({"held_out", "Held-Out"} & {*path.parts} for path in used)
-        scored = contents(data._made.evaluation_source)
+        scored = contents(data._prepared.evaluation_source)
         assert {assigned[path][0] for path in scored if path in present} <= {"held out"}
         assert {path.read_bytes() for path in used}.isdisjoint(scored.values())
     assert len(refusals) < 10

@@ -71,8 +71,8 @@ def solved_error(walk):
 
 def test_values_that_alpha_does_not_need_set_no_grid(make_walk):
     walk = make_walk()
-    walk.loud_sequences = find_outlier_sequences(walk)
-    assert [*walk.loud_sequences.values()] == [LOUD]
+    walk.outlier_sequences = find_outlier_sequences(walk)
+    assert [*walk.outlier_sequences.values()] == [LOUD]
     assert solved_error(walk) < solved_error(make_walk()) / 10
 
 
