@@ -20,9 +20,9 @@ from ptq4vm.phases.fitting.initial_model import sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.resume import Experiment, claim_folder
-from ptq4vm.pipeline.run.resume import FORMAT_VERSION, as_json
 from ptq4vm.pipeline.scoring.fit import score_fit
 from ptq4vm.pipeline.scoring.summary import FitScores
+from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.repetitions import without_seed

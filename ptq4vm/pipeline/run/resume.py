@@ -1,6 +1,5 @@
 """Run folder: which one a run gets, and checks that its files belong to this run."""
 
-import json
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,15 +23,13 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.resume_fingerprint import describe_callbacks
 from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.trainers import list_callbacks
+from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.files import read_json, write_json
-from ptq4vm.utils.values import to_builtin
 
-FORMAT_VERSION = 2
-"""Format of the settings."""
 _PROBE = "probe.json"
 """File with the probe of the float network, if it is the user's own."""
 _KINDS = {
@@ -325,17 +322,6 @@ def _is_builtin(data: Mapping[str, Any]) -> bool:
 def read_facts(folder: Path) -> dict[str, Any]:
     """Return the settings and the record of a run in one dictionary."""
     return {**read_json(folder / SETTINGS), **read_json(folder / RECORD)}
-
-
-def as_json(value: Mapping[str, Any]) -> Any:
-    """Return a value as it will be read back from a JSON file; of objects, the names of classes."""
-    return json.loads(json.dumps(to_builtin(value), default=_as_text))
-
-
-def _as_text(value: Any) -> str:
-    if type(value).__repr__ is not object.__repr__:
-        return str(value)
-    return f"{type(value).__module__}.{type(value).__qualname__}"  # such as a logger
 
 
 def require_row(path: Path, start: Path | None, qconfig: QConfig, plan: QConfig) -> None:

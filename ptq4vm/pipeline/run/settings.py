@@ -9,7 +9,8 @@ from ptq4vm._compat.stored_runs import is_from_other_files, stated_in_command, w
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.recipe import Recipe
-from ptq4vm.pipeline.run.resume import as_json, has_same_clips, is_alike, list_runs
+from ptq4vm.pipeline.run.resume import has_same_clips, is_alike, list_runs
+from ptq4vm.pipeline.stored_settings import as_json
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored

@@ -40,11 +40,12 @@ from ptq4vm.pipeline.run.progress import (
     work_of_rows,
 )
 from ptq4vm.pipeline.run.result import QuantizeResult
-from ptq4vm.pipeline.run.resume import as_json, read_facts, require_row
+from ptq4vm.pipeline.run.resume import read_facts, require_row
 from ptq4vm.pipeline.run.row_config import write_fit_config
 from ptq4vm.pipeline.run.tracking import Tracking
 from ptq4vm.pipeline.run.trainers import Trainers
 from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
+from ptq4vm.pipeline.stored_settings import as_json
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.camera_noise import PerFrameScores
