@@ -56,6 +56,10 @@ _CAME_FROM = {
         "deploy.onnx.dead_channels:drop_idle_channels_=drop_dead_channels_"
     ),
     "models.dead_channels": "models.dead_channels:fill_idle_channels_=fill_dead_channels_",
+    "phases.fitting.resume_checks": (
+        "phases.fitting.checkpoints:describe_resumption,require_contract,require_shapes "
+        "phases.fitting.checkpoints:has_earlier_framing=has_legacy_framing"
+    ),
     "phases.solver.headroom": (
         "phases.solver.headroom:ROOMS=HEADROOM_FACTORS "
         "phases.solver.headroom:leave_room_=add_headroom_"
@@ -157,9 +161,7 @@ _CAME_FROM = {
     "phases.base": "phases.settings",
     "phases.callbacks": "callbacks",
     "phases.edge_crops": "phases.slim.slimming:draw_crop",
-    "phases.fitting.checkpoints": (
-        "phases.checkpoints phases.fitting.checkpoints:has_earlier_framing=has_legacy_framing"
-    ),
+    "phases.fitting.checkpoints": ("phases.checkpoints"),
     "phases.fitting.resume_fingerprint": (
         "phases.contract phases.fitting.resume_fingerprint:plain=to_jsonable"
     ),

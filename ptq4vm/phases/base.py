@@ -13,7 +13,6 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
 from ptq4vm._compat.alias import Alias
-from ptq4vm._compat.stored import with_linear_scales
 from ptq4vm.calibration import make_teacher, teacher_key
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
@@ -21,7 +20,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, save_quantized
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
-from ptq4vm.graph.probe import require_alpha, require_same_network, take_probe
+from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Protocol, Scoring, choose_protocol
 from ptq4vm.model_files import FINAL_CHECKPOINT
@@ -33,15 +32,17 @@ from ptq4vm.phases.fitting.checkpoints import (
     INTERRUPTED,
     RETRAINED,
     TEACHER,
-    describe_resumption,
-    has_legacy_framing,
-    require_contract,
-    require_shapes,
 )
 from ptq4vm.phases.fitting.folding import FoldingModule
+from ptq4vm.phases.fitting.gradients import average_gradients_
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
+from ptq4vm.phases.fitting.resume_checks import (
+    describe_resumption,
+    has_legacy_framing,
+    require_same_fit,
+)
 from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable, trainer_contract
 from ptq4vm.phases.fitting.resume_position import reached, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
@@ -71,36 +72,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         output: quantized checkpoint to write; None for Lightning's own checkpoints only.
         scoring: as for :class:`MattingModule`.
     """
-
-    def __init__(
-        self,
-        network: MattingModel,
-        qconfig: QConfig,  # with "| None", jsonargparse makes None the default of subclasses
-        teacher: MattingModel,
-        settings: FlowSettings,
-        output: Path | None,
-        scoring: Scoring = "float",
-    ) -> None:
-        super().__init__(network, teacher, scoring)
-        self.qconfig: QConfig | None = qconfig
-        self._teacher_key = teacher_key(teacher)
-        self._probe = take_probe(teacher)
-        require_alpha(self._probe, teacher.name)
-        self.output = output
-        weights = settings.flow_weights
-        if weights is not None and str(weights) in _PUBLISHED_FLOW:
-            weights = fetch_weights(str(weights))
-        self.flow = create_flow(settings.flow, weights)
-        self.settings = settings
-        self._fit = ExitStack()
-        self.reached = (0, 0)
-        """Epoch, and number of its finished batches, from which the fit resumes."""
-        self._retrained: list[str] | bool = []
-        """What :func:`retrained_blocks` returns; checkpoints pass it on to later phases."""
-        self._draws_by_data = False
-        """True if an earlier version began the fit: all its draws depend on the data's seed."""
-        self._as_written: dict[str, MattingModel] = {}
-        """Replacement of ``network`` during the last validation."""
 
     network: MattingModel
     settings: FlowSettings
@@ -133,6 +104,245 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
 
     bits = Alias("model_bits")
     data = Alias("matting_data")
+
+    def __init__(
+        self,
+        network: MattingModel,
+        qconfig: QConfig,  # with "| None", jsonargparse makes None the default of subclasses
+        teacher: MattingModel,
+        settings: FlowSettings,
+        output: Path | None,
+        scoring: Scoring = "float",
+    ) -> None:
+        super().__init__(network, teacher, scoring)
+        self.qconfig: QConfig | None = qconfig
+        self._teacher_key = teacher_key(teacher)
+        self._probe = take_probe(teacher)
+        require_alpha(self._probe, teacher.name)
+        self.output = output
+        weights = settings.flow_weights
+        if weights is not None and str(weights) in _PUBLISHED_FLOW:
+            weights = fetch_weights(str(weights))
+        self.flow = create_flow(settings.flow, weights)
+        self.settings = settings
+        self._fit = ExitStack()
+        self.reached = (0, 0)
+        """Epoch, and number of its finished batches, from which the fit resumes."""
+        self._retrained: list[str] | bool = []
+        """What :func:`retrained_blocks` returns; checkpoints pass it on to later phases."""
+        self._draws_by_data = False
+        """True if an earlier version began the fit: all its draws depend on the data's seed."""
+        self._as_written: dict[str, MattingModel] = {}
+        """Replacement of ``network`` during the last validation."""
+
+    # ---- Lightning's hooks, in the order of a fit ------------------------------------------------
+
+    def configure_callbacks(self) -> list[L.Callback]:
+        """Return the callbacks that let a fit resume, and end with scores when its work is done."""
+        self._limit_threads_of_fork()  # the first hook that Lightning calls there
+        if self.is_fitting:
+            check_callbacks(self, self.trainer)  # before their own setup
+        unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
+        resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
+        ending = [LastValidation(), unfinished, FreeOnException()]
+        return [*super().configure_callbacks(), *resuming, *ending, ProgressLines()]
+
+    def setup(self, stage: str) -> None:
+        """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
+        self._limit_threads_of_fork()  # a subclass may replace configure_callbacks
+        if stage == "fit" and self._is_finished and self.epochs is not None:
+            raise PTQ4VMError(
+                f"This {type(self).__name__} is fitted already. Create a new one to fit again."
+            )
+        check_trainer(self, self.trainer, stage)
+        if stage == "fit":
+            self._unfold()  # a second fit learns on
+        self._log_data_apart()
+        distributed.introduce(jointly=stage != "predict")  # where each ends with its own clips
+        teacher = self._teacher[0].to(self.trainer.strategy.root_device)
+        self.reached = (0, 0)
+        self._draws_by_data = False
+        if self.matting_data is None and (self.takes_loader or stage != "fit"):
+            return
+        # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
+        targets = self._make_teacher(teacher)
+        self.calibration.attach(targets, self.flow if stage == "fit" else None)
+        self.fit_clips = self._prepare_scoring(teacher, stage)
+
+    def on_fit_start(self) -> None:
+        """Disable DDP's gradient synchronization, see :meth:`on_before_optimizer_step`.
+
+        DDP waits for every parameter that was trainable at its start; phases learn a few at a time.
+        """
+        if isinstance(self.trainer.strategy, DDPStrategy):
+            self._fit.enter_context(self.trainer.strategy.block_backward_sync())
+
+    def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Average the gradients over all ranks."""
+        if self.trainer.world_size > 1:
+            average_gradients_(optimizer, self.trainer.strategy)
+
+    def configure_gradient_clipping(
+        self,
+        optimizer: Any,
+        gradient_clip_val: float | None = None,
+        gradient_clip_algorithm: str | None = None,
+    ) -> None:
+        """Scale the gradients down to the setting ``max_grad_norm``, if the phase has one.
+
+        The trainer's ``gradient_clip_val`` and ``gradient_clip_algorithm`` take precedence.
+        """
+        if gradient_clip_val is None:
+            gradient_clip_val = getattr(self.settings, "max_grad_norm", None)
+        self.clip_gradients(optimizer, gradient_clip_val, gradient_clip_algorithm)
+
+    def on_validation_epoch_start(self) -> None:
+        """After the last step, validate the model as it will be written, and keep its scores."""
+        super().on_validation_epoch_start()
+        if self.is_fitting and has_taken_last_step(self.trainer):
+            written = snapshot(self.network)
+            fold_learned_(written)
+            self._as_written = {"network": written}
+            self.validated_model = weights_checksum(written)
+            self.pictures = {}
+
+    def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
+        with substituted(self, self._as_written):
+            return super().validation_step(batch, batch_idx)
+
+    def teardown(self, stage: str) -> None:
+        """Restore gradient synchronization, and free what scoring has kept."""
+        self._fit.close()
+        self.free_memory()
+        if stage != "predict":
+            distributed.end_joint_work()
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Add the contract to a checkpoint, and what `ptq4vm.load_model` needs to open it."""
+        super().on_save_checkpoint(checkpoint)
+        contract = self.contract(self.trainer, self.matting_data, "fit")
+        checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
+        if self._probe is not None:
+            checkpoint[TEACHER] = self._probe
+        if self.trainer.interrupted and not self._is_finished:
+            checkpoint[INTERRUPTED] = True
+        if self._retrained:
+            checkpoint[RETRAINED] = self._retrained
+        add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
+        arguments = to_jsonable({**self.hparams, **self._own_settings()})
+        if arguments.get("weights") is None:  # given in memory; loading checks the default ones
+            arguments.pop("weights", None)
+        checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = arguments
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Check the contract and the tensor shapes of a checkpoint before Lightning loads it.
+
+        Raises:
+            PTQ4VMError: the checkpoint is of another module, network or fit, or has no contract.
+        """
+        self._unfold()
+        restore_ranges(checkpoint, self.network)
+        if self.is_fitting:
+            if self.matting_data is not None and has_legacy_framing(checkpoint):
+                self.matting_data.keep_earlier_framing()
+                self.setup("fit")  # which Lightning calls before it reads the checkpoint
+            self._require_same(
+                checkpoint, self.trainer.ckpt_path, self.trainer, self.matting_data, "fit"
+            )
+            epoch, batches = reached(checkpoint)
+            # Checkpoints have no gradients, so the batches of an unfinished step are repeated.
+            self.reached = epoch, batches - batches % self.trainer.accumulate_grad_batches
+            set_position_(checkpoint, *self.reached)
+        else:
+            self._require_same(checkpoint, "The checkpoint", None, None, "test")
+
+    # ---- resuming --------------------------------------------------------------------------------
+
+    def contract(
+        self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
+    ) -> dict[str, Any]:
+        """Return the contract of a fit: everything that affects its result, as plain values.
+
+        Files are represented by their content. Paths, devices, loggers and data loading workers are
+        excluded, since they may differ when a fit is resumed. For stages other than ``fit``, the
+        contract has only the settings of the network itself.
+        """
+        settings = asdict(self.settings)
+        del settings["flow_weights"]  # a path; the key of the flow has the content
+        contract = {
+            "phase": type(self).__name__,
+            "float_network": self._teacher_key,
+            "qconfig": {} if self.qconfig is None else self.qconfig.to_dict(),
+            **settings,
+        }
+        if own_settings := self._own_settings():
+            contract["own_settings"] = own_settings
+        if stage == "fit" and trainer is not None:
+            contract |= trainer_contract(trainer, self.averaging) | dict(self.optimizer_settings)
+            if self.epochs is not None:
+                contract["max_steps"] = -1  # it only stops the fit, as max_time does
+                contract["max_epochs"] = self.epochs
+            contract["flow_method"] = self.flow.key
+            contract["data"] = {} if data is None else data.contract()
+            if not self._draws_by_data:
+                contract["seed"] = _global_seed(0 if data is None else data.seed)
+        return to_jsonable(contract)  # type: ignore[no-any-return]
+
+    def _own_settings(self) -> dict[str, Any]:
+        """Return the arguments that subclasses outside of ptq4vm have added."""
+        names = sorted(own_parameters(type(self)))
+        return {name: self.arguments.get(name, getattr(self, name, None)) for name in names}
+
+    def check(
+        self,
+        trainer: L.Trainer,
+        data: VideoMattingDataModule,
+        stage: str,
+        checkpoint: str | Path | None = None,
+    ) -> str | None:
+        """Check the trainer, the data and the checkpoint, before Lightning's loggers write.
+
+        Args:
+            trainer: trainer that will run this phase.
+            data: its datamodule.
+            stage: ``fit``, ``validate``, ``test`` or ``predict``.
+            checkpoint: Lightning checkpoint to resume from.
+
+        Returns:
+            A log line on the point of resumption; None without a checkpoint.
+
+        Raises:
+            PTQ4VMError: the trainer, the files or the checkpoint aren't suitable.
+        """
+        check_trainer(self, trainer, stage)
+        if checkpoint is None:
+            data.setup(stage)
+            return None
+        content = trainer.strategy.load_checkpoint(checkpoint, weights_only=True)
+        if stage == "fit" and has_legacy_framing(content):
+            data.keep_earlier_framing()
+        data.setup(stage)
+        self._require_same(content, checkpoint, trainer, data, stage)
+        epochs = max_epochs(trainer) if stage == "fit" else None
+        return describe_resumption(content, checkpoint, self.epoch_is, epochs)
+
+    def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
+        """Translate a checkpoint of an earlier format in place, where that takes the phase."""
+
+    def _require_same(
+        self,
+        checkpoint: dict[str, Any],
+        path: str | Path | None,
+        trainer: L.Trainer | None,
+        data: VideoMattingDataModule | None,
+        stage: str,
+    ) -> None:
+        self._upgrade_(checkpoint)
+        self._draws_by_data = "seed" not in (checkpoint.get(CONTRACT) or {})
+        contract = self.contract(trainer, data, stage)
+        require_same_fit(checkpoint, path, self, self._teacher[0], contract, fitting=stage == "fit")
+
+    # ---- properties and helpers ------------------------------------------------------------------
 
     @property
     def model_bits(self) -> str:
@@ -193,71 +403,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         settings = {**arguments, "scoring": self.scoring, **asdict(self.settings)}
         self.save_hyperparameters(to_jsonable(settings))
 
-    def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callbacks that let a fit resume, and end with scores when its work is done."""
-        self._limit_threads_of_fork()  # the first hook that Lightning calls there
-        if self.is_fitting:
-            check_callbacks(self, self.trainer)  # before their own setup
-        unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
-        resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
-        ending = [LastValidation(), unfinished, FreeOnException()]
-        return [*super().configure_callbacks(), *resuming, *ending, ProgressLines()]
-
-    def check(
-        self,
-        trainer: L.Trainer,
-        data: VideoMattingDataModule,
-        stage: str,
-        checkpoint: str | Path | None = None,
-    ) -> str | None:
-        """Check the trainer, the data and the checkpoint, before Lightning's loggers write.
-
-        Args:
-            trainer: trainer that will run this phase.
-            data: its datamodule.
-            stage: ``fit``, ``validate``, ``test`` or ``predict``.
-            checkpoint: Lightning checkpoint to resume from.
-
-        Returns:
-            A log line on the point of resumption; None without a checkpoint.
-
-        Raises:
-            PTQ4VMError: the trainer, the files or the checkpoint aren't suitable.
-        """
-        check_trainer(self, trainer, stage)
-        if checkpoint is None:
-            data.setup(stage)
-            return None
-        content = trainer.strategy.load_checkpoint(checkpoint, weights_only=True)
-        if stage == "fit" and has_legacy_framing(content):
-            data.keep_earlier_framing()
-        data.setup(stage)
-        self._require_same(content, checkpoint, trainer, data, stage)
-        epochs = max_epochs(trainer) if stage == "fit" else None
-        return describe_resumption(content, checkpoint, self.epoch_is, epochs)
-
-    def setup(self, stage: str) -> None:
-        """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
-        self._limit_threads_of_fork()  # a subclass may replace configure_callbacks
-        if stage == "fit" and self._is_finished and self.epochs is not None:
-            raise PTQ4VMError(
-                f"This {type(self).__name__} is fitted already. Create a new one to fit again."
-            )
-        check_trainer(self, self.trainer, stage)
-        if stage == "fit":
-            self._unfold()  # a second fit learns on
-        self._log_data_apart()
-        distributed.introduce(jointly=stage != "predict")  # where each ends with its own clips
-        teacher = self._teacher[0].to(self.trainer.strategy.root_device)
-        self.reached = (0, 0)
-        self._draws_by_data = False
-        if self.matting_data is None and (self.takes_loader or stage != "fit"):
-            return
-        # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
-        targets = self._make_teacher(teacher)
-        self.calibration.attach(targets, self.flow if stage == "fit" else None)
-        self.fit_clips = self._prepare_scoring(teacher, stage)
-
     def _make_teacher(self, network: MattingModel) -> Teacher:
         """Wrap a copy of the float network; a probe is a whole pass on the CPU, so reuse ours."""
         teacher = make_teacher(network, self._teacher_key)
@@ -288,66 +433,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             for logger in self.trainer.loggers:
                 logger.log_hyperparams({"data": dict(data.hparams)})
 
-    def on_fit_start(self) -> None:
-        """Disable DDP's gradient synchronization, see :meth:`on_before_optimizer_step`.
-
-        DDP waits for every parameter that was trainable at its start; phases learn a few at a time.
-        """
-        if isinstance(self.trainer.strategy, DDPStrategy):
-            self._fit.enter_context(self.trainer.strategy.block_backward_sync())
-
-    def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Average the gradients over all ranks, in one message."""
-        if self.trainer.world_size == 1:
-            return
-        gradients = []
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                if parameter.grad is not None:
-                    gradients.append(parameter.grad)
-        if not gradients:
-            return
-        joined = torch.cat([grad.flatten() for grad in gradients])
-        mean = self.trainer.strategy.reduce(joined, reduce_op="mean")
-        parts = mean.split([grad.numel() for grad in gradients])  # type: ignore[union-attr]
-        means = [part.view_as(grad) for grad, part in zip(gradients, parts, strict=True)]
-        torch._foreach_copy_(gradients, means)
-
-    def configure_gradient_clipping(
-        self,
-        optimizer: Any,
-        gradient_clip_val: float | None = None,
-        gradient_clip_algorithm: str | None = None,
-    ) -> None:
-        """Scale the gradients down to the setting ``max_grad_norm``, if the phase has one.
-
-        The trainer's ``gradient_clip_val`` and ``gradient_clip_algorithm`` take precedence.
-        """
-        if gradient_clip_val is None:
-            gradient_clip_val = getattr(self.settings, "max_grad_norm", None)
-        self.clip_gradients(optimizer, gradient_clip_val, gradient_clip_algorithm)
-
-    def on_validation_epoch_start(self) -> None:
-        """After the last step, validate the model as it will be written, and keep its scores."""
-        super().on_validation_epoch_start()
-        if self.is_fitting and has_taken_last_step(self.trainer):
-            written = snapshot(self.network)
-            fold_learned_(written)
-            self._as_written = {"network": written}
-            self.validated_model = weights_checksum(written)
-            self.pictures = {}
-
-    def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
-        with substituted(self, self._as_written):
-            return super().validation_step(batch, batch_idx)
-
-    def teardown(self, stage: str) -> None:
-        """Restore gradient synchronization, and free what scoring has kept."""
-        self._fit.close()
-        self.free_memory()
-        if stage != "predict":
-            distributed.end_joint_work()
-
     def free_memory(self) -> None:
         """Drop what only a running trainer needs."""
         self._as_written = {}
@@ -373,107 +458,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             key = "retrained" if self._retrained is True else "retrained_blocks"
             origin = {**origin, key: self._retrained}
         self._finish(save_quantized, self.network, self.qconfig, self.output, origin)
-
-    def contract(
-        self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
-    ) -> dict[str, Any]:
-        """Return the contract of a fit: everything that affects its result, as plain values.
-
-        Files are represented by their content. Paths, devices, loggers and data loading workers are
-        excluded, since they may differ when a fit is resumed. For stages other than ``fit``, the
-        contract has only the settings of the network itself.
-        """
-        settings = asdict(self.settings)
-        del settings["flow_weights"]  # a path; the key of the flow has the content
-        contract = {
-            "phase": type(self).__name__,
-            "float_network": self._teacher_key,
-            "qconfig": {} if self.qconfig is None else self.qconfig.to_dict(),
-            **settings,
-        }
-        if own_settings := self._own_settings():
-            contract["own_settings"] = own_settings
-        if stage == "fit" and trainer is not None:
-            contract |= trainer_contract(trainer, self.averaging) | dict(self.optimizer_settings)
-            if self.epochs is not None:
-                contract["max_steps"] = -1  # it only stops the fit, as max_time does
-                contract["max_epochs"] = self.epochs
-            contract["flow_method"] = self.flow.key
-            contract["data"] = {} if data is None else data.contract()
-            if not self._draws_by_data:
-                contract["seed"] = _global_seed(0 if data is None else data.seed)
-        return to_jsonable(contract)  # type: ignore[no-any-return]
-
-    def _own_settings(self) -> dict[str, Any]:
-        """Return the arguments that subclasses outside of ptq4vm have added."""
-        names = sorted(own_parameters(type(self)))
-        return {name: self.arguments.get(name, getattr(self, name, None)) for name in names}
-
-    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Add the contract to a checkpoint, and what `ptq4vm.load_model` needs to open it."""
-        super().on_save_checkpoint(checkpoint)
-        contract = self.contract(self.trainer, self.matting_data, "fit")
-        checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
-        if self._probe is not None:
-            checkpoint[TEACHER] = self._probe
-        if self.trainer.interrupted and not self._is_finished:
-            checkpoint[INTERRUPTED] = True
-        if self._retrained:
-            checkpoint[RETRAINED] = self._retrained
-        add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
-        arguments = to_jsonable({**self.hparams, **self._own_settings()})
-        if arguments.get("weights") is None:  # given in memory; loading checks the default ones
-            arguments.pop("weights", None)
-        checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = arguments
-
-    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Check the contract and the tensor shapes of a checkpoint before Lightning loads it.
-
-        Raises:
-            PTQ4VMError: the checkpoint is of another module, network or fit, or has no contract.
-        """
-        self._unfold()
-        restore_ranges(checkpoint, self.network)
-        if self.is_fitting:
-            if self.matting_data is not None and has_legacy_framing(checkpoint):
-                self.matting_data.keep_earlier_framing()
-                self.setup("fit")  # which Lightning calls before it reads the checkpoint
-            self._require_same(
-                checkpoint, self.trainer.ckpt_path, self.trainer, self.matting_data, "fit"
-            )
-            epoch, batches = reached(checkpoint)
-            # Checkpoints have no gradients, so the batches of an unfinished step are repeated.
-            self.reached = epoch, batches - batches % self.trainer.accumulate_grad_batches
-            set_position_(checkpoint, *self.reached)
-        else:
-            self._require_same(checkpoint, "The checkpoint", None, None, "test")
-
-    def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
-        """Translate a checkpoint of an earlier format in place, where that takes the phase."""
-
-    def _require_same(
-        self,
-        checkpoint: dict[str, Any],
-        path: str | Path | None,
-        trainer: L.Trainer | None,
-        data: VideoMattingDataModule | None,
-        stage: str,
-    ) -> None:
-        self._upgrade_(checkpoint)
-        self._draws_by_data = "seed" not in (checkpoint.get(CONTRACT) or {})
-        initial = self.state_dict()
-        require_contract(
-            checkpoint,
-            now=self.contract(trainer, data, stage),
-            path=path,
-            fitting=stage == "fit",
-            initial=initial,
-            learned=[name for name, value in self.named_parameters() if value.requires_grad],
-        )
-        require_same_network(self._teacher[0], checkpoint.get(TEACHER), path)
-        for key in checkpoint.keys() & {"state_dict", "current_model_state"}:
-            checkpoint[key] = with_linear_scales(checkpoint[key], initial)
-        require_shapes(checkpoint, initial, path, type(self).__name__)
 
 
 def _has_own_transfer(data: VideoMattingDataModule, phase: PTQPhase) -> bool:

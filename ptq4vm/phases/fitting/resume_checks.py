@@ -1,0 +1,162 @@
+"""Checks that a checkpoint belongs to the fit that resumes from it, or that scores it."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from ptq4vm._compat.stored import NUMBER, former_contract, upgrade, with_linear_scales
+from ptq4vm.errors import PTQ4VMError, differences
+from ptq4vm.graph.probe import require_same_network
+from ptq4vm.models.base import MattingModel
+from ptq4vm.phases.fitting.checkpoints import CONTRACT, INTERRUPTED, RETRAINING, TEACHER
+from ptq4vm.phases.fitting.resume_position import reached
+from ptq4vm.quantizers.weights import ROUNDING_TENSORS
+from ptq4vm.settings.phases import RETRAINING_RATES
+
+
+def require_same_fit(
+    checkpoint: dict[str, Any],
+    path: str | Path | None,
+    phase: nn.Module,
+    teacher: MattingModel,
+    contract: Mapping[str, Any],
+    *,
+    fitting: bool,
+) -> None:
+    """Check a checkpoint's settings, float network and tensor shapes against a phase.
+
+    A checkpoint in a legacy format is completed in place.
+
+    Raises:
+        PTQ4VMError: The checkpoint belongs to another fit.
+    """
+    initial = phase.state_dict()
+    learned = [name for name, value in phase.named_parameters() if value.requires_grad]
+    require_contract(checkpoint, contract, path, fitting=fitting, initial=initial, learned=learned)
+    require_same_network(teacher, checkpoint.get(TEACHER), path)
+    for key in checkpoint.keys() & {"state_dict", "current_model_state"}:
+        checkpoint[key] = with_linear_scales(checkpoint[key], initial)
+    require_shapes(checkpoint, initial, path, type(phase).__name__)
+
+
+def require_contract(
+    checkpoint: Mapping[str, Any],
+    now: Mapping[str, Any],
+    path: str | Path | None,
+    *,
+    fitting: bool,
+    initial: Mapping[str, Tensor] | None = None,
+    learned: Sequence[str] = (),
+) -> None:
+    """Check that a checkpoint has the contract of this fit: settings, data and weights.
+
+    The first release stored none. Its checkpoints are completed in place, and a fit that resumes
+    from one must have the same float weights.
+
+    Args:
+        checkpoint: content of the checkpoint.
+        now: expected contract.
+        path: path of the checkpoint, for messages.
+        fitting: True to resume the fit; False to evaluate its network, where only the keys of
+            ``now`` are compared.
+        initial: tensors of the module before it loads the checkpoint.
+        learned: names of its parameters that learn.
+
+    Raises:
+        PTQ4VMError: the contract differs or is missing.
+    """
+    if fitting and INTERRUPTED in checkpoint:  # written by another plugin
+        raise PTQ4VMError(
+            f"{path} was saved after an exception. Resume from an earlier checkpoint."
+        )
+    if fitting and "optimizer_states" not in checkpoint:
+        raise PTQ4VMError(
+            f"{path} can't be resumed: it was saved with save_weights_only, and lacks the state of "
+            "the optimizer. Resume from another checkpoint, or start again without one."
+        )
+    contract = checkpoint.get(CONTRACT)
+    if contract is None and initial is not None:
+        contract = former_contract(checkpoint, now, initial, learned, path if fitting else None)
+    if not isinstance(contract, dict):
+        raise PTQ4VMError(
+            f"{path} can't be resumed: it comes from an early version or from another program, and "
+            "lacks the settings of its fit. Start again without a checkpoint."
+        )
+    # max_epochs may differ: a finished fit can be trained longer.
+    ignored = {NUMBER, "max_epochs"}
+    # To the earlier version that wrote the checkpoint:
+    unknown = {"own_settings", *(f"retrain_{name}" for name in RETRAINING_RATES)}
+    if "hyper_parameters" not in checkpoint:
+        unknown |= {"callbacks", "one_batch", "optimizer", "lr_scheduler"}
+    now = {name: value for name, value in now.items() if name in contract or name not in unknown}
+    before = {}
+    for name, value in upgrade("fit", contract, str(path)).items():
+        if name not in ignored and (fitting or name in now):
+            before[name] = value
+    changed = differences(before, {**now, "max_epochs": None})
+    if changed:
+        raise PTQ4VMError(
+            f"{path} was made with other settings, data or weights ({changed}). Use the same ones, "
+            "or start again without a checkpoint."
+        )
+
+
+def has_legacy_framing(checkpoint: Mapping[str, Any]) -> bool:
+    """Return whether a fit began on clips as versions up to 0.2 prepared them."""
+    contract = checkpoint.get(CONTRACT)
+    data = contract.get("data") if isinstance(contract, dict) else None
+    return not isinstance(data, dict) or "framing" not in data
+
+
+def require_shapes(
+    checkpoint: Mapping[str, Any], initial: Mapping[str, Any], path: str | Path | None, phase: str
+) -> None:
+    """Raise a PTQ4VMError unless a checkpoint has the tensors of a phase's initial state."""
+    stored = checkpoint["state_dict"]
+    differing = {name for name, _ in _shapes(stored) ^ _shapes(initial)}
+    left_out = {name for name in differing - stored.keys() if name.endswith(ROUNDING_TENSORS)}
+    wrong = sorted(name for name in differing - left_out if not name.startswith(RETRAINING))
+    if wrong:
+        raise PTQ4VMError(
+            f"{path} doesn't fit this {phase}: tensors are missing, left over or of another shape "
+            f"({', '.join(wrong[:5])}). Use the configuration of its fit."
+        )
+
+
+def _shapes(state: Mapping[str, Any]) -> set[tuple[str, Any]]:
+    return {(str(name), getattr(value, "shape", None)) for name, value in state.items()}
+
+
+def describe_resumption(
+    checkpoint: Mapping[str, Any], path: str | Path, epoch_is: str, epochs: int | None
+) -> str:
+    """Return a log line on the point from which a checkpoint is resumed.
+
+    Args:
+        checkpoint: content of the checkpoint.
+        path: its path.
+        epoch_is: name of the unit learned in an epoch.
+        epochs: epochs of the resumed fit; None if the checkpoint is only evaluated.
+
+    Raises:
+        PTQ4VMError: the checkpoint has more epochs.
+    """
+    epoch, batch = reached(checkpoint)
+    place = f"{epoch_is} {epoch}, batch {batch}, step {checkpoint.get('global_step')}"
+    if epochs is None:
+        return f"weights of {path} ({place})"
+    planned = checkpoint.get(CONTRACT, {}).get("max_epochs", epochs)  # early releases have none
+    if 0 <= epochs < epoch:
+        raise PTQ4VMError(
+            f"{path} already has {epoch} epochs, max_epochs is {epochs}. "
+            "Set --trainer.max_epochs higher to train longer."
+        )
+    line = f"fit goes on from {path}: {place}"
+    if epochs != planned:
+        line += (
+            f". max_epochs is {epochs} instead of {planned}, and the learning rate decays over "
+            "the new number from here on."
+        )
+    return line
