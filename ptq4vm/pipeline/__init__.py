@@ -1,12 +1,12 @@
-"""Complete jobs: quantization of a float network with table and report, and evaluation.
+"""End-to-end jobs: quantize a float model and report the results, or evaluate a model.
 
 A job works in one run folder:
 
-* The same settings continue a run, others are refused, and then nothing in the folder changes.
+* The same settings resume a run. Different settings are rejected, and the folder stays unchanged.
 * A step whose result is in the folder is not repeated.
-* ``settings.json`` is compared; ``run.json`` (versions, code, trainer) is only a record.
-* Runs of earlier versions can be read, compared, matted with and exported, whether they can be
-  continued or not.
+* Resuming compares ``settings.json``. ``run.json`` (versions, code, trainer) is only a record.
+* Runs from older versions can be read, compared, used for matting and exported, even if they can't
+  be resumed.
 """
 
 from ptq4vm.pipeline.adapt import adapt

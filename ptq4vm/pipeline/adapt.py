@@ -21,7 +21,7 @@ from ptq4vm.settings.quantize import Method, QuantizeSettings
 DEFAULT_STEPS = 90
 _SEQUENCES, _FRAMES = 15, 6
 _SCORED = 48
-"""Frames of the clip that are scored, from its beginning."""
+"""Number of frames to score, from the start of the clip."""
 _GAC = GACSettings(
     lr=2e-3,
     weight_lr=1e-3,
@@ -43,25 +43,25 @@ def adapt(
 ) -> QuantizeResult:
     """Fine-tune a quantized network on the clip that it will matte, without labels.
 
-    Global calibration goes on from a finished checkpoint, on sequences of the clip alone, with the
-    float network as teacher. The result is meant for this clip and others of its scene. Both
-    networks are scored on the clip by their distance to the float network.
+    This runs global calibration (GAC) from a finished checkpoint, on sequences from this clip only,
+    with the float network as teacher. The result is meant for this clip and other clips of the same
+    scene. The original and the adapted network are both scored against the float network.
 
     Args:
-        model: quantized checkpoint, or run folder of one.
+        model: quantized checkpoint, or a run folder that contains one.
         clip: video file or folder of frames.
         output: run folder; by default a new one, ``runs/adapt``.
         steps: optimization steps, rounded up to whole passes over the sequences.
-        weights: the float network: ``official``, or a file of its weights. By default those that
-            the model was made from.
+        weights: float weights, ``official`` or a file. Defaults to the weights that the model was
+            quantized from.
         trainer: options of Lightning's Trainer.
 
     Returns:
-        Rows ``float``, before and after adaptation, and the checkpoint.
+        The adapted checkpoint and three rows of scores: float, before and after adaptation.
 
     Raises:
-        PTQ4VMError: the model is no quantized checkpoint, the clip can't be read or has no six
-            frames without a cut, or ``output`` contains another run.
+        PTQ4VMError: The model isn't a quantized checkpoint, the clip is unreadable or lacks six
+            consecutive frames without a cut, or ``output`` contains another run.
 
     Example:
         >>> from pathlib import Path
@@ -103,8 +103,8 @@ def _settings(checkpoint: Path, qconfig: QConfig, steps: int) -> QuantizeSetting
 
 
 def _data(clip: Path) -> VideoMattingDataModule:
-    """Return sequences of the clip for calibration, and the clip itself for evaluation."""
-    # Of the clip alone, since others may have its name and another suffix.
+    """Return a datamodule that both calibrates and evaluates on the clip."""
+    # Select the file, not its folder: another video there may differ only in its extension.
     videos, name = clip.name, glob.escape(clip.stem if clip.is_file() else clip.name)
     frame = Videos(str(clip.parent / videos), (name,)).open().read(0, 0, 1).src
     height, width = (16 * round(side / 32) for side in working_size(*frame.shape[-2:]))

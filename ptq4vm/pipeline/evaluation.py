@@ -44,7 +44,7 @@ def evaluate(
 
     Returns:
         Metrics by name: ``mad``, ``mse``, ``grad``, ``conn`` and ``dtssd``, scaled as in the RVM
-        paper; :func:`~ptq4vm.metrics.fidelity_metrics` where the float network's mattes are known.
+        paper. Also :func:`~ptq4vm.metrics.fidelity_metrics`, if the data has float mattes.
 
     Raises:
         PTQ4VMError: There are no evaluation clips, or no alpha to score against.
@@ -72,10 +72,10 @@ def evaluate(
 def cache_noise(
     network: MattingModel, data: VideoMattingDataModule, scoring: Scoring, accelerator: str
 ) -> Path:
-    """Measure how far camera noise moves the float network's alpha, unless the cache has it.
+    """Measure and cache the noise floor: how much camera noise changes the float model's alpha.
 
     Returns:
-        The file of the scores, which has the values by frame next to it.
+        The path of the scores file. The per-frame values are stored next to it.
     """
     trainer = _trainer(accelerator)
 

@@ -50,7 +50,7 @@ from ptq4vm.utils.quiet import quiet_lightning
 from ptq4vm.video import require_size
 
 _SLIM_EPOCH = 100
-"""Steps of the slim decoder after which its fit can be resumed."""
+"""Maximum steps per epoch for the slim decoder. Its fit resumes at epoch boundaries."""
 
 
 @quiet_lightning()
@@ -70,32 +70,33 @@ def quantize(
 ) -> QuantizeResult:
     """Quantize a model, compare it with the float model, and measure its speed.
 
-    The same call resumes an interrupted run, and returns the result of a finished one. Arguments
+    Repeating a call resumes an interrupted run, or returns the result of a finished run. Arguments
     that are None are taken from the recipe, or have the defaults of ``ptq4vm quantize``.
 
     Args:
         network: name of the model, or the float model itself.
         data: a video or a folder of clips; or a datamodule, to choose calibration and evaluation
             clips yourself.
-        settings: bits, methods and their steps; by default those of the recipe, and without a
-            recipe those of its classes.
+        settings: bits, methods and step counts. Defaults to the recipe's settings, or to
+            ``QuantizeSettings()`` without a recipe.
         output: run folder; by default a new one in ``runs``.
-        weights: ``official``, or a file of float weights; only with a name.
-        downsample_ratio: fraction of the frame size at which the body of the model works; only with
-            a name.
+        weights: ``official``, or a file of float weights; only if ``network`` is a name.
+        downsample_ratio: fraction of the frame size at which the body of the model works; only if
+            ``network`` is a name.
         trainer: options of Lightning's Trainer: accelerator, devices, logger, ...
-        size: height and width of the frames for which speed is measured, by default 720x1280, or
-            that of the clips if the model doesn't downsample frames. If it is given, models for
-            other programs are exported for it too.
+        size: frame height and width for the speed benchmark. Defaults to 720x1280, or to the clip
+            size if the model doesn't downsample frames. An explicit size also exports fixed-size
+            models for other programs.
         tolerance: largest mean difference of alpha between PyTorch and the exported model.
-        recipe: name of a recipe, such as ``quick``, or a YAML file; for clips ``w8a8`` by default.
+        recipe: name of a recipe, such as ``quick``, or a YAML file. Defaults to ``w8a8`` if
+            ``data`` is a path.
         numbered: if ``output`` has another run, use ``output_2``, ``output_3`` and so on.
-        export: export the models and measure their speed. False saves this time where only scores
-            are compared; the same call with True then adds the exported models.
+        export: export the models and measure their speed. Use False to save time if you only
+            compare scores. Repeating the call with True adds the exported models later.
 
     Raises:
-        PTQ4VMError: Settings or data are invalid, or ``output`` has another run. With a ``size``,
-            also if the export fails; the other results are written then.
+        PTQ4VMError: Settings or data are invalid, or ``output`` has another run. If ``size`` is
+            given, a failed export also raises, after the other results are written.
 
     Example:
         >>> from ptq4vm import quantize
@@ -111,7 +112,7 @@ def quantize(
     if output is None:
         output, numbered = given.output, True
     output = Path(output)
-    if not given.notes:  # the command line has decided its settings already
+    if not given.notes:  # a recipe with notes was already resolved by the CLI
         known = with_any_weights(network, downsample_ratio) if isinstance(network, str) else network
         given = decide_run(replace(given, output=output), known, numbered)
         print_notes(given.notes)
@@ -124,7 +125,7 @@ def quantize(
     check_checkpoints(settings)
     for options in map(settings.options, settings.methods.values()):
         if isinstance(options, BlockReconstructionSettings):
-            find_rounding(options.rounding)  # a mistake in the user's file is told before any work
+            find_rounding(options.rounding)  # fail early if a custom rounding can't be loaded
     if size is not None:
         require_size(*size)
     if export:
@@ -132,7 +133,7 @@ def quantize(
     elif size is not None:
         raise PTQ4VMError("size is for exported models. Leave it out, or set export to true.")
 
-    # Load the float model. On the CPU, where Lightning moves it after scoring.
+    # Load the float model on the CPU, since Lightning moves it there after scoring.
     teacher = on_cpu(float_network(network, weights, downsample_ratio))
     probe = take_probe(teacher)
     require_alpha(probe, teacher.name)
@@ -198,12 +199,12 @@ def quantize(
             run.progress.announce(f"ready       {folder / FINAL_CHECKPOINT}")
         result = describe_result(run.folder, list(plans), rows, noise, models={})
 
-        # The first process writes the results; the others end, and free their GPUs.
+        # Rank 0 writes the results. The other ranks exit and free their GPUs.
         is_first = distributed.rank() == 0
         distributed.leave()
         if not is_first:
             return result
-        torch.set_num_threads(threads)  # Lightning has shared them among the processes
+        torch.set_num_threads(threads)  # Lightning split the threads among the ranks
         write_table(result, settings.scoring)
         run.progress.drop_total()
 
@@ -228,7 +229,7 @@ def quantize(
                     float_file = run.folder / "w32a32" / MODEL_FILE
                     played = evaluate_exports(models, float_file, teacher, data, bar)
                 result = replace(result, models=models)
-            except Exception as error:  # also any that a user's network raises
+            except Exception as error:  # a custom network may raise anything
                 failure = error
             record_end(run.folder, result.models, frame_size, failure)
         else:
@@ -262,14 +263,14 @@ def _with_arguments(
 
 
 def _require_runtime(target: TargetName | None, size: tuple[int, int] | None) -> None:
-    """Check that the runtime in which exported models are compared with PyTorch is installed."""
+    """Check that the runtime needed to verify the exported models is installed."""
     # Files for other targets have one frame size, and are checked in ONNX Runtime.
     if target in RUNTIMES or (target is not None and size is not None):
         require_runtime(target)
 
 
 def _choose_bits(run: Run, teacher: MattingModel, plan: QConfig, budget: float) -> QConfig:
-    """Return ``plan`` with bits by layer; cache the measurements in the run folder."""
+    """Return ``plan`` with per-layer bit widths. Sensitivities are cached in the run folder."""
     run.progress.say("AUTO: measuring how sensitive each layer is")
     path = run.folder / AUTO / "sensitivity.json"
     bits = (BASE_BITS, *CANDIDATE_BITS)
@@ -283,8 +284,8 @@ def _choose_bits(run: Run, teacher: MattingModel, plan: QConfig, budget: float) 
 
 
 def _float_arguments(teacher: MattingModel, weights: str | None) -> dict[str, Any]:
-    """Return the arguments that give a phase the float model."""
-    # By name where there is one, so that checkpoint and configuration name the float weights.
+    """Return the constructor arguments that pass the float model to a phase."""
+    # Pass it by name if possible, so that the checkpoint and config record the float weights.
     if weights is None:
         return {"network": teacher}
     ratio = teacher.downsample_ratio

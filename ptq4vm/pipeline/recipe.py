@@ -1,4 +1,4 @@
-"""Recipes as objects, read by the same parser as the options of `ptq4vm quantize`."""
+"""Load recipes into `Recipe` objects, with the same parser as `ptq4vm quantize`."""
 
 import warnings
 from collections.abc import Sequence
@@ -25,14 +25,14 @@ from ptq4vm.settings.resolve import add_job_settings, resolve
 from ptq4vm.settings.sizes import parse_size
 from ptq4vm.utils.yaml_files import parse_yaml
 
-# Under a name of its own, so that other parsers of the caller's program stay as they are.
+# Register the loader under a separate name, to leave the calling program's parsers unaffected.
 _load_yaml = get_loader("yaml")
 set_loader("ptq4vm", lambda text: parse_yaml(text, _load_yaml), (yaml.YAMLError, UnicodeError))
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """Arguments of `quantize` as a recipe gives them; the defaults are those without a recipe."""
+    """Arguments of `quantize` that a recipe sets. The defaults apply if there is no recipe."""
 
     settings: QuantizeSettings = field(default_factory=QuantizeSettings)
     data: Any = None
@@ -45,25 +45,25 @@ class Recipe:
     export: bool = True
     network: Choice = "rvm_mobilenetv3"
     target: TargetName | None = None
-    """Joins ``settings`` when the rules have fitted the quantizers to it."""
+    """Target runtime. `decide_run` adapts the quantizers to it, then copies it to ``settings``."""
     sources: Sequence[Source] = ()
     notes: Sequence[str] = ()
-    """Lines on the recipe and on what the rules have changed; empty until they are applied."""
+    """Messages naming the recipe and each adjusted setting; empty until `decide_run` has run."""
 
     @cached_property
     def stated(self) -> set[str]:
-        """Paths of the settings that the user has given."""
+        """Dotted keys of the settings that the user set explicitly."""
         return explicit_keys(self.sources)
 
 
 def read_job(config: Namespace, words: Sequence[str]) -> Recipe:
-    """Return the job of a command line, given its parsed and instantiated settings."""
+    """Build a `Recipe` from argv and its parsed, instantiated settings."""
     sources = read_sources(words)
     names = [item.name for item in fields(QuantizeSettings) if item.name != "target"]
     return Recipe(
         QuantizeSettings(**{name: config[name] for name in names}),
         output=config.output or Recipe.output,
-        weights=config.weights or Recipe.weights,  # a run of a model in memory names none
+        weights=config.weights or Recipe.weights,  # None if the run used an in-memory model
         trainer=vars(config.trainer),
         size=None if config.size is None else parse_size(config.size),
         network=merge_network(sources) or config.network,
@@ -76,7 +76,7 @@ def read_job(config: Namespace, words: Sequence[str]) -> Recipe:
 
 
 def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
-    """Return all that a recipe sets, as ``ptq4vm quantize --config RECIPE --data CLIPS`` reads it.
+    """Load a recipe the way ``ptq4vm quantize --config RECIPE --data CLIPS`` does.
 
     Args:
         recipe: name of a recipe, a YAML file, or ``settings.json`` of a run.
@@ -98,7 +98,7 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
     except (ArgumentError, TypeError, ValueError) as error:
         raise PTQ4VMError(f"{recipe} has an invalid setting: {error}") from error
     job = read_job(config, words)
-    # A file that only inherits a run folder gets one of its own name.
+    # Don't inherit `output` from a base file: name the run folder after this file instead.
     names_output = path.suffix == ".json" or "output" in read_settings(path)
     output = config.output if names_output and config.output else Path("runs", path.stem)
     trainer = changed(vars(parser.get_defaults().trainer), job.trainer)
@@ -115,13 +115,13 @@ def _parser() -> ArgumentParser:
 
 
 def add_data_settings(parser: ArgumentParser) -> None:
-    """Add the group ``data``, without what each phase chooses itself."""
+    """Add the ``data`` options, except the batch settings that each phase sets itself."""
     parser.add_class_arguments(VideoMattingDataModule, "data", skip=set(BATCH_ARGUMENTS))
 
 
 def add_trainer_settings(parser: ArgumentParser) -> None:
-    """Add the group ``trainer``, without what each phase chooses itself."""
+    """Add the ``trainer`` options, except the options that each phase sets itself."""
     skip = {"max_epochs", "max_steps", "default_root_dir", "num_sanity_val_steps"}
     skip |= {f"limit_{stage}_batches" for stage in ("train", "val", "test", "predict")}
     parser.add_class_arguments(L.Trainer, "trainer", skip=skip, instantiate=False)
-    parser.set_defaults({"trainer.devices": None})  # tells "auto" from nothing
+    parser.set_defaults({"trainer.devices": None})  # distinguishes an explicit "auto" from unset

@@ -7,15 +7,15 @@ from typing import Any
 from ptq4vm.utils.values import to_builtin
 
 FORMAT_VERSION = 2
-"""Format of the settings."""
+"""Version of the stored settings format."""
 
 
 def as_json(value: Mapping[str, Any]) -> Any:
-    """Return a value as it will be read back from a JSON file; of objects, the names of classes."""
+    """Round-trip a value through JSON. Objects without a custom repr become their class path."""
     return json.loads(json.dumps(to_builtin(value), default=_as_text))
 
 
 def _as_text(value: Any) -> str:
     if type(value).__repr__ is not object.__repr__:
         return str(value)
-    return f"{type(value).__module__}.{type(value).__qualname__}"  # such as a logger
+    return f"{type(value).__module__}.{type(value).__qualname__}"  # e.g. for a logger

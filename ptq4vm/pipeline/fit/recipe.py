@@ -1,4 +1,4 @@
-"""A recipe of ``quantize`` as the defaults of a fit, so that each method is defined once."""
+"""Use a ``quantize`` recipe as the defaults of a fit, so that each method is defined once."""
 
 from dataclasses import asdict
 from typing import Any, Literal
@@ -14,16 +14,16 @@ Phase = Literal["slim", "block_reconstruction", "gac"]
 
 
 def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
-    """Return the arguments that a recipe gives a phase, except those with their usual values.
+    """Return the non-default arguments that a recipe sets for a phase.
 
     Raises:
-        PTQ4VMError: It has several rows for the phase.
+        PTQ4VMError: The recipe has several rows for the phase.
     """
     settings = recipe.settings
     names = ["weights"] if phase == "gac" else ["network", "weights", "downsample_ratio"]
     arguments = changed(vars(Recipe()), {key: getattr(recipe, key) for key in names})
     if is_path(arguments.get("network")):
-        del arguments["network"]  # the command opens it, for any phase
+        del arguments["network"]  # the CLI loads a custom network itself, for every phase
     if settings.scoring != QuantizeSettings.scoring:
         arguments["scoring"] = settings.scoring
     if phase == "slim":
@@ -40,7 +40,7 @@ def recipe_arguments(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
 
 
 def rows_of(settings: QuantizeSettings, phase: Phase) -> dict[str, Method]:
-    """Return the rows of a recipe that run block reconstruction, or GAC."""
+    """Return the recipe's rows that run the given phase: block reconstruction or GAC."""
     return {
         key: row
         for key, row in (settings.rows or {}).items()
@@ -49,7 +49,7 @@ def rows_of(settings: QuantizeSettings, phase: Phase) -> dict[str, Method]:
 
 
 def _method_of(settings: QuantizeSettings, name: str, phase: Phase) -> Method:
-    """Return the recipe's row for a phase; without one, a row that changes none of its settings."""
+    """Return the recipe's row for a phase, or a row without overrides if it has none."""
     rows = rows_of(settings, phase)
     if len(rows) > 1:
         raise PTQ4VMError(
@@ -68,5 +68,5 @@ def choose_recipe(phase: Phase, bits: str) -> str:
         return "w4a4"
     if activation_bits < 8:
         return "w6a6"
-    # With 8-bit activations little is left to correct, which takes the small steps of w8a8.
+    # 8-bit activations leave little error to correct, so GAC needs the small steps of w8a8.
     return "w8a8" if weight_bits == 8 or phase == "gac" else "w4a8"

@@ -1,4 +1,4 @@
-"""The record of a fit, which `ptq4vm runs` and `compare` read like a run of `quantize`."""
+"""Record a fit, so that `ptq4vm runs` and `compare` can read it like a `quantize` run."""
 
 import sys
 from collections.abc import Mapping
@@ -44,21 +44,21 @@ from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import parsed
 
 _ROW = "fit"
-"""Method of the row of a fit."""
+"""Method name of a fit's row in the results table."""
 _OWN_CLIPS = {"root": "", "size": (0, 0), "evaluation": None, "eval_clips": 0, "eval_frames": 0}
-"""Settings of the data for a user's DataLoader, of which nothing is known."""
+"""Placeholder data settings for a custom DataLoader, whose real settings are unknown."""
 
 
 class FitRecord(ReportingCallback):
-    """Record of a fit, as ``ptq4vm fit`` writes it, for a Trainer of your own.
+    """Callback that makes a custom Trainer write the same records as ``ptq4vm fit``.
 
-    ``run.json`` has versions, code and every setting that affects the model or its score. Its
-    ``finished`` is set when the fit has run to its end. ``metrics.json`` then has the scores of the
-    model that was written, which loggers get as ``result/...``. A phase without an ``output``
-    writes its model to the same folder.
+    ``run.json`` records versions, code and every setting that affects the model or its score. Its
+    ``finished`` key is set when the fit completes. The scores of the saved model then go to
+    ``metrics.json``, and to the loggers as ``result/...``. A phase without an ``output`` saves its
+    model in the same folder.
 
     Args:
-        folder: folder of these files; by default the logger's, such as
+        folder: where to write these files. Defaults to the logger's folder, such as
             ``lightning_logs/version_0``.
 
     Attributes:
@@ -78,12 +78,12 @@ class FitRecord(ReportingCallback):
         self._experiment: Experiment | None = None
 
     def results(self) -> dict[str, Any]:
-        """Return folder and scores, for the original of a copy in another process."""
+        """Return the folder and scores, for a worker process to send to the main process."""
         scores = self.scores and [row_values(s) if type(s) is Scores else s for s in self.scores]
         return {"folder": self.folder and str(self.folder), "scores": scores}
 
     def take_results(self, results: Mapping[str, Any]) -> None:
-        """Take the :meth:`results` of a copy."""
+        """Restore the :meth:`results` that a worker process sent."""
         self.folder = results["folder"] and Path(results["folder"])
         scores, expected = results["scores"], "the scores of a fit"
         self.scores = parsed(scores, FitScores | None, expected, "A process", "Fit again.")
@@ -128,7 +128,7 @@ class FitRecord(ReportingCallback):
 def describe_fit(
     phase: PTQPhase, data: VideoMattingDataModule | None, trainer: L.Trainer
 ) -> dict[str, Any]:
-    """Return the settings of a fit's record: the phase's contract, and the settings of scoring."""
+    """Return the settings to record for a fit: its resume fingerprint and scoring settings."""
     contract = phase.contract(trainer, data, "fit")
     qconfig = contract.pop("qconfig")
     calibration = contract.pop("data")
@@ -137,7 +137,7 @@ def describe_fit(
         contract[name] = calibration.get(name)
     if "global_batch_size" in calibration:
         contract["global_batch_size"] = calibration["global_batch_size"]
-    # Only where they aren't the defaults, so that fits of version 0.1 count as the same experiment.
+    # Omit default values, so that fits from version 0.1 still count as the same experiment.
     if phase.scoring != "float":
         contract["scoring"] = phase.scoring
     if not isinstance(trainer.limit_val_batches, float) or trainer.limit_val_batches != 1:
@@ -166,13 +166,13 @@ def begin_fit_record(
     began: str,
     experiment: Experiment | None = None,
 ) -> None:
-    """Write ``run.json``: commit, versions, settings, and where the fit comes from.
+    """Write ``run.json``: commit, versions, settings, and the fit's initial model.
 
     Args:
         folder: folder of the fit.
-        phase: what is fitted.
-        data: its data; None for a DataLoader of the user's.
-        trainer: its trainer.
+        phase: the phase to fit.
+        data: the datamodule; None for a custom DataLoader.
+        trainer: the trainer that runs the fit.
         began: when the command began, from :func:`ptq4vm.reporting.run_folder.now`.
         experiment: the options of the command.
     """
@@ -203,12 +203,12 @@ def begin_fit_record(
 
 
 def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
-    """Return file and seed of the model that a phase starts from, and the settings that made it."""
+    """Return the path, seed and settings of the phase's initial model; None if it has none."""
     model = getattr(phase, "checkpoint", None) or getattr(phase, "slim", None)
     if not isinstance(model, Path):
         return None
     start = {"model": str(model.resolve()), "seed": None, "settings": None}
-    # The folders of a row, of a fit, and of a run or of a fit's checkpoints.
+    # Search the row's folder, then the model's two parent folders, which may be a fit or a run.
     for folder in (model.with_suffix(""), *model.resolve().parents[:2]):
         with suppress(PTQ4VMError):  # not a run folder; try the next one
             run = read_run(folder)
@@ -218,7 +218,7 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
 
 
 def _write_scores(folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores) -> None:
-    """Write the values by frame, and ``metrics.json`` with rows for the float model and the fit."""
+    """Write per-frame scores, and ``metrics.json`` with rows for the float model and the fit."""
     write_scores(folder / NOISE, scores.noise, weights_checksum(phase.teacher))
     for suffix, per_frame in ((FRAMES, scores.per_frame), (HELD_OUT_FRAMES, scores.held_out)):
         if per_frame:
@@ -253,7 +253,7 @@ def _write_scores(folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: Fit
 def _record_model(
     folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores | None
 ) -> None:
-    """Mark the fit as finished, with the provenance of its model."""
+    """Mark the fit as finished, and record the provenance of its model."""
     made = None
     if phase.writes(trainer) and phase.output and phase.qconfig is not None:
         made = read_header(phase.output)["made"]
@@ -268,5 +268,5 @@ def _record_model(
 
 
 def _title(phase: PTQPhase, trainer: L.Trainer) -> str:
-    """Return the name of the folder in which the fits are numbered, such as ``qdrop``."""
+    """Return the fit's title: the name of ``default_root_dir``, such as ``qdrop``."""
     return Path(trainer.default_root_dir).resolve().name or type(phase).__name__

@@ -1,4 +1,4 @@
-"""The folder of a fit, and the checkpoints in a folder of fits."""
+"""Choose the folder of a new fit, and find the checkpoint to resume from."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -22,16 +22,16 @@ from ptq4vm.settings.explicit import Source
 from ptq4vm.utils.digests import short_hash
 
 _NAMED = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
-"""Lightning's names of checkpoints, and their files below ``default_root_dir``."""
+"""Glob pattern under ``default_root_dir`` for each of Lightning's special checkpoint names."""
 _GROUPS = ("model", "data", "network", "recipe", "seed_everything", "optimizer", "lr_scheduler")
 _TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
 _NODE_LOCAL = ("data.root", "data.cache_dir", "data.num_workers")
 """Settings that may differ on each node, and so don't identify a fit."""
 _SHIPPED = "config"
-"""Key of the names of the shipped configurations among an experiment's options."""
+"""Key in ``Experiment.options`` that lists the shipped config files in use."""
 
 Saved = dict[Path, Record]
-"""Checkpoints with the records of their fits, the newest first."""
+"""Maps each checkpoint path to the record of its fit, newest first."""
 
 
 # ---- the folder of a new fit ---------------------------------------------------------------------
@@ -40,9 +40,9 @@ Saved = dict[Path, Record]
 def claim_folder(trainer: L.Trainer) -> Path:
     """Create and return the folder of a fit, such as ``lightning_logs/version_0``.
 
-    It is the folder of a CSV or TensorBoard logger that writes below ``default_root_dir``. Other
-    loggers, such as W&B's, have none: the fit then gets the next free number. The folder is created
-    as soon as it is chosen, so that a fit that starts at the same time takes the next one.
+    If a CSV or TensorBoard logger writes under ``default_root_dir``, the fit uses that logger's
+    folder. Other loggers, such as W&B, have no such folder, so the fit gets the next free version
+    number. The folder is created immediately, so that a concurrent fit takes the next number.
     """
     logger = _folder_logger(trainer)
     folder = _new_version(trainer.default_root_dir) if logger is None else Path(logger.log_dir)
@@ -51,10 +51,10 @@ def claim_folder(trainer: L.Trainer) -> Path:
 
 
 def claim_version(trainer: L.Trainer) -> None:
-    """Create the folder of the trainer's logger. If another fit has it, change to a free version.
+    """Create the logger's folder, switching to a free version if another fit has taken it.
 
-    Lightning names all fits of a SLURM job after the job. Elsewhere, two fits that start together
-    may find the same free number.
+    Under SLURM, Lightning uses the job ID as the version of every fit in the job. Without SLURM,
+    two fits that start together may pick the same number.
     """
     logger = _folder_logger(trainer)
     if logger is None or _create(Path(logger.log_dir)):
@@ -100,16 +100,16 @@ def _create(folder: Path) -> bool:
 
 
 class Experiment(NamedTuple):
-    """The settings of a command that tell apart the fits in one folder; ``run.json`` has both."""
+    """Identifies a fit among the fits in one folder. Both fields are stored in ``run.json``."""
 
     key: str
-    """Hash of the user's settings of model and data. Fits of version 0.6 record only this."""
+    """Hash of the explicit model and data settings. Version 0.6 records only this field."""
     options: dict[str, Any]
-    """Those settings by path, with the trainer's and the names of the shipped configurations."""
+    """Explicit model, data and trainer settings by dotted key, plus the shipped config names."""
 
     @classmethod
     def of(cls, sources: Sequence[Source]) -> "Experiment":
-        """Return the experiment of a command with these sources of settings."""
+        """Build the experiment from a command's config files and options."""
         shipped = []
         values: dict[str, Any] = {}
         configs = recipes_folder().parent.resolve()
@@ -134,7 +134,7 @@ class Experiment(NamedTuple):
         return record.get("experiment") == self.key and options == self.options
 
     def can_resume(self, record: Record) -> bool:
-        """Return whether a fit began with these options, and others that resuming restores."""
+        """Return True if a fit has all these options, and resuming restores any others it has."""
         options = record.get("options") or {}
         is_included = all(options.get(path) == value for path, value in self.options.items())
         others = options.keys() - self.options.keys()
@@ -151,11 +151,11 @@ def find_resumed(
 ) -> str | None:
     """Return the checkpoint that a command resumes or scores; None if it starts without one.
 
-    Of several checkpoints, it is the newest with the command's options. Otherwise it is the newest
-    with the settings of ``saved_fit``, or else the newest of all.
+    The newest checkpoint that matches the command's options is preferred. Next comes the newest
+    with the settings of ``saved_fit``, then the newest overall.
 
     Args:
-        root: folder of the fits. Lightning would look in the new version alone.
+        root: folder of all fits. Lightning itself would search only the new version folder.
         name: ``--ckpt_path``.
         experiment: the command's options.
         saved_fit: folder of the fit whose ``config.yaml`` the command names.
@@ -171,7 +171,7 @@ def find_resumed(
     experiment = experiment or Experiment.of([])
     saved = _list_saved(root, str(name))
     if saved_fit is not None and not saved_fit.resolve().is_relative_to(Path(root).resolve()):
-        saved |= _list_saved(saved_fit, str(name))  # it was moved
+        saved |= _list_saved(saved_fit, str(name))  # the fit was moved out of root
     if task := os.environ.get("SLURM_ARRAY_TASK_ID"):
         of_task = [path for path in saved if _task_of(saved[path]) in ("", task)]
     else:
@@ -186,7 +186,8 @@ def find_resumed(
         )
     chosen = candidates[0]
     if fitting and saved[chosen].get("finished") and of_task:
-        # The user has stopped a later fit, and resumes it without repeating all its options.
+        # The match is finished. The user may mean a newer, interrupted fit, without having repeated
+        # all its options.
         newest = of_task[0]
         if not saved[newest].get("finished") and experiment.can_resume(saved[newest]):
             chosen = newest
@@ -207,7 +208,7 @@ def _list_twins(saved: Saved, fit: Path, own_first: bool) -> list[Path]:
 
 
 def _past_false_starts(newest: Path, saved: Saved) -> Path:
-    """Return the newest checkpoint of the same unfinished fit that has taken any step."""
+    """Return the newest checkpoint of the same unfinished fit, passing over any at step 0."""
     settings = saved[newest].get("settings")
     unfinished = [path for path in saved if path == newest or not saved[path].get("finished")]
     alike = [path for path in unfinished if settings and saved[path].get("settings") == settings]
@@ -226,18 +227,18 @@ def find_stopped(root: str | Path, experiment: Experiment) -> Path | None:
 
 
 def find_resumable(folder: Path) -> str | None:
-    """Return the newest checkpoint in the folder of a run's fit, its own or a requeue's."""
+    """Return the newest checkpoint in a row's folder: ``last.ckpt`` or a SLURM requeue file."""
     return next(map(str, _list_saved(folder, "last", "hpc")), None)
 
 
 def _list_saved(root: str | Path, *names: str) -> Saved:
-    """Return the checkpoints of these names below a folder."""
+    """Return the checkpoints under ``root`` that match ``names`` (``last``, ``hpc``)."""
     paths = [path for name in names for path in Path(root).glob(_NAMED[name])]
     return {path: _read_if_intact(path.parent.parent) for path in newest_first(paths)}
 
 
 def _read_if_intact(folder: Path) -> Record:
-    with suppress(PTQ4VMError):  # another fit's damaged record must not stop this one
+    with suppress(PTQ4VMError):  # a damaged record of another fit must not stop this fit
         return read_record(folder)
     return {}
 
@@ -246,12 +247,12 @@ def _read_if_intact(folder: Path) -> Record:
 
 
 def is_restarted() -> bool:
-    """Return whether SLURM has requeued this job, whose script then runs from its beginning."""
+    """Return True if SLURM has requeued this job, which reruns the job script from the top."""
     return slurm_job() is not None and os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
 
 
 def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -> str | None:
-    """Return the checkpoint that this command has left before its job was requeued, if any.
+    """Return the checkpoint that this command saved before its job was requeued, if any.
 
     Args:
         root: folder of the fits.
@@ -261,9 +262,10 @@ def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -
     if slurm_job() is None:
         return None
     own = _list_own(root, experiment, "hpc", *["last"] * is_restarted())
-    if not own and is_restarted():  # version 0.5 has left them in the root
+    if not own and is_restarted():  # version 0.5 saved requeue checkpoints in the root
         return next(map(str, newest_first(Path(root).glob(REQUEUED))), None)
-    # A script may run one command on several folders of data. A node's copy may also have moved.
+    # Prefer the same data folder, since a script may run one command on several datasets. Don't
+    # require it, since a node-local copy of the data may have moved.
     folder = str(Path(data or ".").resolve())
     with_data = [path for path in own if own[path]["settings"]["data"]["root"] == folder]
     newest = next(iter(with_data or own), None)
@@ -293,7 +295,7 @@ def _list_own(root: str | Path, experiment: Experiment, *names: str) -> Saved:
 
 
 def remove_requeued(root: str | Path, resumed: str | Path | None, experiment: Experiment) -> None:
-    """Remove the checkpoints of a finished fit's requeues, and no other job's."""
+    """Remove the requeue checkpoints of a finished fit, without touching other jobs."""
     for path in _list_own(root, experiment, "hpc") if slurm_job() else ():
         path.unlink(missing_ok=True)
     if resumed is not None and Path(resumed).match(REQUEUED):
@@ -301,6 +303,6 @@ def remove_requeued(root: str | Path, resumed: str | Path | None, experiment: Ex
 
 
 def remove_hpc_checkpoints(folder: Path) -> None:
-    """Remove the checkpoints that SLURM's requeues have left; Lightning would load them."""
+    """Remove SLURM requeue checkpoints, which Lightning would otherwise load automatically."""
     for path in folder.glob(REQUEUED):
         path.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Rows whose network comes from a checkpoint, such as that of a fit with a phase of your own."""
+"""Rows that take their model from an existing checkpoint, such as the output of a custom phase."""
 
 import shutil
 from pathlib import Path
@@ -12,10 +12,11 @@ from ptq4vm.utils.files import atomic_write
 
 
 def check_checkpoints(settings: QuantizeSettings) -> None:
-    """Check that the checkpoints of all rows exist, and have the quantizers of the run.
+    """Check that every row's checkpoint exists and uses the same qconfig as the run.
 
     Raises:
-        PTQ4VMError: One of them doesn't, so that its scores wouldn't compare with other rows.
+        PTQ4VMError: A checkpoint is missing, or its qconfig differs, which would make its scores
+            incomparable with the other rows.
     """
     for method in settings.methods.values():
         if method.checkpoint is None:
@@ -44,7 +45,7 @@ def _require_quantizers(path: Path, qconfig: QConfig, plan: QConfig) -> None:
 
 
 def take_checkpoint(source: Path, output: Path) -> None:
-    """Copy a quantized checkpoint to a new row, or check that the row has the same."""
+    """Copy a quantized checkpoint into the run, or check that the existing copy matches it."""
     source = find_checkpoint(source)
     network, _ = load_quantized(source)
     if not output.is_file():

@@ -1,6 +1,6 @@
-"""What a run delivers: exported models, compared with PyTorch, and their measured speed.
+"""Export the models of a run, verify them against PyTorch, and benchmark them.
 
-The pipeline calls the export and the benchmark of ``ptq4vm.deploy`` here alone.
+This is the only pipeline module that calls the export and benchmark code in ``ptq4vm.deploy``.
 """
 
 import time
@@ -35,14 +35,14 @@ _HD = (720, 1280)
 _ROUNDS = 10
 """Timed frames per model."""
 _WARM_UP = 5
-"""Frames on a GPU before the timed ones, in which it chooses its kernels."""
+"""Untimed warm-up frames, during which the GPU selects its kernels."""
 
 
 def choose_size(model: MattingModel, calibrated: tuple[int, int]) -> tuple[int, int]:
     """Return the frame size for which speed is measured by default.
 
     Args:
-        model: float model. One that doesn't downsample its frames may not fit into memory in HD.
+        model: float model. If it doesn't downsample frames, HD frames may not fit in memory.
         calibrated: height and width of the calibration clips.
     """
     return calibrated if model.working_multiple is None else _HD
@@ -61,8 +61,8 @@ def export_and_benchmark(
     """Export the models of a run, compare them with PyTorch, and measure their speed.
 
     Args:
-        folder: run folder, in which ``speed.json`` gets the speeds.
-        quantized: quantized models by bits, whose checkpoints are in the run folder.
+        folder: run folder. The speeds are written to its ``speed.json``.
+        quantized: quantized models, keyed by bits. Their checkpoints must be in the run folder.
         float_model: float model.
         target: runtime; None for the fastest.
         size: height and width of the frames for which speed is measured.
@@ -110,17 +110,17 @@ def export_and_benchmark(
 def _files_in_runtime(
     files: list[Path], target: TargetName | None, size: tuple[int, int]
 ) -> list[Path]:
-    """Return the models that run in the runtime of the target; empty if there are none.
+    """Return the model files to benchmark in the target runtime; empty if there are none.
 
     Args:
-        files: models for frames of all sizes, which OpenVINO and ONNX Runtime execute.
+        files: exported models with a dynamic frame size, for OpenVINO and ONNX Runtime.
         target: runtime that the user chose; None for the fastest.
-        size: height and width of the frames for which models for other programs were written.
+        size: frame height and width of the fixed-size exports.
     """
     if target is None or target in ("openvino", "onnxruntime"):
         return files
     if find_target(target).reads_onnx:
-        return []  # ptq4vm runs no models there
+        return []  # ptq4vm can't run models in this runtime
     name = _name_for_size(target, size)
     programs = [file.with_name(name) for file in files]
     return programs if all(program.is_file() for program in programs) else []
@@ -135,14 +135,14 @@ def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[
         size: height and width of the frames.
 
     Returns:
-        The result; empty without a GPU that PyTorch can use, or if its memory is too small.
+        A list with one result; empty if no GPU is usable or the GPU runs out of memory.
     """
     gpus = usable_gpus()
     if not gpus:
         return []
     current = torch.cuda.current_device()
     device = torch.device("cuda", current if current in gpus else gpus[0])
-    torch.cuda.reset_peak_memory_stats(device)  # which is that of the last fit
+    torch.cuda.reset_peak_memory_stats(device)  # discard the peak of the last fit
     frame = np.random.default_rng(0).integers(0, 256, (*size, frame_channels(model)), np.uint8)
     seconds = []
     state = None
@@ -171,7 +171,7 @@ def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[
 
 
 def _name_for_size(target: TargetName, size: tuple[int, int]) -> str:
-    """Return the name of a file for frames of one size, such as ``openvino_720x1280.onnx``."""
+    """Return the file name of a fixed-size export, such as ``openvino_720x1280.onnx``."""
     return f"{target}_{size[0]}x{size[1]}{find_target(target).suffix}"
 
 
@@ -183,7 +183,7 @@ def _export_for_size(
     tolerance: float,
     progress: Callable[[int, int, str], None],
 ) -> None:
-    """Export a model for frames of one size, if its target executes it."""
+    """Export a model for a fixed frame size, if the target runtime supports the model."""
     description = find_target(target)
     if not description.is_runtime or any(target_violations(model, description)):
         return

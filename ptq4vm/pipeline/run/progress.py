@@ -1,4 +1,4 @@
-"""Progress of a run: bars on the terminal, lines of the log, and the estimate of its work."""
+"""Progress bars, log and work estimates of a run."""
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,15 +29,18 @@ from ptq4vm.utils.progress import SteadyProgress
 from ptq4vm.utils.terminal import plain_console, text_column
 
 WORK_IN_FRAMES, EXPORT_IN_FRAMES = 4.0, 150
-"""Time of a unit of work, in frames of the float network, and that of exporting, comparing and
-timing a network, in frames of the size at which it works; measured with RVM on a CPU."""
+"""Durations in single-frame forward passes of the float model, measured with RVM on a CPU.
+
+``WORK_IN_FRAMES`` is the duration of one unit of work. ``EXPORT_IN_FRAMES`` is the time to export,
+verify and benchmark one model, in frames at the model's working size.
+"""
 
 
 def time_shares(layers: Sequence[TracedLayer]) -> dict[str, float]:
-    """Return the estimated share of each layer in the network's time, by name.
+    """Return each layer's estimated fraction of the compute time, keyed by layer name.
 
-    Two thirds go by multiply-accumulates and one by values read and written, as block
-    reconstruction of RVM was measured on a CPU.
+    Multiply-accumulates have weight 2/3, and values read and written have weight 1/3. This split
+    was measured for block reconstruction of RVM on a CPU.
     """
     macs = sum(layer.macs for layer in layers)
     values = sum(layer.values for layer in layers)
@@ -50,7 +53,7 @@ def work_of_rows(
     teacher: MattingModel,
     shares: Mapping[str, float],
 ) -> dict[str, float]:
-    """Return the work of each row's fit, by ``bits/method``; see :func:`time_shares`."""
+    """Estimate the work of each row's fit, keyed by ``bits/method``; see :func:`time_shares`."""
     frames = data.num_sequences * data.seq_length
     batch_size, total = settings.batch("block")
     batch_size = data.batches(batch_size, None, total).local_batch_size
@@ -76,7 +79,7 @@ def work_of_rows(
 
 
 def slim_work(settings: QuantizeSettings, data: VideoMattingDataModule) -> float:
-    """Return the work of learning the slim decoder; 0 without one."""
+    """Estimate the work of training the slim decoder; 0 if the run has no slim decoder."""
     if settings.slim_steps == 0:
         return 0.0
     crops = settings.scaled(settings.slim_steps) * settings.slim_batch_size
@@ -87,7 +90,7 @@ class RunProgress:
     """Progress bars and log of a run."""
 
     folder: Path
-    """Run folder, whose log has the steps."""
+    """Run folder. Each step is appended to its log file."""
 
     def __init__(self) -> None:
         columns = (
@@ -99,13 +102,13 @@ class RunProgress:
             text_column("left:"),
             TimeRemainingColumn(),
         )
-        # The bar is there before the other ranks are.
+        # The bar is created before the other ranks are launched.
         options = {"speed_estimate_period": 120.0, "disable": not distributed.is_main_process()}
         self._bar = SteadyProgress(*columns, console=plain_console(), **options)
         self._task = self._bar.add_task("starting", total=None)
         self._state = self._bar.tasks[0]
         self._end = math.inf
-        """Work at which the current step ends."""
+        """Position of the bar at the end of the current step."""
 
     def show(self) -> Progress:
         """Show a progress bar of the run on rank 0, with the current step and remaining time."""
@@ -122,7 +125,7 @@ class RunProgress:
             self._bar.console.print(text)
 
     def announce(self, text: str) -> None:
-        """Print a line that stays."""
+        """Print a permanent line above the progress bar."""
         if distributed.is_main_process():
             self._bar.console.print(text, soft_wrap=True)
 
@@ -131,12 +134,12 @@ class RunProgress:
         self._bar.advance(self._task, min(work, self._end - self._state.completed))
 
     def skip(self, work: float) -> None:
-        """Add work that an earlier start has done; it says nothing about the time left."""
+        """Add work done before an interruption, without affecting the remaining-time estimate."""
         self._state.completed = min(self._state.completed + work, self._end)
 
     @contextmanager
     def step(self, work: float) -> Iterator[None]:
-        """Let the bar advance by exactly this work, whatever is reported inside the context."""
+        """Advance the bar by exactly ``work`` in total, whatever the enclosed code reports."""
         self._end = self._state.completed + work
         try:
             yield
@@ -145,15 +148,15 @@ class RunProgress:
             self._end = math.inf
 
     def drop_total(self) -> None:
-        """Show no share from here on: the rest of the run isn't part of the total."""
+        """Stop showing a percentage, since the total doesn't cover the rest of the run."""
         self._state.total = self._state.finished_time = None
 
     def update(self, done: int, total: int, what: str) -> None:
-        """Set the bar to the state of one long operation; a callback of the datamodule."""
+        """Show the progress of one long operation. The datamodule uses this as its callback."""
         self._bar.update(self._task, completed=done, total=total, description=what)
 
     def restart(self, total: float) -> None:
-        """Set the bar to zero, with this total work."""
+        """Reset the bar to zero and set its total work."""
         self._bar.reset(self._task, total=total)
 
     @contextmanager

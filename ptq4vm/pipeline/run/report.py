@@ -1,4 +1,4 @@
-"""Report of a run: frames, layer signals and runtimes of its networks."""
+"""Build the report of a run: sample frames, per-layer quantization noise and runtime support."""
 
 from collections.abc import Mapping, Sequence
 from copy import copy
@@ -38,7 +38,7 @@ from ptq4vm.reporting.summary import rank_clips
 from ptq4vm.types import FrameModel, MattingClip
 
 _MEASURED = 4
-"""Frames on which the layers' signals are compared."""
+"""Number of frames on which per-layer quantization noise is measured."""
 
 
 def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]:
@@ -49,7 +49,7 @@ def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]
         out: HTML file; by default ``report.html`` in the run folder.
 
     Returns:
-        The HTML file, and the reason if it contains no frames, else None.
+        The HTML file, and the reason why it has no frames (None if it has frames).
 
     Raises:
         PTQ4VMError: The run is unfinished or damaged, or the file can't be written.
@@ -83,7 +83,7 @@ def write_report(
     networks: dict[str, MattingModel],
     clips: Sequence[PlayedClip] = (),
 ) -> None:
-    """Write report and pictures of a run that has its clips and models in memory.
+    """Write the report and pictures of a run, from clips and models that are already loaded.
 
     Args:
         result: result of the run.
@@ -104,12 +104,12 @@ def write_report(
 
 
 def load_networks(run: RunFolder) -> dict[str, MattingModel]:
-    """Load the final networks of a run or fit, by bits."""
+    """Load the final models of a run or fit, keyed by bits."""
     return {bits: load_model(run.checkpoint(bits)) for bits in run.bits}
 
 
 def _open_exported(folder: Path, bits: str, network: MattingModel) -> FrameModel:
-    """Return the exported model of a run, which is several times as fast, if there is one."""
+    """Return the run's exported model (several times faster) if it exists, else ``network``."""
     path = folder / bits.lower() / MODEL_FILE
     if not is_exported(path):
         return network
@@ -131,7 +131,7 @@ def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
 
 
 def _sources_of_people(sources: Sequence[Any]) -> list[Videos | Composites]:
-    """Return sources of the folders in which a run's held-out clips lie."""
+    """Rebuild the data sources that contain a run's held-out clips."""
     described = [source for source in sources if isinstance(source, Mapping)]
     videos = [Videos(source["videos"]) for source in described if "videos" in source]
     return [*videos[:1], *(Composites(x["foregrounds"]) for x in described if "foregrounds" in x)]
@@ -145,8 +145,8 @@ def analyze_layers(
     Args:
         networks: quantized models by bits.
         teacher: float model, if available.
-        clips: clips from :func:`play_clips`. Quantization noise is measured on frames of the first;
-            without clips or teacher, it is left out.
+        clips: clips from :func:`play_clips`. Quantization noise is measured on the first clip. The
+            measurement is skipped without clips or a teacher.
     """
     size = clips[0].src.shape[-2:] if clips else (64, 64)
     insides = {}
@@ -170,7 +170,7 @@ def analyze_layers(
 
 
 def _find_runtimes(network: MattingModel) -> dict[str, str | None]:
-    """Return for each runtime why it doesn't execute the network as integers; None if it does."""
+    """Map each runtime to the reason it can't run the model in integers, or to None if it can."""
     problems: dict[str, str | None] = {}
     for target in TARGETS.values():
         if target.is_runtime:
@@ -187,12 +187,12 @@ def play_clips(
     networks: Mapping[str, MattingModel],
     count: int = PLAYED_CLIPS,
 ) -> list[PlayedClip]:
-    """Matte the beginnings of the clips that judged the last model, the worst first.
+    """Matte the first frames of the clips on which the last model was scored, worst clip first.
 
     Args:
         data: datamodule with evaluation clips.
         folder: run folder, whose exported models are used.
-        teacher: float model, for clips without its alpha.
+        teacher: float model, for clips without a cached float matte.
         networks: quantized models by bits.
         count: maximum number of clips.
     """
@@ -201,7 +201,7 @@ def play_clips(
     run = read_run(folder)
     differences = rank_clips(run, run.rows[-1])
     chunks = data.evaluation_set
-    if differences.keys() - set(chunks.source.names):  # the evaluation set has other clips
+    if differences.keys() - set(chunks.source.names):  # the scored clips aren't all in this set
         chunks = _held_out_at_working_size(data, teacher)
     numbers = [clip.clip for clip in chunks.clips()]
     numbers.sort(key=lambda number: -differences.get(chunks.source.names[number], 0.0))

@@ -16,7 +16,7 @@ from ptq4vm.utils.files import atomic_write
 
 @dataclass(frozen=True)
 class QuantizeResult:
-    """Result of :func:`quantize`; printed, it is the summary of the run.
+    """Result of :func:`quantize`. Printing it shows the summary of the run.
 
     Example:
         >>> import tempfile
@@ -39,15 +39,15 @@ class QuantizeResult:
     metrics: Path
     report: Path
     checkpoints: dict[str, Path]
-    """Final quantized checkpoint by bits."""
+    """Final quantized checkpoints, keyed by bits."""
     noise: Scores | None = None
-    """Scores of the float model on frames with camera noise, against its own alpha without."""
+    """Noise floor: the float model on noisy frames, scored against its alpha on clean frames."""
     models: dict[str, Path] = field(default_factory=dict)
-    """Exported quantized model by bits; empty if the export failed."""
+    """Exported quantized models, keyed by bits; empty if the export failed."""
 
     @property
     def exported(self) -> tuple[str, ...]:
-        """A line for each exported model."""
+        """One line of text per exported model, with its path and bits."""
         return tuple(f"{path}  ({bits})" for bits, path in self.models.items())
 
     def __str__(self) -> str:
@@ -78,12 +78,12 @@ def describe_result(
 def read_result(
     folder: Path, size: tuple[int, int] | None, export: bool = True
 ) -> QuantizeResult | None:
-    """Return the result of a finished run; None if something of it is still to be made.
+    """Return the result of a finished run; None if any of its outputs is still missing.
 
     Args:
         folder: run folder.
-        size: height and width for which speed is to be measured; None for any.
-        export: whether the models are to be exported.
+        size: frame height and width that the benchmark must have used; None accepts any size.
+        export: whether exported models are requested.
     """
     if not (folder / SETTINGS).is_file():
         return None

@@ -1,4 +1,4 @@
-"""Run folder: which one a run gets, and checks that its files belong to this run."""
+"""Choose the folder of a run, and check that existing files in it belong to the same run."""
 
 import os
 import warnings
@@ -31,7 +31,7 @@ from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.files import read_json, write_json
 
 _PROBE = "probe.json"
-"""File with the probe of the float network, if it is the user's own."""
+"""File with the output fingerprint of a custom float model."""
 _KINDS = {
     "weights": "weights",
     "calibration": "calibration clips",
@@ -39,20 +39,20 @@ _KINDS = {
     "held_out": "held-out clips",
     "format": "ways of reading clips",
 }
-"""Descriptions of the parts of ``content`` in a run folder's settings."""
+"""Wording in messages for each key of ``content`` in ``settings.json``."""
 _CHOSEN = ("sources", "held_out", "score_held_out", "eval_clips", "eval_frames")
-"""Settings of the data that `Auto` chooses for the clips that it finds."""
+"""Data settings that `Auto` derives from the clips it finds."""
 _TRAINER_DEFAULTS = {
     "accumulate_grad_batches": 1,
     "gradient_clip_val": None,
     "gradient_clip_algorithm": None,
     "overfit_batches": 0,
 }
-"""Options of a run's trainer that change its models, with Lightning's defaults."""
+"""Trainer options that affect the resulting models, with Lightning's defaults."""
 
 
 def _describe_trainer(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the group ``trainer`` of a run's settings; nothing if it has only defaults."""
+    """Return the ``trainer`` group of a run's settings; empty if all options are defaults."""
     given = {name: options[name] for name in _TRAINER_DEFAULTS if options.get(name) is not None}
     changed = {name: value for name, value in given.items() if value != _TRAINER_DEFAULTS[name]}
     return {"trainer": changed} if changed else {}
@@ -66,11 +66,11 @@ def describe_run(
     data: VideoMattingDataModule,
     trainer: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Return all settings that decide a run's result, as ``settings.json`` has them.
+    """Return all settings that determine a run's result, in the format of ``settings.json``.
 
     Args:
         name: registry name of the network.
-        weights: as for ``quantize``; None for those of a network that was given in memory.
+        weights: ``official`` or a weights file; None for a network passed in memory.
         downsample_ratio: fraction of the frame's size at which the network's body works.
         settings: settings of the run.
         data: calibration and evaluation clips.
@@ -91,7 +91,7 @@ def list_runs(output: Path, numbered: bool) -> Iterator[tuple[Path, dict[str, An
 
 
 def is_alike(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    """Return whether two runs have the same settings, whatever their clips are."""
+    """Return True if two runs have the same settings, ignoring their clips."""
     return not _compare(stored, now, _CHOSEN)
 
 
@@ -101,13 +101,13 @@ def _compare(stored: Mapping[str, Any], now: Mapping[str, Any], ignored: Sequenc
 
 
 def has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
-    """Return whether a run was made from these clips; the first release stored only their place."""
+    """Return True if a run used these clips. First-release runs are compared by path only."""
     if not stored.get("content"):
         return stored["data"].get("root") == str(data.root.resolve()) or _is_builtin(stored["data"])
     try:
         data.setup("fit")
         return data.content().items() <= stored["content"].items()
-    except PTQ4VMError:  # such as photographs, which earlier versions didn't take
+    except PTQ4VMError:  # e.g. due to photographs, which older versions didn't use
         return False
 
 
@@ -120,34 +120,34 @@ def choose_folder(
     progress: RunProgress,
     probe: Probe | None = None,
 ) -> tuple[Path, dict[str, Any]]:
-    """Return the folder of the run with these settings, weights and clips, or of a new run.
+    """Return the folder of the run with these settings, weights and clips, or a new folder.
 
     Args:
         output: the folder that was asked for.
-        numbered: if that has another run, look at ``output_2``, ``output_3`` and so on.
+        numbered: if ``output`` has another run, try ``output_2``, ``output_3`` and so on.
         settings: settings of the run, from :func:`describe_run`.
         weights: checksum of the float weights.
         data: calibration and evaluation clips.
         progress: progress bar, shown if clips have to be read.
-        probe: probe of the float network.
+        probe: output fingerprint of the float network.
 
     Returns:
-        The folder, and the settings together with the content of weights and clips.
+        The folder, and the settings with fingerprints of the weights and clips under ``content``.
 
     Raises:
-        PTQ4VMError: ``output`` has another run, and isn't numbered.
+        PTQ4VMError: ``output`` has another run, and ``numbered`` is False.
     """
     folder = find_same_run(output, numbered, settings)
     if folder is not None and _is_unchanged(folder, weights) and not _other_network(folder, probe):
         return folder, _read_settings(folder)
-    # Calibration sequences are drawn for this, since only their frames are compared.
+    # Sample the calibration sequences now, since only the sampled frames are compared.
     with progress.show():
         data.setup("fit", progress.update)
         content = {"weights": weights, **data.content(progress.update)}
     settings = {**settings, "content": content}
     if not numbered or "SLURM_ARRAY_TASK_ID" not in os.environ:
         return _find_folder(output, numbered, settings, probe), settings
-    # The tasks of an array start together, and would all choose the same free folder.
+    # SLURM array tasks start together. Without a lock, all would choose the same free folder.
     with FileLock(output.with_name(f".{output.name}.choice")):
         folder = _find_folder(output, numbered, settings, probe)
         claim(folder, settings, probe)
@@ -160,14 +160,15 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
     See :func:`choose_folder` for the arguments. Weights and clips may have changed since.
     """
     for folder, stored in list_runs(output, numbered):
-        names = (*settings, "trainer", "callbacks", "slim_steps")  # these are left out if unused
+        # These keys are omitted if unused.
+        names = (*settings, "trainer", "callbacks", "slim_steps")
         if all(stored.get(name) == settings.get(name) for name in names):
             return folder
     return None
 
 
 def find_interrupted(output: Path, numbered: bool, settings: Mapping[str, Any]) -> Path | None:
-    """Return the run that a job probably resumes, without reading its clips, which may have moved.
+    """Guess from the settings alone which run a job will resume. The clips may have moved.
 
     See :func:`choose_folder` for the arguments.
     """
@@ -187,7 +188,7 @@ def _candidates(output: Path, numbered: bool) -> Iterator[Path]:
 
 
 def _is_unchanged(folder: Path, weights: str) -> bool:
-    """Return whether weights and clips are as they were at the last start of a run."""
+    """Return True if the weights and clips haven't changed since the run was last started."""
     settings = _read_settings(folder)
     content = settings.get("content") or {}
     starts = read_record(folder).get("starts")
@@ -208,7 +209,10 @@ def _is_unchanged(folder: Path, weights: str) -> bool:
 def _find_folder(
     output: Path, numbered: bool, settings: Mapping[str, Any], probe: Probe | None
 ) -> Path:
-    """Compare weights and clips by content, since their paths may have changed."""
+    """Return the first free or matching folder, comparing weights and clips by content.
+
+    Their paths are ignored, since the files may have moved.
+    """
     for folder in _candidates(output, numbered):
         changed = _find_changes(folder, settings) or _other_network(folder, probe)
         if not changed:
@@ -229,7 +233,7 @@ def _other_network(folder: Path, probe: Probe | None) -> str:
 
 
 def claim(folder: Path, settings: Mapping[str, Any], probe: Probe | None = None) -> None:
-    """Write the settings to a new run folder, or update the paths in one of the same run.
+    """Write the settings to a new run folder, or update the stored paths of a resumed run.
 
     Raises:
         PTQ4VMError: the folder has another run.
@@ -238,29 +242,31 @@ def claim(folder: Path, settings: Mapping[str, Any], probe: Probe | None = None)
     if probe is not None and not (folder / SETTINGS).is_file():
         write_json(folder / _PROBE, probe)
     if _read_settings(folder) != settings:
-        write_json(folder / SETTINGS, settings, default=str)  # unsorted: rows have an order
+        write_json(folder / SETTINGS, settings, default=str)  # unsorted, to keep the row order
 
 
 def _read_settings(folder: Path) -> dict[str, Any]:
-    """Read the settings of a run, with their current names; empty if there are none."""
+    """Read a run's settings and upgrade legacy names; empty if the folder has no settings."""
     path = folder / SETTINGS
     if not path.is_file():
         return {}
-    # Runs of version 0.1 have their trainer's options in the record alone.
+    # Version 0.1 stored the trainer options only in run.json.
     trainer = _describe_trainer(read_record(folder).get("trainer", {}))
     stored = {**trainer, **upgrade("run", read_json(path), path)}
-    if stored.get("target") is not None:  # up to version 0.5, they lack what the target has chosen
-        with suppress(KeyError, TypeError, PTQ4VMError):  # damaged: it counts as another run
+    # Versions up to 0.5 stored the qconfig without the target's adjustments.
+    if stored.get("target") is not None:
+        # Damaged settings count as a different run.
+        with suppress(KeyError, TypeError, PTQ4VMError):
             stored["qconfig"] = find_target(stored["target"]).fitted(stored["qconfig"])
     return stored
 
 
 def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
-    """Describe how the run in a folder differs from this one; empty if it doesn't."""
+    """Describe how the stored run differs from the settings ``now``; empty if they match."""
     before = _read_settings(folder)
     if not before:
         return ""
-    # Version 0.1 has only the names of callbacks, in the record.
+    # Version 0.1 stored only the callback names, in run.json.
     recorded = str(read_record(folder).get("trainer", {}).get("callbacks"))
     if "callbacks" in now and all(name in recorded for name in now["callbacks"]):
         before.setdefault("callbacks", now["callbacks"])
@@ -268,7 +274,7 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
     root_before, root_now = before["data"].get("root"), now["data"].get("root")
     has_moved = root_before != root_now
 
-    # If the clips are others, what the program chose among them says nothing to the user.
+    # If the clips differ, don't report the settings derived from them: the user never set these.
     ignored = _CHOSEN if has_moved and content else ()
     changed = _compare(before, now, ignored)
     if changed:
@@ -285,7 +291,7 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
 
 
 def _find_other_places(folder: Path, before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Compare weights and folders of a run of the first release, which has no other content."""
+    """Compare the weights and data paths of a first-release run, which has no clip fingerprint."""
     weights = read_record(folder).get("weights_checksum")
     changed = differences(
         _places(before["data"], weights), _places(now["data"], now["content"]["weights"])
@@ -300,7 +306,10 @@ def _find_other_places(folder: Path, before: Mapping[str, Any], now: Mapping[str
 
 
 def _without_places(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict[str, Any]:
-    """Return settings without paths, since content is compared, and without some of the data."""
+    """Return the settings without paths, ``content`` and the ``ignored`` data keys.
+
+    Weights and clips are compared separately, by content.
+    """
     data = without_folders(settings["data"])
     for name in ignored:
         data.pop(name, None)
@@ -311,7 +320,7 @@ def _without_places(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict
 
 
 def _places(data: Mapping[str, Any], weights: str | None) -> dict[str, Any]:
-    """Return the settings that name weights and clips; built-in clips have none."""
+    """Return the settings that identify weights and clips. Built-in clips need no settings."""
     return {"weights": weights, "data": {} if _is_builtin(data) else data}
 
 

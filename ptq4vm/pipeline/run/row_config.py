@@ -1,4 +1,4 @@
-"""The configuration with which `lightning fit` repeats a fit of `quantize`."""
+"""Write the config file with which `ptq4vm fit` reproduces one row of a `quantize` run."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,7 +15,7 @@ from ptq4vm.utils.files import atomic_write
 
 CONFIG = "config.yaml"
 _KEPT = ("accelerator", "devices", "num_nodes", "deterministic", *TRAINER_OPTIONS)
-"""Options of the run's trainer that the configuration has. Loggers and callbacks are objects."""
+"""Trainer options to copy to the config. Loggers and callbacks are objects, so they are omitted."""
 
 
 def write_fit_config(
@@ -29,14 +29,14 @@ def write_fit_config(
 
     Args:
         folder: folder of the row's fit, ``RUN/BITS/ROW``.
-        phase: what is fitted.
-        data: its data.
+        phase: the phase to fit.
+        data: the datamodule of the fit.
         options: options of the run's trainer.
         epochs: number of epochs; None if the phase decides it.
     """
     trainer = {name: options[name] for name in _KEPT if options.get(name) is not None}
     trainer.setdefault("devices", distributed.world_size())
-    # Not inside the run, whose folder would then have several models.
+    # Keep the reproduced fit outside the run folder, which would otherwise hold several models.
     trainer["default_root_dir"] = f"runs/{folder.parent.name}_{folder.name}"
     trainer |= {"max_epochs": epochs, "check_val_every_n_epoch": 1000}
     resumable = {"filename": "last", "enable_version_counter": False}
@@ -46,7 +46,7 @@ def write_fit_config(
     ]
     arguments = dict(phase.hparams)
     if (origin := origin_of(phase.network.name)) is not None and arguments["weights"] is None:
-        del arguments["weights"]  # they come with the network
+        del arguments["weights"]  # a custom network brings its own weights
     model = {"class_path": f"ptq4vm.phases.{type(phase).__name__}", "init_args": arguments}
     clips = {name: value for name, value in data.hparams.items() if name != "seed"}
     config = {"seed_everything": data.seed, "model": model, "data": clips, "trainer": trainer}

@@ -1,4 +1,4 @@
-"""The settings of a run of `quantize`, to and from the plain values on which the rules work."""
+"""Resolve the settings of a `quantize` run with the rules in :mod:`ptq4vm.settings.decide`."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -20,12 +20,12 @@ from ptq4vm.settings.quantize import Method, QuantizeSettings
 
 
 def decide_run(recipe: Recipe, network: MattingModel, numbered: bool = True) -> Recipe:
-    """Return a job with the settings and data that run, and with notes on them.
+    """Return the recipe with its final settings and data, and with notes on what was adjusted.
 
     Args:
-        recipe: the job as its sources give it.
-        network: its network, with any weights.
-        numbered: it may also resume ``output_2``, ``output_3`` and so on.
+        recipe: the recipe as read from config files and options.
+        network: the network to quantize. Its weights don't matter.
+        numbered: also look for a run to resume in ``output_2``, ``output_3`` and so on.
     """
     only_biq = all(method.start is None for method in recipe.settings.methods.values())
     job = Job(
@@ -69,7 +69,10 @@ def _open_row(row: Values) -> Method:
 def _resumed_settings(
     recipe: Recipe, network: str, numbered: bool, values: Values
 ) -> tuple[Path, Values] | None:
-    """Find the run that differs only in values which the user has stated neither then nor now."""
+    """Find a stored run that differs only in defaults; return its folder and settings.
+
+    Every value that the user set explicitly, in that run or now, must match.
+    """
     for folder, stored in list_runs(recipe.output, numbered):
         record = read_record(folder)
         stated_then = record["stated"] if "stated" in record else stated_in_command(record)
@@ -79,21 +82,21 @@ def _resumed_settings(
         if is_other_recipe or is_other_network or is_from_other_files(record, files):
             continue
         kept = {*recipe.stated, *stated_then}
-        # A published method is stored as its options.
+        # A published method is stored as its options, so these count as explicit too.
         kept |= {path.replace(".method", ".options") for path in kept if path.endswith(".method")}
         if chosen_recipe(stated_then) is None:
-            kept |= {"bits", "target"}  # which tell most recipes apart
+            kept |= {"bits", "target"}  # these two distinguish most recipes
         try:
             begun = keep_stored(values, _stored_values(stored, recipe, values), kept)
             if "framing" not in stored["data"] and begun["data"]["framing"] is None:
-                begun["data"] = begun["data"] | {"framing": "center"}  # which isn't stored
+                begun["data"] = begun["data"] | {"framing": "center"}  # "center" is never stored
             if is_explicit("rows", kept):
                 begun["rows"] = {
                     key: begun["rows"].get(key, x) for key, x in values["rows"].items()
                 }
             run = _with_values(recipe, begun)
             now = stored | as_json({**run.settings.plain(), "data": run.data.settings()})
-        except PTQ4VMError:  # its values contradict the stated ones
+        except PTQ4VMError:  # the stored values conflict with the explicit settings
             continue
         is_changed = begun != values and is_alike(stored, now)
         if is_changed and (not numbered or has_same_clips(stored, run.data)):
@@ -102,7 +105,7 @@ def _resumed_settings(
 
 
 def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
-    """Return ``settings.json`` in the form of ``values``; its data has what `Auto` has chosen."""
+    """Convert ``settings.json``, which includes `Auto`'s choices, to the format of ``values``."""
     today = data_arguments(values["data"] | _with_values(recipe, values).data.settings())
     data = values["data"] | changed(today, data_arguments(stored["data"]))
     stored = {**dict.fromkeys(GLOBAL_BATCHES), **with_later_rates(stored, values)}
@@ -110,11 +113,11 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
 
 
 def stated_options(stated: Collection[str], row: str, settings: QuantizeSettings) -> set[str]:
-    """Return the names of the options that the user has given to a row of block reconstruction."""
+    """Return the names of the options that were set explicitly for a block reconstruction row."""
     method = settings.methods[row]
     names = {name for name in method.options if is_explicit(f"rows.{row}.options.{name}", stated)}
     for name, value in vars(settings.options(method)).items():
-        # Of a whole object, the user has given what differs from its defaults.
+        # If the user passed a whole settings object, only its non-default fields are explicit.
         is_changed = value != getattr(BlockReconstructionSettings, name)
         path = f"block_reconstruction.{name}"
         if path in stated or (is_changed and is_explicit(path, stated)):

@@ -70,7 +70,7 @@ from ptq4vm.utils.files import atomic_write, owned
 
 
 class Run:
-    """Steps of a run, whose finished results are kept in its folder and are not repeated.
+    """The steps of a run. Each step stores its result in the run folder and is not repeated.
 
     Args:
         folder: run folder; :meth:`use` changes it before the first step.
@@ -95,17 +95,17 @@ class Run:
         self._scored_frame = 1.0
 
     def use(self, folder: Path) -> None:
-        """Work in this folder."""
+        """Set the run folder."""
         self.folder = self.progress.folder = folder
 
     @property
     def has_loggers(self) -> bool:
-        """Whether the user has loggers, which get the results."""
+        """Whether the user has configured loggers to receive the results."""
         return bool(self.tracking.loggers)
 
     @contextmanager
     def owned(self) -> Iterator[None]:
-        """Own the run folder exclusively inside the context, for all processes of this run.
+        """Lock the run folder inside the context. Rank 0 holds the lock for all ranks.
 
         Raises:
             PTQ4VMError: Another run owns the folder.
@@ -121,9 +121,9 @@ class Run:
     def begin(
         self, teacher: MattingModel, settings: QuantizeSettings, stated: Collection[str] = ()
     ) -> None:
-        """Record seed, weights, data and trainer of this start, and pass them to the loggers.
+        """Record and log the seed, weights, data and trainer options of this launch.
 
-        Unlike the settings, these may differ when the run is resumed.
+        Unlike the settings, this metadata may change when the run is resumed.
         """
         options = {key: value for key, value in self._trainers.options.items() if value is not None}
         qconfig = next(iter(settings.run_plans().values())).to_dict()
@@ -137,7 +137,7 @@ class Run:
             "mask": teacher.mask,
         }
         record = read_record(self.folder)
-        facts["stated"] = record.get("stated", sorted(stated))  # at the first start
+        facts["stated"] = record.get("stated", sorted(stated))  # keep the first launch's keys
         continue_wandb_run(self.tracking.loggers, record.get("wandb_run"))
         facts["wandb_run"] = wandb_run_id(self.tracking.loggers)
         record_start(self.folder, as_json(facts), self._began)
@@ -186,7 +186,7 @@ class Run:
     def estimate(
         self, teacher: MattingModel, settings: QuantizeSettings, exported: tuple[int, int] | None
     ) -> None:
-        """Set the total of the progress bar, and say about how long a new run takes.
+        """Set the total of the progress bar, and print the estimated duration of a new run.
 
         Args:
             teacher: float model.
@@ -218,14 +218,14 @@ class Run:
         with self.on_device(teacher), torch.inference_mode():
             frame = torch.zeros_like(example_frame(teacher, *self.data.size))
             clip = frame.expand(1, 3, -1, -1, -1)
-            teacher.unroll(clip)  # the first time takes longer
+            teacher.unroll(clip)  # warm-up
             start = time.perf_counter()
-            float(teacher.unroll(clip).pha.mean())  # waits for a GPU
+            float(teacher.unroll(clip).pha.mean())  # float() synchronizes with the GPU
             return (time.perf_counter() - start) / clip.shape[1]
 
     @cached_property
     def device(self) -> torch.device:
-        """Lightning's device; after :meth:`launch`, that of this rank."""
+        """Lightning's device. After :meth:`launch`, this is the device of the current rank."""
         return self._make_trainer(self.folder, logger=False).strategy.root_device
 
     @contextmanager
@@ -260,10 +260,10 @@ class Run:
         """Run or resume one phase, unless its output checkpoint exists.
 
         Args:
-            output: checkpoint of the row; its folder, without suffix, is that of the fit.
+            output: checkpoint of the row. The same path without its suffix is the fit's folder.
             title: title of the row.
-            make: makes the phase.
-            batch: ``batch_size`` and ``global_batch_size`` of its data.
+            make: function that creates the phase.
+            batch: ``batch_size`` and ``global_batch_size`` of the phase's data.
             steps: steps per epoch; None for a pass over the calibration set.
             epochs: number of epochs; None if the phase decides it.
         """
@@ -294,8 +294,8 @@ class Run:
                 folder,
                 callbacks=[keep, FitRecord(folder)],
                 max_epochs=phase.epochs or epochs,
-                limit_val_batches=0,  # the run scores its rows
-                enable_autolog_hparams=False,  # and logs its own settings
+                limit_val_batches=0,  # the run scores each row itself
+                enable_autolog_hparams=False,  # the run logs its own settings
                 num_sanity_val_steps=0,
             )
             resumed_from = phase.check(trainer, data, "fit", resume)
@@ -307,7 +307,7 @@ class Run:
                 trainer.fit(phase, datamodule=data, ckpt_path=resume, weights_only=True)
         if distributed.rank() > 0:
             return
-        if resume is None:  # a resumed fit measures only its remainder
+        if resume is None:  # a resumed fit has measured only part of the resource usage
             write_sorted_json(output.with_suffix(USAGE), usage)
         (folder / "last.ckpt").unlink(missing_ok=True)
         remove_hpc_checkpoints(folder)
@@ -324,7 +324,7 @@ class Run:
             PTQ4VMError: One of the two files was not made by this run.
         """
         for folder in (self.folder, path.parent):
-            list(folder.iterdir())  # on NFS, shows this machine what rank 0 has just written
+            list(folder.iterdir())  # refresh the NFS cache, to see what rank 0 just wrote
         network, qconfig = load_quantized(path)
         require_row(path, start, qconfig, plan)
         return network, qconfig
@@ -368,7 +368,7 @@ class Run:
         return row
 
     def score_noise(self, teacher: MattingModel) -> Scores:
-        """Return how far camera noise moves the float network's alpha, measured once."""
+        """Return the noise floor (effect of camera noise on the float alpha), measured once."""
         title = "W32A32: scoring float on frames with camera noise"
         return self._scores(self.folder / NOISE, title, NoisyFrames, teacher)
 
@@ -383,7 +383,7 @@ class Run:
 
         self.progress.say(title)
         if kind is NoisyFrames:
-            network = scoring_copy(network)  # as in the float mattes
+            network = scoring_copy(network)  # the float mattes come from such a copy too
         module = kind(network, self.scoring, choose_protocol(*self._size))
         clips = self.data.evaluation_set
         measure = partial(self._test, path.parent, module, len(clips.clips()), datamodule=self.data)
@@ -408,8 +408,8 @@ class Run:
     def _test(
         self, folder: Path, module: MattingModule, total: int, **clips: Any
     ) -> PerFrameScores:
-        """Score a network on ``total`` clips, which are an argument of ``Trainer.test``."""
-        # They may belong to another row.
+        """Score a network on ``total`` clips. ``clips`` is passed on to ``Trainer.test``."""
+        # Requeue checkpoints in this folder may belong to another row.
         distributed.run_on_main(remove_hpc_checkpoints, folder / "evaluation")
         with self.progress.second_bar() as progress:
             count = ClipCounter(progress, "scoring", total)
@@ -420,13 +420,13 @@ class Run:
 
 
 class _SpacedCheckpoint(ModelCheckpoint):
-    """Checkpoint after an epoch, unless the last one is so recent that writing takes more time."""
+    """Save after an epoch, at most once every ``seconds``, to limit the time spent writing."""
 
     seconds = 20.0
     _written = -math.inf
 
     def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
-        # All processes save, or none.
+        # Rank 0 decides, since all ranks must save together.
         due = trainer.strategy.broadcast(time.monotonic() - self._written >= self.seconds)
         if due:
             super().on_train_epoch_end(trainer, pl_module)

@@ -1,4 +1,4 @@
-"""What a run passes to the user's loggers: settings, curves, scores of its rows and results."""
+"""Send a run's settings, training curves, scores and result files to the user's loggers."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -15,14 +15,14 @@ from ptq4vm.reporting.run_folder import SHEET
 
 
 class Tracking:
-    """Loggers of a run.
+    """Log the metrics of a run under two kinds of names.
 
-    * ``BITS/ROW/NAME``: curves of a row's fit, over its steps, and the row's scores
-    * ``result/NAME``: scores of the last row so far, over the number of the row
+    * ``BITS/ROW/NAME``: a row's training curves, plotted against its steps, and its scores
+    * ``result/NAME``: the scores of the latest row, plotted against the row number
 
     Args:
         loggers: the user's loggers.
-        callbacks: the user's callbacks, of which a :class:`ResultLog` gets table and report.
+        callbacks: the user's callbacks. Any :class:`ResultLog` receives the table and report.
     """
 
     def __init__(self, loggers: Sequence[Logger], callbacks: Iterable[L.Callback]) -> None:
@@ -37,15 +37,15 @@ class Tracking:
 
     @contextmanager
     def name_curves(self, prefix: str) -> Iterator[None]:
-        """Put a prefix before the names of all metrics that are logged inside the context.
+        """Prefix the names of all metrics that are logged inside the context.
 
-        All fits of a run share the loggers, and their steps begin at 0.
+        This keeps the curves apart: all fits of a run share the loggers, and each starts at step 0.
         """
         with ExitStack() as stack:
             for logger in self.loggers:
                 log_metrics = _WithPrefix(logger, prefix)
                 logger.log_metrics = log_metrics  # type: ignore[method-assign]
-                stack.callback(delattr, logger, "log_metrics")  # the method of the class is left
+                stack.callback(delattr, logger, "log_metrics")  # restores the original method
             yield
 
     def log_row(self, row: ResultRow) -> None:
@@ -75,7 +75,7 @@ class Tracking:
 
 
 class _WithPrefix:
-    """A logger's ``log_metrics`` with a prefix before each name."""
+    """Wrapper of a logger's ``log_metrics`` that prefixes each metric name."""
 
     def __init__(self, logger: Logger, prefix: str) -> None:
         self.log_metrics, self.prefix = logger.log_metrics, prefix

@@ -22,13 +22,13 @@ from ptq4vm.utils import distributed
 
 
 class Trainers:
-    """Trainers with common options.
+    """Factory for Trainers that share the same options.
 
     Args:
-        options: options of Lightning's Trainer; those that are None are left to their defaults.
+        options: options of Lightning's Trainer. A value of None selects the default.
 
     Raises:
-        PTQ4VMError: ``fast_dev_run`` is among them, half precision, a GPU that PyTorch can't
+        PTQ4VMError: The options ask for ``fast_dev_run``, half precision, a GPU that PyTorch can't
             use, or a strategy that forks or spawns.
     """
 
@@ -46,7 +46,7 @@ class Trainers:
         self._require_whole_processes()
 
     def _require_whole_processes(self) -> None:
-        """Refuse strategies whose processes run only one fit: a run has several, and more."""
+        """Reject fork and spawn strategies: their workers last for one fit, not the whole run."""
         with trainer_settings((ValueError, TypeError)):
             launcher = Fabric(**self._devices).strategy.launcher
         is_forked = launcher is not None and launcher.is_interactive_compatible
@@ -64,7 +64,7 @@ class Trainers:
         distributed.introduce()
 
     def loggers(self) -> list[Any]:
-        """Return the user's loggers. They also receive the rows of the table; the CSV doesn't."""
+        """Return the user's loggers. Unlike the run's CSV logger, they also get the row scores."""
         loggers = self.options.get("logger")
         if not loggers or loggers is True:
             return []
@@ -92,7 +92,7 @@ class Trainers:
             "enable_model_summary": False,
             "log_every_n_steps": 10,
             **{key: value for key, value in self.options.items() if value is not None},
-            # The report plots the losses of the CSV, which has one version per start of the run.
+            # The report plots the losses from this CSV. Each launch writes a new version.
             "logger": [*self.loggers(), CSVLogger(folder.parent, name=folder.name)],
             **options,
             "default_root_dir": folder,
@@ -109,7 +109,7 @@ def list_callbacks(options: Mapping[str, Any]) -> list[Any]:
 
 
 def start_other_ranks(trainer: L.Trainer) -> None:
-    """Let Lightning start the command in its other processes now, and not only in ``fit``.
+    """Launch the other ranks now, instead of waiting for Lightning to do so in ``fit``.
 
     Raises:
         PTQ4VMError: The devices don't match the tasks of a SLURM job.
@@ -121,16 +121,17 @@ def start_other_ranks(trainer: L.Trainer) -> None:
 def can_fork() -> bool:
     """Return whether this process can be forked safely.
 
-    That takes Linux and no GPU: every fit reads CUDA's random state, which a fork may not. And no
-    network may have run, as it does in `from_module`: the threads of torch aren't forked.
+    Forking needs Linux and no GPU: every fit reads CUDA's random state, which a forked process
+    can't do. Also, no network may have run yet (`from_module` runs one), because PyTorch's threads
+    don't survive a fork.
     """
     return sys.platform == "linux" and torch.cuda.device_count() == 0 and not has_copied_models()
 
 
 def fork_ranks(count: int) -> None:
-    """Fork this process into several, which Lightning treats as ranks that a launcher started.
+    """Fork into ``count`` processes, which Lightning treats as externally launched ranks.
 
-    Where that isn't safe, Lightning starts the ranks itself, and each imports everything again.
+    If forking isn't safe, Lightning starts the ranks itself, and each imports everything again.
     """
     if "LOCAL_RANK" in os.environ or not can_fork():
         return
@@ -148,8 +149,8 @@ def trainer_settings(
     """Re-raise Lightning's configuration errors as `PTQ4VMError`.
 
     Args:
-        kinds: exceptions to re-raise; by default those of a Trainer that is being made. A launch of
-            processes also raises RuntimeError for other reasons than its settings.
+        kinds: exception types to convert. The default suits the Trainer constructor. Omit
+            RuntimeError when launching processes, where it may be unrelated to the settings.
     """
     try:
         yield

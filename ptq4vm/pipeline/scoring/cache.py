@@ -1,4 +1,4 @@
-"""Scores as fits, `quantize` and `evaluate` share them: cached values by frame, and their means."""
+"""Cache and average per-frame scores. Fits, `quantize` and `evaluate` share this cache."""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -23,11 +23,11 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 
 NOISY = "noise"
-"""Name in the cache of the float model on frames with camera noise."""
+"""Cache name for the noise floor: the float model's scores on frames with camera noise."""
 
 
 def mean_scores(per_frame: PerFrameScores, held_out: PerFrameScores) -> Scores:
-    """Return the means over all frames of the evaluation clips, and of held-out people."""
+    """Average the per-frame scores, separately for evaluation clips and held-out clips."""
     means = _means(per_frame)
     return Scores(truth_metrics(means), fidelity_of(means), fidelity_of(_means(held_out)))
 
@@ -41,7 +41,7 @@ def _means(per_frame: PerFrameScores) -> dict[str, float]:
 
 
 def cache_path(clips: EvaluationChunks, model: str, scoring: Scoring, device: torch.device) -> Path:
-    """Return the place of a model's scores, next to the float mattes that they refer to.
+    """Return the cache path for a model's scores, next to the reference float mattes.
 
     Args:
         clips: clips with float mattes.
@@ -55,7 +55,10 @@ def cache_path(clips: EvaluationChunks, model: str, scoring: Scoring, device: to
 
 
 def measure_once(path: Path, measure: Callable[[], PerFrameScores]) -> PerFrameScores:
-    """Return the values by frame at a :func:`cache_path`, measured if missing; collective."""
+    """Return the per-frame scores at a :func:`cache_path`, measuring them on a cache miss.
+
+    All ranks must call this function.
+    """
     per_frame = distributed.broadcast_from_main(_read_cached, path)
     if not per_frame:
         per_frame = measure()
@@ -71,12 +74,12 @@ def _read_cached(path: Path) -> PerFrameScores:
 
 
 class ClipCounter:
-    """Reporter of how many clips are scored; call it before each chunk.
+    """Progress counter for scored clips. Call it before each chunk.
 
     Args:
-        progress: gets the count.
-        title: what is scored.
-        total: number of clips of all processes.
+        progress: callback that receives the count.
+        title: label of the progress line.
+        total: number of clips across all ranks.
     """
 
     def __init__(self, progress: Progress, title: str, total: int) -> None:
@@ -84,7 +87,7 @@ class ClipCounter:
         self._done = 0
 
     def __call__(self, chunk: MattingClip) -> None:
-        """Report the clips before this chunk, if it begins another one."""
+        """Report the number of finished clips if this chunk starts a new clip."""
         if int(chunk.start) == 0:
             line = f"{self.title}: {self._done} of {self.total} clips done"
             self.progress(self._done, self.total, line)

@@ -1,4 +1,4 @@
-"""Scores of exported models on held-out clips, matted as `ptq4vm matte` does it."""
+"""Score exported models on held-out clips, running them the same way as `ptq4vm matte`."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -35,13 +35,13 @@ def evaluate_exports(
     data: VideoMattingDataModule,
     progress: Progress | None = None,
 ) -> list[PlayedClip]:
-    """Compare exported models with the exported float model, and write each verdict next to it.
+    """Score exported models against the float export; write ``verdict.json`` next to each.
 
     Args:
         files: exported models by name.
         float_file: exported float model.
-        teacher: float model. One that needs a mask, or doesn't downsample its frames, gets the
-            evaluation clips, which have masks and fit into memory.
+        teacher: float model. If it needs a mask or doesn't downsample frames, the evaluation clips
+            are used instead, since they have masks and fit in memory.
         data: datamodule with the held-out clips.
         progress: called after each clip.
 
@@ -54,7 +54,7 @@ def evaluate_exports(
         chunks.find_people(make_teacher(teacher))
     clips = chunks.clips()
 
-    @lru_cache(len(files) + 1)  # neighbouring clips often have one size
+    @lru_cache(len(files) + 1)  # consecutive clips often have the same size
     def opened(file: Path, size: tuple[int, int]) -> MatteFunction:
         return open_model(file).open(size, "auto", "alpha")
 
@@ -83,7 +83,7 @@ def _score_clip(
     teacher: MattingModel,
     opened: Callable[[Path, tuple[int, int]], MatteFunction],
 ) -> tuple[dict[str, ClipScore], PlayedClip | None]:
-    """Matte the chunks of one clip with all models; its pictures are uint8, to save memory."""
+    """Score all models on one clip. Also return report frames, as uint8 to save memory."""
     reference = None
     noise = ClipErrors()
     models = {name: ClipErrors() for name in files}
@@ -127,7 +127,7 @@ def _shrink(image: Frame) -> Tensor:
 
 
 class ClipErrors:
-    """One model's MAD and dtSSD to the float model in each frame of a clip."""
+    """Per-frame MAD and dtSSD between one model and the float model, for one clip."""
 
     def __init__(self) -> None:
         self.curves: dict[str, list[float]] = defaultdict(list)
@@ -141,7 +141,7 @@ class ClipErrors:
         return alpha
 
     def compare(self, alpha: Frame, target: Frame) -> None:
-        """Compare the next alpha, (H, W) uint8, with that of the float model."""
+        """Compare the next alpha, (H, W) uint8, with the float model's alpha."""
         error = alpha.astype(np.int16) - target
         self.curves[FLOAT_ALPHA].append(cv2.norm(target, cv2.NORM_L1) / 255 / error.size)
         self.curves["mad_to_float"].append(1e3 * cv2.norm(error, cv2.NORM_L1) / 255 / error.size)

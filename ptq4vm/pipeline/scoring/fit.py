@@ -1,4 +1,4 @@
-"""Scoring of a finished fit. What its last validation or the cache has is not measured again."""
+"""Score a finished fit, reusing the results of its last validation and of the score cache."""
 
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -35,7 +35,7 @@ _TITLES = {
 
 
 def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
-    """Score the model that a fit has written, and log pictures of it; a collective call."""
+    """Score the model that a fit has saved, and log pictures. All ranks must call this."""
     is_shown = trainer.is_global_zero and trainer.progress_bar_callback is not None
     with WorkBar(console=plain_console(), disable=not is_shown, transient=True) as bar:
         scorer = _Scorer(trainer, phase, bar)
@@ -64,7 +64,7 @@ def _log_pictures(trainer: L.Trainer, ranked: list[str], pictures: dict[str, byt
 
 
 class _Scorer:
-    """The models of a fit, by the names of their fields in :class:`FitScores`."""
+    """Score the models of a fit. Each model is keyed by its field name in :class:`FitScores`."""
 
     def __init__(self, trainer: L.Trainer, phase: PTQPhase, progress: Progress) -> None:
         self.trainer, self.phase, self.progress = trainer, phase, progress
@@ -80,7 +80,8 @@ class _Scorer:
             self.cached["start"] = digest_file(phase.checkpoint)
         self.validated: dict[str, PerFrameScores] = {"result": {}}
         self.modules["result"].pictures = {}
-        # A callback may have changed the model since, or have stopped the fit early.
+        # Reuse the last validation only if it saw the final weights. A callback may have changed
+        # the model afterwards, or stopped the fit early.
         is_validated = phase.validated_model == weights_checksum(phase.network)
         if all(distributed.gather(is_validated and not phase.hooks_change_frames)):
             self.validated["result"] = phase.gather_per_frame()
@@ -88,7 +89,7 @@ class _Scorer:
             self.modules["result"].pictures = phase.pictures
 
     def score(self, clips: EvaluationChunks) -> dict[str, PerFrameScores]:
-        """Return the values by frame of each model."""
+        """Return the per-frame scores of each model."""
         scoring, device = self.phase.scoring, self.trainer.strategy.root_device
         per_frame = {}
         for model in self.modules:
@@ -100,7 +101,7 @@ class _Scorer:
                 per_frame[model] = measure()
             else:
                 per_frame[model] = {}
-        # The result is the start of the next fit.
+        # Cache the result's scores too, since the next fit starts from this model.
         written = distributed.broadcast_from_main(digest_file, self.phase.output)
         measure_once(cache_path(clips, written, scoring, device), lambda: per_frame["result"])
         return per_frame
@@ -119,7 +120,7 @@ class _Scorer:
         return {**known, **self._run([model], self._on_device(loader, count))[model]}
 
     def score_own_loader(self) -> dict[str, PerFrameScores]:
-        """Return the values by frame on a subclass's validation batches, which have no cache."""
+        """Return per-frame scores on a subclass's custom validation loader, without caching."""
         loader, limit = self.phase.calibration.val_dataloader(), self.trainer.limit_val_batches
         chunks = islice(loader, limit if isinstance(limit, int) else int(limit * len(loader)))
         self.phase.to(self.trainer.strategy.root_device)
@@ -141,7 +142,7 @@ class _Scorer:
     @full_float32()
     @torch.no_grad()
     def _run(self, models: list[str], chunks: Iterable[MattingClip]) -> dict[str, PerFrameScores]:
-        """Take the steps of ``Trainer.test``, which can't be called before the fit has returned."""
+        """Run the test loop by hand, since ``Trainer.test`` can't be called during a fit."""
         modules = {model: self.modules[model] for model in models}
         for module in modules.values():
             module.to(self.trainer.strategy.root_device).eval().on_test_epoch_start()

@@ -1,4 +1,4 @@
-"""Scores of the model that a fit has written, next to those of its start and of camera noise."""
+"""Compare the scores of a fit's result with its initial model and with the noise floor."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -23,27 +23,27 @@ class FitScores(NamedTuple):
     start: Scores | None = None
     """Scores of the quantized model that the fit started from, if there is one."""
     per_frame: Mapping[str, PerFrameScores] = {}
-    """Values of each clip and frame, by the names of the fields above."""
+    """Scores per clip and frame, keyed by the field names above."""
     held_out: Mapping[str, PerFrameScores] = {}
-    """The same for held-out videos, unless they are the evaluation clips."""
+    """Per-frame scores on the held-out videos; empty if they are the evaluation clips."""
 
     def noise_ratio(self, model: str = "result") -> float | None:
-        """Return the difference of ``result`` or ``start`` in multiples of camera noise."""
+        """Return the error of ``result`` or ``start`` as a multiple of the noise floor."""
         return noise_ratio(self.per_frame.get(model, {}), self.per_frame.get("noise", {}))
 
     def _of_people(self, model: str) -> tuple[PerFrameScores, PerFrameScores]:
-        """Return a model's values and those of noise, on held-out videos if there are any."""
+        """Return per-frame scores of a model and of the noise floor; prefer held-out videos."""
         per_frame = self.held_out or self.per_frame
         return per_frame.get(model, {}), per_frame.get("noise", {})
 
     def worst_first(self) -> list[str]:
-        """Return the names of the held-out clips, by the result's difference to float."""
+        """Return the held-out clip names, sorted by the result's error, largest first."""
         return list(worst_first(*self._of_people("result")))
 
     def change(self) -> float | None:
-        """Return the result's difference to float as a multiple of the start's, if there is one."""
+        """Return the result's error divided by the initial model's error; None if unknown."""
         after, before = (noise_ratio(*self._of_people(model)) for model in ("result", "start"))
-        return ratio(after, before) or self._mad_change()  # if noise has no effect
+        return ratio(after, before) or self._mad_change()  # use MAD if noise has no effect
 
     def _mad_change(self) -> float | None:
         if self.start is None:
@@ -54,15 +54,15 @@ class FitScores(NamedTuple):
 
     @property
     def got_worse(self) -> bool:
-        """Whether the start is closer to float than the result."""
+        """Whether the initial model is closer to the float model than the result is."""
         return (self.change() or 0) > 1
 
     def times_noise(self, scores: Scores) -> float | None:
-        """Divide a model's mean difference by the mean effect of noise; hard clips count most."""
+        """Divide a model's mean error by the mean noise floor. Hard clips dominate this ratio."""
         return ratio(_mad(scores), _mad(self.noise))
 
     def logged(self) -> dict[str, float]:
-        """Return the scores of the result and of the start, as loggers get them."""
+        """Return the metrics to log for the result and the initial model."""
         values: dict[str, float] = {}
         for group, scores in (("start", self.start), ("result", self.result)):
             if scores is None:
@@ -77,7 +77,7 @@ class FitScores(NamedTuple):
         return values
 
     def lines(self) -> list[str]:
-        """Return the difference to float for the terminal, and what the fit has changed."""
+        """Return summary lines: the error against the float model, and how the fit changed it."""
         lines = [f"MAD to float     {self._difference('result')}"]
         ratios = worst_first(*self._of_people("result"))
         if sum(times > 0 for times in ratios.values()) > 1:
