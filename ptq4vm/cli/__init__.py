@@ -1,6 +1,6 @@
-"""Command line: Lightning's subcommands and the subcommands of complete jobs."""
+"""Command line entry point for Lightning's subcommands and the end-to-end jobs."""
 
-# Fast imports only. Others are imported inside main, which reports an interruption cleanly.
+# Keep these imports fast. Slow imports happen inside main, which handles Ctrl-C cleanly.
 import atexit
 import os
 import select
@@ -87,7 +87,7 @@ _COMMANDS = {
     "data": ("commands.public_data.run_data", _RESUME),
     **dict.fromkeys(_LIGHTNING, ("fit.lightning_cli.run_lightning", _AGAIN)),
 }
-"""Module, imported when the command runs, and function; advice after the command was stopped."""
+"""For each command: its lazily imported function, and the advice to print after an interruption."""
 
 
 def main(args: list[str] | None = None) -> int:
@@ -97,8 +97,8 @@ def main(args: list[str] | None = None) -> int:
     and no temporary files remain.
 
     Args:
-        args: command line arguments; by default those of the process, which is then expected to
-            exit after this function: a signal during interpreter shutdown causes no traceback.
+        args: command line arguments. Defaults to ``sys.argv``, in which case the process is
+            expected to exit next, and a signal during interpreter shutdown causes no traceback.
 
     Returns:
         Exit status: 0; 2 after an error; 130, 143 or 129 after SIGINT, SIGTERM or SIGHUP; 141 if
@@ -127,17 +127,17 @@ def main(args: list[str] | None = None) -> int:
 
 
 def _begin_program() -> list[str]:
-    """Set up a process whose program is ptq4vm, and return its arguments."""
+    """Set up the process when ptq4vm is the main program, and return its arguments."""
     program = sys.modules["__main__"]
     if program.__spec__ is not None and program.__spec__.name == "__main__":
         # On Windows, pip's ptq4vm.exe is a zip archive. Lightning starts further ranks by the name
         # of the main module, and `python -m __main__` would fail.
         program.__spec__ = find_spec("ptq4vm.__main__")
-        os.environ["PYTHONSAFEPATH"] = "1"  # or -m would prefer files of the working directory
+        os.environ["PYTHONSAFEPATH"] = "1"  # otherwise -m prefers files in the working directory
     if "LOCAL_RANK" in os.environ:
         import_module("ptq4vm.utils.distributed").follow_starter()
     if sys.platform == "win32":
-        # Files and pipes get a code page, which has no Δ and only one alphabet.
+        # Files and pipes default to a Windows code page, which lacks Δ and other alphabets.
         for stream in (sys.stdout, sys.stderr):
             stream.reconfigure(encoding="utf-8", errors=stream.errors)
         return with_wildcards_expanded(sys.argv[1:])
@@ -167,7 +167,7 @@ def _run(args: list[str]) -> None:
     configurations = list_configurations(argv)
     if args[0] in _LIGHTNING:
         argv = with_base_configurations(argv)
-    if args[0] != "quantize":  # which translates its options together with its recipe
+    if args[0] != "quantize":  # quantize translates its options together with its recipe
         argv = translate_legacy_options(args[0], argv)
     from ptq4vm.cli.parsing import network_option
 
@@ -189,7 +189,7 @@ def _run(args: list[str]) -> None:
 
 @contextmanager
 def _own_warnings_in_one_line() -> Iterator[None]:
-    """Print warnings that ptq4vm gives its user like its errors, without a line of code."""
+    """Print ptq4vm's user warnings in the style of its errors, without the source line."""
     usual = warnings.formatwarning
 
     def formatted(
@@ -211,9 +211,9 @@ def _own_warnings_in_one_line() -> Iterator[None]:
 
 
 def translate_legacy_options(command: str, argv: list[str]) -> list[str]:
-    """Return the words behind a subcommand by today's names; say so of each earlier one.
+    """Return argv with legacy options renamed, and print a note for each of them.
 
-    Configurations come first, so that options win wherever they stand.
+    Config files are moved to the front, so that options override them regardless of position.
     """
     argv, notes = translate(command, configurations_first(argv))
     tell_notes(notes)
@@ -221,7 +221,7 @@ def translate_legacy_options(command: str, argv: list[str]) -> list[str]:
 
 
 def tell_notes(notes: list[str]) -> None:
-    """Print notes on earlier names, in the main process."""
+    """Print notes about legacy names, in the main process only."""
     if notes:
         from ptq4vm.utils import distributed
 
@@ -248,10 +248,11 @@ def _stopped_by_signals(is_program: bool) -> Iterator[Callable[[], None]]:
     Signals that are ignored already, e.g. by nohup, stay ignored.
 
     Args:
-        is_program: True if only interpreter shutdown follows; default handlers are set at exit.
+        is_program: True if the interpreter exits next. The context then installs the default signal
+            handlers when it ends.
 
     Yields:
-        Function that ignores SIGINT, SIGTERM and SIGHUP from then on, for the final message.
+        A function that starts ignoring SIGINT, SIGTERM and SIGHUP, to protect the final message.
     """
 
     def stop(number: int, frame: FrameType | None) -> None:
@@ -273,10 +274,11 @@ def _stopped_by_signals(is_program: bool) -> Iterator[Callable[[], None]]:
 
     mine = threading.current_thread() is threading.main_thread()
     names = ("SIGINT", "SIGTERM", "SIGHUP") if mine else ()
-    numbers = [getattr(signal, name) for name in names if hasattr(signal, name)]  # two on Windows
+    # Windows has no SIGHUP.
+    numbers = [getattr(signal, name) for name in names if hasattr(signal, name)]
     before = {n: handler for n in numbers if (handler := signal.getsignal(n)) is not None}
     for number, handler in before.items():
-        if handler is signal.SIG_DFL:  # not SIGINT, for which Python has a handler
+        if handler is signal.SIG_DFL:  # excludes SIGINT, which Python already handles
             signal.signal(number, stop)
     print_it, sys.unraisablehook = sys.unraisablehook, renew
     try:
@@ -292,7 +294,7 @@ def _stopped_by_signals(is_program: bool) -> Iterator[Callable[[], None]]:
 def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
     """Return the exit status and the message, which may be empty, for an exception.
 
-    The status is None if the exception is to be raised again: an internal error or a SystemExit.
+    A status of None tells the caller to re-raise: it marks an internal error or a SystemExit.
 
     Args:
         end: exception that ended the command.
@@ -319,10 +321,10 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
         )
     # jsonargparse wraps an exception of a constructor in a ValueError that lists the types tried.
     mistake = end.__cause__ if isinstance(end, ValueError) else end
-    # Not imported here: the interruption may have hit an import.
+    # Look the module up instead of importing it: the interruption may have hit an import.
     distributed = sys.modules.get("ptq4vm.utils.distributed")
     if isinstance(mistake, PTQ4VMError) or type(mistake).__name__ == "MisconfigurationException":
-        # Before the processes of a run are connected, each finds the same mistake.
+        # Before the ranks are connected, all hit the same usage error, so only rank 0 prints it.
         speaks = (
             distributed is None or distributed.is_main_process() or distributed.world_size() > 1
         )
@@ -343,7 +345,7 @@ def _refused_setting(error: BaseException) -> str | None:
 
 
 def _stop_all(message: str) -> str:
-    """End the other processes of the run; return the message on the leading process, else ""."""
+    """Terminate the other ranks. Return the message in the main process, and "" elsewhere."""
     distributed = sys.modules.get("ptq4vm.utils.distributed")
     if distributed is None:
         return message

@@ -1,4 +1,4 @@
-"""Devices of commands that run PyTorch."""
+"""Choose and print the device for commands that run PyTorch."""
 
 from typing import TYPE_CHECKING
 
@@ -7,21 +7,21 @@ import torch
 from ptq4vm.cli.parsing.options import console
 from ptq4vm.models.devices import default_device, usable_accelerator
 
-if TYPE_CHECKING:  # commands that only matte import no Lightning
+if TYPE_CHECKING:  # commands that only matte must not import Lightning
     import lightning.pytorch as L
 
     from ptq4vm.data import VideoMattingDataModule
 
 
 def print_device(device: torch.device, runtime: str = "") -> None:
-    """Print the device in use, and the runtime or by default the number of torch's threads."""
+    """Print the device in use, followed by ``runtime`` or else PyTorch's thread count."""
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     runtime = runtime or f"{_threads()} of PyTorch"
     console.print(f"device      {name}, {runtime}", soft_wrap=True)
 
 
 def print_processes(trainer: "L.Trainer", data: "VideoMattingDataModule | None") -> None:
-    """Print the devices and processes of a trainer, and how these divide the batches of a fit."""
+    """Print a trainer's devices and processes, and how each batch is sharded across ranks."""
     device, processes = trainer.strategy.root_device, trainer.world_size
     count = "1 process" if processes == 1 else f"{processes} processes"
     if trainer.num_nodes > 1:
@@ -40,9 +40,9 @@ def _threads() -> str:
 
 
 def trainer_device(accelerator: object) -> torch.device:
-    """Return the device that Lightning chooses for an accelerator, by default the available one.
+    """Return the device that Lightning would choose for an accelerator, including ``auto``.
 
     Raises:
-        PTQ4VMError: A GPU is named that PyTorch can't use.
+        PTQ4VMError: PyTorch can't use the requested GPU.
     """
     return torch.device("cpu") if usable_accelerator(accelerator) == "cpu" else default_device()

@@ -1,4 +1,4 @@
-"""What to lower when a command runs out of memory."""
+"""Turn out-of-memory errors into advice on which settings to lower."""
 
 import re
 
@@ -16,11 +16,11 @@ _LOWER = {
 }
 """Advice by command. A smaller batch helps most, and changes the result least."""
 _SIGNS = ("out of memory", "can't allocate memory", "not enough memory", "ALLOC_FAILED")
-"""Parts of messages of plain RuntimeErrors: of CUDA, of PyTorch on a CPU, of cuDNN and cuBLAS."""
+"""Substrings that identify an out-of-memory RuntimeError (CUDA, PyTorch on CPU, cuDNN, cuBLAS)."""
 
 
 def explain_memory(error: BaseException, command: str) -> str | None:
-    """Return a line for an error of PyTorch or NumPy that ran out of memory; None for others."""
+    """Return a one-line message for a PyTorch or NumPy out-of-memory error, else None."""
     text = str(error)
     is_sign = isinstance(error, RuntimeError) and any(sign in text for sign in _SIGNS)
     if not is_sign and not isinstance(error, MemoryError):

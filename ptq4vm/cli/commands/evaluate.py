@@ -73,7 +73,7 @@ def _make_parser() -> ArgumentParser:
 
 
 def run_evaluate(args: list[str]) -> None:
-    """Score a model on an evaluation tree, on videos, or on the data sets of a suite."""
+    """Score a model on an image folder dataset, on videos, or on the datasets of a suite."""
     config = _make_parser().parse_args(args)
     from ptq4vm.cli.commands.evaluate_job import run_job  # Lightning takes seconds to import
 

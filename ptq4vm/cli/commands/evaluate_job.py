@@ -42,13 +42,13 @@ from ptq4vm.utils.digests import digest_file
 
 
 def run_job(config: Namespace) -> None:
-    """Score a model on an evaluation tree, on videos, or on the data sets of a suite."""
+    """Score a model on an image folder dataset, on videos, or on the datasets of a suite."""
     places: dict[str, Path] = {str(config.model): Path(config.data)}
     missing: list[str] = []
     if config.suite is not None:
         places, missing = find_suite(Path(config.data), config.suite)
     device = None if config.accelerator == "auto" else str(trainer_device(config.accelerator))
-    # Scores of a float model are those of float32, also where a GPU mattes with it in float16.
+    # Always score a float model in float32, even if `matte` would use float16 on this GPU.
     backend = open_model(config.model, config.network, config.runtime, device, "float32")
     described = _describe(config)
     if isinstance(described, MattingModel):
@@ -79,7 +79,7 @@ class _Scored(NamedTuple):
     row: ResultRow
     conditions: dict[str, Any]
     noise: Scores | None
-    """How far camera noise moves the float network's alpha; None if that isn't known."""
+    """Noise floor: how much camera noise changes the float model's alpha; None if unknown."""
 
 
 def _score(
@@ -110,10 +110,10 @@ def _score(
     keep = LambdaCallback(on_test_end=lambda _, module: per_frame.update(module.per_frame))
     callbacks: list[Any] = [keep]
     if config.alpha is not None:
-        # The writer names its folders <set>/<clip>, which doesn't include the data set.
+        # AlphaWriter names its folders <set>/<clip>, so a suite needs a subfolder per dataset.
         place = config.alpha if config.suite is None else config.alpha / folder.parent.name
         callbacks.append(AlphaWriter(place))
-    # A suite is long, and made for comparison with published figures.
+    # Skip the float model for a suite, which is slow and is compared with published figures.
     reference = None if config.suite is not None else _float_network(described, config)
     if reference is not None:
         teacher = make_teacher(reference)
@@ -138,20 +138,20 @@ def _score(
 
 
 def _describe(config: Namespace) -> FrameModel:
-    """Return the model as the table describes it: a checkpoint by its layers in PyTorch."""
+    """Load the model that provides the table's metadata. A checkpoint is loaded in PyTorch."""
     path = Path(config.model)
     return ExportedNetwork(path) if is_exported(path) else load_model(path, config.network)
 
 
 def _checksum(described: FrameModel) -> str:
-    """Return a checksum of the weights, as run.json has it; of an exported model, of its file."""
+    """Return the weights checksum used in run.json, or the file digest for an exported model."""
     if isinstance(described, ExportedNetwork):
         return digest_file(described.path)
     return weights_checksum(described)  # type: ignore[arg-type]
 
 
 def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
-    """Return a datamodule that evaluates on a tree, on the videos of a folder or on one video."""
+    """Return a datamodule to evaluate on an image folder dataset, a video folder or one video."""
     inventory = Inventory()
     composites = inventory.entries(place, "composite")
     is_tree = inventory.entries(place, *WITH_ALPHA) or any(map(is_in_tree, composites))
@@ -164,7 +164,7 @@ def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
 
 
 def _float_network(network: FrameModel, config: Namespace) -> MattingModel | None:
-    """Return the float network that a quantized or slim one was made from, if it can be had."""
+    """Return the float network behind a quantized or slim network; None if it is unavailable."""
     if isinstance(network, MattingModel) and network.qconfig is None and not network.relearned:
         return None
     model = Path(config.model)

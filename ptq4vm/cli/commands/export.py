@@ -1,6 +1,6 @@
 """Commands that need no Lightning: `export`, `web`, `benchmark` and `weights`.
 
-PyTorch is imported when a command runs, so that its help and mistakes are told at once.
+PyTorch is imported only when a command runs, so that help and usage errors appear immediately.
 """
 
 import platform
@@ -48,10 +48,10 @@ def _export(
 
     Args:
         model: name, run folder, checkpoint or weights file
-        out: the file
+        out: output file
         size: height x width of the frames, e.g. 288x512; 192x320 with --layout obs
         bits: 32 to fail unless the model is a float model
-        network: network of a file of float weights
+        network: architecture of a file of float weights
         downsample_ratio: fraction of the frame size at which the body of the model works, in
             (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
         clip: video or folder of images for the check; a built-in clip by default
@@ -69,7 +69,7 @@ def _export(
     from ptq4vm.deploy import choose_downsample_ratio, export, require_job
     from ptq4vm.graph import load_model
 
-    # Checks without the network come first, since loading it takes seconds.
+    # Check the arguments first, since loading the network takes seconds.
     require_job(height, width, out, chosen, clip, frames)
     opened = load_model(model, network)
     if bits == 32 and opened.qconfig is not None:
@@ -113,10 +113,10 @@ def run_web(
     Args:
         model: run folder, quantized checkpoint or slim model
         out: folder of the page
-        size: height x width of frames of 16:9; frames of other shapes have as many pixels
+        size: height x width of 16:9 frames; other aspect ratios get the same number of pixels
         downsample_ratio: fraction of the frame size at which the body of the model works, in (0, 1]
-        weights: weights of the float model: official, or a file; by default those that the model
-            was made from
+        weights: weights of the float model: official, or a file; by default the weights that the
+            model was made from
         clip: video or folder of images for the check; a built-in clip by default
         tolerance: largest mean difference of alpha between PyTorch and ONNX Runtime
     """
@@ -203,10 +203,10 @@ def run_benchmark(
 
 @command
 def run_weights(network: str) -> None:
-    """Download and verify the official weights of a network, or those of torchvision's RAFT.
+    """Download and verify the official weights of a matting network or of torchvision's RAFT.
 
     Args:
-        network: name of a network, e.g. rvm_mobilenetv3, or of a RAFT, e.g. raft_small
+        network: name of a network, e.g. rvm_mobilenetv3, or of a RAFT variant, e.g. raft_small
     """
     from ptq4vm.models import fetch_weights
 

@@ -61,10 +61,9 @@ def run_matte(
         screen: with --live: window, or camera for a virtual camera that other programs read
         size: with --live: height x width of the camera's frames, e.g. 480x640
         model: name, run folder, checkpoint, weights file or exported model
-        network: network of a file of float weights
-        cuts: cuts between shots, at which the model starts afresh: auto, off, or a file with a
-            frame number (from 0) or a time (12.5, 1:02.5) per line, or a list of scenes by
-            PySceneDetect
+        network: architecture of a file of float weights
+        cuts: cuts between shots, which reset the model's state: auto, off, a file with a frame
+            number (from 0) or a time (12.5, 1:02.5) per line, or a PySceneDetect scene list
         downsample_ratio: fraction of the frame size at which the body of the model works, in
             (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
         strict: stop at a damaged frame instead of repeating the previous one
@@ -72,12 +71,12 @@ def run_matte(
         runtime: openvino, onnxruntime, or pytorch, which simulates quantization; by default the
             fastest
         threads: maximum number of threads; by default all cores
-        streams: clips, and parts of long ones, at a time; by default one for each thread, as far as
-            memory suffices. Each takes about 0.5 GB at 1920x1080, and 1.5 GB at 3840x2160
+        streams: number of clips, or parts of long clips, to matte in parallel; by default one per
+            thread, memory permitting. Each takes about 0.5 GB at 1920x1080, and 1.5 GB at 3840x2160
         precision: float32 or float16, for a float model in PyTorch; by default float16 on a GPU if
             the difference can't be seen
-        mask: for a model that follows or refines a mask of the people, white on black: a picture
-            for the first frame, or a video or folder of pictures with one for each frame
+        mask: white-on-black mask of the people, for a model that tracks or refines a mask: an image
+            for the first frame, or a video or image folder with one mask per frame
         working_size: longer side in pixels at which the body of the model works, in place of a
             ratio: 320 is faster than the usual 512, and less sharp
     """
@@ -105,7 +104,7 @@ def run_matte(
         return
     if size is not None:
         raise PTQ4VMError("--size is for --live. Mattes of a video have the size of its frames.")
-    # Checks without the model come first, since loading it may take seconds.
+    # Check the arguments first, since loading the model may take seconds.
     clips = name_outputs(input, files)
     first_source, first_outputs = clips[0]
     first_outputs.check(first_source)
@@ -134,7 +133,7 @@ def run_matte(
             keep=not is_one,
         )
         if all(result.error is None for result in results):
-            # The number of frames of some videos was an estimate.
+            # Complete the bar: the frame count of some videos was only an estimate.
             progress.tasks[0].total = progress.tasks[0].completed
     if is_one and results[0].error is not None:
         raise results[0].error

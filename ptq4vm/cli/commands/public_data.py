@@ -1,4 +1,4 @@
-"""``ptq4vm data``: public clips to calibrate on and to score."""
+"""Command `ptq4vm data`: download public clips for calibration and evaluation."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ def run_data(folder: str) -> None:
     their sources and licences. A file that was taken down is left out with a warning.
 
     Args:
-        folder: new folder to write; data that it has already is left as it is
+        folder: output folder; existing data in it is left unchanged
     """
     fetch_public_data(folder, report=console.print)
     place = Path(folder)

@@ -48,9 +48,9 @@ All settings: --help=all, or one group: --help={"|".join(GROUPS)}
 --config FILE reads settings from a YAML file. It can run any installed code: use files you trust.
 """
 _NO_METHOD = {"base", "trainer", "network", "weights"}
-"""Keys of a file that adds to the default recipe."""
+"""A config file with only these keys extends the default recipe instead of replacing it."""
 _BEFORE_NETWORK = ("target", "weights", "output", "size", "tolerance", "export")
-"""Settings that may stand before the network's name."""
+"""Options that may precede the network name on the command line."""
 
 
 def run_quantize(args: list[str]) -> None:
@@ -76,7 +76,7 @@ def run_quantize(args: list[str]) -> None:
             without_recipe, _ = resolve(files, named.data, _as_options(named, rest))
         files = [find_recipe(DEFAULT_RECIPE), *files]
     if named.size is not None:
-        parse_size(named.size)  # a mistake is told at once
+        parse_size(named.size)  # report an invalid size before the slow imports
     if named.help:
         argv, notes = resolve(files)
     else:
@@ -93,21 +93,21 @@ def run_quantize(args: list[str]) -> None:
 
 
 def make_options() -> ArgumentParser:
-    """Return the parser of all settings but ``data`` and ``trainer``, which need Lightning."""
+    """Return a parser for all settings except ``data`` and ``trainer``, which need Lightning."""
     parser = ArgumentParser(prog="ptq4vm quantize", epilog=TRUST, description=run_quantize.__doc__)
     add_job_settings(parser)
     return parser
 
 
 def _require_runtime(argv: list[str]) -> None:
-    """Check that the runtime for which models are exported is installed, before slow imports."""
+    """Check that the target runtime is installed, before the slow imports."""
     settings = {key: x for source in read_sources(argv) for key, x in source.settings.items()}
     if settings.get("target") in tuple(RUNTIMES) and settings.get("export", True):
         require_runtime(settings["target"])
 
 
 def _as_options(named: argparse.Namespace, rest: list[str]) -> list[str]:
-    """Return the words that are no configurations or clips, with the network as an option."""
+    """Return argv without configs and clips, turning a positional network into ``--network``."""
     if rest and not rest[0].startswith("-"):
         rest = ["--network", *rest]
     options = {name: getattr(named, name) for name in _BEFORE_NETWORK}

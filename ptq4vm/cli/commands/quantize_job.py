@@ -42,7 +42,7 @@ def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
 
     Args:
         group: ``all``, or the name of a group.
-        configurations: words ``--config=FILE``, whose values are shown as defaults.
+        configurations: ``--config=FILE`` arguments. Their values are shown as defaults.
     """
     parser = _settings()
     defaults = parser.parse_args([*configurations]).as_dict()
@@ -51,7 +51,7 @@ def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
         name: {f"{name}.{key}": value for key, value in defaults.pop(name).items()}
         for name in GROUPS
     }
-    del groups["qconfig"]["qconfig.bits"]  # a run's bits are a setting of their own
+    del groups["qconfig"]["qconfig.bits"]  # a run uses the top-level --bits instead
     if group != "all":
         parser = ArgumentParser(prog="ptq4vm quantize", usage="", add_help=False)
         _add_group(parser, group)
@@ -67,14 +67,14 @@ def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
 def run_job(
     args: list[str], verbose: bool = False, without_recipe: list[str] | None = None
 ) -> None:
-    """Quantize and print what that gains.
+    """Quantize a model and print the summary of the run.
 
     Args:
-        args: settings, as words of the command line. Without ``--output``, a run with other
-            settings gets a new folder.
-        verbose: also print the table, and where all files are.
-        without_recipe: the same words without the default recipe, as version 0.5 has read them.
-            They resume a run that began so.
+        args: command line arguments. Without ``--output``, a run with different settings gets a new
+            folder.
+        verbose: also print the table and the paths of all files.
+        without_recipe: the same arguments without the default recipe, as version 0.5 read them.
+            They are used to resume a run that was started that way.
     """
     parser = _settings()
     argv, printing = split_print_config(args)
@@ -90,7 +90,7 @@ def run_job(
     if printing:
         parser.parse_args([*join_row_options(parser, argv), *_as_options(job), *printing])
 
-    trainer = usable_options(job.trainer)  # before forking
+    trainer = usable_options(job.trainer)  # validate before forking
     device = trainer_device(trainer["accelerator"])
     if distributed.is_main_process():
         print_device(device)
@@ -108,15 +108,17 @@ def run_job(
     options: dict[str, Any] = {"output": job.output, "numbered": numbered, "trainer": trainer}
     result = quantize(str(job.network), job.data, job.settings, recipe=job, **options)
     if distributed.is_main_process():
-        print_result(result, verbose or not job.export)  # the table is all that it makes
+        # Without an export, the table is the only result.
+        print_result(result, verbose or not job.export)
 
 
 def _decide(parser: ArgumentParser, argv: list[str], numbered: bool) -> tuple[Recipe, Path | None]:
-    """Return the job with the settings that run, and the folder that it probably resumes."""
+    """Return the job with its final settings, and the run folder that it will probably resume."""
     job = read_job(parse_settings(parser, join_row_options(parser, argv)), argv)
     name, ratio = open_network(job.network), job.downsample_ratio
     job = decide_run(replace(job, network=name), with_any_weights(name, ratio), numbered)
-    with suppress(PTQ4VMError):  # the job itself reports missing clips; --print_config needs none
+    # The job reports missing clips later, and --print_config works without clips.
+    with suppress(PTQ4VMError):
         if (job.output / SETTINGS).is_file():
             described = describe_run(name, job.weights, ratio, job.settings, job.data, job.trainer)
             return job, find_interrupted(job.output, numbered, described)
@@ -124,9 +126,9 @@ def _decide(parser: ArgumentParser, argv: list[str], numbered: bool) -> tuple[Re
 
 
 def _as_options(job: Recipe) -> list[str]:
-    """Return the options that state all that the rules may have changed."""
+    """Return a ``--config`` argument that pins every setting `decide_run` may have changed."""
     data = data_arguments(job.data.hparams)
-    for name in BATCH_ARGUMENTS:  # each phase has its own
+    for name in BATCH_ARGUMENTS:  # each phase sets its own batch arguments
         del data[name]
     data |= {name: job.data.hparams[name] for name in ("height", "width", "framing")}
     network = origin_of(str(job.network)) or job.network
@@ -136,18 +138,18 @@ def _as_options(job: Recipe) -> list[str]:
 
 
 def _devices(folder: Path | None) -> Any:
-    """Return Lightning's devices where none are named: one GPU, since others may need the rest.
+    """Return the default for ``trainer.devices``: one GPU, since others may need the rest.
 
-    Each process that a launcher has started takes one.
+    Under torchrun or SLURM, each launched process gets one GPU.
 
     Args:
         folder: run folder of the interrupted run, if it is resumed.
     """
-    if TorchElasticEnvironment.detect():  # first, since it is also used within SLURM
+    if TorchElasticEnvironment.detect():  # check torchrun first: it can run inside SLURM
         return int(os.environ["LOCAL_WORLD_SIZE"])
     if SLURMEnvironment.detect():
         return int(os.environ.get("SLURM_NTASKS_PER_NODE", 1))
-    if folder is not None:  # as many as before the interruption
+    if folder is not None:  # resume with the same number of devices
         return read_record(folder).get("trainer", {}).get("devices") or 1
     return 1
 
@@ -159,23 +161,24 @@ def _tell_of_more_gpus(device: torch.device, devices: Any) -> None:
 
 
 def _cpu_processes(folder: Path | None, sequences: int) -> int:
-    """Return the number of processes for block reconstruction on a CPU, each with a sequence.
+    """Return the number of processes for block reconstruction on a CPU.
 
-    Its operations are too small for several threads, but two processes share the sequences. A step
-    then sees sequences of both. Global calibration would have half of its steps, and keeps one.
-    A new run gets a second process only where it can be forked safely.
+    The operations are too small to benefit from several threads, so two processes shard the
+    sequences instead. Each process needs at least one sequence, and each step uses sequences from
+    both. Runs with global calibration keep one process, since two would halve its steps. A new run
+    gets a second process only if forking is safe.
 
     Args:
         folder: run folder of the interrupted run, if it is resumed.
         sequences: number of calibration sequences.
     """
     if SLURMEnvironment.detect() or TorchElasticEnvironment.detect():
-        return 1  # these have started the processes
+        return 1  # the launcher has already started the processes
     if "LOCAL_RANK" in os.environ:
-        return int(os.environ["WORLD_SIZE"])  # started by the first process
+        return int(os.environ["WORLD_SIZE"])  # rank 0 launched this process
     if sys.argv[1:2] != ["quantize"]:
-        return 1  # a script or a notebook, which isn't to go on twice
-    if folder is not None:  # as many as before the interruption
+        return 1  # after a fork, the rest of the calling script or notebook would run twice
+    if folder is not None:  # resume with the same number of processes
         return count_processes(folder)
     return 2 if min(sequences, torch.get_num_threads()) > 1 and can_fork() else 1
 
@@ -185,7 +188,7 @@ def print_result(result: QuantizeResult, verbose: bool = False) -> None:
 
     Args:
         result: finished run.
-        verbose: also print the table, and where all files are.
+        verbose: also print the table and the paths of all files.
     """
     if verbose:
         render_table(result.rows, console, noise=result.noise)
@@ -217,6 +220,6 @@ def _add_group(parser: ArgumentParser, group: str) -> None:
             "block_reconstruction": BlockReconstructionSettings,
             "gac": GACSettings,
         }
-        # A run's bits are a setting of their own.
+        # A run uses the top-level --bits instead of qconfig.bits.
         skip = {"bits"} if group == "qconfig" else set()
         parser.add_class_arguments(kinds[group], group, skip=skip)

@@ -1,4 +1,4 @@
-"""Settings of single methods on the command line: ``--rows.brecq.options.rounding_lr 0.1``."""
+"""Per-row overrides on the command line, such as ``--rows.brecq.options.rounding_lr 0.1``."""
 
 import json
 from dataclasses import asdict
@@ -15,16 +15,16 @@ _PREFIX = "--rows."
 
 
 def join_row_options(parser: ArgumentParser, argv: list[str]) -> list[str]:
-    """Replace all options below ``--rows.`` by one ``--rows`` with all methods.
+    """Merge all ``--rows.*`` options into a single ``--rows`` option that lists every row.
 
-    jsonargparse can only replace all methods, which would lose what the configuration says of them.
+    jsonargparse can only replace ``rows`` as a whole, which would drop the config file's values.
 
     Args:
         parser: parser of the command.
         argv: options, without the command.
 
     Raises:
-        PTQ4VMError: There is no method of a name.
+        PTQ4VMError: An option names an unknown row.
     """
     options, others = split_options(argv, "--rows")
     others += [arg for arg in options if not arg.startswith(_PREFIX)]

@@ -8,7 +8,7 @@ from ptq4vm.reporting import compare_runs, list_runs, read_run
 from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run, require_finished
 
-# PyTorch takes seconds to import, so only the functions that need it do.
+# PyTorch takes seconds to import, so it is imported inside the functions that need it.
 
 
 @command
@@ -23,17 +23,17 @@ def run_adapt(
 ) -> None:
     """Fine-tune a quantized model on the clip you want to matte, without labels.
 
-    The result is for this clip and others of its scene. Run the same command to resume after an
-    interruption. The last line has the command that mattes with the result, or with the original
-    model if that is as good.
+    The result suits this clip and other clips of the same scene. Run the same command to resume
+    after an interruption. The last line of output is the command to matte with the result, or with
+    the original model if that is just as good.
 
     Args:
-        model: quantized checkpoint, or run folder of one
+        model: quantized checkpoint, or a run folder that contains one
         clip: a video file or a folder of frames
         output: run folder; by default a new one, runs/adapt
         steps: optimization steps, rounded up to whole passes over the sequences
-        weights: weights of the float model, official or a file; by default those that the model
-            was made from
+        weights: weights of the float model, official or a file; by default the weights that the
+            model was made from
         accelerator: Lightning's accelerator, e.g. cpu or gpu
     """
     from ptq4vm.cli.commands.quantize_job import print_result
@@ -50,11 +50,11 @@ def run_report(run: Path, *, out: Path | None = None) -> None:
     """Write the report of a finished run or fit, with frames of its evaluation clips.
 
     Args:
-        run: folder of a run or fit; of a folder with several, the one that finished last
+        run: folder of a run or fit; if it contains several, the last to finish is used
         out: HTML file; by default RUN/report.html
     """
     latest = max(_read_runs([run])[0], key=lambda found: found.record.get("finished") or "")
-    require_finished(latest)  # before PyTorch is imported, which takes seconds
+    require_finished(latest)  # fail before the slow PyTorch import
     from ptq4vm.pipeline import report_run
 
     path, problem = report_run(latest.folder, out)
@@ -80,7 +80,7 @@ def run_compare(
     """Compare finished runs in one table.
 
     Runs that differ only in their seed count as one, with mean and standard deviation. The table
-    has the settings that tell its rows apart, and says if they were scored on different clips.
+    shows the settings that differ between rows, and says if they were scored on different clips.
 
     Args:
         runs: run folders, folders of fits, or folders with several of them
@@ -98,10 +98,10 @@ def run_compare(
 
 
 def _read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder]]:
-    """Read runs; a folder that isn't one stands for the runs below it.
+    """Read the given run folders. Any other folder is searched for the runs below it.
 
     Returns:
-        The runs to use, each once, and the runs below those folders that have no scores.
+        The runs to use, without duplicates, and the discovered runs that have no scores.
     """
     chosen: dict[Path, RunFolder] = {}
     others = []
@@ -109,13 +109,13 @@ def _read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder
         below = [] if is_run(folder) else [read_run(path) for path in find_runs(folder)]
         finished = [run for run in below if run.rows]
         others += [run for run in below if not run.rows]
-        # If none is finished, the caller says why.
+        # If no run is finished, return one anyway, so that the caller can report why.
         for run in finished or below[-1:] or [read_run(folder)]:
             chosen.setdefault(run.folder.resolve(), run)
     return list(chosen.values()), others
 
 
 def _has_resumed(finished: RunFolder, stopped: RunFolder) -> bool:
-    """Return whether a finished fit stands for a stopped one, which it has resumed or repeated."""
+    """Return True if a finished fit resumed or repeated a stopped fit, and so supersedes it."""
     has_same_seed = finished.record.get("seed") == stopped.record.get("seed")
     return has_same_seed and is_same_experiment(finished, stopped)

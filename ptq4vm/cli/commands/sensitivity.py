@@ -21,7 +21,7 @@ def run_sensitivity(args: list[str]) -> None:
         files, options = split_options(split_options(args, "--network")[1], "--config")
         args = [*files, f"--config=network: {name}", *options]
     names = {arg.partition("=")[0] for arg in args}
-    if not names & {"-h", "--help", "--config"}:  # a file may name the model
+    if not names & {"-h", "--help", "--config"}:  # a config file may supply the model
         check_options(make_options(), args)
     from ptq4vm.data import VideoMattingDataModule
 
@@ -33,7 +33,7 @@ def run_sensitivity(args: list[str]) -> None:
 
 
 def make_options() -> ArgumentParser:
-    """Return the parser of all settings but ``data``, which needs Lightning."""
+    """Return a parser for all settings except ``data``, which needs Lightning."""
     parser = make_parser(_sensitivity, "data", "qconfig")
     parser.epilog = TRUST
     parser.add_argument(
@@ -60,9 +60,9 @@ def _sensitivity(
     Rerun the same command to resume after an interruption.
 
     Args:
-        network: name of a model, e.g. rvm_mobilenetv3, or a function of yours: my_file.make
+        network: name of a model, e.g. rvm_mobilenetv3, or a custom function: my_file.make
         data: calibration clips
-        qconfig: other settings of quantization than the bits
+        qconfig: quantization settings other than the bits
         weights: official, or a file of float weights
         downsample_ratio: fraction of the frame size at which the body of the model works
         bits: e.g. W4A4, or [W4A4, W4A8, W8A8]
@@ -80,7 +80,7 @@ def _sensitivity(
     from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
 
     several = [bits] if isinstance(bits, str) else bits
-    # A configuration refuses bits before the calibration set is built.
+    # Let QConfig reject invalid bits now, before the calibration set is built.
     widths = [replace(qconfig, bits=canonical_bits(name)).bits for name in several]
     model = float_network(open_network(network), weights=weights, downsample_ratio=downsample_ratio)
     model.to(pick_device(device))

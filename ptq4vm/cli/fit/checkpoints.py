@@ -1,4 +1,4 @@
-"""The stored models that Lightning's subcommands open: the start of a fit, and its result."""
+"""Find the saved models that Lightning's subcommands load: a fit's initial model and its result."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -22,7 +22,7 @@ from ptq4vm.reporting.run_folder import read_record
 
 
 def given_seed(given: Namespace) -> Seed:
-    """Return the seed of a command, from the user's settings without defaults."""
+    """Return the seed that the user set explicitly, or else the default seed 0."""
     for name in ("seed_everything", "data.seed"):
         if type(given.get(name)) is int:
             return Seed(given[name], is_given=True)
@@ -32,10 +32,10 @@ def given_seed(given: Namespace) -> Seed:
 def choose_start(
     places: Any, seed: Seed, stopped: Mapping[str, Any], scored: str | Path | None
 ) -> tuple[Path, list[str]]:
-    """Return the model that GAC starts from, and a line that names it.
+    """Return the model that GAC starts from, and a message about it to print.
 
     Args:
-        places: ``checkpoint`` of the phase.
+        places: the phase's ``checkpoint`` argument.
         seed: seed of the command.
         stopped: content of the Lightning checkpoint that the command opens, if any.
         scored: the checkpoint or the result that the command scores; None for a fit.
@@ -44,7 +44,8 @@ def choose_start(
         PTQ4VMError: There is no model.
     """
     start = find_start(places, stopped)
-    if scored is not None:  # which has all tensors, so that a start only gives them their form
+    # The scored file has all tensors, so the initial model only provides the structure.
+    if scored is not None:
         return start or Path(scored), []
     is_resumed = start is not None
     start = start or latest_checkpoint(places, seed)
@@ -56,7 +57,7 @@ def choose_start(
 
 
 def describe_start(start: Path, seed: Seed) -> str:
-    """Return a line that names the model from which a fit starts, with its seed."""
+    """Return a message with the path and seed of a fit's initial model."""
     its_seed = record_of(start).get("seed")
     line = f"start       {start}"
     if its_seed is not None:
@@ -73,19 +74,19 @@ def find_saved_fit(configurations: Sequence[Path]) -> Path | None:
 
 
 def find_result(fit: Path, given: Namespace) -> Path | None:
-    """Return the model that a fit has written; None without one, or if the user names another."""
+    """Return the model that a fit saved; None if it is missing or the user names another model."""
     saved = read_settings(fit / CONFIG).get("model", {}).get("init_args", {})
     start = given.get("model.init_args.checkpoint")
     if isinstance(start, Path) and start != Path(str(saved.get("checkpoint"))):
         return None
     places = [fit / FINAL_CHECKPOINT, fit / SLIM_CHECKPOINT]
-    places.append(fit.resolve().with_suffix(".safetensors"))  # of a row of `quantize`
+    places.append(fit.resolve().with_suffix(".safetensors"))  # where `quantize` saves a row
     places.append(Path(read_record(fit).get("model", "")))
     return next((path for path in places if path.is_file()), None)
 
 
 def load_result_(phase: PTQPhase, path: Path) -> None:
-    """Replace the network of a new phase by the model that its fit has written.
+    """Replace the network of a newly created phase with the saved result of its fit.
 
     Raises:
         PTQ4VMError: The command has changed the quantizers.

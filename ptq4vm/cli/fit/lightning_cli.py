@@ -87,7 +87,7 @@ class _CLI(LightningCLI):
         self.saved_fit = saved_fit
         """Folder of the fit whose ``config.yaml`` the command names."""
         self.result: Path | None = None
-        """The model of that fit, if the command scores it."""
+        """The model that ``saved_fit`` produced, if the command scores it."""
         self.finished: Path | None = None
         """Folder of this fit, if its SLURM job had finished it before a requeue."""
         super().__init__(*args, **kwargs)
@@ -97,11 +97,11 @@ class _CLI(LightningCLI):
         return {self.command: LightningCLI.subcommands()[self.command]}
 
     def init_parser(self, **kwargs: Any) -> LightningArgumentParser:
-        """Return Lightning's parser with a warning in its help that a configuration is code."""
+        """Return Lightning's parser. Its help warns that a config file can run code."""
         return super().init_parser(epilog=TRUST, **kwargs)
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
-        """Add ``--base``, ``--network``, ``--recipe`` and the keys of the rules."""
+        """Add ``--base``, ``--network``, ``--recipe`` and the keys that `decide` reads."""
         add_rule_keys(parser)
         parser.add_argument(
             "--base", type=str | None, help="in a YAML file: path of the file with its defaults"
@@ -120,7 +120,7 @@ class _CLI(LightningCLI):
         )
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
-        """Decide the settings, with those of the recipe as defaults; print them if asked to."""
+        """Resolve the settings, using the recipe as defaults, and handle ``--print_config``."""
         argv, printing = split_print_config(args)
         sources = read_sources(argv)
         find_classes_beside(source.file for source in sources if source.file)
@@ -128,13 +128,14 @@ class _CLI(LightningCLI):
         self.experiment = Experiment.of(sources)
         self._find_checkpoint(given)
         scored = None if self.command == "fit" else self.resumed or self.result
-        self.network = open_given_network(given, sources)  # first, since checkpoints need it
+        # Open the network first, since loading a checkpoint needs it.
+        self.network = open_given_network(given, sources)
         recipe, defaults, of_recipe = recipe_argv(given, self.resumed, scored)
         sources = [*of_recipe, *sources]
         self.stated = explicit_keys(sources)
         super().parse_arguments(parser, [self.command, *defaults, *argv[1:]])
         settings = self.config[self.command]
-        settings.base = None  # its settings are among the files
+        settings.base = None  # the base files are already in argv
         join_seeds(settings, given)
         require_effect(settings)
         go_online_(settings, argv)
@@ -143,11 +144,11 @@ class _CLI(LightningCLI):
         print_notes([f"recipe      {recipe}", *notes])
         if printing:
             parser.parse_args([self.command, *printing], self.config, defaults=False)
-        # Lightning would silently replace the given settings by those in the checkpoint.
+        # Otherwise Lightning would silently override these settings with the checkpoint's values.
         settings.ckpt_path = None
 
     def _find_checkpoint(self, given: Namespace) -> None:
-        """Find the checkpoint that the command opens, or else the result that it scores."""
+        """Find the Lightning checkpoint to load, or else the finished model to score."""
         root, name = given.get("trainer.default_root_dir") or ".", given.get("ckpt_path")
         is_fit = self.command == "fit"
         requeued = find_requeued(root, self.experiment, given.get("data.root")) if is_fit else None
@@ -157,14 +158,14 @@ class _CLI(LightningCLI):
             self.result = find_result(self.saved_fit, given)
 
     def instantiate_trainer(self, **kwargs: Any) -> L.Trainer:
-        """Create the Trainer on usable devices, with the callbacks that every fit has."""
+        """Create the Trainer on usable devices, and add the standard callbacks."""
         options = usable_options(vars(self.config_init[self.command].trainer))
         kwargs |= {name: options[name] for name in ("accelerator", "devices")}
         with trainer_settings():
             trainer = super().instantiate_trainer(**kwargs)
         self.locks.enter_context(requeue_on_signal(options))
         callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-        # A configuration can name them too, with settings of its own.
+        # Skip callbacks that the config already lists, possibly with custom settings.
         pictures = (AlphaStrips, CalibrationHistograms, CalibrationSheet)
         for kind in (PromptStop, *pictures, FitRecord, FitSummary):
             if not any(isinstance(callback, kind) for callback in callbacks):
@@ -172,7 +173,7 @@ class _CLI(LightningCLI):
         return trainer
 
     def after_instantiate_classes(self) -> None:
-        """Tell the phase its configuration, and show the datamodule's progress on the bar."""
+        """Pass the config to the phase, and connect the datamodule to the progress bar."""
         settings = self.config[self.command]
         self.model.arguments = settings.model.init_args.as_dict()
         self.model.optimizer_settings = optimizer_settings(settings)
@@ -200,8 +201,10 @@ class _CLI(LightningCLI):
         if self.finished is not None:
             return
         if self._runs_command_in_each_rank():
-            check_trainer(self.model, self.trainer, self.command)  # or each rank tells a mistake
-            start_other_ranks(self.trainer)  # which import while this process draws the sequences
+            # Check before the launch, or every rank would print the same error.
+            check_trainer(self.model, self.trainer, self.command)
+            # The other ranks do their imports while this process samples the sequences.
+            start_other_ranks(self.trainer)
         if not self.trainer.is_global_zero:
             return
         print_processes(self.trainer, self.datamodule if self.command == "fit" else None)
@@ -218,7 +221,7 @@ class _CLI(LightningCLI):
         self._use_folder(claim_folder(self.trainer))
         if self.command == "fit":
             self._try_export()
-            # A resumed fit of version 0.2 keeps its framing.
+            # Save the framing in use, since a fit resumed from version 0.2 keeps its old framing.
             self.config["fit"].data.framing = self.datamodule.hparams["framing"]
             for line in self.datamodule.describe(self.model.needs_many_people):
                 console.print(line, soft_wrap=True)
@@ -231,14 +234,14 @@ class _CLI(LightningCLI):
     before_validate = before_test = before_fit
 
     def _runs_command_in_each_rank(self) -> bool:
-        """Return False for a single process, and for those that are spawned or forked in a fit."""
+        """Return True if each rank reruns the command; False for one process, spawn or fork."""
         strategy = self.config[self.command].trainer.strategy
         launcher = self.trainer.strategy.launcher
         is_copy = launcher is None or launcher.is_interactive_compatible or "spawn" in str(strategy)
         return not is_copy
 
     def _describe_weights(self) -> str | None:
-        """Return a line on what a command without a checkpoint scores, or could have resumed."""
+        """Without a checkpoint, say which weights are scored or which fit could be resumed."""
         if self.command == "fit":
             stopped = find_stopped(self.trainer.default_root_dir, self.experiment)
             advice = "To resume that fit instead, add --ckpt_path last"
@@ -251,13 +254,13 @@ class _CLI(LightningCLI):
         return None
 
     def fit(self, **arguments: Any) -> None:
-        """Fit, and remove the checkpoints of SLURM's requeues, which the next job would resume."""
+        """Fit, then remove SLURM requeue checkpoints so that the next job won't resume them."""
         if self.finished is not None:
             print_notes([f"skipped     this job had finished {self.finished} before its requeue"])
             return
         self.trainer.fit(**arguments)
         if self.trainer.is_global_zero:
-            # The trainer's path, since Lightning finds checkpoints in the root by itself.
+            # Use trainer.ckpt_path, since Lightning may have found a checkpoint in the root itself.
             remove_requeued(self.trainer.default_root_dir, self.trainer.ckpt_path, self.experiment)
 
     def before_predict(self) -> None:
@@ -271,12 +274,12 @@ class _CLI(LightningCLI):
     def _try_export(self) -> None:
         try:
             check_exportable(self.model.teacher, ExportOptions(self.model.hparams.get("target")))
-        except Exception as error:  # also any that a user's network raises
+        except Exception as error:  # a custom network may raise anything
             reason = str(error).partition("\n")[0].removesuffix(", or add --export false.")
             warnings.warn(f"The model of this fit will run only in PyTorch. {reason}", stacklevel=1)
 
     def _use_folder(self, folder: Path) -> None:
-        """Let configuration, record, checkpoints and quantized model be written to one folder."""
+        """Direct the config, record, checkpoints and quantized model to one folder."""
         self.model.requeue_folder = folder / "checkpoints"
         if self.command == "fit" and self.model.output is None:
             self.model.output = folder / self.model.output_name
@@ -295,7 +298,7 @@ def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:
 
     Args:
         args: subcommand and options.
-        configurations: the files that the user has named; ``args`` may have their text instead.
+        configurations: the user's config files. ``args`` may hold their content, not their paths.
     """
     with ExitStack() as locks, isolated_seed(), WorkBar(console=console) as bar:
         _CLI(
@@ -311,7 +314,7 @@ def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:
             save_config_callback=LoggedConfig,
             save_config_kwargs={"save_to_log_dir": False},
             parser_class=_Parser,
-            load_from_checkpoint_support=False,  # the phases save plain values themselves
+            load_from_checkpoint_support=False,  # the phases serialize their own arguments
             args=args,
             bar=bar,
             locks=locks,

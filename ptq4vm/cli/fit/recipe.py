@@ -32,7 +32,7 @@ _NONE: tuple[str, list[str], list[Source]] = ("none: the given settings, and the
 def recipe_argv(
     given: Namespace, resumed: str | None, scored: str | Path | None = None
 ) -> tuple[str, list[str], list[Source]]:
-    """Return the name of the ``recipe``, its settings as a first ``--config``, and their sources.
+    """Return the recipe's name, a ``--config`` argument to put first, and the recipe's sources.
 
     Args:
         given: the user's settings, without defaults.
@@ -40,7 +40,7 @@ def recipe_argv(
         scored: the checkpoint or the result that the command scores; None for a fit.
 
     Raises:
-        PTQ4VMError: There is no such recipe, a fit can't run it, or it has no model to start from.
+        PTQ4VMError: The recipe is unknown or can't run as a fit, or the initial model is missing.
     """
     if given.get("recipe") is None or "model.class_path" not in given:
         return _NONE
@@ -53,7 +53,7 @@ def recipe_argv(
         raise PTQ4VMError(f"Recipes have no settings for {kind.__name__}. Leave --recipe out.")
     bits = stated.get("qconfig.bits", QConfig().bits)
     if phase == "gac":
-        if "checkpoint" not in stated:  # the parser asks for it
+        if "checkpoint" not in stated:  # the parser will report the missing argument
             return _NONE
         start, _ = choose_start(given.model.init_args.checkpoint, given_seed(given), {}, scored)
         bits = initial_bits(start)
@@ -73,27 +73,28 @@ def recipe_argv(
 
 
 def _as_fit(source: Source, phase: Phase) -> Source:
-    """Return what a recipe's file states of a fit's settings."""
+    """Convert the settings in a recipe file to the keys that a fit uses."""
     model = {key: source.settings[key] for key in source.settings.keys() & {"qconfig", "target"}}
     model |= source.settings.get(phase) or {}
     for row in (source.settings.get("rows") or {}).values():
-        if row.get("method"):  # a published one has its own rates
+        if row.get("method"):  # a published method has its own learning rates
             model["affine_lr"] = None
         model |= row.get("options", {})
-    # Copies of the recipes of version 0.5 lack the key, but their rates are the solver's too.
+    # Recipes copied from version 0.5 lack follow_rounding, but their learning rates are also meant
+    # for `rounding: solved`.
     follows = source.settings.get("follow_rounding", model.get("rounding") == "solved" or None)
     return Source({"model": model, "follow_rounding": follows}, source.file)
 
 
 def _is_for_another_runtime(stated: dict[str, Any], target: str) -> bool:
-    """Return whether the user has chosen quantizers that this target wouldn't choose."""
+    """Return True if the user's explicit quantizer settings don't suit this target."""
     placement = stated.get("qconfig.placement", QConfig().placement)
     is_symmetric = stated.get("qconfig.activation_grid") == "symmetric"
     return is_symmetric or placement not in find_target(target).placements
 
 
 def _without_rows(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
-    """Return the arguments that version 0.2 took from a recipe, so that its fits resume."""
+    """Return a recipe's arguments without its rows, so that fits from version 0.2 can resume."""
     warnings.warn(
         f"This fit runs the general settings of the recipe {name}, and none of its rows.",
         stacklevel=1,
@@ -106,7 +107,7 @@ def _without_rows(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
 def _named_recipe(
     recipe: Recipe, name: str, phase: Phase, stated: dict[str, Any], bits: str
 ) -> dict[str, Any]:
-    """Return the arguments of a recipe that the user has named, and say what the fit keeps."""
+    """Return the arguments of an explicit recipe, and warn where the fit departs from it."""
     arguments = recipe_arguments(recipe, name, phase)
     planned = recipe.settings.bits
     if phase == "slim" and not recipe.settings.slim_steps:

@@ -1,4 +1,4 @@
-"""The settings of a fit, to and from the plain values on which the rules work."""
+"""Resolve the settings of a fit with the rules in :mod:`ptq4vm.settings.decide`."""
 
 import os
 from collections.abc import Sequence
@@ -37,7 +37,7 @@ from ptq4vm.settings.network import merge_network
 
 
 def open_given_network(given: Namespace, sources: Sequence[Source]) -> str | None:
-    """Open ``--network``, or a path that the phase or the recipe has; return the name."""
+    """Load ``--network``, or a custom network from the phase or recipe, and return its name."""
     choice, of_phase = merge_network(sources), given.get("model.init_args.network")
     if choice is None and isinstance(of_phase, str) and is_path(of_phase):
         choice = of_phase
@@ -58,25 +58,26 @@ def decide_fit(
     seed: Seed,
     scored: str | Path | None,
 ) -> list[str]:
-    """Change the merged settings in place to those that run; return lines on start and changes.
+    """Finalize the settings in place. Return messages about the initial model and the changes.
 
     Args:
         settings: settings of the command.
-        sources: their sources, in order.
+        sources: the config files and options behind the settings, in order.
         network: result of :func:`open_given_network`.
-        resumed: Lightning checkpoint of the fit.
+        resumed: Lightning checkpoint to resume from, if any.
         seed: seed of the command.
         scored: the checkpoint or the result that the command scores; None for a fit.
     """
     model = settings.model.init_args
     if network is not None:
-        settings.network = origin_of(network) or network  # so that config.yaml repeats the fit
-        if "network" in model:  # GAC takes that of its checkpoint
+        settings.network = origin_of(network) or network  # lets config.yaml reproduce the fit
+        if "network" in model:  # GAC gets its network from its checkpoint instead
             model.network = network
     is_file = resumed is not None and Path(resumed).is_file()
     stopped = WholeCheckpoints().load_checkpoint(resumed) if is_file else {}
     start: list[str] = []
-    with suppress(PTQ4VMError):  # the phase reports a missing model; --print_config needs none
+    # The phase reports a missing model later, and --print_config works without a model.
+    with suppress(PTQ4VMError):
         if "checkpoint" in model:
             model.checkpoint, start = choose_start(model.checkpoint, seed, stopped, scored)
         elif model.get("slim") is not None:
@@ -88,11 +89,12 @@ def decide_fit(
     is_same = isinstance(contract, dict) and contract.get("phase") == kind.__name__
 
     def resumed_settings(values: Values) -> tuple[object, Values] | None:
-        if not is_same:  # a new fit; or the phase says what is wrong
+        if not is_same:  # the fit is new, or the phase will report the mismatch
             return None
         return resumed, keep_stored(values, _stored_values(stopped, values), explicit_keys(sources))
 
-    # Without a contract, nothing would restore the data with which the fit began.
+    # Don't adapt the settings to the network when resuming without a matching resume fingerprint:
+    # nothing would restore the fit's original data settings.
     known = _find_network(settings.model) if resumed is None or is_same else None
     job = Job(sources, known, issubclass(kind, BlockReconstructionModule), resumed_settings)
     groups = {"model": model, "data": settings.data, "trainer": settings.trainer}
@@ -107,26 +109,30 @@ def decide_fit(
 
 
 def _find_network(model: Namespace) -> MattingModel | None:
-    """Return the phase's network; None if the phase can't be created, which it reports itself."""
+    """Return the phase's network, or None on an error, which the phase will report later."""
     arguments = model.init_args
     with suppress(PTQ4VMError, TypeError, ValueError):
         if isinstance(arguments.get("network"), str):
             return with_any_weights(arguments.network, arguments.get("downsample_ratio", 1.0))
         if "checkpoint" in arguments and not isinstance(arguments.get("weights"), Namespace):
             return load_initial_model(latest_checkpoint(arguments.checkpoint))[0]
-        parser = ArgumentParser()  # only the user's code knows it
+        parser = ArgumentParser()  # only the user's code knows the network, so build the phase
         parser.add_subclass_arguments(PTQPhase, "model", fail_untyped=False)
         return parser.instantiate(Namespace(model=model)).model.teacher  # type: ignore[no-any-return]
     return None
 
 
 def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
-    """Return today's values, with a checkpoint's for all that recipes and shipped files give."""
+    """Return the current values, overridden by the values stored in a checkpoint.
+
+    The overrides cover every setting that recipes and shipped config files provide.
+    """
     contract = checkpoint[CONTRACT]
     model = {"qconfig": today["model"].get("qconfig", {}) | contract["qconfig"]}
     for kind in (BlockReconstructionSettings, GACSettings, SlimSettings):
         for field in fields(kind):
-            # A setting of a later version is None, but the rates of retraining may be chosen later.
+            # An optional setting that is newer than the checkpoint becomes None. Retraining
+            # learning rates are exempt, since they may be chosen later.
             is_later = field.default is None and not field.name.endswith("_lr")
             if field.name not in ("flow", "flow_weights") and (field.name in contract or is_later):
                 model[field.name] = contract.get(field.name)
@@ -142,9 +148,9 @@ def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
 
 
 def join_seeds(settings: Namespace, given: Namespace) -> None:
-    """Let ``seed_everything`` and ``data.seed`` stand for each other if only one is given."""
+    """If only one of ``seed_everything`` and ``data.seed`` is set, copy it to the other."""
     if "seed_everything" not in given:
-        settings.seed_everything = settings.data.seed % 2**32  # Lightning takes no larger one
+        settings.seed_everything = settings.data.seed % 2**32  # Lightning needs a 32-bit seed
     elif "data.seed" not in given and not isinstance(settings.seed_everything, bool):
         settings.data.seed = settings.seed_everything
 
@@ -153,7 +159,7 @@ def require_effect(settings: Namespace) -> None:
     """Refuse settings that Lightning would accept and then ignore.
 
     Raises:
-        PTQ4VMError: A scheduler has no optimizer, or a text has an interpolation.
+        PTQ4VMError: A scheduler has no optimizer, or a value uses ``${...}`` interpolation.
     """
     if settings.get("lr_scheduler") is not None and settings.get("optimizer") is None:
         raise PTQ4VMError(
@@ -169,6 +175,6 @@ def require_effect(settings: Namespace) -> None:
 
 
 def optimizer_settings(settings: Namespace) -> dict[str, Any]:
-    """Return the optimizer and the scheduler that replace the phase's own, if any."""
+    """Return the optimizer and scheduler settings that override the phase's defaults, if any."""
     names = [name for name in ("optimizer", "lr_scheduler") if settings.get(name) is not None]
     return {name: settings[name].as_dict() for name in names}

@@ -1,4 +1,4 @@
-"""What `ptq4vm fit` prints at its end."""
+"""The summary that `ptq4vm fit` prints when it ends."""
 
 from pathlib import Path
 from typing import Any
@@ -17,10 +17,10 @@ from ptq4vm.utils.terminal import format_command
 
 
 class FitSummary(L.Callback):
-    """Scores and files of a finished fit; the checkpoint to resume from, if it isn't finished."""
+    """Print the scores and files of a finished fit, or how to resume an interrupted fit."""
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
-        """Print the scores of the :class:`FitRecord` before this callback, and the files."""
+        """Print the scores and files. :class:`FitRecord` must run before this callback."""
         if stage != "fit" or not trainer.is_global_zero:
             return
         if is_fast_dev_run(trainer):
@@ -35,7 +35,7 @@ class FitSummary(L.Callback):
                 scores = [] if callback.scores is None else callback.scores.lines()
             if isinstance(callback, LoggedConfig):
                 files.append(f"configuration    {callback.path}")
-        former = Path(trainer.default_root_dir, FINAL_CHECKPOINT)  # its place in ptq4vm 0.1
+        former = Path(trainer.default_root_dir, FINAL_CHECKPOINT)  # where version 0.1 saved it
         if former.is_file() and former.resolve() != Path(pl_module.output).resolve():
             files.append(f"{former} is the model of an earlier fit")
         if scores:
@@ -50,7 +50,7 @@ class FitSummary(L.Callback):
             console.print(line, soft_wrap=True)
 
     def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: Any) -> None:
-        """Print the option that resumes the fit, and give the exception the short form of it."""
+        """Print the option that resumes the fit, and put a short form in ``exception.advice``."""
         paths = saved_checkpoints(trainer)
         if not paths and trainer.ckpt_path is not None and Path(trainer.ckpt_path).is_file():
             paths = [Path(trainer.ckpt_path)]

@@ -1,4 +1,4 @@
-"""W&B's logger under the environment variables of a sweep's agent, and under ``WANDB_MODE``."""
+"""Switch the W&B logger online when a sweep agent or ``WANDB_MODE`` asks for it."""
 
 import os
 import warnings
@@ -8,7 +8,7 @@ from jsonargparse import Namespace
 
 
 def configured_loggers(settings: Namespace) -> list[Namespace]:
-    """Return the arguments of each logger that the settings of a command name."""
+    """Return the ``init_args`` of each logger in a command's settings."""
     loggers = settings.get("trainer.logger")
     loggers = loggers if isinstance(loggers, list) else [loggers]
     classes = [logger for logger in loggers if isinstance(logger, Namespace)]
@@ -22,7 +22,7 @@ def go_online_(settings: Namespace, argv: Sequence[str]) -> None:
 
     Args:
         settings: parsed settings of a command, with ``trainer``; changed in place.
-        argv: its command line.
+        argv: command line arguments.
     """
     is_sweep = "WANDB_SWEEP_ID" in os.environ
     if os.environ.get("WANDB_MODE", "online" if is_sweep else None) != "online":

@@ -1,4 +1,4 @@
-"""Words of a command line, as the parsers of the commands expect them."""
+"""Normalize argv before the commands parse it."""
 
 import glob
 import os
@@ -11,7 +11,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_shipped, is_empty, recipes_folder, with_bases
 
 _MAPPINGS = ("rows", "layer_bits", "dict_kwargs")
-"""Settings below which users choose the names, which may have dashes."""
+"""Settings with user-defined keys. Dashes in these keys must be preserved."""
 
 
 _OPTION_WITH_SPACE = re.compile(r"^--\S*[\u00a0\u202f]|[\u00a0\u202f]--")
@@ -24,10 +24,10 @@ def did_you_mean(arg: str, known: Iterable[str]) -> str:
 
 
 def with_plain_dashes(argv: Sequence[str]) -> list[str]:
-    """Return the words with ``--`` for the long dash that web pages and chats make of it.
+    """Restore ``--`` where a web page or chat app has turned it into an en or em dash.
 
     Raises:
-        PTQ4VMError: A word has a non-breaking space before or after an option, likewise copied.
+        PTQ4VMError: An option has a non-breaking space next to it, as pasted text often does.
     """
     for arg in argv:
         if _OPTION_WITH_SPACE.search(arg):
@@ -39,7 +39,7 @@ def with_plain_dashes(argv: Sequence[str]) -> list[str]:
 
 
 def with_underscores(argv: Sequence[str]) -> list[str]:
-    """Return the words with underscores in names of options, in which dashes may be typed too."""
+    """Replace dashes with underscores in option names, so that both spellings work."""
     end = argv.index("--") if "--" in argv else len(argv)
     return [*map(_with_underscores, argv[:end]), *argv[end:]]
 
@@ -57,12 +57,12 @@ def _with_underscores(arg: str) -> str:
 
 
 def with_long_config(argv: Sequence[str]) -> list[str]:
-    """Return the words with ``--config`` for ``-c``, which Lightning's commands take too."""
+    """Expand ``-c``, which Lightning's commands also accept, to ``--config``."""
     return ["--config" if arg == "-c" else re.sub("^-c=?", "--config=", arg) for arg in argv]
 
 
 def with_home(argv: Sequence[str]) -> list[str]:
-    """Return the words with the home folder for a ~ that shells leave, as in ``--out=~/a.mkv``."""
+    """Expand ``~`` where the shell doesn't, as in ``--out=~/a.mkv``."""
     expanded = []
     for arg in argv:
         name, equals, value = arg.partition("=") if arg.startswith("--") else ("", "", arg)
@@ -72,9 +72,9 @@ def with_home(argv: Sequence[str]) -> list[str]:
 
 
 def with_wildcards_expanded(argv: Sequence[str]) -> list[str]:
-    """Return the words with the matching paths for ``*`` and ``?``, which Windows shells leave.
+    """Expand the wildcards ``*`` and ``?``, which Windows shells pass on unexpanded.
 
-    Brackets are no wildcards on Windows. A pattern that matches nothing stays as it is.
+    Brackets aren't wildcards on Windows. A pattern that matches nothing is left unchanged.
     """
     expanded = []
     for arg in argv:
@@ -85,7 +85,7 @@ def with_wildcards_expanded(argv: Sequence[str]) -> list[str]:
 
 
 def with_shipped_configurations(argv: Sequence[str]) -> list[str]:
-    """Return the words with the package's files for paths such as ``--config fit/biq.yaml``."""
+    """Resolve paths such as ``--config fit/biq.yaml`` to the files shipped with the package."""
     found: list[str] = []
     for arg in argv:
         option = "--config=" if arg.startswith("--config=") else ""
@@ -101,14 +101,14 @@ def with_shipped_configurations(argv: Sequence[str]) -> list[str]:
 
 
 def list_configurations(argv: Sequence[str]) -> list[Path]:
-    """Return the files that the words name with ``--config``."""
+    """Return the existing files that argv passes with ``--config``."""
     options, _ = split_options(argv, "--config")
     names = [option.partition("=")[2] for option in options]
     return [Path(name) for name in names if os.path.isfile(name)]  # noqa: PTH113  # takes any text
 
 
 def with_base_configurations(argv: Sequence[str]) -> list[str]:
-    """Return the words of a fit with the ``base`` files of each configuration before it.
+    """Insert each config file's ``base`` files before it in the argv of a fit.
 
     Raises:
         PTQ4VMError: A base is missing, or is a recipe of `quantize`.
@@ -129,14 +129,17 @@ def with_base_configurations(argv: Sequence[str]) -> list[str]:
 
 
 def with_null_for_none(argv: Sequence[str]) -> list[str]:
-    """Return the words with YAML's ``null`` for Python's ``None``, which a W&B agent passes."""
+    """Replace Python's ``None``, which a W&B agent passes, with YAML's ``null``."""
     if Path("None").exists():
         return list(argv)
     return [re.sub(r"^(--[^=]+=)None$", r"\1null", arg) for arg in argv]
 
 
 def split_options(argv: Sequence[str], *groups: str) -> tuple[list[str], list[str]]:
-    """Return the options of these names or below them, as ``--name=value``, and all other words."""
+    """Split argv into the options in ``groups``, as ``--name=value``, and everything else.
+
+    A group such as ``--data`` includes its nested options, such as ``--data.root``.
+    """
     chosen, others = [], []
     rest = iter(argv)
     for arg in rest:
@@ -149,10 +152,10 @@ def split_options(argv: Sequence[str], *groups: str) -> tuple[list[str], list[st
 
 
 def configurations_first(argv: Sequence[str]) -> list[str]:
-    """Return the words with configurations in front, so that options win wherever they stand.
+    """Move config files to the front of argv, so that options always override them.
 
-    Parsers let the later one win. W&B gives the options of a sweep in alphabetical order, so that
-    ``--bits`` comes before ``--config``.
+    The parsers give precedence to later arguments. W&B passes the options of a sweep in
+    alphabetical order, which puts ``--bits`` before ``--config``.
     """
     if not any(arg.partition("=")[0] == "--config" for arg in argv):
         return list(argv)
@@ -161,7 +164,8 @@ def configurations_first(argv: Sequence[str]) -> list[str]:
         arg = rest.pop(0)
         if arg in ("--config", "--model") and rest and not rest[0].startswith("--"):
             arg = f"{arg}={rest.pop(0)}"
-        if arg.startswith(("--config=", "--model=")):  # a file may have the class's settings alone
+        # Also copy --model to the front: a file may set a class's arguments without naming it.
+        if arg.startswith(("--config=", "--model=")):
             configurations.append(arg)
         if not arg.startswith("--config="):
             options.append(arg)

@@ -1,4 +1,4 @@
-"""Answer to a mistyped option before Lightning is imported, which takes seconds."""
+"""Report mistyped options before the slow Lightning import."""
 
 import ast
 from collections.abc import Iterable
@@ -7,23 +7,23 @@ from pathlib import Path
 from ptq4vm.cli.parsing.errors import ArgumentParser
 
 _LATER = ("config", "print_config", "help", "data", "trainer", "rows")
-"""Options that need Lightning, or the settings of a configuration."""
+"""Options to check later, since they need Lightning or the values in a config file."""
 
 
 def check_options(parser: ArgumentParser, argv: Iterable[str]) -> None:
-    """Parse the options that need no PyTorch, and check the names of those below ``--data``.
+    """Parse the options that don't need PyTorch, and check the names of ``--data.*`` options.
 
     Args:
-        parser: parser of the command, without the groups ``data`` and ``trainer``. It is changed.
-        argv: words behind the command.
+        parser: the command's parser, without ``data`` and ``trainer``. It is modified in place.
+        argv: arguments after the command name.
 
     Raises:
-        PTQ4VMError: An option doesn't exist, or its value has another type.
+        PTQ4VMError: An option doesn't exist, or its value has the wrong type.
     """
-    parser.allow_abbrev = False  # --block_step is a mistake
+    parser.allow_abbrev = False  # reject --block_step as a typo of --block_steps
     add_data_names(parser)
     checked = []
-    awaits_value = False  # after an option that is left out
+    awaits_value = False  # True if the next argument may be the value of a skipped option
     for arg in argv:
         name, has_value, _ = arg.partition("=")
         group, *below = name.removeprefix("--").split(".")
@@ -38,7 +38,7 @@ def check_options(parser: ArgumentParser, argv: Iterable[str]) -> None:
 
 
 def add_data_names(parser: ArgumentParser) -> None:
-    """Add the datamodule's arguments, read in its source code since it is a class of Lightning."""
+    """Add the datamodule's arguments, parsed from its source to avoid importing Lightning."""
     source = (Path(__file__).parents[2] / "data" / "datamodule.py").read_text(encoding="utf-8")
     functions = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.FunctionDef)]
     (constructor,) = [function for function in functions if function.name == "__init__"]

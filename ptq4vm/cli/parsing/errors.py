@@ -1,4 +1,4 @@
-"""Short answers to mistyped options, instead of jsonargparse's usage of a hundred lines."""
+"""Short messages for usage errors, instead of jsonargparse's hundred-line usage text."""
 
 import re
 from importlib import import_module
@@ -15,21 +15,21 @@ _UNKNOWN_SETTING = re.compile(r"Group '([^']+)' does not accept option '([^']+)'
 _UNKNOWN_IN_CLASS = re.compile(r"class_path '([\w.]+)':\s+Option '([^']+)' is not accepted")
 _NAME = re.compile(r'Parser key "([^"]+)":\s*')
 _REASON = re.compile(r"^ *- (.+)", re.MULTILINE)
-"""One of the reasons for which a value is of none of the accepted types."""
+"""Matches one item in jsonargparse's list of reasons why a value fits no accepted type."""
 _NO_REASON = ("NoneType'>", "Union subtypes")
 _CLASS_PATH = re.compile(r"(?:given class_path|'class_path':) '([\w.]+)'")
 _VALUE = re.compile(r"(?:Got|Given) value: (.+)")
 
 
 class ShortErrors:
-    """Mixin for jsonargparse's parsers: a mistake becomes a `PTQ4VMError` of a sentence."""
+    """Mixin for jsonargparse parsers that raises usage errors as a short `PTQ4VMError`."""
 
     exit_on_error: bool
     prog: str
     get_defaults: Any
 
     def error(self, message: str, ex: Exception | None = None) -> NoReturn:
-        """Raise the mistake, unless jsonargparse only tries whether a value is of some type."""
+        """Raise a `PTQ4VMError`, unless jsonargparse is only testing if a value fits a type."""
         if not self.exit_on_error:
             super().error(message, ex)  # type: ignore[misc]
         options = _names(self.get_defaults())
@@ -42,7 +42,7 @@ class ArgumentParser(ShortErrors, jsonargparse.ArgumentParser):
 
 
 def explain(message: str, options: list[str]) -> str:
-    """Return a message of jsonargparse in one or two short sentences.
+    """Shorten a jsonargparse error message to one or two sentences.
 
     Args:
         message: The message.
@@ -73,9 +73,9 @@ def explain(message: str, options: list[str]) -> str:
 
 
 def why_not_instantiated(error: BaseException) -> str | None:
-    """Return a line for a value that fits none of a setting's types when its class is instantiated.
+    """Return a message if jsonargparse failed to instantiate a setting's class, else None.
 
-    That happens, for example, to a logger whose package is missing. None for other errors.
+    This happens, for example, if a logger's package isn't installed.
     """
     if not isinstance(error, ValueError) or "any of the Union subtypes" not in str(error):
         return None
@@ -87,7 +87,7 @@ def _names(settings: jsonargparse.Namespace, group: str = "--") -> list[str]:
 
 
 def _settings_of(class_path: str, option: str) -> list[str]:
-    """Return the settings of a class, and those that it passes on, as options."""
+    """Return the option names for a class's arguments, including forwarded ``**kwargs``."""
     module, _, name = class_path.rpartition(".")
     parser = jsonargparse.ArgumentParser()
     parser.add_class_arguments(getattr(import_module(module), name), fail_untyped=False)

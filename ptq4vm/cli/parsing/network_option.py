@@ -20,19 +20,23 @@ a network of your own:
 
 
 def open_named_network(argv: Sequence[str]) -> str | None:
-    """Open the network that files and options name, and return its name; None if they name none."""
+    """Load the network named in config files or options, and return its name, if there is one."""
     sources = read_sources(argv)
     find_classes_beside(source.file for source in sources if source.file)
     choice = merge_network(sources)
     if choice is None or (isinstance(choice, str) and "." not in choice):
         return choice
-    from ptq4vm.models.custom_network import open_network  # `matte` needs no PyTorch without it
+    # Import lazily, since `matte` can otherwise run without PyTorch.
+    from ptq4vm.models.custom_network import open_network
 
     return open_network(choice)
 
 
 def with_opened_network(command: str, argv: list[str]) -> list[str]:
-    """Return a command's words with the network's name in place of its path and its files."""
+    """Load the network from ``--config`` or ``--network``, and remove both options from argv.
+
+    Commands that accept a weights file get ``--network=NAME`` instead.
+    """
     naming, others = split_options(argv, "--config", "--network")
     if not naming:
         return argv

@@ -37,16 +37,16 @@ TRUST = (
 """Warning in the help of commands that take a configuration."""
 
 _load_yaml = get_loader("yaml")
-# UnicodeError: file names on Linux may be in no encoding that YAML knows. They are plain text.
+# Linux file names may use an encoding unknown to YAML. On UnicodeError, treat them as plain text.
 set_loader("yaml", lambda text: parse_yaml(text, _load_yaml), (yaml.YAMLError, UnicodeError))
 
 
 def command(function: Callable[..., None]) -> Callable[[list[str]], None]:
-    """Let a function take the words of a command line in place of its arguments.
+    """Turn a function into a command that takes argv.
 
-    Its signature and docstring make the options and their help: arguments before ``*`` are given by
-    place, ``*names`` one or more times, and those behind it as ``--name VALUE``, a bool as
-    ``--name``.
+    The signature defines the options, and the docstring provides their help. Parameters before
+    ``*`` are positional, and ``*names`` takes one or more values. Keyword-only parameters become
+    ``--name VALUE``, or a ``--name`` flag for a bool.
     """
 
     def run(args: list[str]) -> None:
@@ -82,7 +82,7 @@ def make_parser(function: Callable[..., None], *skipped: str) -> ArgumentParser:
 
 
 def parse_settings(parser: ArgumentParser, args: list[str]) -> Namespace:
-    """Parse arguments and instantiate the classes they configure; options win over configurations.
+    """Parse arguments and instantiate the configured classes. Options override config files.
 
     Raises:
         PTQ4VMError: A setting has the wrong type.
@@ -96,25 +96,25 @@ def parse_settings(parser: ArgumentParser, args: list[str]) -> Namespace:
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         if isinstance(error.__cause__, PTQ4VMError):
             raise
-        # jsonargparse accepts some nulls, e.g. an empty `data:`, and fails on them later; likewise
-        # numbers of hundreds of digits and very deep nesting.
+        # jsonargparse accepts some nulls, e.g. an empty `data:`, and fails on them later. The same
+        # happens with numbers of hundreds of digits and with very deep nesting.
         raise PTQ4VMError(f"Invalid configuration: {error}. Check for empty values.") from error
 
 
 def split_print_config(args: list[str]) -> tuple[list[str], list[str]]:
-    """Return the settings, and ``--print_config``, which must wait until they are decided."""
+    """Split ``--print_config`` from argv, since printing must wait for the final settings."""
     printing = [arg for arg in args if arg.startswith("--print_config")]
     return [arg for arg in args if arg not in printing], printing
 
 
 def _require_values(parser: ArgumentParser, config: Namespace) -> None:
-    """Check that nothing is null that has a value by default, and that groups are groups."""
+    """Reject null for a setting with a non-null default, and a plain value given for a group."""
     defaults = parser.get_defaults()
     for key in {name.split(".")[0] for name, _ in defaults.items()}:
         if isinstance(defaults[key], Namespace) and not isinstance(config.get(key), Namespace):
             raise PTQ4VMError(f"{key} must be a group of settings, not {config.get(key)!r}.")
     for key, default in defaults.items():
-        # A source of another class has other keys.
+        # A key may be absent, since each data source class has different keys.
         is_set = key in config and not key.startswith("trainer.")
         if default is not None and is_set and config[key] is None:
             raise PTQ4VMError(f"{key} has no value. Give one, or leave it out.")
@@ -128,7 +128,7 @@ def add_network_option(parser: ArgumentParser) -> None:
 
 
 def add_ratio_option(parser: ArgumentParser, use: str) -> None:
-    """Add ``--downsample_ratio``, by default auto, with a note ``use`` in its help."""
+    """Add ``--downsample_ratio`` (default: auto), and append ``use`` to its help text."""
     parser.add_argument(
         "--downsample_ratio",
         type=Ratio,

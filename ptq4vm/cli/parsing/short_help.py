@@ -1,4 +1,4 @@
-"""Short help of the commands whose settings take seconds to import."""
+"""Static help texts for the commands whose full help needs slow imports."""
 
 _LIGHTNING = """\
 usage: ptq4vm {command} --config FILE [--SETTING VALUE ...]
@@ -50,4 +50,4 @@ SHORT_HELP = {
     "sensitivity": _SENSITIVITY,
     **{name: _LIGHTNING.format(command=name, task=task) for name, task in _TASKS.items()},
 }
-"""Text by command."""
+"""Short help text of each command."""
