@@ -1,24 +1,24 @@
-"""Clip sources, augmentation, the calibration set, and the datamodule over them.
+"""Clip sources, augmentation, the calibration set and the datamodule.
 
-* Finding files: `listing` reads a folder, `inventory` says what each file is (with `alpha_folders`
-  and `photographs`), `inputs` has `Auto`, which chooses the sources, and `roles` keeps held-out
-  clips from them. `public` downloads a folder.
-* Sources: `sources` has settings and base classes, for `videos`, `composites`, `alpha_clips`,
-  `trees` and `builtin`. They read and move frames by `files`, `true_alpha` and `motion`.
-* Calibration set: `drawing` samples it, `transforms` augments it, `calibration` builds it,
-  `storage` and `own_code` cache it, `batches` and `workers` load it.
-* Evaluation: `evaluation`, with `people` and `masks`.
-* `datamodule` joins these, with `shared_results` and `hyperparameters`.
+* `scan` lists the files of a data folder and classifies them.
+* `sources` reads clips from the files. `sources.base` has the settings and base classes,
+  `sources.roles` excludes held-out clips, and `sources.public` downloads public footage.
+* `inputs` defines `Auto`, which chooses the sources for a data folder.
+* `calibration` samples, augments, builds and loads the calibration set. `workers` configures the
+  DataLoader workers.
+* `storage` implements the cache. `code_digest` and `teacher_keys` contribute to its keys.
+* `evaluation` and `fit_clips` provide the clips to score. `masks` adds input masks to frames.
+* `datamodule` ties everything together, using `prepared` and `hyperparameters`.
 
-Imported lazily: deployment uses the sources, and must not load Lightning for the datamodule. What
-holds for all of it:
+Imports are lazy, because deployment uses the sources and must not load Lightning.
 
-* A folder of the cache is named by the hash of everything that decides its content.
-* A draw depends on the seed and the index alone, not on the order of calls or the number of
-  processes.
-* One sequence is in memory at a time; its file is written once, and verified once in a run.
-* No phase changes the datamodule: the loader asks the module in training what it needs.
-* People who are scored are never calibrated on.
+Invariants:
+
+* A cache folder is named by the hash of everything that determines its content.
+* Sampling depends only on the seed and the index, not on the call order or the number of processes.
+* One sequence is in memory at a time. Its file is written once, and verified once per run.
+* No phase modifies the datamodule. The loader reads what it needs from the LightningModule.
+* People who are scored are never used for calibration.
 """
 
 import lazy_loader

@@ -1,4 +1,4 @@
-"""Digest of the code of users' data sources, which decides the clips as their files do."""
+"""Code hash of custom data sources. Their clips depend on their code as well as their files."""
 
 import hashlib
 import inspect
@@ -12,11 +12,11 @@ _OURS = "ptq4vm"
 
 
 def digest_code(source: object) -> str | None:
-    """Hash the classes of an object that aren't part of ptq4vm, with their modules' files.
+    """Hash the custom classes of an object, along with the files that define them.
 
     Returns:
-        16 hexadecimal digits, which change with an edit of the file, and where a method was
-        replaced while the program runs; None if all classes are ptq4vm's.
+        16 hexadecimal digits, or None if the object has no custom class. The hash changes when a
+        file is edited or a method is replaced at run time.
     """
     classes = [kind for kind in type(source).__mro__ if _is_users(kind)]
     if not classes:
@@ -24,7 +24,7 @@ def digest_code(source: object) -> str | None:
     digest = hashlib.sha256()
     for kind in classes:
         path = getattr(sys.modules.get(kind.__module__), "__file__", None)
-        if path is not None and Path(path).is_file():  # a notebook has none
+        if path is not None and Path(path).is_file():  # classes in a notebook have no file
             digest.update(Path(path).read_bytes())
         for name, value in sorted(vars(kind).items()):
             function = inspect.unwrap(value) if callable(value) else value
@@ -40,7 +40,7 @@ def _is_users(kind: type) -> bool:
 
 
 def _parts(code: CodeType) -> Iterator[Any]:
-    """Yield what a function does, without its place in the file."""
+    """Yield the bytecode, names and constants of a function, but not its line numbers."""
     yield code.co_code.hex()
     yield code.co_names
     for constant in code.co_consts:

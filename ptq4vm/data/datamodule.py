@@ -40,69 +40,70 @@ _PASSED_ON = (
     "augment", "seed", "eval_chunk", "eval_clips", "eval_frames", "num_workers", "public_people",
     "colored_light",
 )  # fmt: skip
-"""Arguments of the datamodule that are fields of its ``DataSettings`` as they are."""
+"""Datamodule arguments that are passed unchanged to ``DataSettings``."""
 
 
 class VideoMattingDataModule(pl.LightningDataModule):
     """Calibration sequences, cached on disk, and evaluation clips, read in chunks.
 
-    The calibration set is drawn by seed and then fixed. The float network's outputs and the optical
-    flow are computed once and stored with it; both come from :meth:`attach`, which the
-    LightningModules call. With several processes, each rank builds and reads its share of the
-    sequences, and evaluates whole clips.
+    The calibration set is sampled by seed and then fixed. The LightningModules call :meth:`attach`,
+    which computes the float model outputs and the optical flow once and caches them. With several
+    processes, each rank builds and reads its shard of the sequences, and evaluates whole clips.
 
-    In a fit, the LightningModule may have four attributes: ``keeps_sequences``, true for batches
-    of sequence indices instead of clips; ``reached``, the epoch and the number of its finished
-    batches from which the fit resumes; ``seed``, of the order of batches; and ``fit_clips``, the
-    evaluation clips with the mattes of its teacher.
+    During a fit, the datamodule reads four optional attributes of the LightningModule:
+
+    * ``keeps_sequences``: if true, batches hold sequence indices instead of clips.
+    * ``reached``: the epoch to resume from, and the number of its finished batches.
+    * ``seed``: the seed of the batch order.
+    * ``fit_clips``: the evaluation clips with the teacher's mattes.
 
     Args:
-        root: Folder of your clips, which the paths below are relative to; ``builtin`` for none.
+        root: Folder of your clips, or ``builtin`` for none. The paths below are relative to it.
         source: Source of the calibration set, or several. Classes of `ptq4vm.data`:
             `Auto`, `Builtin`, `Composites`, `Videos`, `CutOuts`, `EvaluationTree`. By default
             `Auto` with a root, and `Builtin` without.
-        held_out: Patterns of clips in the foregrounds, backgrounds and videos of the sources to
-            exclude from calibration. Held-out people on held-out backgrounds are also scored, by
-            their distance to the float network.
+        held_out: Name patterns of foregrounds, backgrounds and videos to exclude from calibration.
+            Held-out people on held-out backgrounds are also scored against the float model.
         labels: Use true alpha and foreground in calibration where the source has them.
-        evaluation: Folder to evaluate on: `<set>/<clip>/{com,pha,fgr}/<frame>`, with one folder of
-            that layout, or with people and their alpha; the built-in test clips if not given.
-        score_held_out: Evaluate on held-out clips of the videos instead, by distance to float; or,
-            without videos, on held-out people with alpha.
+        evaluation: Folder to evaluate on. It holds `<set>/<clip>/{com,pha,fgr}/<frame>`, one
+            subfolder with that layout, or people and their alpha. By default the built-in test
+            clips.
+        score_held_out: Evaluate on the held-out videos instead, against the float model. Without
+            videos, evaluate on held-out people with alpha.
         num_sequences: Number of calibration sequences.
         seq_length: Frames per calibration sequence.
         height: Height in pixels of calibration sequences and built-in clips.
         width: Width in pixels of calibration sequences and built-in clips.
-        enlarge: Factor by which calibration sequences are composed larger; half are then cropped to
+        enlarge: Compose calibration sequences larger by this factor. Half are then cropped to
             height and width (keeping the scale of people), half downscaled (keeping the scene).
-        settle: Frames over which the float network runs before half of the calibration sequences,
-            which so begin with a settled recurrent state; the others begin with zeros. The frames
-            are the sequence's own, played to and fro. From 1 to 5, it also limits the frames
-            before a person is cut out.
+        settle: Number of warm-up frames for the recurrent state of the float model. Half of the
+            calibration sequences warm up on their own frames, looped back and forth; the others
+            start from a zero state. A value from 1 to 5 also limits the warm-up before a person is
+            cut out.
         augment: Flip, move, scale and recolor each calibration sequence at random.
-        seed: Seed of the choice of sequences and their augmentation, and of their order unless
+        seed: Seed for sampling and augmenting the sequences. It also sets their order, unless
             ``seed_everything`` is given.
         batch_size: Sequences per training batch, in each process.
         steps_per_epoch: Training batches per epoch; one shuffled pass through the set if not given.
         eval_chunk: Frames of an evaluation clip that are read at a time.
-        eval_clips: Maximum number of evaluation clips, spread over the set; by default all, but 8
-            of the videos that `Auto` holds out.
+        eval_clips: Maximum number of evaluation clips, spread over the set. By default all, or 8 if
+            `Auto` holds out videos.
         eval_frames: Maximum number of frames per evaluation clip; all if not given.
-        num_workers: Worker processes that build and read sequences ahead, as far as they fit into
-            shared memory; on Linux alone. By default up to 4 for a GPU, else none.
+        num_workers: Worker processes that build and prefetch sequences (Linux only), limited by
+            shared memory. By default up to 4 for a GPU, else none.
         cache_dir: Cache folder; by default $PTQ4VM_CACHE, $XDG_CACHE_HOME/ptq4vm, ~/.cache/ptq4vm.
         public_people: Also calibrate on about 35 openly licensed people, downloaded once (35 MB).
-        framing: ``whole`` keeps whole frames, with black bars where their shape differs. ``center``
-            repeats runs up to version 0.2: it crops frames, mirrors their edges in augmentation,
-            leaves out photographs, has other built-in backgrounds and gives all sources equal
-            shares. By default ``whole``, except to resume such a run.
-        colored_light: Share of the sequences that ``augment`` shows in light of a random color, so
-            that ranges cover saturated scenes.
-        val_clips: Number of clips on which a fit validates, for quick curves: held-out videos, and
-            one clip with true alpha if there is any. By default all evaluation clips. The result
-            of a fit is scored on all clips either way.
-        global_batch_size: Sequences per step in all processes together, in place of ``batch_size``.
-            More processes then take the same steps in less time. Their shares are rounded up.
+        framing: ``whole`` keeps whole frames, with black bars if the aspect ratio differs.
+            ``center`` reproduces runs up to version 0.2: it crops frames, mirrors their edges in
+            augmentation, skips photographs, uses other built-in backgrounds and weights all sources
+            equally. By default ``whole``, except to resume such a run.
+        colored_light: Fraction of the sequences that ``augment`` tints with a random color, so that
+            activation ranges cover saturated scenes.
+        val_clips: Number of clips for quick validation during a fit: held-out videos, plus one clip
+            with true alpha if available. By default all evaluation clips. The final result is
+            always scored on all clips.
+        global_batch_size: Sequences per step across all processes; replaces ``batch_size``. More
+            processes then run the same steps faster. The size per process is rounded up.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -174,7 +175,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self.progress: Progress | None = None
         """Default progress callback of long operations; an argument takes precedence."""
 
-    # Read-only: whatever the clips depend on is fixed from the start.
+    # These properties are read-only: settings that determine the clips are fixed at construction.
     root = property(lambda self: self._arguments.root, doc="Folder of the data.")
     sources = property(lambda self: self._arguments.sources, doc="Sources, as given.")
     held_out = property(lambda self: self._arguments.held_out, doc="Patterns of excluded clips.")
@@ -192,12 +193,12 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return self._share_of_batch(distributed.world_size())
 
     def _share_of_batch(self, processes: int) -> int:
-        # A step takes as long as its largest share, so that smaller shares would save no time.
+        # Round up. A step waits for the largest local batch, so smaller ones would save no time.
         total = self.global_batch_size
         return self.batch_size if total is None else math.ceil(total / processes)
 
     def describe_batch(self, processes: int) -> str:
-        """Return a line on how so many processes divide the batch."""
+        """Return a log line that shows how the batch is split across ``processes`` ranks."""
         share, total = self._share_of_batch(processes), self.global_batch_size
         line = f"batch       {share * processes} per step, {share} in each of {processes} processes"
         if total is None:
@@ -207,14 +208,14 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def batches(
         self, batch_size: int, steps_per_epoch: int | None, global_batch_size: int | None = None
     ) -> "VideoMattingDataModule":
-        """Return a datamodule of the same clips with other training batches.
+        """Return a datamodule with the same clips but different batch settings.
 
-        Both share what either prepares: sources, drawn sequences and cached files.
+        The two datamodules share their sources, sampled sequences and cached files.
 
         Args:
             batch_size: Sequences per training batch, in each process.
             steps_per_epoch: Training batches per epoch; one pass through the set if None.
-            global_batch_size: Sequences per step in all processes together, instead.
+            global_batch_size: Sequences per step across all processes; replaces ``batch_size``.
 
         Raises:
             PTQ4VMError: A number is out of range.
@@ -236,7 +237,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return view
 
     def _with_settings(self, **settings: Any) -> Self:
-        """Return a copy with other settings; a subclass may have any constructor."""
+        """Return a copy with new settings. It skips ``__init__``, which subclasses may change."""
         other = self._copy(**settings)
         height, width = self.size
         size = (settings.pop("height", height), settings.pop("width", width))
@@ -246,14 +247,14 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     @classmethod
     def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:  # type: ignore[override]
-        """Return the datamodule of a fit, as Lightning does, with the framing of that fit."""
+        """Load the datamodule from a checkpoint, keeping the framing that the fit used."""
         data = super().load_from_checkpoint(checkpoint_path, *args, **kwargs)
         if not saved_framing(checkpoint_path, cls.CHECKPOINT_HYPER_PARAMS_KEY):
             data.keep_earlier_framing()
         return data
 
     def settings(self) -> dict[str, Any]:
-        """Return the settings that affect the result, as plain values, with `Auto` resolved.
+        """Return the JSON-serializable settings that affect the result, with `Auto` resolved.
 
         Cache folders, batches and worker counts are left out.
 
@@ -263,9 +264,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return self._prepared.settings.plain()
 
     def setup(self, stage: str | None = None, progress: Progress | None = None) -> None:
-        """Check files for `stage` (all for None) and draw calibration sequences; idempotent.
+        """Check files for `stage` (all for None) and sample calibration sequences; idempotent.
 
-        Of long videos, only frames around the drawn ones are read.
+        Long videos are read only around the sampled frames.
 
         Args:
             stage: ``fit``, ``validate``, ``test`` or ``predict``.
@@ -278,17 +279,17 @@ class VideoMattingDataModule(pl.LightningDataModule):
         if stage not in (None, "fit"):
             return
         self._prepared.open_sources()
-        # In a fit, the other ranks get the sequences that the first one has drawn, in `attach`.
+        # In a fit, only rank 0 samples. The other ranks receive its sequences in `attach`.
         if self.trainer is None or distributed.rank() == 0:
             self._prepared.draw(progress or self.progress)
 
     def _draw(self) -> None:
-        """Draw the calibration sequences in this process, unless it has them."""
+        """Sample the calibration sequences in this process, if not done yet."""
         self.setup("fit")
         self._prepared.draw(self.progress)
 
     def describe(self, needs_many: bool = False) -> list[str]:
-        """Return lines on the roles of files, with advice if a method ``needs_many`` people."""
+        """Return log lines on how the files are used. ``needs_many`` adds advice on few clips."""
         self._draw()
         lines = describe_sequences(self._prepared.sources, self._prepared.places, needs_many)
         return lines + describe_roles(self._prepared.roles)
@@ -299,7 +300,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return self._prepared.roles
 
     def keep_earlier_framing(self) -> None:
-        """Prepare the clips as version 0.2 did, to resume its fit, unless a framing is stated."""
+        """Use the legacy framing to resume a version 0.2 fit, unless the user set a framing."""
         if self.hparams["framing"] is None:
             sources = [Builtin()] if self._is_source_default else self.sources
             self._arguments = replace(self._arguments, framing="center", sources=sources)
@@ -313,10 +314,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
     ) -> None:
         """Build the missing part of the calibration set and enable clips that need the teacher.
 
-        Sequences are composed, passed through the teacher and the flow and written one at a time,
-        so memory use is independent of their number. Files of an interrupted run are kept, and
-        verified once. With several processes, each rank builds its share in a shared cache; an
-        error on one rank ends all.
+        Sequences are composed, passed through the teacher and the flow estimator, and written one
+        at a time, so memory use is independent of their number. Files of an interrupted run are
+        verified once and reused. With several processes, each rank builds its shard in a shared
+        cache. An error on one rank stops all ranks.
 
         Args:
             teacher: Float network.
@@ -350,7 +351,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def add_references(
         self, teacher: Teacher, flow: FlowEstimator, progress: Progress | None = None
     ) -> None:
-        """Add the float network's mattes to evaluation clips, and held-out people if configured.
+        """Add float model mattes to the evaluation clips, and build any held-out clips.
 
         The mattes are computed once and cached. Call :meth:`attach` first.
 
@@ -362,11 +363,11 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self._prepared.add_references(teacher, flow, self.cache_dir, progress or self.progress)
 
     def _fit_clips(self, teacher: Teacher, stage: str, limit: int | float) -> FitClips | None:
-        """Return the clips that a phase scores; None if a subclass validates on its own."""
+        """Return the clips that a phase scores; None if a subclass overrides `val_dataloader`."""
         if type(self).val_dataloader is not VideoMattingDataModule.val_dataloader:
             return None
         has_few = self._val_clips is not None and stage in ("fit", "validate")
-        limit = 1.0 if has_few else limit  # Lightning then limits only those few
+        limit = 1.0 if has_few else limit  # Lightning applies it to the val_clips subset
         with_held_out = has_few or stage == "fit"
         teacher = with_cache_key(teacher, self.cache_dir)
         return self._prepared.fit_clips(
@@ -374,11 +375,11 @@ class VideoMattingDataModule(pl.LightningDataModule):
         )
 
     def content(self, progress: Progress | None = None) -> dict[str, Any]:
-        """Return fingerprints of the frames in use, by purpose; independent of file location.
+        """Return fingerprints of the frames in use, keyed by purpose. File locations don't matter.
 
-        ``calibration`` has one per source, after :meth:`setup` for a fit; ``held_out`` is present
-        if there are held-out people. ``format`` is the version of the conversion from files to
-        frames. ``progress`` is called after each step.
+        ``calibration`` lists one fingerprint per source, and is present after :meth:`setup` for a
+        fit. ``held_out`` is present if there are held-out people. ``format`` is the version of the
+        conversion from files to frames. The ``progress`` callback is called after each step.
 
         Raises:
             PTQ4VMError: A file can't be read, or ``held_out`` matches no videos or no backgrounds.
@@ -386,10 +387,10 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return self._prepared.content(progress or self.progress)
 
     def contract(self) -> dict[str, Any]:
-        """Return all data settings and fingerprints that affect a fit's result, as plain values."""
+        """Return the resume fingerprint: the data settings and hashes that affect a fit."""
         self._draw()
         batches = {"batch_size": self.batch_size, "steps_per_epoch": self.steps_per_epoch}
-        if self.global_batch_size is not None:  # so that fits without this setting resume
+        if self.global_batch_size is not None:  # omit if unset, so fits without the key can resume
             batches["global_batch_size"] = self.global_batch_size
         return {**self._prepared.calibration_key(), **batches}
 
@@ -407,9 +408,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def train_dataloader(self) -> DataLoader[CalibrationClip] | DataLoader[Tensor]:
         """Return a loader of CalibrationClip batches, (B, T, C, H, W), shuffled by seed and epoch.
 
-        In a fit of a module that keeps the sequences, batches are their indices, (B,). With several
-        processes, all ranks yield the same number of batches, of their own shares of the
-        sequences. If no phase has attached its teacher, that is the official RVM.
+        If the module being fitted sets ``keeps_sequences``, batches are sequence indices, (B,).
+        With several processes, each rank yields the same number of batches from its own shard. If
+        no teacher is attached yet, the official RVM is used.
         """
         if self._prepared.calibration_set is None:
             self.attach(make_teacher(float_network("rvm_mobilenetv3")), create_flow("dis"))
@@ -423,7 +424,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         elif self.global_batch_size is not None:  # as many steps as a single process takes
             samples = math.ceil(count * batch_size / self.global_batch_size)
         else:
-            samples = math.ceil(count / distributed.world_size())  # the longest share
+            samples = math.ceil(count / distributed.world_size())  # size of the largest shard
         seed = getattr(module, "seed", self.seed)
         sampler = ShuffledPasses(distributed.shard(range(count)), samples, seed)
         sampler.go_on(epoch, batches, batch_size)
@@ -435,7 +436,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def transfer_batch_to_device(
         self, batch: Any, device: torch.device, dataloader_idx: int
     ) -> Any:
-        """Move clips to the device; indices stay, since they are needed on the CPU."""
+        """Move clips to the device. Index batches stay on the CPU, where they are used."""
         if isinstance(batch, Tensor):
             return batch
         return super().transfer_batch_to_device(batch, device, dataloader_idx)
@@ -452,7 +453,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return chunks
 
     def unscaled_clips(self) -> scored.EvaluationChunks:
-        """Return the held-out videos at their own size; without any, the evaluation clips."""
+        """Return the held-out videos at native size, or the evaluation clips if there are none."""
         self._prepared.unscaled.source.prepare()
         return self._prepared.unscaled
 
@@ -469,7 +470,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return 0 if self._prepared.held_out is None else self._prepared.held_out.num_frames
 
     def val_dataloader(self) -> DataLoader[MattingClip]:
-        """Return a loader like :meth:`test_dataloader`; for a phase, of ``val_clips`` clips."""
+        """Return a loader like :meth:`test_dataloader`, limited to ``val_clips`` in a phase."""
         clips = self._clips_of_phase()
         if clips is not None and self._val_clips is not None:
             return clips.few_clips(self._val_clips, self.num_workers)

@@ -1,4 +1,4 @@
-"""Clips that are scored: evaluation clips in chunks, and held-out people."""
+"""Evaluation datasets: clips split into chunks, and held-out people."""
 
 import copy
 import warnings
@@ -40,11 +40,11 @@ Scenes = tuple[CutOuts, list[SequencePlace], int]
 """Source, locations and length of the sequences of held-out people."""
 _UNSCALED_CHUNK = 6
 _PEOPLE_CLIPS, _PEOPLE_FRAMES = 16, 3
-"""Most held-out videos that a fit scores in addition to an evaluation tree, and their frames."""
+"""Limits on the held-out videos that a fit scores besides its evaluation set: clips and frames."""
 _PROBES = 32
-"""Frames of a video that are searched for people if its beginning has none."""
+"""Number of frames to check for people if a video starts without any."""
 _CLEAR_ALPHA = 10 * LEAST_ALPHA
-"""Mean alpha at which a single frame shows somebody."""
+"""Mean alpha above which a single frame counts as showing a person."""
 _LEVELS = 65535
 """Alpha is stored in 16 bits; the step is about 1 % of the smallest differences of interest."""
 
@@ -53,7 +53,7 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
     """Return the source of evaluation clips; raise a PTQ4VMError if files are missing."""
     settings = replace(settings, scored=True, enlarge=1.0)
     if settings.score_held_out and settings.folders("foregrounds") and not names_videos(settings):
-        names = settings.held_out or ["*"]  # all in folders such as test
+        names = settings.held_out or ["*"]  # "*": every clip in folders such as test
         return ScoredPeople(settings.folder("foregrounds")).open(replace(settings, held_out=names))
     if settings.score_held_out:
         if not settings.held_out:
@@ -70,7 +70,7 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
 
 
 def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks":
-    """Return the held-out videos at their own size; without any, the evaluation clips."""
+    """Return the held-out videos at native size, or the evaluation clips if there are none."""
     is_named = names_videos(settings) or (settings.score_held_out and type(evaluation) is Videos)
     source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
     frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
@@ -78,9 +78,10 @@ def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "Evaluation
 
 
 def open_other_people(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks | None":
-    """Return the first frames of the held-out videos; None if there are no others to score.
+    """Return the first frames of the held-out videos, to score besides the evaluation clips.
 
-    An evaluation tree has true alpha, but may show the same people as the calibration set.
+    An image folder dataset has true alpha, but may show the same people as the calibration set. The
+    result is None if there are no held-out videos, or if they are already the evaluation clips.
     """
     if isinstance(evaluation, Videos):
         return None
@@ -110,7 +111,10 @@ def _at_working_size(videos: Videos, settings: DataSettings) -> Videos:
 
 
 def _open_composites(folder: str, settings: DataSettings) -> ClipSource:
-    """Return the clips of an evaluation tree, or of people with alpha, as they were taken."""
+    """Open an image folder dataset, or a folder of people with alpha, for evaluation.
+
+    Portraits keep their original backgrounds. Foregrounds are composited over photographs.
+    """
     people = settings.entries(folder, *WITH_ALPHA)
     if not people:
         return EvaluationTree(folder).open(replace(settings, size=None, labels=True))
@@ -130,7 +134,7 @@ class Chunk(NamedTuple):
 class EvaluationChunks(Dataset[MattingClip]):
     """Clips split into consecutive chunks, clip by clip, so that memory use is bounded.
 
-    They have the float network's alpha after :meth:`add_mattes`.
+    After :meth:`add_mattes`, each chunk includes the alpha of the float model.
 
     Args:
         source: Clip source.
@@ -149,7 +153,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         self._mattes: dict[Chunk, tuple[Path, CheckedFiles]] = {}
         self.chunks: list[Chunk] = []
         self.skipped: dict[int, int] = {}
-        """Frames that are left out at the beginning, by clip; see :meth:`find_people`."""
+        """Number of leading frames to skip, by clip index; see :meth:`find_people`."""
         count = min(clips or len(source), len(source))
         for number in range(count):
             clip = number * len(source) // count
@@ -181,11 +185,11 @@ class EvaluationChunks(Dataset[MattingClip]):
 
     @property
     def has_true_alpha(self) -> bool:
-        """False for plain videos."""
+        """Whether the clips have ground-truth alpha. Ordinary videos don't."""
         return not isinstance(self.source, Videos)
 
     def fingerprint(self) -> str:
-        """Hash the scored frames and their size, so that scores can tell if they are comparable."""
+        """Hash the scored frames and their size, to check whether two scores are comparable."""
         key: dict[str, object] = {"size": self.source.size}
         key["content"] = self.source.fingerprint(self.clips())
         if isinstance(self.source, Videos):
@@ -194,7 +198,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         return short_hash(key)
 
     def select(self, chunks: Iterable[Chunk]) -> Self:
-        """Return a view of some chunks, which shares the mattes. Each clip needs its beginning."""
+        """Return a view of some chunks that shares the mattes. Clips must start at frame 0."""
         view = copy.copy(self)
         view.chunks = list(chunks)
         return view
@@ -210,7 +214,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         return Chunk(chunk.clip, chunk.start + skipped, chunk.stop + skipped)
 
     def parts(self, clip: Chunk) -> Iterator[MattingClip]:
-        """Yield one of :meth:`clips` in parts; a video at its own size is decoded only once."""
+        """Yield an item of :meth:`clips` in parts. A native-size video is decoded only once."""
         source = self.source
         if isinstance(source, Videos) and not source.own_sizes and source.size is None:
             for number, src in enumerate(source.stream(*self._in_source(clip))):
@@ -220,7 +224,7 @@ class EvaluationChunks(Dataset[MattingClip]):
 
     @torch.no_grad()
     def find_people(self, teacher: Teacher) -> dict[int, int]:
-        """Skip the beginning of videos that show people only later; a collective call."""
+        """Skip the beginning of videos in which people appear later. All ranks must call this."""
         if isinstance(self.source, Videos):
             distributed.together(lambda: self._skip_titles(teacher))
             for skipped in distributed.gather(self.skipped):
@@ -228,8 +232,8 @@ class EvaluationChunks(Dataset[MattingClip]):
         return self.skipped
 
     def _skip_titles(self, teacher: Teacher) -> None:
-        """Search this rank's share of the videos for their first people."""
-        needs_first = teacher.mask == "first"  # its mask must show them, also after a fade
+        """Find where people first appear in each video of this rank's shard."""
+        needs_first = teacher.mask == "first"  # frame 0 must show people, even with a fade-in
         for clip, _, length in distributed.shard(self.clips()):
             has_later = self.source._count_up_to(clip, length + 1) > length
             is_open = (has_later or needs_first) and clip not in self.skipped
@@ -241,7 +245,7 @@ class EvaluationChunks(Dataset[MattingClip]):
                     break
 
     def _probes(self, clip: int, length: int) -> Iterator[tuple[int, int]]:
-        """Yield frames that may show people, each with the start of ``length`` frames around it."""
+        """Yield (frame to check for people, start of a ``length``-frame window containing it)."""
         yield 0, 0
         yield length // 2, 0
         count = self.source.num_frames(clip)
@@ -249,7 +253,7 @@ class EvaluationChunks(Dataset[MattingClip]):
             yield frame, min(frame, count - length)
 
     def skip(self, frames: dict[int, int]) -> None:
-        """Begin these clips so many frames later; they may get shorter."""
+        """Skip ``frames[clip]`` leading frames of each clip. The clips may get shorter."""
         self.skipped = self.skipped | frames
         left = {clip: self.source.num_frames(clip) - n for clip, n in frames.items() if n}
         ends = [min(chunk.stop, left.get(chunk.clip, chunk.stop)) for chunk in self.chunks]
@@ -257,7 +261,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         self.chunks = [chunk for chunk in shortened if chunk.start < chunk.stop]
 
     def _stored(self, index: int) -> dict[str, Tensor]:
-        """Return the float network's alpha of a chunk, and its mask if that had to be found."""
+        """Return the cached float model alpha of a chunk, and its predicted mask if it has one."""
         path, files = self._mattes[self.chunks[index]]
         stored = files.read(path)
         return {name: codes.float() / _LEVELS for name, codes in stored.items()}
@@ -266,7 +270,7 @@ class EvaluationChunks(Dataset[MattingClip]):
     def add_mattes(
         self, teacher: Teacher, folder: Path, files: CheckedFiles, progress: Progress | None = None
     ) -> None:
-        """Compute this rank's share of the missing mattes; clips that have theirs are not read.
+        """Compute the missing mattes of this rank's shard. Fully cached clips are not read.
 
         Args:
             teacher: Float network.
@@ -286,7 +290,7 @@ class EvaluationChunks(Dataset[MattingClip]):
             self._mattes[chunk] = folder / self._file_names[chunk[:2]], files
 
     def _matte_clip(self, teacher: Teacher, paths: dict[int, Path], files: CheckedFiles) -> None:
-        """Write the mattes of a clip's chunks to these paths, with a mask if it must be found."""
+        """Write the mattes of a clip's chunks to ``paths``, with a predicted mask if needed."""
         state = None
         finder_state = None
         for index, path in paths.items():
@@ -303,10 +307,10 @@ class EvaluationChunks(Dataset[MattingClip]):
             files.write(path, {name: _codes(pha) for name, pha in mattes.items()})
 
     def require_people(self) -> None:
-        """Tell of clips in which the float network finds nobody; a collective call.
+        """Warn about clips in which the float model finds no person. All ranks must call this.
 
         Raises:
-            PTQ4VMError: There are no others.
+            PTQ4VMError: No clip shows a person.
         """
         empty = []
         for indices in distributed.shard(self.by_clip()):
@@ -373,13 +377,13 @@ def collate_chunk(chunks: list[MattingClip]) -> MattingClip:
 def evaluation_loader(
     clips: Dataset[MattingClip], by_clip: list[list[int]], num_workers: int
 ) -> DataLoader[MattingClip]:
-    """Return a loader of this rank's share of whole clips, by ``num_workers`` processes.
+    """Return a loader for this rank's shard. A clip is never split across ranks.
 
-    ``by_clip`` has the indices of each clip's chunks.
+    ``by_clip`` lists the chunk indices of each clip.
     """
     share = list(chain.from_iterable(distributed.shard(by_clip)))
     chunks: Dataset[MattingClip] = Subset(clips, share) if share else NoFrames()
-    # Any other sampler is replaced by Lightning, which would split clips across ranks.
+    # Lightning would replace any other sampler, and split clips across ranks.
     sampler = DistributedSampler[int](chunks, num_replicas=1, rank=0, shuffle=False)
     options = worker_options(num_workers, lambda: chunks[0])
     return DataLoader(chunks, sampler=sampler, collate_fn=collate_chunk, **options)
@@ -400,13 +404,13 @@ class HeldOutClips(Dataset[MattingClip]):
         return len(self) * len(self.sequences[0].src)
 
     def by_clip(self) -> list[list[int]]:
-        """Return one list with one index per clip."""
+        """Return the chunk indices of each clip. Here, every clip is a single chunk."""
         return [[number] for number in range(len(self))]
 
     def __getitem__(self, index: int) -> MattingClip:
         """Return one clip, (T, C, H, W)."""
         sequence = self.sequences[index]
-        # A network that takes a mask has it as fourth channel.
+        # If the model takes a mask, the mask is the fourth channel.
         src, mask = sequence.src[:, :3], sequence.src[:, 3:]
         return MattingClip(
             src,
@@ -417,7 +421,7 @@ class HeldOutClips(Dataset[MattingClip]):
 
 
 def draw_held_out(scenes: CutOuts, progress: Progress | None = None) -> Scenes:
-    """Draw sequences of held-out people, of a length for which every one of them has a shot.
+    """Sample sequences of held-out people, short enough to fit into a shot of every person.
 
     Returns:
         The scenes, the location of each sequence, and frames per sequence: at most
@@ -425,7 +429,7 @@ def draw_held_out(scenes: CutOuts, progress: Progress | None = None) -> Scenes:
     """
     length = HELD_OUT_FRAMES
     count = min(HELD_OUT_CLIPS, len(scenes))
-    for clip in range(count):  # the first ones are drawn
+    for clip in range(count):  # only the first `count` clips get sampled
         if progress is not None:
             progress(clip, count, "reading held-out clips")
         length = min(length, scenes.longest_shot(clip, length))
@@ -436,7 +440,7 @@ def draw_held_out(scenes: CutOuts, progress: Progress | None = None) -> Scenes:
 def draw_held_out_scenes(
     settings: DataSettings, evaluation: ClipSource, progress: Progress | None = None
 ) -> Scenes:
-    """Return held-out people on held-out backgrounds, the drawn sequences and their length.
+    """Return held-out people on held-out backgrounds, the sampled sequences and their length.
 
     The sources must name one folder of videos and one of backgrounds. The scenes have the
     resolution of the evaluation clips.
@@ -444,7 +448,7 @@ def draw_held_out_scenes(
     Raises:
         PTQ4VMError: No source has videos or backgrounds, or ``held_out`` matches none of them.
     """
-    # Difficulty depends on a person's share of the frame.
+    # Match the evaluation size: difficulty depends on how much of the frame a person fills.
     size = settings.size
     if not isinstance(evaluation, Builtin):
         height, width = evaluation.read(0, 0, 1).src.shape[-2:]
@@ -466,10 +470,10 @@ def build_held_out(
     progress: Progress | None = None,
     files: CheckedFiles | None = None,
 ) -> HeldOutClips:
-    """Build this rank's share of the missing sequences of held-out people.
+    """Build this rank's shard of the missing sequences of held-out people.
 
-    The float network cuts them out and gives the reference. ``content`` is the fingerprint of the
-    frames; further arguments are as for :func:`build_sequences`.
+    The float model cuts the people out and provides the reference alpha. ``content`` is the
+    fingerprint of the frames. See :func:`build_sequences` for the other arguments.
     """
     source, places, length = scenes
     source.use(teacher.finder or teacher)

@@ -1,4 +1,4 @@
-"""The clips on which a fit is scored, and those among them on which it validates."""
+"""The clips that a fit is scored on, and the subset used for validation."""
 
 from itertools import chain
 from typing import NamedTuple
@@ -14,14 +14,14 @@ class FitClips(NamedTuple):
     """Clips with the float network's mattes."""
 
     unlimited: EvaluationChunks
-    """All evaluation clips. Those beyond the trainer's limit have no mattes."""
+    """All evaluation clips. Chunks beyond the trainer's batch limit have no mattes."""
     evaluation: EvaluationChunks
-    """The evaluation clips within that limit."""
+    """The evaluation clips within the trainer's batch limit."""
     held_out: EvaluationChunks | None
-    """Held-out videos, unless they are the evaluation clips."""
+    """Held-out videos; None if they aren't scored separately from the evaluation clips."""
 
     def few_clips(self, count: int, num_workers: int) -> DataLoader[MattingClip]:
-        """Return a loader of some held-out videos, and one evaluation clip for its true alpha."""
+        """Return a loader of a few held-out videos, plus one evaluation clip with true alpha."""
         parts = [self.evaluation.spread(count)]
         if self.held_out is not None:
             people = self.held_out.spread(max(1, count - 1))
@@ -35,7 +35,7 @@ class FitClips(NamedTuple):
 
 
 def within_limit(clips: EvaluationChunks, limit: int | float) -> EvaluationChunks:
-    """Return the chunks that all ranks together read under a limit like ``limit_val_batches``."""
+    """Return the chunks that any rank reads under a per-rank limit like ``limit_val_batches``."""
     kept = []
     for rank in range(distributed.world_size()):
         share = list(chain.from_iterable(clips.by_clip()[rank :: distributed.world_size()]))

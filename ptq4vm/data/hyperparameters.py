@@ -1,4 +1,4 @@
-"""Arguments of the datamodule as the plain values of a configuration, and back."""
+"""Conversion between datamodule arguments and JSON-serializable hyperparameters."""
 
 import json
 from collections.abc import Mapping
@@ -14,8 +14,8 @@ def plain_arguments(arguments: Mapping[str, Any], settings: DataSettings) -> dic
     """Return the arguments of the datamodule, with its sources as class paths.
 
     Args:
-        arguments: local variables at the start of the constructor.
-        settings: the settings that they give.
+        arguments: Local variables at the start of the constructor.
+        settings: Settings built from these arguments.
     """
     values = {name: value for name, value in arguments.items() if name not in ("self", "__class__")}
     if values["root"] is not None:
@@ -33,7 +33,7 @@ def _describe(source: SourceSettings) -> dict[str, Any]:
 
 
 def open_sources(source: Any) -> Any:
-    """Return sources for those that a checkpoint describes; anything else as it is.
+    """Instantiate sources from a checkpoint's ``class_path`` dicts. Other values pass through.
 
     Raises:
         PTQ4VMError: The class of a source isn't imported.

@@ -1,4 +1,4 @@
-"""Sources of calibration clips by name, and those that are found in a user's folder."""
+"""The calibration sources that users can name, and `Auto`, which finds them in a data folder."""
 
 import glob
 import warnings
@@ -34,12 +34,12 @@ HELD_OUT_PEOPLE = 100
 SCORED_VIDEOS = 8
 """Default number of held-out videos that are scored."""
 _MOST_SCORED = 16
-"""Default number of clips that are scored of large folders, other than videos in ``held_out``."""
+"""Default limit on scored clips for large held-out folders. Videos in ``held_out`` don't count."""
 
 
 @dataclass(frozen=True)
 class DataFolders:
-    """Folders of a data set by content, relative to its root; None where there is none."""
+    """The folder for each kind of content, relative to the data root; None if it is absent."""
 
     videos: str | None = None
     foregrounds: str | None = None
@@ -48,7 +48,7 @@ class DataFolders:
 
 
 def discover(root: Path, framing: Framing = "whole", **named: str | None) -> DataFolders:
-    """Return the folders that `Auto` chooses in a root, besides the ``named`` ones."""
+    """Return the folders that `Auto` chooses in a root. ``named`` folders take precedence."""
     evaluation = named.pop("evaluation", None)
     settings = DataSettings(root, evaluation=evaluation, framing=framing, _inventory=Inventory())
     auto = Auto(named.get("videos"), named.get("foregrounds"), named.get("backgrounds"))
@@ -56,7 +56,7 @@ def discover(root: Path, framing: Framing = "whole", **named: str | None) -> Dat
 
 
 def _choose_folders(named: "Auto", settings: DataSettings) -> DataFolders:
-    """Return the folder of each kind of entry in the root, unless one is named."""
+    """Find the folder for each kind of content in the root, unless it is set explicitly."""
     root = settings.root
     if not root.exists():
         raise PTQ4VMError(f"{root} doesn't exist. Correct the path to your clips.")
@@ -101,7 +101,7 @@ def _find_videos(settings: DataSettings) -> str | None:
 
 
 def _warn_of_results(clips: Sequence[Entry]) -> None:
-    """Name a video that may be a composite or a foreground of another one, as `matte` names it."""
+    """Warn if a video's name suggests that it is the output of `matte` for another video."""
     videos = {clip.path.with_suffix(""): clip for clip in clips if clip.kind == "video"}
     for stem, clip in videos.items():
         above = videos.get(stem.parent.parent / stem.name)
@@ -141,7 +141,7 @@ def _find_backgrounds(settings: DataSettings, videos: str | None) -> str | None:
 
 def _find_evaluation(settings: DataSettings) -> str | None:
     paths = [PurePath(clip.name).parts for clip in settings.entries(".", "composite")]
-    # <set>/<clip>/com, in the root or up to two folders below it.
+    # Match <set>/<clip>/com, in the root or up to two folders below it.
     tops = {"." if len(parts) == 3 else parts[0] for parts in paths if 3 <= len(parts) <= 5}
     return _only_one(sorted(tops), settings.root, "evaluation")
 
@@ -156,17 +156,18 @@ def _only_one(folders: Sequence[str], root: Path, setting: str) -> str | None:
 
 
 def held_out_clips(names: Sequence[str]) -> list[str]:
-    """Choose the clips to keep out of calibration: every fifth, at least one of two or more."""
+    """Choose the clips to hold out: every fifth, or the last if there are only two to four."""
     return list(names[HELD_OUT_SHARE - 1 :: HELD_OUT_SHARE] or names[1:][-1:])
 
 
 @dataclass
 class Auto(SourceSettings):
-    """All layouts that are found in the root: videos, foregrounds, backgrounds, evaluation.
+    """Use everything found in the root: videos, foregrounds, backgrounds and evaluation sets.
 
-    Without an evaluation tree, the clips in folders such as ``held_out`` are scored. Without those,
-    every fifth video is held out; with fewer than two videos, every fifth photograph; with few
-    of both, every fifth person with alpha. With one clip alone, the built-in clips are scored.
+    Without an evaluation set, the clips in folders such as ``held_out`` are scored. Without such
+    folders, every fifth video is held out, or every fifth photograph if there are fewer than two
+    videos. If both are scarce, every fifth person with alpha is held out. If there is only one
+    clip, the built-in clips are scored.
 
     Args:
         videos: Folder of the videos and photographs; by default all in the root.
@@ -208,7 +209,7 @@ class Auto(SourceSettings):
 
 
 def _choose_scored(settings: DataSettings, folders: DataFolders) -> DataSettings:
-    """Return the settings with the clips to score, for data without an evaluation tree."""
+    """Choose the clips to score for data without an evaluation set; return the new settings."""
     scored = replace(settings, eval_frames=settings.eval_frames or HELD_OUT_VIDEO_FRAMES)
     if not settings.held_out and (clips := in_held_out_folders(settings)):
         others = len(clips) - len(settings.entries(HELD_OUT_FOLDER, "video"))
@@ -240,7 +241,7 @@ def _choose_scored(settings: DataSettings, folders: DataFolders) -> DataSettings
 
 
 def _every_fifth_video(clips: Sequence[Entry]) -> list[str]:
-    """Return names, without folder and suffix where no other clip has the same."""
+    """Return the names of the videos to hold out, shortened to the file stem if it is unique."""
     videos = [clip for clip in clips if clip.kind == "video"]
     candidates = videos if len(videos) > 1 else clips[len(videos) :]  # photographs are last
     stems = {clip.name: PurePath(clip.name).stem for clip in clips}
@@ -250,7 +251,10 @@ def _every_fifth_video(clips: Sequence[Entry]) -> list[str]:
 
 
 def _hold_out(clips: Sequence[Entry], names: Sequence[str]) -> list[str]:
-    """Return patterns for these names; for fewer, if nothing but their copies would be left."""
+    """Return the ``held_out`` patterns for these names.
+
+    Fewer clips are held out if only their duplicates would be left for calibration.
+    """
     for count in (len(names), 1):
         patterns = [glob.escape(name) for name in names[:count]]
         named = matching([clip.name for clip in clips], patterns)
@@ -266,7 +270,7 @@ def names_videos(settings: DataSettings) -> bool:
 
 
 def in_held_out_folders(settings: DataSettings) -> list[Entry]:
-    """Return the videos and photographs that their folders hold out, named from the root on."""
+    """Return the videos and photographs in held-out folders, named relative to the root."""
     clips: dict[Path, Entry] = {}
     for folder in (HELD_OUT_FOLDER, *settings.folders("videos")):
         for clip in list_videos(settings, folder):
@@ -277,7 +281,7 @@ def in_held_out_folders(settings: DataSettings) -> list[Entry]:
 
 
 def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:
-    """Return `Auto` for a root, and `Builtin` without one or if it only holds ``evaluation``."""
+    """Return `Auto`, or `Builtin` if there is no root or the root holds only ``evaluation``."""
     if root is None:
         return Builtin()
     if evaluation is not None:
@@ -289,9 +293,10 @@ def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:
 
 
 def _limit_scored(clips: int | None, held_out: int) -> int | None:
-    """Return ``eval_clips`` for a number of held-out videos; ``clips`` is what the user set.
+    """Return ``eval_clips`` for ``held_out`` videos, given the user's limit ``clips``.
 
-    All of many are None, as in the folders of runs that scored all by default.
+    With more than ``SCORED_VIDEOS`` videos, a limit that covers them all becomes None. This matches
+    the stored settings of legacy runs, which scored all videos by default.
     """
     if held_out <= SCORED_VIDEOS:
         return clips
@@ -300,7 +305,7 @@ def _limit_scored(clips: int | None, held_out: int) -> int | None:
 
 
 def list_sources(source: SourceSettings | list[SourceSettings]) -> list[SourceSettings]:
-    """Return the sources as a list; raise a PTQ4VMError if one is none, or ``Auto`` isn't alone."""
+    """Return the sources as a list. Raise a PTQ4VMError for non-sources or ``Auto`` with others."""
     sources = list(source) if isinstance(source, list | tuple) else [source]
     if not sources or not all(isinstance(entry, SourceSettings) for entry in sources):
         raise PTQ4VMError(

@@ -1,4 +1,4 @@
-"""Masks of the people in a clip, for networks that take one besides the frame."""
+"""Person masks, for models that take a mask in addition to the frame."""
 
 from typing import Any
 
@@ -10,14 +10,14 @@ from ptq4vm.types import MattingClip
 
 
 def add_mask(src: Tensor, alpha: Tensor, use: str, start: int = 0) -> Tensor:
-    """Return frames with a mask as fourth channel, which is 1 where alpha is above 0.5, else 0.
+    """Append a binary mask, ``alpha > 0.5``, to the frames as a fourth channel.
 
     Args:
         src: Frames, (..., T, 3, H, W).
-        alpha: Their alpha, (..., T, 1, H, W).
+        alpha: Alpha of the frames, (..., T, 1, H, W).
         use: ``first`` or ``each``, see :func:`ptq4vm.models.from_module`.
-        start: Number of the first of these frames in its clip. With ``first``, only the mask of
-            frame 0 isn't empty.
+        start: Index of the first frame within its clip. With ``first``, all masks after frame 0 are
+            empty.
     """
     mask = (alpha > 0.5).to(src)
     if use == "first":
@@ -27,7 +27,7 @@ def add_mask(src: Tensor, alpha: Tensor, use: str, start: int = 0) -> Tensor:
 
 
 def frames_for(network: Any, clip: MattingClip) -> Tensor:
-    """Return the frames of an evaluation clip as a network takes them: with a mask if it needs one.
+    """Return the model input for an evaluation clip: its frames, plus a mask if required.
 
     The mask is made from the true alpha, or from ``clip.mask``.
 
@@ -45,7 +45,7 @@ def frames_for(network: Any, clip: MattingClip) -> Tensor:
     start = int(clip.start)
     if alpha is not None:
         masked_frames = int(start == 0) if use == "first" else alpha.shape[-4]
-        if alpha.narrow(-4, 0, masked_frames).isfinite().all():  # not so where it isn't annotated
+        if alpha.narrow(-4, 0, masked_frames).isfinite().all():  # unannotated frames are NaN
             return add_mask(clip.src, alpha, use, start)
     frames = "the first frame" if use == "first" else "each frame"
     raise PTQ4VMError(
@@ -55,5 +55,5 @@ def frames_for(network: Any, clip: MattingClip) -> Tensor:
 
 
 def with_any_mask(network: Any, src: Tensor) -> Tensor:
-    """Return frames as a network takes them, for checks where any mask will do: bright places."""
+    """Return the model input for checks where any mask will do. The mask marks bright pixels."""
     return frames_for(network, MattingClip(src, mask=src[:, :1]))

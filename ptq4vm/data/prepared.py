@@ -1,4 +1,4 @@
-"""What a datamodule has made, for itself and its views."""
+"""Prepared sources, sequences and mattes, shared by a datamodule and its views."""
 
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -26,7 +26,7 @@ from ptq4vm.utils.digests import short_hash
 
 @dataclass
 class PreparedData:
-    """Results that a datamodule shares with its views, each made once."""
+    """State that a datamodule shares with its views. Each item is computed once."""
 
     unresolved: DataSettings
     sources: list[ClipSource] = field(default_factory=list)
@@ -40,7 +40,7 @@ class PreparedData:
     held_out: scored.HeldOutClips | None = None
     files: CheckedFiles = field(default_factory=CheckedFiles)
     skipped: dict[int, int] | None = None
-    """Frames without people at the beginning of evaluation clips; None until they are searched."""
+    """Number of leading frames without people, per evaluation clip; None before the search."""
 
     @cached_property
     def settings(self) -> DataSettings:
@@ -49,19 +49,19 @@ class PreparedData:
 
     @cached_property
     def evaluation_source(self) -> ClipSource:
-        """Clips that are scored."""
+        """Source of the evaluation clips."""
         source = scored.open_evaluation(self.settings)
         warn_if_incomplete(clip.path for clip in source.used_entries)
         return source
 
     @cached_property
     def unscaled(self) -> scored.EvaluationChunks:
-        """The held-out videos at their own size; without any, the evaluation clips."""
+        """The held-out videos at native size, or the evaluation clips if there are none."""
         return scored.open_unscaled(self.settings, self.evaluation_source)
 
     @cached_property
     def roles(self) -> Roles:
-        """Role of each file in the root; if the sources are named, in their folders."""
+        """Role of each file in the root, or in the source folders if sources are set explicitly."""
         folders = (
             self.settings.folders(*FOLDERS) if any(s.used_entries for s in self.sources) else []
         )
@@ -70,7 +70,7 @@ class PreparedData:
         return assign_roles(self.settings, folders, self.sources)
 
     def open_sources(self) -> None:
-        """List the clips of the sources, unless that is done."""
+        """List the clips of the sources, if not done yet."""
         if self.sources:
             return
         settings = self.settings
@@ -83,21 +83,21 @@ class PreparedData:
         self.sources = sources
 
     def draw(self, progress: Progress | None) -> None:
-        """Draw the calibration sequences from the opened sources, unless that is done."""
+        """Sample the calibration sequences from the opened sources, if not done yet."""
         settings = self.settings
         self.places = self.places or draw_from_all(
             self.sources, settings.num_sequences, settings.seq_length, settings.seed, progress
         )
 
     def share_places(self) -> None:
-        """Give all ranks the sequences that the first one has drawn; a collective call."""
+        """Broadcast the sequence locations that rank 0 sampled. All ranks must call this."""
         numbers = {id(source): number for number, source in enumerate(self.sources)}
         own = [(numbers[id(source)], clip, start) for source, clip, start in self.places]
         drawn = distributed.gather(own)[0]
         self.places = [SequencePlace(self.sources[number], *place) for number, *place in drawn]
 
     def chunks(self) -> scored.EvaluationChunks:
-        """Return the parts of evaluation clips that are read at a time, within the limits."""
+        """Split the evaluation clips into chunks, within ``eval_clips`` and ``eval_frames``."""
         limits = self.settings.eval_chunk, self.settings.eval_clips, self.settings.eval_frames
         chunks = scored.EvaluationChunks(self.evaluation_source, *limits)
         chunks.skip(self.skipped or {})
@@ -105,7 +105,7 @@ class PreparedData:
 
     @cached_property
     def evaluation_content(self) -> str:
-        """Fingerprint of the evaluation frames in use, which are read for it."""
+        """Fingerprint of the evaluation frames in use. Computing it reads their files."""
         return self.evaluation_source.fingerprint(self.chunks().clips())
 
     @cached_property
@@ -133,7 +133,7 @@ class PreparedData:
         return hashes
 
     def calibration_key(self) -> dict[str, Any]:
-        """Return all that determines the drawn sequences: frames by content, not by folder."""
+        """Return the cache key of the calibration set. Frames count by content, not by path."""
         key = {**self.settings.calibration(), "content": self.calibration_content}
         code = {type(source).__name__: digest_code(source) for source in self.sources}
         users_code = {name: digest for name, digest in code.items() if digest is not None}
@@ -144,8 +144,8 @@ class PreparedData:
     def build(
         self, teacher: Teacher, flow: FlowEstimator, folder: Path, progress: Progress | None
     ) -> None:
-        """Build this rank's share of the missing calibration sequences."""
-        # Outputs of a GPU are cached in a folder of their own.
+        """Build this rank's shard of the missing calibration sequences."""
+        # Only a teacher on a GPU has a cache subfolder.
         workers = choose_workers(self.unresolved.num_workers, on_gpu=bool(teacher.cache_folder))
         settings = replace(self.settings, num_workers=workers)
         if settings.num_sequences < distributed.world_size():

@@ -37,8 +37,8 @@ def file_name(index: int) -> str:
 def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
     """Write a safetensors file atomically, with its key and a checksum.
 
-    The key is the end of the file's path, since folders are named by a hash of the settings that
-    determine their content.
+    The key is the last three components of the path. They identify the content, since cache folders
+    are named by a hash of the settings.
 
     Raises:
         PTQ4VMError: The file can't be written.
@@ -54,7 +54,7 @@ def read_tensors(path: Path, verify: bool = True) -> dict[str, Tensor]:
 
     Args:
         path: The file.
-        verify: Compare its key and its checksum, which takes longer than reading it.
+        verify: Check the key and the checksum. This takes longer than reading the file.
 
     Raises:
         PTQ4VMError: The file is missing, damaged or stale.
@@ -80,10 +80,9 @@ def _header(path: Path, tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 class CheckedFiles:
-    """Cached files that this process knows to be complete.
+    """Record of the cache files that this process has written or verified.
 
-    A file that it has written or verified is not verified again while its inode, size and time of
-    modification stay.
+    A recorded file is not verified again unless its inode, size or modification time changes.
     """
 
     def __init__(self) -> None:
@@ -95,7 +94,7 @@ class CheckedFiles:
         self._known[path] = _stamp(path)
 
     def read(self, path: Path) -> dict[str, Tensor]:
-        """Read a file, and verify it unless it is known; see :func:`read_tensors`."""
+        """Read a file, verifying it unless it was verified before; see :func:`read_tensors`."""
         stamp = _stamp(path)
         tensors = read_tensors(path, verify=not stamp or self._known.get(path) != stamp)
         self._known[path] = stamp
@@ -117,7 +116,7 @@ class CheckedFiles:
 
 
 def _stamp(path: Path) -> tuple[int, ...]:
-    """Return inode, size and time of modification of a file; empty without a file."""
+    """Return a file's inode, size and modification time, or an empty tuple if it is missing."""
     try:
         status = path.stat()
     except OSError:

@@ -1,4 +1,4 @@
-"""Processes that load data ahead, and the memory that they need."""
+"""Choice of the number of DataLoader workers, limited by cores and shared memory."""
 
 import gc
 import os
@@ -18,7 +18,7 @@ from ptq4vm.utils.machine import available_cores, available_memory
 
 _SHARED_MEMORY = Path("/dev/shm")
 _USUAL = 4
-"""Number of processes for a GPU. Composing a sequence takes 0.3 s, its passes on the GPU less."""
+"""Default worker count for a GPU. Composing a sequence takes 0.3 s, longer than its GPU passes."""
 
 if hasattr(os, "register_at_fork"):
     # A fork must not collect its parent's garbage: a video decoder or a session of ONNX Runtime
@@ -27,32 +27,32 @@ if hasattr(os, "register_at_fork"):
 
 
 def choose_workers(count: int | None, on_gpu: bool) -> int:
-    """Return the number of processes that load data.
+    """Return the number of DataLoader workers.
 
     Args:
-        count: Number that the user chose; None for a few on a GPU, which would wait for the clips
-            otherwise, and none on a CPU, whose cores are busy.
+        count: Explicit worker count. None chooses a few workers for a GPU, which would otherwise
+            wait for data, and none for a CPU, whose cores are already busy.
         on_gpu: True if the float model or the fit runs on a GPU.
     """
     if count is not None or not on_gpu:
         return count or 0
     cores = available_cores() // distributed.world_size()
-    return max(0, min(_USUAL, cores - 2))  # which launch kernels and pin batches
+    return max(0, min(_USUAL, cores - 2))  # reserve two cores to launch kernels and pin batches
 
 
 def worker_options(
     count: int, make_batch: Callable[[], Any] = tuple, is_pinned: bool = False
 ) -> dict[str, Any]:
-    """Return options of a DataLoader for at most ``count`` worker processes; none but on Linux.
+    """Return DataLoader options for at most ``count`` workers. Workers are used only on Linux.
 
-    They are forks, since sources may hold unpicklable objects, such as the float network's forward
-    pass. On macOS forks are unsafe, on Windows there are none. There are fewer where the shared
-    memory is too small, through which they pass their batches.
+    Workers are forked, since sources may hold unpicklable objects such as the float model's forward
+    function. Forking is unsafe on macOS and unavailable on Windows. Workers pass batches through
+    shared memory, so their number is reduced if it is too small.
 
     Args:
-        count: Number of processes.
-        make_batch: Makes a batch, whose size is that of all; by default they take no memory.
-        is_pinned: True if batches are copied to pinned memory, and so are in memory twice.
+        count: Maximum number of workers.
+        make_batch: Returns a sample batch for measuring memory use. The default batch is empty.
+        is_pinned: True if batches are copied to pinned memory, which doubles their memory use.
     """
     count = count if sys.platform == "linux" else 0
     if count > 0 and _SHARED_MEMORY.is_dir():
@@ -62,7 +62,7 @@ def worker_options(
         if is_pinned and memory is not None:
             free = min(free, memory // 2)
         free //= distributed.world_size()
-        # Each worker has two batches under way, and the trainer two in use.
+        # Each worker prefetches two batches, and the trainer holds two more.
         fitting = max(0, (free // max(size, 1) - 2) // 2)
         if fitting < count:
             _warn_of_shared_memory(count)

@@ -1,4 +1,4 @@
-"""Calibration set: sequences drawn by seed, stored with teacher outputs and optical flow."""
+"""The calibration set: sampled sequences, cached with teacher outputs and optical flow."""
 
 import warnings
 from collections.abc import Iterator, Mapping
@@ -34,7 +34,7 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 
 _NEEDED = ("src", "teacher_pha", "flow", "visible")
-"""Tensors of every file; src, pha and fgr are codes of 8 bits, pha and fgr only there if known."""
+"""Tensors that every file must contain. pha and fgr are optional; like src, they are uint8."""
 
 
 def exact_visibility(pha: Tensor, flow: Tensor) -> Tensor:
@@ -62,9 +62,10 @@ def exact_visibility(pha: Tensor, flow: Tensor) -> Tensor:
 
 
 def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) -> MattingClip:
-    """Return a drawn sequence, (T, C, H, W) floats; alpha and foreground only with labels.
+    """Read and augment a sampled sequence, as (T, C, H, W) floats.
 
-    Its seed is derived from that of the settings and its ``number`` in the set.
+    Alpha and foreground are included only if ``settings.labels`` is set. The augmentation seed is
+    derived from ``settings.seed`` and ``number``, the index of the sequence in the set.
     """
     source, clip, start = place
     stop = start + settings.seq_length
@@ -93,7 +94,10 @@ def _usual_augmentation(is_whole: bool) -> ClipAugmentation:
 
 
 def has_exact_flow(places: list[SequencePlace], settings: DataSettings) -> bool:
-    """Return whether the sources' exact flow is used: a label, lost by changes of the frames."""
+    """Return whether the exact flow of the sources is used.
+
+    Exact flow counts as a label. Augmenting or enlarging the frames invalidates it.
+    """
     untouched = settings.labels and not settings.augment and settings.enlarge <= 1
     return untouched and all(place.source.exact_flow for place in places)
 
@@ -101,7 +105,7 @@ def has_exact_flow(places: list[SequencePlace], settings: DataSettings) -> bool:
 def compose_tensors(
     places: list[SequencePlace], settings: DataSettings, number: int
 ) -> dict[str, Tensor]:
-    """Return the tensors of a sequence as they are stored; flow only if it is exact."""
+    """Return a sequence's tensors in storage format. Flow is included only if it is exact."""
     clip = compose_sequence(places[number], settings, number)
     stored = {}
     for name in ("src", "pha", "fgr"):
@@ -119,10 +123,10 @@ def compose_tensors(
 def compose_ahead(
     places: list[SequencePlace], settings: DataSettings, numbers: list[int], on_gpu: bool = False
 ) -> Iterator[dict[str, Tensor]]:
-    """Yield the tensors of these sequences, in order, composed by ``num_workers`` processes.
+    """Yield the tensors of the given sequences in order, prefetched by ``num_workers`` workers.
 
-    With the float model ``on_gpu``, this process cuts people out itself: a worker is a fork, and
-    would have to run the model on one CPU core.
+    If the float model runs on a GPU (``on_gpu``), the calling process composes the ``CutOuts``
+    sequences itself. A forked worker would have to run the model on one CPU core.
     """
     own = {number for number in numbers if on_gpu and isinstance(places[number].source, CutOuts)}
     others = [number for number in numbers if number not in own]
@@ -152,19 +156,21 @@ def build_sequences(
     files: CheckedFiles | None = None,
     what: str = "calibration sequences",
 ) -> "CalibrationSet":
-    """Return a set of drawn sequences after writing what is missing or damaged of it.
+    """Write the missing or damaged sequences to the cache, and return the calibration set.
 
-    A sequence is composed, passed through the teacher and the flow, and written once, whole. One
-    sequence at a time is in memory. Each rank writes its share. Half of the sequences, drawn by
-    seed, begin with the state that the teacher has after ``settle`` of their frames, to and fro.
+    Each sequence is composed, passed through the teacher and the flow estimator, and written
+    atomically. One sequence is in memory at a time. Each rank writes its shard.
+
+    Half of the sequences, chosen by seed, start from a warmed-up recurrent state. The teacher warms
+    up on ``settle`` frames of the sequence, looped back and forth.
 
     Args:
         places: Locations of the sequences.
         settings: As for :func:`compose_sequence`.
-        key: All that determines the sequences, as plain values, for the name of their folder.
+        key: JSON-serializable values that determine the sequences; part of the cache key.
         teacher: Float network.
         flow: Flow estimator; unused if the sources' exact flow is used.
-        folder: Folder of all sets; the set's own is named by a hash of what determines it.
+        folder: Parent folder of all sets. Each set has a subfolder named by its cache key.
         progress: Called after each sequence.
         files: Files that this process has verified before.
         what: Description of the sequences for ``progress``.
@@ -225,7 +231,7 @@ class CalibrationSet(Dataset[CalibrationClip]):
         return to_float32(self.stored(index))
 
     def stored(self, index: int) -> CalibrationClip:
-        """Return one sequence as small as it is stored, for :func:`to_float32`; errors likewise."""
+        """Return one sequence in its compact storage dtypes. Raises the same errors as indexing."""
         if not 0 <= index < self.count:
             raise IndexError(f"Expected a sequence within [0, {self.count}), got {index}.")
         clip = self.files.read(self.folder / file_name(index))
@@ -237,7 +243,7 @@ class CalibrationSet(Dataset[CalibrationClip]):
         return CalibrationClip(
             index=torch.tensor(index),
             src=clip["src"],
-            # In floats at once: a batch may have both kinds.
+            # Convert now: a batch may mix true alpha (uint8) with teacher alpha (float).
             pha=clip["pha"].float() / 255 if "pha" in clip else clip["teacher_pha"],
             fgr=clip.get("fgr"),
             teacher_pha=clip["teacher_pha"],
@@ -249,7 +255,7 @@ class CalibrationSet(Dataset[CalibrationClip]):
 
     def sheet(self) -> NDArray[np.uint8]:
         """Return the first frames of up to 48 sequences side by side, (H, W, 3) RGB."""
-        from torchvision.utils import make_grid  # takes a second
+        from torchvision.utils import make_grid  # the import takes a second
 
         frames = [self.stored(number).src[0, :3] for number in range(min(len(self), 48))]
         size = fitted_size(frames[0], (256, 256))
@@ -268,13 +274,13 @@ class CalibrationSet(Dataset[CalibrationClip]):
 
 
 class StoredSequences(CalibrationSet):
-    """A set whose items are as small as they are stored."""
+    """Calibration set whose items keep their compact storage dtypes; see :func:`to_float32`."""
 
     __getitem__ = CalibrationSet.stored
 
 
 def to_float32(clip: CalibrationClip) -> CalibrationClip:
-    """Return a sequence, or a batch, whose values are all float32; frames of 8 bits in [0, 1]."""
+    """Convert a sequence or a batch to float32, scaling 8-bit frames to [0, 1]."""
     colors = {}
     for name in ("src", "fgr"):
         codes = getattr(clip, name)
@@ -288,10 +294,11 @@ def to_float32(clip: CalibrationClip) -> CalibrationClip:
 def _with_targets(
     stored: dict[str, Tensor], teacher: Teacher, estimator: FlowEstimator, settle: int
 ) -> dict[str, Tensor]:
-    """Return the stored tensors of a sequence, with the teacher's outputs and the flow.
+    """Add the teacher outputs and the optical flow to the tensors of a sequence.
 
-    Before the first frame, the teacher runs over ``settle`` others. If it takes a mask, ``src`` has
-    one as fourth channel, made from the true alpha, or from the alpha of ``teacher.finder``.
+    The teacher first runs on ``settle`` warm-up frames. If the teacher takes a mask, the mask
+    becomes the fourth channel of ``src``. It is made from the true alpha, or else from the alpha
+    that ``teacher.finder`` predicts.
     """
     src = stored["src"].float() / 255
     frames = src
@@ -307,7 +314,7 @@ def _with_targets(
     if settle:
         for i, steps in enumerate(teacher.forward(earlier_frames[None]).state):
             states[f"first_state{i}"] = steps[0, -1].half()
-        first_state = tuple(state.float()[None] for state in states.values())  # as it will be read
+        first_state = tuple(state.float()[None] for state in states.values())  # rounded as on disk
     output = teacher.forward(frames[None], first_state)
     for i, steps in enumerate(output.state):
         states[f"state{i}"] = steps[0].half()
@@ -315,7 +322,7 @@ def _with_targets(
     if "flow" in stored:
         return stored | targets
     if len(src) > 1:
-        # Where the teacher computes: RAFT is a network too.
+        # Use the teacher's device, since the estimator may be a network (RAFT).
         flow, visible = estimator.forward(src.to(output.pha.device))
     else:
         height, width = src.shape[-2:]
@@ -325,7 +332,7 @@ def _with_targets(
 
 
 def _find_alpha(stored: dict[str, Tensor], teacher: Teacher) -> Tensor:
-    """Return the true alpha of a sequence. If it has none, a network without mask finds one."""
+    """Return the true alpha of a sequence, or else the alpha that ``teacher.finder`` predicts."""
     if "pha" in stored or teacher.finder is None:
         return stored["pha"].float() / 255
     src = stored["src"].float() / 255

@@ -1,4 +1,4 @@
-"""Batches of calibration sequences: their order, which resumes, and their loader."""
+"""Resumable sampler and DataLoader for calibration sequences."""
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -15,14 +15,13 @@ from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.types import CalibrationClip
 
 
-# Lightning keeps a DistributedSampler unchanged; `items` are this rank's share already.
+# Lightning doesn't replace a DistributedSampler. `items` is already this rank's shard.
 class ShuffledPasses(DistributedSampler[int]):
     """Sampler of shuffled passes through a set, determined by seed and epoch.
 
     Args:
         items: Dataset indices.
-        count: Samples per epoch; above the number of items further passes begin, below it the pass
-            is incomplete.
+        count: Samples per epoch. An epoch may span several passes, or only part of one.
         seed: Seed of the order.
     """
 
@@ -33,9 +32,10 @@ class ShuffledPasses(DistributedSampler[int]):
         self._done = (0, 0)
 
     def go_on(self, epoch: int, batches: int, batch_size: int) -> None:
-        """Resume at an epoch and skip its batches drawn before the interruption.
+        """Resume at an epoch, skipping the batches consumed before the interruption.
 
-        Lightning sets the sampler's epoch only after DataLoader workers have drawn from it.
+        The epoch is set here because Lightning sets it only after the DataLoader workers have
+        started to prefetch.
         """
         self.epoch = epoch
         self._done = (epoch, batches * batch_size)
@@ -54,7 +54,7 @@ class ShuffledPasses(DistributedSampler[int]):
 
 
 def collate_calibration(clips: list[CalibrationClip]) -> CalibrationClip:
-    """Stack sequences into a batch, (B, T, C, H, W); a field that is None in any stays None."""
+    """Stack sequences into a batch, (B, T, C, H, W). A field is None if any sequence lacks it."""
 
     def stack(*parts: Tensor | None) -> Tensor | None:
         tensors = [part for part in parts if part is not None]
@@ -77,8 +77,8 @@ def clip_loader(
         sampler: Order of the sequences.
         batch_size: Sequences per batch.
         num_workers: As for :func:`choose_workers`.
-        device: Device of a trainer, which turns the small numbers that are stored into floats
-            there; None for batches of floats.
+        device: Device of the trainer. If given, batches keep their compact storage dtypes, to be
+            converted on the device. If None, batches are float32.
     """
     on_gpu = device is not None and device.type == "cuda"
     if device is not None:

@@ -1,4 +1,4 @@
-"""Whom the clips show: without people, errors are 0 however bad a network is."""
+"""Reports on the people in the clips. Without people, even a bad model has an error of 0."""
 
 import warnings
 from collections import Counter
@@ -10,18 +10,21 @@ from ptq4vm.data.sources.base import ClipSource
 from ptq4vm.errors import PTQ4VMError
 
 _FEW_CLIPS = 30
-"""Fewer clips seldom show enough people for a slim decoder or for 4-bit activations."""
+"""Recommended minimum number of clips for a slim decoder or 4-bit activations.
+
+Fewer clips seldom show enough people.
+"""
 
 
 def describe_sequences(
     sources: Iterable[ClipSource], places: Sequence[SequencePlace], needs_many: bool
 ) -> list[str]:
-    """Return lines on how many sequences calibration learns from, and from how many of the clips.
+    """Return log lines with the number of calibration sequences and of clips they come from.
 
     Args:
         sources: Sources of the calibration set.
-        places: Its sequences.
-        needs_many: Add a line of advice if the clips are few.
+        places: Locations of the sampled sequences.
+        needs_many: Add a line of advice if there are few clips.
     """
     contents = {key: kind for source in sources for key, kind in source.contents().items()}
     counts = Counter(contents.values())
@@ -45,11 +48,11 @@ def describe_sequences(
 
 
 def require_people(empty: Sequence[str], count: int) -> None:
-    """Tell that clips that are scored show nobody.
+    """Warn about evaluation clips that show no people.
 
     Args:
         empty: Names of the clips without people.
-        count: Number of all clips.
+        count: Total number of clips.
 
     Raises:
         PTQ4VMError: No clip shows people.

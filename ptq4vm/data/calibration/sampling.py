@@ -1,7 +1,7 @@
-"""Random choice of calibration sequences from clip sources, by seed.
+"""Seeded sampling of calibration sequences from clip sources.
 
-Cuts are searched only around the sequences that are drawn. Calibration therefore starts as quickly
-on hours of video, or on thousands of clips, as on a few.
+Cut detection runs only around the sampled sequences. Calibration therefore starts as quickly on
+hours of video, or on thousands of clips, as on a few short clips.
 """
 
 from itertools import pairwise
@@ -25,18 +25,18 @@ class SequencePlace(NamedTuple):
 def draw_sequences(
     source: ClipSource, count: int, length: int, seed: int, progress: Progress | None = None
 ) -> list[SequencePlace]:
-    """Draw sequences without cuts, cycling through the clips with a random start in each.
+    """Sample sequences without cuts, cycling through the clips with a random start in each.
 
     Args:
         source: Clip source.
         count: Number of sequences.
         length: Frames per sequence. Clips without a shot of this length are skipped.
-        seed: Seed of the draw.
+        seed: Random seed.
         progress: Called after each sequence.
 
     Raises:
-        ClipsTooShort: No clip is long enough; raised before reading if all claimed lengths are far
-            too short.
+        ClipsTooShort: No clip is long enough. Raised before decoding if the metadata shows that all
+            clips are far too short.
     """
     require_long_enough(source, length)
     generator = Generator().manual_seed(seed)
@@ -60,11 +60,11 @@ def draw_sequences(
 def _draw_start(
     source: ClipSource, clip: int, length: int, generator: Generator
 ) -> tuple[int | None, int]:
-    """Draw the first frame of a sequence without a cut, looking for cuts only where one is drawn.
+    """Find a sequence without a cut by rejection sampling; only candidates are checked for cuts.
 
     Returns:
-        The frame, or None if no shot is as long; and the longest distance of the cuts met, which
-        then limits the length of all shots.
+        The first frame and ``length``. If no shot is long enough: None and an upper bound on the
+        shot length, namely the largest gap between the cuts found.
     """
     count = source.num_frames(clip)
     cuts = {0, count}
@@ -82,7 +82,7 @@ def _draw_start(
 
 
 def require_long_enough(source: ClipSource, length: int) -> None:
-    """Check the clips' claimed lengths without reading any clip, up to the first that suffices.
+    """Check from metadata, without decoding, that at least one clip may be long enough.
 
     Raises:
         PTQ4VMError: There are no clips.
@@ -104,7 +104,7 @@ def require_long_enough(source: ClipSource, length: int) -> None:
 
 
 class ClipsTooShort(PTQ4VMError):
-    """No clip has a shot as long as the sequences; ``longest`` is the length of the longest."""
+    """All shots are shorter than a sequence. ``longest`` is the length of the longest shot."""
 
     def __init__(self, source: ClipSource, clip: int, longest: int, length: int) -> None:
         super().__init__(
@@ -117,7 +117,7 @@ class ClipsTooShort(PTQ4VMError):
 def draw_from_all(
     sources: list[ClipSource], count: int, length: int, seed: int, progress: Progress | None = None
 ) -> list[SequencePlace]:
-    """Draw from several sources; see :func:`draw_sequences` for arguments and errors."""
+    """Sample from several sources; see :func:`draw_sequences` for arguments and errors."""
     for source in sources:
         require_long_enough(source, length)
     turns = _take_turns(sources, count)
@@ -129,10 +129,11 @@ def draw_from_all(
 
 
 def _take_turns(sources: list[ClipSource], count: int) -> list[int]:
-    """Return the index of the source of each sequence.
+    """Return the source index of each sequence.
 
-    After a first round, shares follow the square root of each source's number of clips. One person
-    with true alpha then doesn't crowd out fifty without, nor a large data set a user's few videos.
+    Every source gets one sequence first. After that, sources are weighted by the square root of
+    their clip count. This keeps one person with true alpha from crowding out fifty without, and a
+    large dataset from crowding out a user's few videos. With ``center`` framing, weights are equal.
     """
     weights = [len(s.contents()) ** 0.5 if s.framing == "whole" else 1.0 for s in sources]
     counts = [0] * len(sources)

@@ -15,9 +15,9 @@ from ptq4vm.types import MattingClip
 class ClipAugmentation:
     """Random flip, shift, rotation, scaling and color jitter, identical for all frames of a clip.
 
-    All parameters are drawn from the given seed; the global random state is unchanged. A separate
-    background is augmented more strongly. It may be enlarged, to get many backgrounds from few, and
-    blurred, like behind a person in focus.
+    All parameters are sampled from the given seed; the global random state is unchanged. A separate
+    background is augmented more strongly. It may be enlarged for more variety, and blurred to
+    imitate a shallow depth of field.
 
     Args:
         scale: Range of the scale factor.
@@ -39,7 +39,7 @@ class ClipAugmentation:
         blur: float = 0.3,
     ) -> None:
         flip = augmentation.RandomHorizontalFlip(p=0.5)
-        # Reflection padding of picture and alpha: zeros would cut off a person at the edge.
+        # Pad image and alpha by reflection: zeros would cut off a person at the edge.
         options: dict[str, Any] = {
             "degrees": degrees,
             "translate": (translate, translate),
@@ -78,18 +78,18 @@ class ClipAugmentation:
                 src = _apply(self._color, moved[:, :3])
                 fgr = None
             else:
-                # Concatenated along time, composite and foreground get the same color jitter.
+                # Concatenate along time to give composite and foreground the same color jitter.
                 colors = torch.cat([moved[:, :3], moved[:, 3:6]])
                 src, fgr = _apply(self._color, colors).split(len(clip.src))
         pha = None if clip.pha is None else moved[:, -1:].contiguous()
         return clip._replace(src=src, fgr=fgr, pha=pha, flow=None)
 
     def _move_camera(self, frames: Tensor) -> Tensor:
-        """Change the geometry of whole pictures, (T, C, H, W)."""
+        """Apply the geometric augmentation to full frames, (T, C, H, W)."""
         return _apply(self._geometry, frames)
 
     def _move_person(self, frames: Tensor) -> Tensor:
-        """Change the geometry of a person who is cut out, (T, 4, H, W) with alpha last."""
+        """Apply the geometric augmentation to a cut-out person, (T, 4, H, W) with alpha last."""
         return _apply(self._geometry, frames)
 
     def _change_background(self, frames: Tensor) -> Tensor:
@@ -97,15 +97,15 @@ class ClipAugmentation:
 
 
 class CameraAugmentation(ClipAugmentation):
-    """Augmentation that gives pictures which a camera could have taken.
+    """Augmentation limited to images that a real camera could have taken.
 
-    Nothing is mirrored at the edges, and the top of a frame is never cut off. Colors change as
-    in the base class.
+    There is no reflection padding, and the top of a frame is never cropped. Color jitter is the
+    same as in the base class.
     """
 
     def _move_camera(self, frames: Tensor) -> Tensor:
         frames = _flip(frames)
-        if _uniform(0, 1) < 0.5:  # these stay as sharp as the camera took them
+        if _uniform(0, 1) < 0.5:  # half of the clips skip resampling and stay sharp
             return frames
         height, width = frames.shape[-2:]
         enlarged = _scale(frames, _uniform(1.0, 1.25))
@@ -117,7 +117,7 @@ class CameraAugmentation(ClipAugmentation):
         height, width = frames.shape[-2:]
         covered = frames[:, -1].amax(0) > 0.5
         at_left, at_right = bool(covered[:, 0].any()), bool(covered[:, -1].any())
-        # Where the edge of the frame cuts the person, that cut must stay at an edge.
+        # A person who is truncated by a frame edge must stay at that edge.
         is_held = covered[0].any() or (at_left and at_right) or not covered.any()
         person = _scale(frames, 1.0 if is_held else _uniform(0.65, 1.15))
         spare = width - person.shape[-1]
@@ -128,7 +128,7 @@ class CameraAugmentation(ClipAugmentation):
         else:
             columns = covered.any(0).nonzero() * person.shape[-1] / width
             left = round(_uniform(-float(columns.min()), width - 1 - float(columns.max())))
-        # A smaller person stands on the lower edge, a larger one loses some of the bottom.
+        # Align a downscaled person with the bottom edge. Crop an upscaled person at the bottom.
         above = max(0, height - person.shape[-2])
         below = height - person.shape[-2] - above
         return functional.pad(person, (left, spare - left, above, below))
@@ -165,7 +165,7 @@ def _apply(sequential: augmentation.VideoSequential, frames: Tensor) -> Tensor:
 
 
 def color_light(clip: MattingClip, share: float, seed: int) -> MattingClip:
-    """Show a clip in light of a random color, with the probability ``share``."""
+    """Tint a clip with light of a random color, with probability ``share``."""
     drawn = torch.rand(4, 1, 1, generator=torch.Generator().manual_seed(seed))
     if drawn[0] >= share:
         return clip
@@ -183,7 +183,7 @@ def cut_or_shrink(
         clip: Frames at least as large as ``size``. Flow is dropped if they are larger.
         size: Height and width.
         seed: Seed of the choice and of the crop's position, the same in all frames.
-        keeps_heads: Crop a close-up from above the people, instead of anywhere.
+        keeps_heads: Start the crop just above the highest head, instead of anywhere.
     """
     height, width = clip.src.shape[-2:]
     if (height, width) == size:
@@ -206,7 +206,7 @@ def cut_or_shrink(
 
 
 def _find_head(clip: MattingClip) -> tuple[int, int]:
-    """Return row and column of the highest point of the people; without alpha, the top center."""
+    """Return (row, column) of the topmost foreground pixel, or the top center without alpha."""
     if clip.pha is not None and len(places := (clip.pha[0, 0] > 0.5).nonzero()):
         row, column = places[0].tolist()
         return row, column

@@ -1,4 +1,4 @@
-"""People and their true alpha side by side, as data sets and labelling tools save them."""
+"""Pairing of people with their true alpha, in the layouts of datasets and labelling tools."""
 
 import re
 from collections.abc import Callable, Collection, Sequence
@@ -11,9 +11,10 @@ from ptq4vm.data.scan.listing import Folder
 from ptq4vm.data.scan.photographs import find_frames
 from ptq4vm.video.folders import is_image, is_video
 
-# Words in the names of folders. VideoMatte240K has fgr and pha, PPM-100 image and matte, AIM-500
-# original and mask, P3M-10k blurred_image and mask, Distinctions-646 FG and GT, AISegment clip_img
-# and matting, CVAT JPEGImages and SegmentationClass, Supervisely img and masks_machine.
+# Keywords in folder names. Examples, as people/alpha: fgr/pha (VideoMatte240K), image/matte
+# (PPM-100), original/mask (AIM-500), blurred_image/mask (P3M-10k), FG/GT (Distinctions-646),
+# clip_img/matting (AISegment), JPEGImages/SegmentationClass (CVAT), img/masks_machine
+# (Supervisely).
 _PICTURES = {
     "image", "images", "img", "imgs", "im", "original", "originals", "picture", "pictures",
     "photo", "photos", "portrait", "portraits", "rgb", "src", "source", "input", "inputs",
@@ -25,13 +26,13 @@ _ALPHA = {
 }  # fmt: skip
 _ALPHA_FILE = re.compile(rf"(?i)[_\-. ]({'|'.join(_ALPHA)})\.")
 _NOT_ALPHA = {"human", "instances", "object", "objects", "trimap", "trimaps", "visualization"}
-"""Overlays for people to look at, parts of a person, and regions to search."""
+"""Keywords of folders that hold visualizations, partial masks or trimaps instead of alpha."""
 _MOST_WORDS = 3
-"""Number of words in the name of a layer; longer ones were written by people."""
+"""Maximum number of words in a layer's folder name. Longer names are taken as free text."""
 SCORED = {"test", "testing", "testval", "val", "valid", "validation", "eval", "evaluation"}
-"""Parts of data sets that aren't for training."""
+"""Names of the dataset splits that aren't for training."""
 Pair = tuple[Path, Sequence[Path], Sequence[Path]]
-"""A file or folder of people, the frames if it is a folder, and the files of the alpha."""
+"""A clip as (file or folder, frame files if it is a folder, alpha files)."""
 
 
 class AlphaFolder(NamedTuple):
@@ -40,7 +41,7 @@ class AlphaFolder(NamedTuple):
     kind: Literal["foreground", "portrait"]
     clips: list[Pair]
     layers: Sequence[str] = ()
-    """Subfolders with files of the same names: people, alpha, trimaps and others."""
+    """Subfolders whose file names match each other: people, alpha, trimaps and others."""
 
 
 def find_alpha(folder: Folder) -> AlphaFolder | None:
@@ -60,7 +61,7 @@ def find_alpha(folder: Folder) -> AlphaFolder | None:
 
 
 def is_layer(folder: Path) -> bool:
-    """Return whether a folder has the people, or the alpha, of a pair of neighbouring folders."""
+    """Return whether a folder is one half of a people/alpha pair of sibling folders."""
     folder = folder.resolve()
     if not has_word(folder.name, _PICTURES | _CUT_OUT | _ALPHA):
         return False
@@ -70,7 +71,7 @@ def is_layer(folder: Path) -> bool:
 
 
 def is_alpha_file(path: Path) -> bool:
-    """Return whether a file is in the folder of alpha of such a pair."""
+    """Return whether a file is in the alpha folder of a people/alpha pair."""
     folder = path.resolve().parent
     return path.is_file() and has_word(folder.name, _ALPHA) and is_layer(folder)
 
@@ -101,16 +102,16 @@ def _layer_names(names: Collection[str]) -> list[tuple[str, str]]:
 
 
 def _repeats(folder: Folder, stems: Collection[str]) -> bool:
-    """Return whether most of a folder's content has these names."""
+    """Return whether most items in a folder are named after one of ``stems``."""
     paths = [*folder.videos, *folder.images, *map(Path, folder.folders)]
     return 2 * sum(_stem(path) in stems for path in paths) > len(paths)
 
 
 def _pair_clips(people: Folder, alpha: Folder, are_videos: bool) -> list[Pair]:
-    """Pair the clips or pictures of two folders by name.
+    """Pair the clips or images of two folders by name.
 
-    ``are_videos`` is true if folders below them hold the frames of one video each. Otherwise the
-    frames tell.
+    If ``are_videos`` is true, each subfolder holds the frames of one video. Otherwise, this is
+    detected from the images.
     """
 
     def place(path: Path) -> Path:
@@ -121,7 +122,7 @@ def _pair_clips(people: Folder, alpha: Folder, are_videos: bool) -> list[Pair]:
     if folders and (are_videos or find_frames(folders[0], folders[0].images)):
         mattes = {place(folder.path): folder.images for folder in alpha.walk()}
         pairs = [(clip.path, clip.images, mattes.get(place(clip.path), [])) for clip in folders]
-        if any(files for _, _, files in pairs):  # a missing one is an error later
+        if any(files for _, _, files in pairs):  # a clip without alpha raises an error later
             return pairs
     clips, alphas = people.footage(), alpha.footage()
     keys: list[Callable[[Path], object]] = [_stem, _plain_stem, lambda x: place(x).with_suffix("")]
@@ -134,7 +135,7 @@ def _pair_clips(people: Folder, alpha: Folder, are_videos: bool) -> list[Pair]:
 
 
 def _stem(path: Path) -> str:
-    """Return a name without suffixes, of which Supervisely's masks have two: 1.jpg.png."""
+    """Strip all image and video suffixes from a name. Supervisely masks have two: 1.jpg.png."""
     name = one_form(path.name)
     while is_image(Path(name)) or is_video(Path(name)):
         name = Path(name).stem
@@ -142,6 +143,6 @@ def _stem(path: Path) -> str:
 
 
 def _plain_stem(path: Path, words: Collection[str] = _PICTURES | _CUT_OUT | _ALPHA) -> str:
-    """Return a name also without the words for layers, such as 1 for 1_mask.png."""
+    """Strip suffixes and layer keywords from a name: 1_mask.png becomes 1."""
     word = rf"(?i)(^|[_\-. ]+)({'|'.join(words)})(?=$|[_\-. ])"
     return re.sub(word, "", _stem(path)).strip("_-. ")

@@ -20,17 +20,17 @@ from ptq4vm.video.frames import Frame
 from ptq4vm.video.image_headers import read_opacity
 
 _NAMED = 50
-"""Number of names that a message lists."""
+"""Maximum number of names that a message lists."""
 _MOST_PIXELS = 4096 * 2160
-"""Larger frames without true alpha are shrunk before they become floats."""
+"""Pixel limit for frames without true alpha. Larger ones shrink before conversion to float."""
 _THIN_BAR = 0.04
-"""Share of a side below which frames are cropped rather than given bars."""
+"""Frames are cropped instead of letterboxed if the bars cover at most this fraction of a side."""
 
 
 def list_folders(folder: Path) -> list[Path]:
-    """List the subfolders of a folder in natural order; empty without it.
+    """List the subfolders in natural order. The list is empty if the folder doesn't exist.
 
-    Hidden ones are left out, and those in which systems keep thumbnails or deleted files.
+    Hidden folders, and system folders for thumbnails or deleted files, are skipped.
     """
     inside = (path for path in folder.glob("*") if not is_system_name(path.name))
     return sorted((path for path in inside if path.is_dir()), key=images.natural_key)
@@ -41,7 +41,7 @@ def matching(names: Iterable[str], patterns: Iterable[str]) -> dict[str, list[st
 
     A pattern may leave out the suffix and the folders.
     """
-    # There may be a pattern for every fifth name, so those without wildcards are looked up.
+    # Use a set lookup for patterns without wildcards: there may be one for every fifth name.
     plain = {one_form(pattern) for pattern in patterns}
     wild = [text for text in plain if glob.has_magic(re.sub(r"\[[*?[]]", "", text))]
     found = {}
@@ -54,7 +54,7 @@ def matching(names: Iterable[str], patterns: Iterable[str]) -> dict[str, list[st
 
 
 def one_form(name: str) -> str:
-    """Return a name in the form that keyboards give; a Mac's disk and zip files have another."""
+    """Normalize a name to Unicode NFC, as typed. macOS disks and zip files use another form."""
     return unicodedata.normalize("NFC", name)
 
 
@@ -63,7 +63,8 @@ def choose(
 ) -> list[str]:
     """Return the names that match ``patterns`` and none of ``held_out``.
 
-    Without any, a PTQ4VMError says ``what`` was looked for, in which ``place`` and layout.
+    If no name is left, raise a PTQ4VMError. In its message, ``what`` is the kind of clip, and
+    ``place`` is the folder with its expected layout.
     """
     present = list(names)
     excluded = matching(present, held_out)
@@ -89,7 +90,7 @@ def require_matches(patterns: Sequence[str], names: Sequence[str]) -> None:
 
 
 def join_names(names: Sequence[str]) -> str:
-    """Return names for a message, not all of very many."""
+    """Join names for a message, truncating a long list."""
     more = [f"{len(names) - _NAMED} more"] if len(names) > _NAMED else []
     return ", ".join([*names[:_NAMED], *more])
 
@@ -105,9 +106,9 @@ def named_below(root: Path, paths: Iterable[Path]) -> list[tuple[str, Path]]:
 
 
 def require_folder(folder: Path, what: str, layout: str) -> Path:
-    """Return ``folder``, or raise a PTQ4VMError if there is none.
+    """Return ``folder``, or raise a PTQ4VMError if it isn't a folder.
 
-    The message says ``what`` it was to hold, e.g. the setting with this path, and its ``layout``.
+    The message names the expected content (``what``, e.g. a setting's name) and ``layout``.
     """
     if not folder.is_dir():
         problem = "is a file" if folder.exists() else "doesn't exist"
@@ -119,12 +120,12 @@ def require_folder(folder: Path, what: str, layout: str) -> Path:
 
 def read_image_tensor(path: Path) -> Tensor:
     """Read an image as (3, H, W) uint8; see :func:`ptq4vm.video.images.read_image`."""
-    image = np.require(images.read_image(path), requirements="W")  # as PyTorch wants it
+    image = np.require(images.read_image(path), requirements="W")  # PyTorch needs a writable array
     return torch.from_numpy(image).permute(2, 0, 1).contiguous()
 
 
 def read_opaque(path: Path) -> Frame:
-    """Read an image over grey: cutouts often keep the erased picture under their transparency."""
+    """Read an image, composited over grey. Transparent pixels often hide the erased background."""
     image, opacity = images.read_image(path), read_opacity(path)
     if opacity is None:
         return image
@@ -133,7 +134,7 @@ def read_opaque(path: Path) -> Frame:
 
 
 def to_floats(frame: Frame) -> Tensor:
-    """Return a frame, (H, W, 3) uint8, as (1, 3, H, W) in [0, 1], of at most 4K."""
+    """Convert an (H, W, 3) uint8 frame to (1, 3, H, W) in [0, 1], downscaled to at most 4K."""
     scale = (_MOST_PIXELS / frame.shape[0] / frame.shape[1]) ** 0.5
     if scale < 1:
         frame = np.asarray(cv2.resize(frame, None, None, scale, scale, cv2.INTER_AREA))
@@ -201,16 +202,17 @@ def cover_crop_clip(frames: Tensor, size: tuple[int, int] | None) -> Tensor:
 
 
 def fitted_size(frames: Tensor, size: tuple[int, int] | None) -> tuple[int, int]:
-    """Return the largest size within ``size`` in the shape of frames; their own for None."""
+    """Return the largest size within ``size`` that keeps the aspect ratio; native size for None."""
     height, width = frames.shape[-2:]
     scale = 1.0 if size is None else min(size[0] / height, size[1] / width)
     return max(1, round(height * scale)), max(1, round(width * scale))
 
 
 def fit_whole_clip(frames: Tensor, size: tuple[int, int] | None) -> Tensor:
-    """Resize frames to fit into ``size``, with black bars at the sides or above them.
+    """Letterbox frames to ``size``, with black bars at the sides or the top.
 
-    No bar is below them, since people stand on the lower edge. See :func:`cover_crop_clip`.
+    The bottom gets no bar, since people stand on the lower edge. See :func:`cover_crop_clip` for
+    the arguments.
     """
     if size is None:
         return frames

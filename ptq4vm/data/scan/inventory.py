@@ -1,4 +1,4 @@
-"""What each file of a data folder is. The rules are the table in docs/recipes.md."""
+"""Classification of the files in a data folder, by the rules in the table in docs/recipes.md."""
 
 import re
 import warnings
@@ -19,7 +19,7 @@ _DAMAGED = "damaged, animated or too large"
 _MATTE = "a matte without its people"
 WITHOUT_ALPHA = ("video", "photograph")
 WITH_ALPHA = ("foreground", "portrait")
-"""People who were cut out, and people in ordinary pictures."""
+"""Entry kinds with true alpha: cut-out people, and people in ordinary photographs."""
 
 
 class Entry(NamedTuple):
@@ -34,13 +34,13 @@ class Entry(NamedTuple):
     name: str = ""
     """Name to which the patterns of ``held_out`` apply."""
     data_set: Path = Path()
-    """Folder of the backgrounds, or of the layers of people with alpha."""
+    """Dataset folder of the entry. It holds the backgrounds, or the people and alpha layers."""
     alpha: Sequence[Path] = ()
     """Files of the true alpha, and of a composite's true foreground."""
     held_out: bool = False
-    """True if its folder holds it out."""
+    """True if the entry is in a held-out folder."""
     note: str = ""
-    """Why it is skipped, or why its kind is in doubt."""
+    """Why the entry is skipped, or why its kind is uncertain."""
 
     @property
     def files(self) -> Sequence[Path]:
@@ -49,16 +49,17 @@ class Entry(NamedTuple):
 
 
 class Inventory:
-    """Entries of the folders of one job. No folder is read twice."""
+    """Cache of the folder listings and entries of one job. No folder is read twice."""
 
     def __init__(self) -> None:
         self._folders: dict[Path, Folder] = {}
         self._entries: dict[Path, list[Entry]] = {}
 
     def entries(self, top: Path, *kinds: str) -> list[Entry]:
-        """Return the entries of some kinds in a folder; without kinds, these cover each file once.
+        """Return the entries of the given kinds in a folder.
 
-        The name of ``top`` itself decides nothing, so that naming a folder overrides the rules.
+        Without ``kinds``, all entries are returned, and they cover each file exactly once. The name
+        of ``top`` itself is ignored, so passing a folder explicitly overrides the naming rules.
         """
         if top not in self._entries:
             self._entries[top] = _list_entries(self.folder(top)) if top.is_dir() else []
@@ -76,7 +77,7 @@ class Inventory:
 
 def _list_entries(top: Folder) -> list[Entry]:
     found = list(_classify(top, top.path))
-    # A data set with alpha that has only a part for tests is calibrated on all the same.
+    # If a dataset with alpha has only test splits, they are used for calibration anyway.
     parts = {entry.data_set for entry in found if entry.kind in WITH_ALPHA}
     tests = {part for part in parts if _is_test(part.relative_to(top.path))}
     held_out = _held_out_folders(top) | (tests if tests != parts else set())
@@ -113,7 +114,7 @@ def _is_held_out(name: str) -> bool:
 
 
 def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
-    """Yield the entries in and below a folder. The first rule that fits takes the files."""
+    """Yield the entries in and below a folder. The first matching rule wins."""
     below = folder.folders
     words = set(split_argv(folder.path.name)) - _MEDIA
     if "com" in below and (below["com"].images or "pha" in below):
@@ -144,7 +145,7 @@ def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
 
 
 def _shows_people(alpha: Folder) -> bool:
-    """Return whether a folder that is named for alpha has footage in color instead."""
+    """Return whether a folder named like an alpha folder actually holds color footage."""
     footage = alpha.footage()
     return bool(footage) and has_color(footage[:1])
 
@@ -156,7 +157,7 @@ def _has_clips_of_images(folder: Folder) -> bool:
 
 
 def list_backgrounds(data_set: Folder) -> Iterator[Entry]:
-    """Yield the stills and the folders of frames in ``train``, or without one in the folder."""
+    """Yield the stills and frame folders of a dataset, from its ``train`` folder if it has one."""
     top = data_set.folders.get("train", data_set)
     held_out = _held_out_folders(top)
     names = set()
@@ -178,11 +179,11 @@ def list_backgrounds(data_set: Folder) -> Iterator[Entry]:
 
 
 def _people_with_alpha(people: AlphaFolder, folder: Path, top: Path) -> Iterator[Entry]:
-    """Yield clips that are named by their part and their file, such as ``train/0000``."""
+    """Yield an entry per clip, named by split and file, such as ``train/0000``."""
     part = top.resolve().name if folder == top else folder.relative_to(top).as_posix()
     for path, frames, alpha in people.clips:
         inside = path.relative_to(folder).parts
-        clip = Path(*(inside[1:] or inside))  # without the layer
+        clip = Path(*(inside[1:] or inside))  # drop the layer folder, such as fgr
         name = one_form(f"{part}/{(clip if frames else clip.with_suffix('')).as_posix()}")
         yield Entry(people.kind, path, frames, name, folder, alpha)
 

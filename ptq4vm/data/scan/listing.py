@@ -1,4 +1,4 @@
-"""A folder as a tree in memory, with the files that can't be used set aside."""
+"""In-memory directory tree, with unusable files listed separately."""
 
 import os
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ class Folder:
         self.images: list[Path] = []
         self.folders: dict[str, Folder] = {}
         self.skipped: dict[Path, str] = {}
-        """Reasons by file, or by folder that isn't searched."""
+        """The reason for skipping each unusable file or unsearched folder."""
         with os.scandir(path) as entries:
             for entry in sorted(entries, key=lambda entry: entry.name):
                 try:
@@ -53,7 +53,7 @@ class Folder:
 
     @cached_property
     def sizes(self) -> dict[Path, tuple[int, int]]:
-        """Width and height of each image; zeros without a header, as in damaged files and EXR."""
+        """Width and height of each image; (0, 0) without a readable header (damaged file, EXR)."""
         return {image: image_size(image) or (0, 0) for image in self.images}
 
     def walk(self) -> Iterator["Folder"]:

@@ -1,4 +1,4 @@
-"""Telling mattes from footage of people, by their pixels: their names can be any."""
+"""Detection of mattes by their pixels, since file names don't tell them apart from footage."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -18,16 +18,17 @@ _TINT = 8
 """Largest difference between the channels of a grey pixel, after compression."""
 _BLACK, _WHITE = 24, 231
 _LEAST_WHITE = 0.4
-"""Share of white among the pixels of a matte that aren't black; the others are soft edges."""
+"""Minimum fraction of a matte's non-black pixels that are white. The rest are soft edges."""
 _LEAST_SURE = 0.75
-"""Share of the pixels of a matte that are black or white."""
+"""Minimum fraction of a matte's pixels that are black or white."""
 
 
 def find_mattes(videos: Sequence[Path], *, is_below: bool) -> set[Path]:
-    """Return the mattes among the videos of one folder, which may lie below the data folder.
+    """Return the mattes among the videos of one folder.
 
-    There may be thousands, so only these are decoded: videos that are named like alpha, and all of
-    a folder below whose first video is a matte.
+    A folder may hold thousands of videos, so normally only videos with alpha-like names are
+    decoded. All videos are checked if the folder is a subfolder of the data folder (``is_below``)
+    and its first video is a matte.
     """
     has_results = is_below and bool(videos) and is_matte(videos[:1])
     suspects = [video for video in videos if has_results or is_named_alpha(video)]
@@ -35,28 +36,28 @@ def find_mattes(videos: Sequence[Path], *, is_below: bool) -> set[Path]:
 
 
 def is_matte(files: Sequence[Path]) -> bool:
-    """Return whether a video, or the frames of one, show only white shapes on black."""
-    with suppress(PTQ4VMError):  # raised again if the clip is used
+    """Return whether a video or an image sequence shows only white shapes on black."""
+    with suppress(PTQ4VMError):  # the error recurs if the clip is used
         return _are_mattes(_some_frames(files))
     return False
 
 
 def is_matte_image(path: Path) -> bool:
-    """Return whether an image is a matte; only files of one channel are decoded for that."""
+    """Return whether an image is a matte. Only single-channel files are decoded."""
     with suppress(*UNREADABLE), open_image(path) as image:
         return len(image.getbands()) == 1 and is_matte([path])
     return False
 
 
 def has_color(files: Sequence[Path]) -> bool:
-    """Return whether one of some frames of a video, or of these images, isn't grey."""
+    """Return whether any sampled frame of a video or an image sequence has color."""
     with suppress(PTQ4VMError):
         return not all(_is_grey(_shrink(frame)) for frame in _some_frames(files))
     return False
 
 
 def _some_frames(files: Sequence[Path]) -> Iterator[Frame]:
-    """Yield the first frame, which settles it for most clips, and then three later ones."""
+    """Yield the first frame, then three later frames. The first is enough for most clips."""
     if not is_video(files[0]):
         for number in dict.fromkeys(len(files) * quarter // 4 for quarter in range(4)):
             yield read_image(files[number])

@@ -1,4 +1,4 @@
-"""Smooth motion of pictures, drawn by seed, with exact sampling and optical flow."""
+"""Smooth, seeded random motion of images, with exact resampling and optical flow."""
 
 import math
 from itertools import pairwise
@@ -26,7 +26,7 @@ class Wave:
 
 
 def uniform(generator: Generator, low: float, high: float) -> float:
-    """Draw a number from [low, high)."""
+    """Sample a number uniformly from [low, high)."""
     return low + (high - low) * float(torch.rand((), generator=generator))
 
 
@@ -46,7 +46,7 @@ def similarity(
 
 
 def pixel_places(matrix: Tensor, size: tuple[int, int]) -> Tensor:
-    """Map the pixel grid of a picture of ``size`` by a matrix: (H, W, 2), x before y."""
+    """Transform the pixel coordinates of an image of ``size``. Returns (H, W, 2), as (x, y)."""
     height, width = size
     rows = torch.arange(height, dtype=torch.float64)
     columns = torch.arange(width, dtype=torch.float64)
@@ -57,7 +57,7 @@ def pixel_places(matrix: Tensor, size: tuple[int, int]) -> Tensor:
 def sample(picture: Tensor, matrix: Tensor, size: tuple[int, int], padding: str) -> Tensor:
     """Resample a picture (C, h, w), floats in [0, 1], into a frame (C, H, W).
 
-    ``matrix``, 3×3, leads from picture pixels to frame pixels; ``padding`` is as for
+    The 3×3 ``matrix`` maps picture pixels to frame pixels. ``padding`` is the padding mode of
     :func:`torch.nn.functional.grid_sample`.
     """
     places = pixel_places(torch.linalg.inv(matrix), size)

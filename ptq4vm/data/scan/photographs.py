@@ -1,4 +1,4 @@
-"""Photographs: telling them from the frames of a video, and moving a camera over them."""
+"""Telling photographs from video frames, and animating them with simulated camera motion."""
 
 import math
 import os
@@ -19,18 +19,19 @@ from ptq4vm.video.image_headers import UNREADABLE, open_image
 from ptq4vm.video.images import is_photograph, read_image
 
 MOVED_FRAMES = 32
-"""Minimum number of frames over which a photograph moves."""
+"""Minimum number of frames of a clip made from a photograph."""
 SHORTEST_SIDE = 128
-"""Smaller pictures are thumbnails or icons."""
+"""Minimum side of a photograph in pixels. Smaller images are thumbnails or icons."""
 _ZOOM = 1.08
-"""Enough to keep the edges of a photograph outside of the frame while it moves."""
+"""Zoom factor that keeps the edges of a moving photograph outside the frame."""
 
 
 def find_frames(folder: Folder, images: list[Path]) -> list[Path]:
-    """Return those images of a folder that are the frames of a video; nothing for an album.
+    """Return the images of a folder that form a video, or an empty list for a photo album.
 
-    Frames are most of the images. They are numbered, and have one size and neighbours that look
-    alike. If their EXIF data names a camera, all neighbours that are compared must look alike.
+    Video frames must be numbered, have the same size and make up most of the images. Most of the
+    sampled pairs of adjacent frames must look alike. If the EXIF data names a camera, all sampled
+    pairs must look alike.
     """
     frames = _numbered(folder, images)
     if len(frames) < 2 or 2 * len(frames) <= len(images):
@@ -45,13 +46,16 @@ def find_frames(folder: Folder, images: list[Path]) -> list[Path]:
             votes += -1 if differ else 1
             if differ and is_from_camera:
                 return []
-        if abs(votes) == 2 and not is_from_camera:  # there may be thousands of folders
+        if abs(votes) == 2 and not is_from_camera:  # stop early: there may be thousands of folders
             break
     return frames if votes > 0 else []
 
 
 def _numbered(folder: Folder, images: list[Path]) -> list[Path]:
-    """Return the most images of one size whose names differ in numbers, or from a number on."""
+    """Return the largest group of same-size images that are numbered like a sequence.
+
+    Their names differ only in numbers, or share the prefix before the first number.
+    """
     alike: dict[object, list[Path]] = defaultdict(list)
     counted: dict[object, dict[str, Path]] = defaultdict(dict)
     for image in images:
@@ -64,7 +68,7 @@ def _numbered(folder: Folder, images: list[Path]) -> list[Path]:
 
 
 def is_intact(image: Path) -> bool:
-    """Return whether an image can be read. It is decoded unless it ends as a whole JPEG or PNG."""
+    """Return whether an image is readable. Files with a JPEG or PNG end marker aren't decoded."""
     with suppress(OSError, PTQ4VMError), image.open("rb") as file:
         file.seek(-8, os.SEEK_END)
         return file.read().endswith((b"\xff\xd9", b"IEND\xaeB`\x82")) or read_image(image).size > 0
@@ -82,10 +86,10 @@ def is_sticker(video: Path) -> bool:
 def film_photograph(
     path: Path, frames: range, size: tuple[int, int] | None, seed: int, longest: int
 ) -> Iterator[Tensor]:
-    """Yield frames, (1, 3, h, w) in [0, 1], of a hand-held camera that looks at a photograph.
+    """Yield frames, (1, 3, h, w) in [0, 1], that simulate filming a photograph by hand.
 
-    They have the photograph's shape and fit into ``size``. For None they have its own size, up to
-    a side of ``longest`` pixels.
+    The frames keep the aspect ratio of the photograph and fit into ``size``. If ``size`` is None,
+    they have its native size, with the longer side limited to ``longest`` pixels.
     """
     picture = to_floats(read_opaque(path)).contiguous()
     if size is None and max(picture.shape) > longest:

@@ -21,11 +21,11 @@ from ptq4vm.types import MattingClip
 from ptq4vm.video.folders import is_video
 
 _PORTRAIT_SIZE = (288, 512)
-"""Height and width of the frames of a portrait if none are given."""
+"""Default height and width of the frames made from a portrait."""
 
 
 class AlphaFrames(ImageClips):
-    """Folders of frames with folders of their alpha; pictures are clips of one frame."""
+    """Frame folders paired with alpha folders. A single image is a one-frame clip."""
 
     def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
         self.names = [clip.name for clip in clips]
@@ -37,7 +37,7 @@ class AlphaFrames(ImageClips):
 
 
 class AlphaVideos(ClipSource):
-    """Videos with videos of their alpha."""
+    """Color videos paired with alpha videos."""
 
     def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
         self.names = [clip.name for clip in clips]
@@ -53,11 +53,11 @@ class AlphaVideos(ClipSource):
         return min(self._people.num_frames(index), self._alpha.num_frames(index))
 
     def claimed_frames(self, index: int) -> int | None:
-        """Return the number of frames by the container of the people."""
+        """Return the frame count that the container of the color video reports."""
         return self._people.claimed_frames(index)
 
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
-        """Return the cuts of the people's video."""
+        """Return the cuts of the color video."""
         return self._people.cuts(index, start, stop)
 
     def read(self, index: int, start: int, stop: int) -> MattingClip:
@@ -69,12 +69,12 @@ class AlphaVideos(ClipSource):
         return clip._replace(src=self.fit(clip.src), pha=self.fit(alpha.mean(1, keepdim=True)))
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
-        """Return both videos."""
+        """Return the color video and the alpha video."""
         return self._people.files(index, start, stop) + self._alpha.files(index, start, stop)
 
 
 class Portraits(ClipSource):
-    """Pictures of people with their alpha, which move as built-in portraits do."""
+    """Still images of people with alpha, animated like the built-in portraits."""
 
     def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
         self.names = [clip.name for clip in clips]
@@ -100,7 +100,7 @@ class Portraits(ClipSource):
         )
 
     def _cut_out(self, index: int, height: int) -> tuple[Tensor, Tensor]:
-        """Return colors, (3, H, W), and alpha, (1, H, W), of a person up to a height."""
+        """Return a person's colors, (3, H, W), and alpha, (1, H, W), with H at most ``height``."""
         picture, alpha = self._clips[index]
         src, pha = read_frames([picture]), read_alpha([alpha], [alpha])
         check_same_size(self.names[index], src, pha, picture, alpha)
@@ -120,7 +120,7 @@ class Portraits(ClipSource):
 
 
 def _extent(pha: Tensor) -> tuple[slice, slice]:
-    """Return the rows and columns in which alpha, (H, W), shows somebody; all if it is empty."""
+    """Return the bounding box of alpha, (H, W), as slices; the full frame if alpha is empty."""
     extent = []
     for dim in (1, 0):
         places = (pha > 0.05).any(dim).nonzero()
@@ -133,9 +133,9 @@ def _extent(pha: Tensor) -> tuple[slice, slice]:
 def open_clips(
     root: Path, clips: Sequence[Entry], settings: DataSettings, as_taken: bool
 ) -> list[tuple[ClipSource, int]]:
-    """Open the clips of each kind as one source; return each clip's source and its number there.
+    """Open one source per kind of clip, and return (source, index in source) for each clip.
 
-    With ``as_taken``, pictures are clips of one frame, and the people in them don't move.
+    With ``as_taken``, still images are one-frame clips instead of being animated.
     """
     members: dict[Any, list[Entry]] = {AlphaVideos: [], AlphaFrames: [], Portraits: []}
     places = []

@@ -20,16 +20,16 @@ from ptq4vm.utils.digests import content_digest
 Progress = Callable[[int, int, str], None]
 """progress(done, total, description): called after each step of a long operation."""
 _SEARCHED = 32
-"""Frames in which cuts are searched for at a time."""
+"""Number of frames to scan for cuts at a time."""
 FOLDERS = ("foregrounds", "backgrounds", "videos", "composites")
-"""Settings of sources that are folders, relative to the data's root."""
+"""Names of the source settings that hold a folder, relative to the data root."""
 HELD_OUT_FOLDER = "held_out"
-"""As ``evaluation``, it stands for all folders that hold clips out."""
+"""Name of the held-out folder. As the value of ``evaluation``, it means all held-out folders."""
 Framing = Literal["whole", "center"]
 
 
 class SourceSettings(ABC):
-    """Base class of whatever ``source`` of the datamodule can be: dataclasses of settings."""
+    """Base class of the settings dataclasses that the datamodule accepts as ``source``."""
 
     @abstractmethod
     def open(self, settings: "DataSettings") -> "ClipSource":
@@ -40,23 +40,23 @@ class SourceSettings(ABC):
         """
 
     def resolve(self, settings: "DataSettings") -> "DataSettings":
-        """Return the settings with the sources to use; only `Auto` replaces itself by others."""
+        """Return the settings with the final sources. Only `Auto` expands into other sources."""
         return settings
 
     def folders(self) -> dict[str, str | None]:
-        """Return the settings that are folders, relative to the data's root."""
+        """Return the folder settings, relative to the data root."""
         folders = {name: path for name, path in vars(self).items() if name in FOLDERS}
         return {name: None if path is None else str(path) for name, path in folders.items()}
 
     def plain(self) -> dict[str, Any]:
-        """Return the name of the class and the settings that are no folders."""
+        """Return the class name and all settings except the folders."""
         others = {name: value for name, value in vars(self).items() if name not in FOLDERS}
         return {"source": type(self).__name__, **others}
 
 
 @dataclass(frozen=True)
 class DataSettings:
-    """Settings that decide the clips; see ``VideoMattingDataModule`` for their meaning."""
+    """Settings that determine the clips; see ``VideoMattingDataModule`` for their meaning."""
 
     root: Path = Path()
     sources: list[SourceSettings] = field(default_factory=list)
@@ -71,16 +71,16 @@ class DataSettings:
     enlarge: float = 1.0
     settle: int = 0
     augment: Any = True
-    """True for the usual :class:`~ptq4vm.data.ClipAugmentation`; or one of other ranges."""
+    """True for the default augmentation, or a custom :class:`~ptq4vm.data.ClipAugmentation`."""
     seed: int = 0
     eval_chunk: int = 25
     eval_clips: int | None = None
     eval_frames: int | None = None
     num_workers: int | None = None
     cache_dir: Path | None = None
-    """None keeps results in memory only."""
+    """Cache folder. None keeps results in memory only."""
     scored: bool = False
-    """Open the clips to score, including held-out ones, instead of those to calibrate on."""
+    """If true, sources open their evaluation and held-out clips instead of calibration clips."""
     framing: Framing = "whole"
     public_people: bool = False
     colored_light: float = 0.0
@@ -88,15 +88,15 @@ class DataSettings:
 
     @property
     def inventory(self) -> Inventory:
-        """The files, as all sources of a job see them; outside of a job, as they are now."""
+        """The file inventory that all sources of a job share. Outside a job, a fresh inventory."""
         return self._inventory or Inventory()
 
     def entries(self, folder: str, *kinds: str) -> list[Entry]:
-        """Return the entries of some kinds, or of all, in a folder relative to the root."""
+        """Return the entries of ``kinds`` (default: all) in a folder relative to the root."""
         return self.inventory.entries(self.root / folder, *kinds)
 
     def folders(self, *kinds: str) -> list[str]:
-        """Return the folders of some kinds that the sources name, each once."""
+        """Return the source folders of the given kinds, without duplicates."""
         named = {source.folders().get(kind): None for source in self.sources for kind in kinds}
         return [folder for folder in named if folder is not None]
 
@@ -115,7 +115,7 @@ class DataSettings:
 
     @property
     def names(self) -> tuple[Sequence[str], Sequence[str]]:
-        """Patterns of the clips to use, and of those among them to leave out."""
+        """Clip name patterns, as (include, exclude)."""
         return (self.held_out, ()) if self.scored else (("*",), self.held_out)
 
     def path(self, kind: str, folder: str | None) -> Path:
@@ -147,20 +147,20 @@ class DataSettings:
         return self.sources[0].resolve(replace(self, _inventory=self.inventory))
 
     def calibration(self) -> dict[str, Any]:
-        """Return all settings that determine the calibration set, as plain values."""
+        """Return all settings that determine the calibration set, as JSON-serializable values."""
         names = ("labels", "num_sequences", "seq_length", "size", "enlarge", "settle", "augment")
         sources = [source.plain() for source in self.sources]
         values = {"sources": sources, **{name: getattr(self, name) for name in (*names, "seed")}}
-        # Only if set, so that runs without these settings count as the same.
+        # Include these keys only if set, so that stored runs without them still match.
         optional = {"public_people": self.public_people, "colored_light": self.colored_light}
         return values | self.framing_key() | {name: x for name, x in optional.items() if x}
 
     def framing_key(self) -> dict[str, str]:
-        """Return the framing for stored settings and cache keys; those without it mean center."""
+        """Return the framing entry for stored settings and cache keys. No entry means center."""
         return {} if self.framing == "center" else {"framing": self.framing}
 
     def plain(self) -> dict[str, Any]:
-        """Return all that affects the result, as plain values; folders included."""
+        """Return all settings that affect the result, including folders; JSON-serializable."""
         names = ("held_out", "score_held_out", "eval_clips", "eval_frames")
         return {
             "root": str(self.root.resolve()),
@@ -176,11 +176,11 @@ LEAST = {
     "eval_clips": 1, "eval_frames": 1, "enlarge": 1, "num_workers": 0, "seed": 0, "settle": 0,
     "height": 16, "width": 16, "colored_light": 0, "val_clips": 1, "global_batch_size": 1,
 }  # fmt: skip
-"""Lowest allowed value of each number."""
+"""Minimum value of each numeric setting."""
 
 
 def check_numbers(values: Mapping[str, Any]) -> None:
-    """Raise a PTQ4VMError if one of the values is a number below its ``LEAST``; None is allowed."""
+    """Raise a PTQ4VMError if a value is below its minimum in ``LEAST``. None is allowed."""
     for name, low in LEAST.items():
         if (value := values.get(name)) is not None and value < low:
             raise PTQ4VMError(
@@ -193,7 +193,7 @@ def without_folders(plain: Mapping[str, Any]) -> dict[str, Any]:
     kept = {name: value for name, value in plain.items() if name not in ("root", "evaluation")}
     kept["sources"] = []
     for source in plain.get("sources", []):
-        if isinstance(source, Mapping):  # else of an earlier version
+        if isinstance(source, Mapping):  # legacy runs store sources in another form
             source = {name: value for name, value in source.items() if name not in FOLDERS}
         kept["sources"].append(source)
     return kept
@@ -202,17 +202,17 @@ def without_folders(plain: Mapping[str, Any]) -> dict[str, Any]:
 class ClipSource(SourceSettings):
     """Base class of sources whose clips are read a few frames at a time, in bounded memory.
 
-    :meth:`open` returns a copy that has listed its clips; all other methods are for that copy.
+    :meth:`open` returns a copy with its clips listed. Call all other methods on that copy.
     """
 
     names: Any
     """`<set>/<clip>` of each clip, once opened."""
     listed: Sequence[str] = ()
-    """Names to which the patterns of ``held_out`` apply, once opened; also those held out."""
+    """All names that ``held_out`` patterns can match, including held-out clips; set on opening."""
     used_entries: Sequence[Entry] = ()
-    """What it has taken from the inventory, once opened."""
+    """Inventory entries that the source uses, once opened."""
     size: tuple[int, int] | None = None
-    """Height and width that :meth:`fit` gives to frames; None keeps the file size."""
+    """Height and width that :meth:`fit` resizes frames to; None keeps the native size."""
     framing: Framing = "whole"
     cache: Path | None = None
     """Folder in which results are cached."""
@@ -227,32 +227,32 @@ class ClipSource(SourceSettings):
         return opened
 
     def fit(self, frames: Tensor) -> Tensor:
-        """Return frames, (T, C, h, w), at the source's size and in its framing."""
+        """Resize frames, (T, C, h, w), according to the source's ``size`` and ``framing``."""
         fit = fit_whole_clip if self.framing == "whole" else cover_crop_clip
         return fit(frames, self.size)
 
     def contents(self) -> dict[object, str]:
-        """Return the kind of each clip, such as ``video``, by a key that other sources share."""
+        """Map each original clip to its kind, such as ``video``. Keys match across sources."""
         return {(type(self).__name__, name): "clip" for name in self.names}
 
     def origin(self, index: int) -> object:
-        """Return the key in :meth:`contents` of the clip that a clip of this source is made of."""
+        """Return the :meth:`contents` key of the original clip behind clip ``index``."""
         return type(self).__name__, self.names[index]
 
     def look(self, settings: DataSettings) -> None:
-        """List the clips; :meth:`open` calls it once, and raises its errors."""
+        """List the clips. :meth:`open` calls this hook once and propagates its errors."""
 
     def use(self, teacher: Teacher) -> None:
-        """Take the float network, for sources that cut people out by it."""
+        """Set the float model, for sources that use it to cut people out."""
 
     def prepare(self) -> None:
-        """Compute what DataLoader workers, which have no float network, need of it."""
+        """Precompute whatever needs the float model, since DataLoader workers don't have it."""
 
     def __len__(self) -> int:
         return len(self.names)
 
     def __bool__(self) -> bool:
-        return True  # also before it is opened
+        return True  # __len__ would fail before the source is opened
 
     @abstractmethod
     def num_frames(self, index: int) -> int:
@@ -338,11 +338,11 @@ class ClipSource(SourceSettings):
         return whole.hexdigest()[:16]
 
     def draw_order(self, generator: Generator) -> list[int]:
-        """Return a permutation of the clips for drawing calibration sequences."""
+        """Return the order in which clips are visited when sampling calibration sequences."""
         return torch.randperm(len(self), generator=generator).tolist()
 
     def check_range(self, index: int, start: int, stop: int) -> None:
-        """Raise a PTQ4VMError unless [start, stop) are frames of the clip, at least one."""
+        """Raise a PTQ4VMError unless [start, stop) is a non-empty frame range of the clip."""
         if not 0 <= start < stop <= self._count_up_to(index, stop):
             count = self.num_frames(index)
             raise PTQ4VMError(

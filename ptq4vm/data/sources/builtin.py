@@ -34,10 +34,10 @@ PORTRAITS = {
     },
     "test": {"astronaut.png": (..., slice(0, 338), slice(0, 400))},
 }
-"""Photographs of people, per split, with the rows and columns in use.
+"""Photographs of people, per split, with the crop to use.
 
-Below them the person is cut off at the sides, or holds a helmet, which networks predict
-half-transparent: no usable label.
+The area below the crop gives no usable label. There, the person is cut off at the sides, or holds a
+helmet that models predict as half-transparent.
 """
 PICTURES = {
     "train": ("motorcycle_left.png", "coffee.png", "brick.png", "grass.png"),
@@ -47,9 +47,9 @@ PICTURES = {
 _MORE_PICTURES = ("clock_motion.png", "ihc.png", "moon.png", "text.png", "coins.png", "retina.jpg")
 TEST_CLIPS, TEST_FRAMES = 4, 25
 _SIZE = (288, 512)
-"""Height and width if none are given."""
+"""Default height and width."""
 WARMUP_FRAMES = 4
-"""Copies of the portrait fed to a recurrent network; the alpha of the last one is used."""
+"""Number of times a portrait is fed to a recurrent model. The last alpha is used."""
 
 
 def bundled(name: str) -> Path:
@@ -193,7 +193,7 @@ class Builtin(LayeredSource):
 
     def look(self, settings: DataSettings) -> None:  # noqa: D102
         if settings.scored:
-            # Independent of the seed, so that results of runs with other seeds are comparable.
+            # Test clips ignore the seed, so that runs with different seeds are comparable.
             self.make("test", self.size, TEST_CLIPS, TEST_FRAMES)
         else:
             frames = max(2 * settings.seq_length, 32)
@@ -209,7 +209,7 @@ class Builtin(LayeredSource):
         cutout: Cutout | None = None,
         labels: bool = True,
     ) -> Self:
-        """Have other clips than the datamodule's, and return the source.
+        """Configure the clips directly, instead of through the datamodule, and return self.
 
         Args:
             split: `train` and `test` differ in photographs and trajectories.
@@ -239,7 +239,7 @@ class Builtin(LayeredSource):
         return self
 
     def use(self, teacher: Teacher) -> None:
-        """Let the float network cut the people out on the next read, unless it has done so."""
+        """Set the float model that cuts people out on the next read. Its cutouts are reused."""
         if self._people and self._cut_by == teacher.key:
             return
         cache = self.cache
@@ -304,7 +304,7 @@ class Builtin(LayeredSource):
         return self._people
 
     def _cut_out(self, name: str, cutout: Cutout) -> tuple[Tensor, Tensor]:
-        # Some networks read multiples of 32 pixels only.
+        # Some models only accept sizes that are multiples of 32 pixels.
         picture = read_bundled(name)[..., :512, :512]
         pha = cut_out_person(picture, cutout)
         if self.labels and pha.max() < 0.5:
@@ -331,7 +331,7 @@ class Builtin(LayeredSource):
         """Return the names of a clip's portrait and background."""
         portraits = list(PORTRAITS[self.split])
         pictures = background_pictures(self.split, self.framing)
-        # Each person in turn, over four photographs.
+        # Switch to the next person every four clips.
         turn = index // 4
         portrait = portraits[turn % len(portraits)]
         picture = pictures[(index + self.seed) % len(pictures)]
@@ -346,7 +346,7 @@ def cached_cutout(
     Args:
         teacher: Float network.
         src: Portrait as a static clip, (1, T, 3, H, W).
-        cache_dir: Cache folder; None doesn't cache it.
+        cache_dir: Cache folder; None disables the cache.
         version: Cache format version.
     """
     if cache_dir is None:

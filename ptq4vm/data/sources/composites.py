@@ -35,7 +35,7 @@ class BackgroundClips:
     """Background clips: stills, or frame sequences, looped back and forth if too short.
 
     Args:
-        root: Folder of stills and folders of frames, or with those in `train`; None for none.
+        root: Folder of stills and frame folders, directly or in `train`. None uses no folder.
         names: Shell patterns of the clips to use.
         held_out: Shell patterns of clips to exclude.
         photographs: Files of additional stills.
@@ -55,7 +55,7 @@ class BackgroundClips:
     ) -> None:
         found = [] if root is None else _list_backgrounds(root, settings or DataSettings(root))
         clips = {clip.name: list(clip.files) for clip in found}
-        if clips or root is None:  # a folder without images is an error all the same
+        if clips or root is None:  # a folder without images must fail even with photographs
             clips |= {photograph.name: [photograph] for photograph in photographs}
         place = "the photographs" if root is None else f"{root}, laid out as {LAYOUT}"
         self.listed = list(clips)
@@ -90,7 +90,7 @@ def _list_backgrounds(root: Path, settings: DataSettings) -> list[Entry]:
 
 
 def pair_evenly(people: int, backgrounds: int, seed: int) -> list[tuple[int, int]]:
-    """Pair every person with every background, in an order drawn by seed.
+    """Pair every person with every background, in a seeded random order.
 
     Each round pairs every person with a background not yet used for that person, so any prefix of
     the list uses people and backgrounds evenly.
@@ -112,8 +112,8 @@ def pair_evenly(people: int, backgrounds: int, seed: int) -> list[tuple[int, int
 class PeopleSource(LayeredSource):
     """Base class of sources whose clips are pairs of a person and a background.
 
-    Any prefix of the clips uses both evenly. A one-frame background is a still; one shorter than
-    the person's clip is looped back and forth.
+    Any prefix of the clips uses people and backgrounds evenly. A one-frame background is a still. A
+    background shorter than the person's clip is looped back and forth.
     """
 
     backgrounds: str | None
@@ -121,7 +121,7 @@ class PeopleSource(LayeredSource):
     people: ClipSource
     """Source of the people, once opened."""
     warmup: int = 0
-    """Number of frames that :meth:`cut_out` needs before the first one."""
+    """Number of warm-up frames that :meth:`cut_out` needs."""
     _settle = 0
     _teacher: Teacher | None = None
 
@@ -130,7 +130,7 @@ class PeopleSource(LayeredSource):
         """Return the source of the people."""
 
     def open_backgrounds(self, settings: DataSettings) -> BackgroundClips:
-        """Return backgrounds of the folder, of scikit-image, or both; neither is an error."""
+        """Return backgrounds from the folder, scikit-image or both. At least one must be set."""
         if self.backgrounds is None and not self.photographs:
             raise PTQ4VMError(
                 "This source has no backgrounds. Set data.source.backgrounds to a folder, or "
@@ -150,7 +150,7 @@ class PeopleSource(LayeredSource):
         self.pair(self.people.names, backgrounds, settings.seed)
 
     def pair(self, people: Sequence[str], stages: BackgroundClips, seed: int) -> None:
-        """Make a clip of every person, by name, over every background."""
+        """Create a clip for every combination of a person in ``people`` and a background."""
         self._stages = stages
         self._pairs = pair_evenly(len(people), len(stages.names), seed)
         self.names = [f"{people[clip]}+{stages.names[stage]}" for clip, stage in self._pairs]
@@ -170,7 +170,7 @@ class PeopleSource(LayeredSource):
         return self.people.num_frames(self._pairs[index][0])
 
     def claimed_frames(self, index: int) -> int | None:
-        """Return the claimed number of frames of the person's clip."""
+        """Return the frame count of the person's clip according to its metadata."""
         return self.people.claimed_frames(self._pairs[index][0])
 
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
@@ -178,7 +178,7 @@ class PeopleSource(LayeredSource):
         return self.people.cuts(self._pairs[index][0], start, stop)
 
     def read_layers(self, index: int, start: int, stop: int) -> Layers:
-        """Return frames [start, stop) of a person, the alpha and a background of their size."""
+        """Return foreground, alpha and a same-size background for frames [start, stop)."""
         self.check_range(index, start, stop)
         clip, stage = self._pairs[index]
         warmup = min(start, self.warmup, self._settle or self.warmup)
@@ -201,11 +201,12 @@ class PeopleSource(LayeredSource):
 class Foregrounds(ClipSource):
     """People with alpha in a folder, in any layout of :mod:`ptq4vm.data.scan.alpha_folders`.
 
-    Those in folders such as ``test`` and ``validation`` are scored, the others are calibrated on.
+    Clips in folders such as ``test`` and ``validation`` are scored. The other clips are used for
+    calibration.
 
     Args:
         folder: Folder, relative to the data's root.
-        as_taken: Read pictures as clips of one frame, instead of moving the people in them.
+        as_taken: Read still images as one-frame clips, instead of animating the people.
     """
 
     def __init__(self, folder: str, as_taken: bool = False) -> None:
@@ -238,7 +239,7 @@ class Foregrounds(ClipSource):
         return source.num_frames(number)
 
     def claimed_frames(self, index: int) -> int | None:
-        """Return the claimed number of frames of a clip."""
+        """Return the frame count of a clip according to its metadata."""
         source, number = self._places[index]
         return source.claimed_frames(number)
 
@@ -263,10 +264,10 @@ class Composites(PeopleSource):
     """Foregrounds with alpha, composed with every background.
 
     Args:
-        foregrounds: Folder of people and their alpha, as VideoMatte240K and sets of portraits are
-            downloaded. Folders such as `test` and `validation` are left out.
-        backgrounds: Folder of stills and folders of frames, or with those in `train`. None uses
-            the photographs only.
+        foregrounds: Folder of people and their alpha, laid out like VideoMatte240K or a portrait
+            dataset. Folders such as `test` and `validation` are left out.
+        backgrounds: Folder of stills and folders of frames, directly or in `train`. None uses the
+            photographs only.
         photographs: Add photographs shipped with scikit-image to the backgrounds. To use only
             these, set ``backgrounds`` to null.
     """
@@ -288,21 +289,21 @@ class ScoredPeople(Composites):
         return BackgroundClips(None, photographs=[bundled(name) for name in PICTURES["test"]])
 
     def pair(self, people: Sequence[str], stages: BackgroundClips, seed: int) -> None:  # noqa: D102
-        super().pair(people, stages, seed=0)  # the same for all seeds of a calibration
+        super().pair(people, stages, seed=0)  # the pairs must not depend on the calibration seed
         self._pairs = sorted(self._pairs[: len(people)])
         self.names = [people[clip] for clip, _ in self._pairs]
 
 
 @dataclass
 class CutOuts(PeopleSource):
-    """People of videos, cut out by the float network, composed with every background.
+    """People cut out of videos by the float network, composed with every background.
 
     Alpha and foreground are the float network's outputs; call :meth:`use` before reading clips.
 
     Args:
         videos: Folder of video files or folders of frames.
-        backgrounds: Folder of stills and folders of frames, or with those in `train`. None uses
-            the photographs only.
+        backgrounds: Folder of stills and folders of frames, directly or in `train`. None uses the
+            photographs only.
         photographs: Add photographs shipped with scikit-image to the backgrounds.
     """
 
@@ -321,7 +322,7 @@ class CutOuts(PeopleSource):
         self._teacher = teacher
 
     def cut_out(self, person: MattingClip) -> tuple[Tensor, Tensor]:
-        """Return the float network's outputs for a person; raise a PTQ4VMError without it."""
+        """Predict a person's foreground and alpha. Raise a PTQ4VMError if no model is set."""
         if self._teacher is None:
             raise PTQ4VMError(
                 "CutOuts needs a float model that cuts out the people. Call attach(teacher) first."

@@ -1,4 +1,4 @@
-"""Clips that are folders of images, and suites of such sets, by the names that papers use."""
+"""Image folder datasets, and the benchmark suites of such datasets that papers use."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -62,17 +62,17 @@ class ImageClips(ClipSource):
 
     root: Path
     layers: list[dict[str, list[Any]]]
-    """Files of each clip: pictures (``com``), and ``pha`` and ``fgr`` if known.
+    """Files of each clip by layer: frames (``com``), and ``pha`` and ``fgr`` if known.
 
-    In ``pha``, None is a frame without alpha.
+    In ``pha``, None marks a frame without alpha.
     """
 
     def num_frames(self, index: int) -> int:
-        """Return the number of pictures of a clip."""
+        """Return the number of frames of a clip."""
         return len(self.layers[index]["com"])
 
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
-        """Return the cuts of the pictures, detected by reading them."""
+        """Read the frames and return the cuts in (start, stop)."""
         return cuts_of_images(self.layers[index]["com"], start, stop)
 
     def read(self, index: int, start: int, stop: int) -> MattingClip:
@@ -120,7 +120,7 @@ class ImageClips(ClipSource):
 
 @dataclass
 class EvaluationTree(ImageClips):
-    """Finished composites with alpha.
+    """Image folder dataset of ready-made composites with alpha.
 
     Args:
         composites: Folder with `<set>/<clip>/{com,pha,fgr}/<frame>`, or with one folder of that
@@ -130,15 +130,15 @@ class EvaluationTree(ImageClips):
     composites: str = "evaluation"
 
     def look(self, settings: DataSettings) -> None:
-        """List the clips, with alpha and foreground if ``labels``.
+        """List the clips, with alpha and foreground if ``settings.labels`` is set.
 
-        For scores, a folder ``annotated`` with the alpha of some frames can replace ``pha``. The
-        alpha of the other frames is NaN.
+        For evaluation, an ``annotated`` folder with the alpha of some frames can replace ``pha``.
+        The alpha of the other frames is NaN.
         """
         top = settings.path("composites", self.composites)
         require_folder(top, "evaluation sets", EVALUATION_LAYOUT)
         clips = list(filter(is_in_tree, settings.entries(self.composites, "composite")))
-        clips = [clip for clip in clips if clip.name.count("/") == 1] or clips  # a single set
+        clips = [clip for clip in clips if clip.name.count("/") == 1] or clips  # top may be one set
         roots = sorted({clip.path.parent.parent.parent for clip in clips})
         if len(roots) != 1:
             raise PTQ4VMError(
@@ -170,7 +170,7 @@ class EvaluationTree(ImageClips):
 
 
 def check_annotated(clip: str, frames: list[Path], annotated: list[Path]) -> None:
-    """Raise a PTQ4VMError if one of the annotated frames is no frame of the clip."""
+    """Raise a PTQ4VMError if an annotation has no matching frame in the clip."""
     names = {path.stem for path in frames}
     if others := [path for path in annotated if path.stem not in names]:
         raise PTQ4VMError(
@@ -182,7 +182,7 @@ class Suite(NamedTuple):
     """Data sets of a suite."""
 
     folders: tuple[str, ...]
-    """Each holds ``<part>/<clip>/{com,pha,fgr}/<frame>``."""
+    """Dataset folders, each laid out as ``<part>/<clip>/{com,pha,fgr}/<frame>``."""
     downsample_ratio: float | None = None
     """Downsample ratio of the networks; None chooses it by frame size."""
 
@@ -195,10 +195,10 @@ SUITES: dict[SuiteName, Suite] = {
 }
 """Evaluation sets of "Robust High-Resolution Video Matting with Temporal Guidance" (Lin et al.).
 
-VideoMatte240K's test clips over static and moving backgrounds; images of Distinctions-646 and Adobe
-Image Matting, moved over backgrounds; and the real clips of "Video Matting via
-Consistency-Regularized Graph Neural Networks" (Wang et al., ICCV 2021). Only some frames of these
-have alpha, in a folder ``annotated`` instead of ``pha``.
+* ``videomatte``: VideoMatte240K test clips over static and moving backgrounds.
+* ``d646``, ``aim``: images of Distinctions-646 and Adobe Image Matting, moved over backgrounds.
+* ``crgnn``: the real clips of "Video Matting via Consistency-Regularized Graph Neural Networks"
+  (Wang et al., ICCV 2021). Only some frames have alpha, in ``annotated`` instead of ``pha``.
 """
 
 
@@ -210,7 +210,7 @@ def find_suite(root: Path, name: SuiteName) -> tuple[dict[str, Path], list[str]]
         name: Name of the suite.
 
     Returns:
-        The folder of each part, by ``<data set>/<part>``, and the data sets that are not there.
+        The folder of each part, keyed by ``<data set>/<part>``, and the missing data sets.
 
     Raises:
         PTQ4VMError: The suite is unknown, or none of its data sets is there.

@@ -1,17 +1,18 @@
-"""Public footage, composed to calibration and evaluation data on the user's machine.
+"""Download of public footage, and local composition of calibration and evaluation data from it.
 
-``public.tsv`` lists the files and their projects. The column ``use`` says what a file is used for,
-and ``starts`` from which frames on:
+``public.tsv`` lists the files and their projects. The ``starts`` column gives start frames, and the
+``use`` column gives the purpose of a file:
 
-* ``person``: a video with alpha. A calibration clip begins at each start.
-* ``background``: for calibration; a video begins at the start.
-* ``static``, ``motion``: the background of an evaluation clip, whose person is that video from the
-  start on. Over a still, the camera of ``motion`` pans.
-* ``clip``: a webcam video without alpha, used as it is.
-* ``calibrate``, ``judge``: a video or photograph of more people, used as it is. No person and no
-  place is in both.
+* ``person``: a video with alpha. A calibration clip begins at each start frame.
+* ``background``: a calibration background. A video is read from its start frame.
+* ``static``, ``motion``: the background of an evaluation clip. The start frame refers to the
+  ``person`` video, which supplies the foreground. With ``motion``, the camera pans over a still.
+* ``clip``: a webcam video without alpha, used unchanged.
+* ``calibrate``, ``judge``: a video or photograph of more people, used unchanged for calibration or
+  evaluation. The two groups share no person and no location.
 
-The video of the person is read once, so its starts are in order, and evaluation comes last.
+The ``person`` video is read in a single pass, so start frames must ascend, with the evaluation
+clips last.
 """
 
 import csv
@@ -56,37 +57,40 @@ _LICENCES = {
     "public domain": "https://creativecommons.org/publicdomain/mark/1.0/",
 }
 _COPIED = {"clip": "user_clips", "calibrate": "people", "judge": HELD_OUT_FOLDER}
-"""Folders of the files that are used as they are, by their use."""
+"""Destination folder for each ``use`` whose files are copied unchanged."""
 _CREDITS, _MISSING = "CREDITS.md", "MISSING_DOWNLOADS.txt"
 _HEADING = "# Credits\n\nMade by `ptq4vm data` from these files"
 _LIST_OF_0_3 = "d1aad3c61def177cff6165b426ce3caa"
-"""Digest of the list of version 0.3, whose people stay in use so that its runs resume."""
+"""Digest of the version 0.3 file list. Its people are reused if cached, so legacy runs resume."""
 _SIZE, _LARGE = (512, 288), (640, 360)
-"""Width and height of evaluation clips and moving backgrounds; of foregrounds to calibrate on."""
+"""Frame sizes as (width, height).
+
+``_SIZE`` is for evaluation clips and moving backgrounds, ``_LARGE`` for calibration foregrounds.
+"""
 _FOREGROUND_FRAMES, _BACKGROUND_FRAMES, _EVALUATION_FRAMES = 32, 48, 50
 
 
 class PublicFile(NamedTuple):
-    """Line of the list."""
+    """One row of ``public.tsv``."""
 
     name: str
     use: str
     starts: str
     repository: str
     commit: str
-    """Or a tag."""
+    """Commit hash or tag."""
     path: str
     bytes: str
     sha256: str
     licence: str
-    """Short name, followed by a comma and the author if the project isn't the author's."""
+    """Short licence name. A comma and the author follow if the file is by a third party."""
     notice: str = "LICENSE"
     """Licence file of the repository."""
     origin: str = "camera"
-    """Or ``generated``."""
+    """How the footage was made: ``camera`` or ``generated``."""
 
     def url(self, address: str = ADDRESS) -> str:
-        """Return the address of the file on a server with the paths of GitHub's."""
+        """Return the URL of the file on a server that uses GitHub's path layout."""
         return f"{address}/{self.repository}/{self.commit}/{quote(self.path)}"
 
 
@@ -97,15 +101,15 @@ def fetch_public_data(
     cache_dir: str | Path | None = None,
     report: Report | None = None,
 ) -> Path:
-    """Fetch public footage, and compose calibration and evaluation data from it.
+    """Download public footage, and compose calibration and evaluation data from it.
 
-    Fetched files stay in the cache: after an interruption, only the others are fetched. The folder
-    appears when it is complete; one that is there already is left as it is. A file that the
-    server no longer has is left out with a warning.
+    Downloads are cached, so a rerun after an interruption fetches only the missing files. The
+    folder appears only once it is complete. An existing data folder is left unchanged. A file that
+    the server no longer has is skipped with a warning.
 
     Args:
-        folder: Folder to write, with foregrounds, backgrounds, an evaluation tree, videos and
-            photographs without alpha, videos in ``held_out`` to judge by, and ``CREDITS.md``.
+        folder: Output folder. It gets foregrounds, backgrounds, an evaluation set, videos and
+            photographs without alpha, evaluation videos in ``held_out``, and ``CREDITS.md``.
         files: List of the files, see :mod:`ptq4vm.data.sources.public`.
         address: Server that has each file at ``<repository>/<commit>/<path>``.
         cache_dir: Cache folder, whose subfolder ``footage`` is used; :func:`cache_folder` if None.
@@ -123,7 +127,7 @@ def fetch_public_data(
 
 
 def open_public_people(settings: DataSettings) -> list[ClipSource]:
-    """Return sources of the public people to calibrate on, which are fetched into the cache.
+    """Download the public calibration people into the cache, and return their sources.
 
     Raises:
         PTQ4VMError: A file can't be fetched.
@@ -133,7 +137,7 @@ def open_public_people(settings: DataSettings) -> list[ClipSource]:
     if not folder.is_dir():
         folder = folder.with_name(digest_file(LIST))
     listed = [file for file in _read_list(LIST) if file.use in ("calibrate", "background")]
-    with FileLock(folder.with_suffix(".lock")):  # all processes of a job come here
+    with FileLock(folder.with_suffix(".lock")):  # every rank runs this code
         _write_folder(folder, listed, ADDRESS, cache, report=None)
     public = replace(settings, root=folder, sources=[], held_out=(), framing="whole")
     people = _COPIED["calibrate"]
@@ -141,10 +145,10 @@ def open_public_people(settings: DataSettings) -> list[ClipSource]:
 
 
 def warn_if_incomplete(files: Iterable[Path]) -> None:
-    """Warn if files belong to public data of which some couldn't be downloaded."""
+    """Warn if any of the files is in a public data folder with missing downloads."""
     folders = {file.absolute().parent for file in files}
     for folder in folders.union(*(folder.parents for folder in folders)):
-        if os.path.isfile(folder / _MISSING):  # noqa: PTH113  # also where access is denied
+        if os.path.isfile(folder / _MISSING):  # noqa: PTH113  # never raises PermissionError
             warnings.warn(
                 f"The public data is incomplete, so scores differ from the published ones: see "
                 f"{folder / _MISSING}",
@@ -160,11 +164,11 @@ def _read_list(files: Path) -> list[PublicFile]:
 def _write_folder(
     folder: Path, listed: list[PublicFile], address: str, cache: Path, report: Report | None
 ) -> Path:
-    """Fetch files and write their data to a folder, unless it has them."""
+    """Download the files and compose the data folder, unless it is already complete."""
     credits = _credits(listed).encode()
     written = (folder / _CREDITS).read_bytes() if (folder / _CREDITS).is_file() else None
     if written and written.startswith(_HEADING.encode()):
-        if written != credits:  # runs on this folder must find it unchanged
+        if written != credits:  # only warn: existing runs need the folder unchanged
             warnings.warn(
                 f"{folder} keeps the footage of an earlier version. For the present footage, "
                 "remove it or choose another folder",
@@ -190,7 +194,7 @@ def _write_folder(
         (part / _CREDITS).write_bytes(credits)
         if missing := [f"{file.url(address)}\n" for file in listed if file not in paths]:
             (part / _MISSING).write_text("".join(missing), encoding="utf-8")
-        if is_empty:  # it may be a shell's working directory. The credits mark it as finished
+        if is_empty:  # Keep the folder: a shell may be in it. Credits go last, to mark it done.
             for path in sorted(part.iterdir(), key=lambda path: path.name == _CREDITS):
                 shutil.move(path, folder)
         else:
@@ -256,7 +260,7 @@ def _compose(paths: Mapping[PublicFile, Path], folder: Path) -> None:
 
 
 def _compose_person(person: PublicFile, paths: Mapping[PublicFile, Path], folder: Path) -> None:
-    """Write the clips of the person with alpha, whose video is read once: evaluation is last."""
+    """Write a person's calibration clips, then the evaluation clips, in one pass over the video."""
     frames = enumerate(_frames_with_alpha(paths[person]))
     for number, start in enumerate(person.starts.split()):
         clip = _cut(frames, int(start), _FOREGROUND_FRAMES, _LARGE)
@@ -310,7 +314,7 @@ def _cut(
 
 
 def _frames_with_alpha(path: Path) -> Iterator[Any]:
-    """Yield the frames of a VP8 video with alpha, which FFmpeg's built-in decoder drops."""
+    """Yield the frames of a VP8 video using libvpx. FFmpeg's built-in decoder drops alpha."""
     try:
         decoder = av.CodecContext.create("libvpx", "r")
     except ValueError as error:
@@ -341,7 +345,7 @@ def _scene(path: Path, moves: bool) -> Iterator[Frame]:
 
 
 def _still(path: Path) -> Frame:
-    """Read a picture, scaled to cover the size of foregrounds to calibrate on."""
+    """Read an image, scaled to cover the size of the calibration foregrounds."""
     with Image.open(path) as image:
         return _cover(ImageOps.exif_transpose(image), _LARGE)
 

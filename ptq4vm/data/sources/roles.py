@@ -14,11 +14,11 @@ from ptq4vm.utils.digests import content_digest, short_hash
 
 ROLES = ("calibration", "held out", "background", "true alpha", "skipped")
 Roles = dict[Path, tuple[str, str]]
-"""Role and remark by file."""
+"""Mapping from a file to its (role, remark)."""
 
 
 def list_held_out(settings: DataSettings) -> list[Entry]:
-    """Return the people whom a folder, a pattern or the setting ``evaluation`` holds out."""
+    """Return the clips held out by their folder, by a pattern or by the ``evaluation`` setting."""
     kinds = (*WITHOUT_ALPHA, *WITH_ALPHA, "composite")
     held_out = settings.entries(HELD_OUT_FOLDER, *kinds)
     for folder in settings.folders("videos", "foregrounds"):
@@ -32,7 +32,10 @@ def list_held_out(settings: DataSettings) -> list[Entry]:
 
 
 def without_copies(clips: Iterable[Entry], originals: Iterable[Entry]) -> list[Entry]:
-    """Leave out the originals, their copies and links. The middle frame stands for its folder."""
+    """Return the clips that are neither in ``originals`` nor copies of or links to them.
+
+    A frame folder is compared by its middle frame.
+    """
     by_size = defaultdict(set)
     for original in originals:
         for file in original.files:
@@ -87,7 +90,7 @@ def assign_roles(
 
 
 def fingerprint_calibration(roles: Roles, root: Path) -> str:
-    """Hash names and sizes of the files that calibration draws from, for any seed and root."""
+    """Hash names and sizes of the files available for calibration, regardless of seed and root."""
     sizes = {}
     for path, (role, _) in roles.items():
         if role in ("calibration", "background"):
@@ -97,13 +100,13 @@ def fingerprint_calibration(roles: Roles, root: Path) -> str:
 
 
 def explain_unused(problem: str, entries: Iterable[Entry]) -> PTQ4VMError:
-    """Return an error about a folder without clips, with the reasons for what it has instead."""
+    """Return an error for a folder without usable clips, listing why its files were skipped."""
     roles = {entry.path: ("skipped", entry.note) for entry in entries if entry.note}
     return PTQ4VMError("\n".join([problem, *describe_roles(roles)[1:]]))
 
 
 def describe_roles(roles: Roles) -> list[str]:
-    """Return a line with the number of files in each role, and one for each reason to skip."""
+    """Return log lines: the file count per role, then one line per reason for skipping files."""
     counts = Counter(role for role, _ in roles.values())
     lines = [f"files       {', '.join(f'{counts[role]} {role}' for role in ROLES)}"]
     skipped = defaultdict(list)

@@ -1,4 +1,4 @@
-"""True alpha, read by the rules for masks."""
+"""Reading of ground-truth alpha, by the same rules as masks."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,7 +15,7 @@ def read_alpha(paths: Sequence[Path], clip: Sequence[Path]) -> Tensor:
 
     Args:
         paths: Files of the frames.
-        clip: Files of all frames of the clip, which tell the level of white.
+        clip: Files of all frames of the clip, used to determine the white level.
 
     Returns:
         (T, 1, H, W), floats in [0, 1].

@@ -1,4 +1,4 @@
-"""Source of clips without alpha, video files and folders of frames, and their shots."""
+"""The source for videos and frame folders without alpha, with cached cut detection."""
 
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
@@ -38,15 +38,15 @@ LAYOUT = "<clip>.mp4|mkv|mov|avi|webm and <clip>/<frame>.jpg|png"
 _SHOTS_VERSION = 1
 """Part of every cache key of shots; increment when the cut detector changes."""
 _WORKING_SIDE, _PHOTOGRAPH_SIDE = 512, 1920
-"""Longest side of a scored photograph: at the working size, and at its own."""
+"""Maximum side of a scored photograph in pixels: at the working size, and at native size."""
 _SEARCHED = 40
-"""Frames of a clip that are searched for cuts while one sequence is searched and reached."""
+"""Cost of seeking to one sequence and checking it for cuts, in sequentially scanned frames."""
 _FIRST_FRAMES = 4
-"""Decoding this many frames is faster than seeking a video's end to count all of them."""
+"""Number of leading frames that are faster to decode than seeking to the end for a frame count."""
 
 
 class Shots(NamedTuple):
-    """Number of frames of a clip, and first frames of all shots but the first."""
+    """A clip's frame count and cuts. A cut is the first frame of a new shot."""
 
     frames: int
     cuts: tuple[int, ...]
@@ -67,7 +67,7 @@ def find_shots(frames: Iterable[Frame], fingerprint: str, cache: Path | None) ->
     path = None
     if cache is not None:
         key = short_hash({"clip": fingerprint, "version": _SHOTS_VERSION})
-        # In a separate folder: a file's key includes two folders, and the cache may be renamed.
+        # Use a subfolder: a file's key includes two parent folders, and the cache may be renamed.
         path = make_folder(cache / "shots" / key) / file_name(0)
         if files.is_whole(path, Shots._fields):
             stored = files.read(path)
@@ -85,20 +85,20 @@ def find_shots(frames: Iterable[Frame], fingerprint: str, cache: Path | None) ->
 
 
 def cuts_of_images(paths: Sequence[Path], start: int, stop: int) -> list[int]:
-    """Detect the cuts in (start, stop) of a sequence of images; also reads a few images before."""
+    """Detect the cuts in (start, stop) of an image sequence. A few earlier images are read too."""
     first = max(0, start - MEMORY)
     cuts = find_cuts(map(read_image, paths[first:stop]))
     return [first + cut for cut in cuts if first + cut > start]
 
 
 def working_size(height: int, width: int) -> tuple[int, int]:
-    """Return the size, in multiples of 16 pixels, with a longer side of at most 512 pixels."""
+    """Scale a size down to a longer side of at most 512 pixels, rounded to multiples of 16."""
     shrink = auto_downsample_ratio(height, width)
     return max(16, 16 * round(height * shrink / 16)), max(16, 16 * round(width * shrink / 16))
 
 
 def list_videos(settings: DataSettings, folder: str) -> list[Entry]:
-    """Return the videos in a folder in natural order, and then its photographs; or one file."""
+    """List a folder's videos in natural order, then its photographs. ``folder`` may be a file."""
     place = settings.path("videos", folder)
     if place.is_file():
         return [Entry("photograph" if is_image(place) else "video", place, name=".")]
@@ -118,8 +118,9 @@ def list_videos(settings: DataSettings, folder: str) -> list[Entry]:
 class Videos(ClipSource):
     """Clips without alpha: video files, folders of frames and photographs, one clip each.
 
-    Videos are decoded by :class:`~ptq4vm.video.reader.VideoReader`, as for matting. Pixels more
-    than 1 % from square are resampled to square ones. Photographs move a little.
+    Videos are decoded by :class:`~ptq4vm.video.reader.VideoReader`, as for matting. Frames are
+    resampled to square pixels if the pixel aspect ratio is off by more than 1 %. Photographs get a
+    slight camera motion.
 
     Args:
         videos: Folder of video files, folders of frames or photographs, or one such file.
@@ -136,8 +137,8 @@ class Videos(ClipSource):
             require_folder(self.root, "videos", LAYOUT)
             problem = f"Expected videos in {self.root}, laid out as {LAYOUT}, got none."
             raise explain_unused(problem, settings.entries(self.videos))
-        if list(clips) == ["."]:  # it is a clip itself
-            if not self.root.name:  # the working directory
+        if list(clips) == ["."]:  # the path itself is a single clip
+            if not self.root.name:  # the path is the working directory
                 return self.look(replace(settings, root=settings.root.resolve()))
             clips = {self.root.name: clips["."]}
             self.root = self.root.parent
@@ -148,7 +149,7 @@ class Videos(ClipSource):
         chosen = [clips[name]._replace(name=one_form(f"{folder}/{name}")) for name in names]
         if not settings.scored and self.names is None:
             chosen = for_calibration(chosen, settings)
-        elif settings.scored and list(patterns) == ["*"]:  # real motion says more about a model
+        elif settings.scored and list(patterns) == ["*"]:  # prefer videos, for their real motion
             chosen = [clip for clip in chosen if clip.kind == "video" or clip.held_out] or chosen
         self.use_entries(self.root, chosen, settings)
 
@@ -156,14 +157,14 @@ class Videos(ClipSource):
         """Use these clips, whose files are named relative to ``root``."""
         self.root, self.used_entries, self.cache = root, clips, settings.cache_dir
         self.names = [clip.name for clip in clips]  # type: ignore[assignment]  # no longer patterns
-        self.own_sizes = False  # True for the working size of each clip in place of ``size``
+        self.own_sizes = False  # if True, resize each clip to its working size, not to ``size``
         self.kept_size: tuple[int, int] | None = None  # clips of this size aren't resized
         self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
         self._readers: dict[int, VideoReader] = {}
         self._counts: dict[int, int] = {}
         self._first_counts: dict[int, int] = {}
         self._cuts: dict[tuple[int, int, int], tuple[int, ...]] = {}
-        # Shorter clips are searched for cuts once, others around each sequence: which is quicker.
+        # Up to this length, scanning a whole clip for cuts beats scanning around each sequence.
         self._long = _SEARCHED * settings.num_sequences // len(clips)
         return self
 
@@ -185,7 +186,7 @@ class Videos(ClipSource):
         return self._readers[index]
 
     def num_frames(self, index: int) -> int:
-        """Return the number of frames; they are decoded only if the video has no times."""
+        """Return the frame count. The video is decoded only if it has no timestamps."""
         clip = self._clip(index)
         if isinstance(clip, list):
             return len(clip)
@@ -204,14 +205,14 @@ class Videos(ClipSource):
     claims_are_within = 2
 
     def claimed_frames(self, index: int) -> int | None:
-        """Return the container's number of frames (None without one), or the true one if known."""
+        """Return the true frame count if known, else the container's count, else None."""
         clip = self._clip(index)
         if isinstance(clip, list) or index in self._counts:
             return self.num_frames(index)
         return clip.num_frames if (clip.num_frames or 0) > 0 else None
 
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
-        """Return the cuts in (start, stop); of a long clip, little more than that is read."""
+        """Return the cuts in (start, stop). A long clip is read only around that range."""
         if self.used_entries[index].kind == "photograph":
             return ()
         if self.num_frames(index) <= self._long:
