@@ -1,14 +1,18 @@
 """Quantizers, observers and quantized layers.
 
-This package knows no network and no Lightning. What holds for all of it:
+This package depends on neither a specific network nor Lightning. Its conventions are:
 
-* A code is ``clamp(round(x / scale) + zero_point)``, half to even, as in ONNX.
-* Zero lies on every grid, since convolutions pad with it.
-* Folding γ and β into scale and bias leaves the output as it was, and so does scaling or shifting a
-  layer's input, up to rounding. γ is positive.
-* Scales are learned as logarithms and zero points as shares of the codes, so that one learning rate
-  suits every tensor.
-* Observers keep their samples on the CPU; a layer's other tensors lie where its weight does.
+* A *code* is a quantized integer, ``clamp(round(x / scale) + zero_point)``. Rounding is half to
+  even, as in ONNX.
+* A *grid* is the set of values that a scale, a zero point and a range of codes can represent. Every
+  grid contains zero, since convolutions pad with zeros.
+* γ and β are a learned scale and shift of a layer's output; γ is positive. Folding them into the
+  weight scale and the bias preserves the output up to rounding. Scaling or shifting a layer's input
+  preserves it too.
+* Scales are learned as logarithms and zero points as fractions of the code range, so that one
+  learning rate suits every tensor.
+* Observers keep their samples on the CPU by default. All other tensors of a layer are on the same
+  device as its weight.
 """
 
 from ptq4vm.quantizers.contexts import cached_weights, disable_quantization, temporary_rounding

@@ -1,4 +1,4 @@
-"""Context managers that replace what layers round with, or that turn their quantization off."""
+"""Context managers that replace the rounding, disable quantization or cache rounded weights."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -9,11 +9,11 @@ from ptq4vm.quantizers.weights import NoRounding, Rounding
 
 @contextmanager
 def temporary_rounding(layers: Iterable[QuantizedLayer], kind: type[Rounding]) -> Iterator[None]:
-    """Replace the rounding of these layers, and put the old one back at the end.
+    """Replace the weight rounding of these layers, and restore it on exit.
 
     Args:
-        layers: their weights must not be fixed.
-        kind: a rounding without parameters, e.g. ``NearestRounding``.
+        layers: layers whose weights aren't fixed yet.
+        kind: a rounding class without parameters, e.g. ``NearestRounding``.
 
     Raises:
         RuntimeError: a weight is fixed.
@@ -33,7 +33,7 @@ def temporary_rounding(layers: Iterable[QuantizedLayer], kind: type[Rounding]) -
 
 @contextmanager
 def disable_quantization(layers: Iterable[QuantizedLayer]) -> Iterator[None]:
-    """Let these layers compute as the float layers that they were made from.
+    """Temporarily run these layers in float, without quantizing weights or activations.
 
     Raises:
         RuntimeError: a weight is fixed.
@@ -53,15 +53,15 @@ def disable_quantization(layers: Iterable[QuantizedLayer]) -> Iterator[None]:
 
 @contextmanager
 def cached_weights(layers: Iterable[QuantizedLayer]) -> Iterator[None]:
-    """Quantize each layer's weight once, at the start, rather than for each frame of a rollout.
+    """Quantize each layer's weight once on entry, instead of once per frame.
 
-    The gradient is the same: it passes through that one quantization. Enter it for a single forward
-    pass: the cache does not follow optimizer steps or a replaced rounding.
+    Gradients are unchanged, since they flow through the cached weight. Use the context for a single
+    forward pass: the cache goes stale after an optimizer step or a change of the rounding.
     """
     layers = list(layers)
     for layer in layers:
         weight = layer.rounded_weight()
-        # A view, since the layer would register a Parameter, such as its own float weight.
+        # Store a view. If the weight is a Parameter, assigning it directly would register it.
         layer.cached_weight = weight.view_as(weight)
     try:
         yield

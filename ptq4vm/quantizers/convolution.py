@@ -38,14 +38,14 @@ def conv2d(x: Tensor, weight: Tensor, bias: Tensor | None, geometry: ConvGeometr
 
 
 def pad_and_shift(x: Tensor, shift: Tensor, padding: Sequence[int]) -> Tensor:
-    """Subtract a shift from a padded input, which then isn't 0 outside.
+    """Zero-pad the input, then subtract a shift. The padding becomes ``-shift``.
 
     Args:
         x: (B, C, h, w).
         shift: (C, 1, 1).
-        padding: Zeros left, right, above and below.
+        padding: Padding as (left, right, top, bottom).
     """
-    # F.pad copies even where there is nothing to pad, and is exported.
+    # Skip F.pad if there is no padding: it would still copy x and appear in the exported model.
     return (F.pad(x, padding) if any(padding) else x) - shift
 
 
@@ -59,7 +59,7 @@ def plain_affine_conv2d(
     *,
     scale_bias: bool = False,
 ) -> Tensor:
-    """Scale and shift a convolution: the formula of :func:`affine_conv2d`."""
+    """Compute :func:`affine_conv2d` with standard autograd, as a reference."""
     gamma = log_scale.exp()
     scaled = gamma * bias if scale_bias else bias
     return F.conv2d(x, weight * gamma.reshape(-1, 1, 1, 1), scaled + shift, *geometry)
@@ -143,7 +143,7 @@ class _AffineConv2d(torch.autograd.Function):
         need_x = ctx.needs_input_grad[0]
         grad_x, _ = _gradients(grad, x, weight, ctx.geometry, need_x, need_weight=False)
         grad_shift = grad.sum((0, 2, 3))
-        # d y / d log γ is what γ scales: y less the fixed part.
+        # d y / d log γ equals y minus its unscaled part.
         grad_scale = (grad * y).sum((0, 2, 3)) - unscaled * grad_shift
         if ctx.count == 1:
             grad_scale = grad_scale.sum()[None]
@@ -165,10 +165,10 @@ def _gradients(
 ) -> tuple[Tensor | None, Tensor | None]:
     """Return the gradients of input and weight; None if not needed."""
     stride, padding, dilation, groups = geometry
-    # The input's gradient is a full correlation, less the padding of the forward pass.
+    # The input gradient is a full correlation, cropped by the padding of the forward pass.
     margins = [d * (k - 1) - p for d, k, p in zip(dilation, weight.shape[2:], padding, strict=True)]
-    # With the flipped kernel, a forward pass does it: that uses oneDNN, torch's backward pass does
-    # not in this case.
+    # A forward convolution with the flipped kernel gives the input gradient. It uses oneDNN,
+    # whereas torch's backward pass doesn't for dilated depthwise kernels.
     flips_kernel = need_x and _is_dilated_depthwise(weight, geometry) and min(margins) >= 0
     grad_x = grad_weight = None
     computed = (need_x and not flips_kernel, need_weight, False)

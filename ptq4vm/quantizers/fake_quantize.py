@@ -22,7 +22,8 @@ class LearnedScaleFakeQuantize(nn.Module):
     straight-through gradient.
 
     Args:
-        spec: Grid; ``per_channel`` has one grid for each channel of (B, C, h, w).
+        spec: Quantization scheme. ``per_channel`` gives each channel of (B, C, h, w) its own scale
+            and zero point.
         channels: C; needed for ``per_channel`` only.
     """
 
@@ -35,7 +36,8 @@ class LearnedScaleFakeQuantize(nn.Module):
         shape = (channels, 1, 1) if spec.granularity == "per_channel" else (1,)
         self.log_scale = nn.Parameter(torch.zeros(shape))
         self.offset = nn.Parameter(torch.zeros(shape), requires_grad=spec.grid == "affine")
-        # True once a range is set; saved, so that loading detects unfinished checkpoints.
+        # True once a range is set. The flag is saved so that loading detects unfinished
+        # calibration.
         self.register_buffer("ready", torch.zeros((), dtype=torch.bool))
         self.enabled = True
         self.observer: Observer | None = None
@@ -57,7 +59,7 @@ class LearnedScaleFakeQuantize(nn.Module):
         """Zero point, same shape as ``scale``, an integer in [quant_min, quant_max]."""
         span = self.spec.quant_max - self.spec.quant_min
         zero_point = self.offset * span
-        # Hidden from autograd: a straight-through gradient that launches no kernels.
+        # Rounding in place under no_grad gives a straight-through gradient without extra kernels.
         with torch.no_grad():
             zero_point.round_().clamp_(self.spec.quant_min, self.spec.quant_max)
         return zero_point
@@ -73,10 +75,10 @@ class LearnedScaleFakeQuantize(nn.Module):
 
     @torch.no_grad()
     def bound_(self) -> None:
-        """Clamp the learned zero point to at most :data:`DRIFT` beyond the codes.
+        """Clamp the learned zero point to at most :data:`DRIFT` outside the code range.
 
-        Every use clamps it to the codes themselves, with a gradient that passes through, so that in
-        a long fit it can move far away.
+        The forward pass clamps the zero point with a straight-through gradient. The underlying
+        parameter can therefore drift far out of range during a long fit.
         """
         span = self.spec.quant_max - self.spec.quant_min
         lowest = self.spec.quant_min / span - DRIFT
@@ -94,7 +96,7 @@ class LearnedScaleFakeQuantize(nn.Module):
         )
 
     def codes(self, x: Tensor) -> Tensor:
-        """Return the integer codes minus the zero point; times ``scale`` they equal the output."""
+        """Return the integer codes minus the zero point. Multiply by ``scale`` to dequantize."""
         return centred_codes(
             x, self.scale, self.zero_point, self.spec.quant_min, self.spec.quant_max
         )
@@ -123,7 +125,7 @@ def observing(
     """
     for quantizer in quantizers:
         quantizer.observer = Observer(quantizer.spec)
-        # Off, so that ranges are found on activations that aren't quantized yet.
+        # Disable quantization, so that ranges are calibrated on float activations.
         quantizer.enabled = False
     try:
         yield

@@ -1,7 +1,7 @@
-"""Hand-written backward passes for speed on CPUs, each below the formula that it differentiates.
+"""Quantization operators with hand-written backward passes, for speed on CPUs.
 
-To see what is computed, read the functions named ``plain_...``. Tests compare values and gradients
-with them.
+The functions named ``plain_...`` are readable reference implementations. Tests compare the values
+and gradients of the fast versions against them.
 """
 
 import math
@@ -28,9 +28,9 @@ def plain_fake_quantize(
     quant_max: int,
     keep: Tensor | None = None,
 ) -> Tensor:
-    """Quantize and dequantize: the formula of :func:`fake_quantize`."""
+    """Compute :func:`fake_quantize` with standard autograd, as a reference."""
     code = round_ste(x / scale) + zero_point
-    # As a clamp, which would block the gradient of values on the bounds.
+    # Use torch.where, because clamp would block the gradient of values exactly on the bounds.
     code = torch.where(code < quant_min, quant_min, code)
     code = torch.where(code > quant_max, quant_max, code)
     x_hat = (code - zero_point) * scale
@@ -73,7 +73,7 @@ def fake_quantize(
 
 
 class _FakeQuantize(torch.autograd.Function):
-    # In place where possible, and no mixing of booleans and floats: both are much faster on CPU.
+    # This class works in place and avoids mixing booleans with floats. Both are much faster on CPU.
 
     @staticmethod
     def forward(  # type: ignore[override]
@@ -88,7 +88,7 @@ class _FakeQuantize(torch.autograd.Function):
         x_hat = torch.empty_like(x)
         inside = None
         if not x.is_cpu and keep is None and any(ctx.needs_input_grad):
-            # On a GPU, a stored mask takes fewer launches than computing the codes again.
+            # On a GPU, saving the mask takes fewer kernel launches than recomputing the codes.
             code = (x / scale).round_().add_(zero_point)
             torch.clamp(code, quant_min, quant_max, out=x_hat)
             inside = x_hat == code
@@ -120,7 +120,7 @@ class _FakeQuantize(torch.autograd.Function):
                 code = (x_part / scale).round_().add_(zero_point)
                 if keep_part is not None:
                     code.mul_(keep_part.to(code.dtype))  # code 0 is in range: the gradient passes
-                # Bounds half a step outside, since hardtanh blocks values that lie on its own.
+                # Widen the bounds by half a step: hardtanh blocks the gradient at its bounds.
                 torch.ops.aten.hardtanh_backward(
                     grad_part, code, quant_min - 0.5, quant_max + 0.5, grad_input=grad_x_part
                 )
@@ -141,7 +141,7 @@ class _FakeQuantize(torch.autograd.Function):
 
 
 def with_gradient_of(values: Tensor, exact: Tensor) -> Tensor:
-    """Return ``exact``, to the last bit, with the gradient of ``values``, of the same shape."""
+    """Return ``exact`` unchanged, but send the gradient to ``values``. The shapes must match."""
     return _WithGradientOf.apply(values, exact)
 
 
@@ -158,7 +158,7 @@ class _WithGradientOf(torch.autograd.Function):
 def centred_codes(
     x: Tensor, scale: Tensor, zero_point: Tensor, quant_min: int, quant_max: int
 ) -> Tensor:
-    """Return the integer codes minus the zero point; times ``scale`` they equal x on its grid."""
+    """Return the integer codes minus the zero point. Multiply by ``scale`` to dequantize."""
     codes = torch.empty_like(x)
     for x_part, codes_part in _parts(scale, x, codes):
         quantize_tensor(x_part, scale, zero_point, quant_min, quant_max, out=codes_part)
@@ -197,7 +197,7 @@ def _parts(scale: Tensor, *tensors: Tensor | None) -> Iterable[tuple[Any, ...]]:
     same_layout = all(tensor.stride() == first.stride() for tensor in present_tensors)
     if (
         first.device.type != "cpu"
-        # In a flat chunk a value's channel is not known.
+        # Flat chunks lose the channel axis, which per-channel scales need.
         or scale.numel() > 1
         or size <= 8 * _PART
         or not (dense and same_layout)
@@ -220,7 +220,7 @@ def _sum_like(x: Tensor, like: Tensor) -> Tensor:
 
 
 def _total(sums: list[Tensor]) -> Tensor:
-    """Add the sums of chunks; a GPU has a single chunk, and needs no kernel."""
+    """Add the per-chunk sums. With a single chunk, as on a GPU, no kernel is launched."""
     return sums[0] if len(sums) == 1 else torch.stack(sums).sum(0)
 
 
@@ -228,17 +228,18 @@ def _total(sums: list[Tensor]) -> Tensor:
 
 
 def plain_rounding_regularizer(v: Tensor, beta: float) -> Tensor:
-    """Compute Σ 1 - |2 h(V) - 1|^β: the formula of :func:`rounding_regularizer`."""
+    """Compute Σ 1 - |2 h(V) - 1|^β, as a reference for :func:`rounding_regularizer`."""
     return (1.0 - (2.0 * rectified_sigmoid(v) - 1.0).abs().pow(beta)).sum()
 
 
 def rounding_regularizer(v: Tensor, beta: float) -> Tensor:
-    """Σ 1 - |2 h(V) - 1|^β: 0 where every h(V) is 0 or 1."""
+    """Return AdaRound's regularizer Σ 1 - |2 h(V) - 1|^β. It is 0 if every h(V) is 0 or 1."""
     return _RoundingRegularizer.apply(v, beta)
 
 
 class _RoundingRegularizer(torch.autograd.Function):
-    # Each power is computed once: half of autograd's work, in blocks with many weights, few pixels.
+    # The power is computed only once. This halves autograd's work in blocks with many weights and
+    # few pixels.
 
     @staticmethod
     def forward(ctx: Any, v: Tensor, beta: float) -> Tensor:  # type: ignore[override]

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 ZETA, GAMMA = 1.1, -0.1
-"""Stretched beyond [0, 1] and clamped, h reaches 0 and 1 at finite V; a sigmoid never does."""
+"""AdaRound's stretch parameters. They let h reach 0 and 1 at finite V, unlike a plain sigmoid."""
 
 
 def round_ste(x: Tensor) -> Tensor:
@@ -39,7 +39,7 @@ def quantize_tensor(
 
     ``scale`` and ``zero_point`` broadcast against x.
     """
-    # A division, as ONNX defines it: x times 1 / scale rounds some ties to another code.
+    # Divide, as ONNX does. Multiplying by 1 / scale would round some ties differently.
     return torch.div(x, scale, out=out).round_().add_(zero_point).clamp_(quant_min, quant_max)
 
 
@@ -69,7 +69,7 @@ def choose_qparams(
     low = low.clamp(max=0.0)
     high = high.clamp(min=0.0)
     if grid == "symmetric":
-        # Of 2^b codes the negative side has one more; each side may decide the scale.
+        # The negative side has one more code than the positive side. Either may set the scale.
         scale = torch.maximum(high / quant_max, low / quant_min)
     elif grid == "affine":
         scale = (high - low) / (quant_max - quant_min)
@@ -96,11 +96,11 @@ def inverse_rectified_sigmoid(h: Tensor) -> Tensor:
 def annealed_beta(
     progress: float, warmup: float, start: float = 20.0, end: float = 2.0
 ) -> float | None:
-    """Anneal β by a cosine from ``start`` to ``end``.
+    """Anneal the exponent β of AdaRound's regularizer on a cosine schedule.
 
     Args:
-        progress: share of a block's steps that are done, in [0, 1].
-        warmup: share of the steps without the regularizer.
+        progress: fraction of the block's steps completed, in [0, 1].
+        warmup: fraction of the steps that run without the regularizer.
         start: β at the end of the warm-up.
         end: β at the last step.
 

@@ -20,12 +20,12 @@ from ptq4vm.settings.qconfig import Grid, QuantSpec
 class AffineCalibration(nn.Module):
     """Scale and shift (γ, β) of a quantized layer's output, y = γ (W_q ∗ x_q) + b + β.
 
-    γ is an exponential, and so positive: a negative one could not be absorbed into a weight scale.
+    γ is learned as a logarithm to keep it positive. A weight scale can't absorb a negative γ.
 
     Args:
-        channels: the number of γ and of β.
-        scale_bias: scale the bias too, y = γ (W_q ∗ x_q + b) + β, as in the published code of arXiv
-            2506.10840; its formula is the one above.
+        channels: number of (γ, β) pairs.
+        scale_bias: scale the bias too, y = γ (W_q ∗ x_q + b) + β. The published code of arXiv
+            2506.10840 does this, although the paper gives the formula above.
     """
 
     def __init__(self, channels: int, *, scale_bias: bool = False) -> None:
@@ -40,36 +40,40 @@ class AffineCalibration(nn.Module):
         return self.log_scale.exp().reshape(-1, *ones)
 
     def forward(self, weight: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weight and bias of the affine layer; cheaper than scaling its output."""
+        """Apply γ and β to a weight and bias. This is cheaper than scaling the output."""
         scaled = bias * self.log_scale.exp() if self.scale_bias else bias
         return weight * self.scale_like(weight), scaled + self.shift
 
 
 class QuantizedLayer(nn.Module, ABC):
-    """A layer with fake-quantized weight and input, (activated) output, or both.
+    """A layer that fake-quantizes its weight, and its input, its output or both.
 
     Args:
-        layer: what is quantized.
-        weight_spec: grid of the weight.
-        activation_spec: grid of its activations.
-        quantize_input: quantize the input here; otherwise ``source`` may have done so.
+        layer: the float layer to quantize.
+        weight_spec: quantization scheme of the weight.
+        activation_spec: quantization scheme of the input and output.
+        quantize_input: quantize the input in this layer. Not needed if ``source`` quantizes it.
         quantize_output: quantize the output. After a ReLU, the grid has no negative values.
-        activation: the activation function that follows. The layer runs it, so that its output can
-            be quantized.
+        activation: the activation function that follows the layer. It is fused into the layer, so
+            that the output is quantized after the activation.
         source: the quantizer of an earlier layer that has already quantized the input.
 
-    Once its weight is fixed, the layer sums integer codes, as runtimes do. These sums are the same
-    in any order. Float sums would round some values to other codes, and later layers amplify that.
-    If the output is quantized too, the bias is rounded to the step of the sums, like the 32-bit
-    bias of integer kernels (arXiv 1712.05877). Gradients are computed from the values of the codes.
+    Once its weight is fixed, the layer accumulates integer codes, as runtimes do. Integer sums
+    don't depend on the summation order. Float sums would flip some codes, and later layers would
+    amplify the difference. If the output is quantized too, the bias is rounded to the accumulator
+    scale, like the 32-bit bias of integer kernels (arXiv 1712.05877). Gradients are computed from
+    the dequantized values.
     """
 
     input_shift: Tensor | None
-    """Subtracted from the input's channels, (C, 1, 1) or (C,); None if each has its own grid."""
+    """Per-channel shift that is subtracted from the input, (C, 1, 1) or (C,).
+
+    None if the input can't be scaled, e.g. because it is already quantized per channel.
+    """
     input_scale: Tensor | None
-    """Divides the input's channels after the shift, shaped as that."""
+    """Per-channel divisor of the shifted input, shaped like ``input_shift``."""
     enough_sequences = 1
-    """Input scales from fewer calibration sequences leave a margin for other scenes."""
+    """With fewer calibration sequences than this, input scales leave headroom for unseen scenes."""
 
     def __init__(
         self,
@@ -82,12 +86,12 @@ class QuantizedLayer(nn.Module, ABC):
         source: LearnedScaleFakeQuantize | None = None,
     ) -> None:
         super().__init__()
-        # Its kernel's format is the one that a convolution computes in.
+        # The memory format of the kernel determines the format in which a convolution runs.
         layout = types.IMAGE_FORMAT if layer.weight.dim() == 4 else torch.contiguous_format
         self.weight = nn.Parameter(
             layer.weight.detach().clone(memory_format=layout), requires_grad=False
         )
-        # Always there: β ends up in it.
+        # The layer always has a bias, because β is folded into it.
         if layer.bias is None:
             bias = self.weight.new_zeros(len(self.weight))
         else:
@@ -101,7 +105,7 @@ class QuantizedLayer(nn.Module, ABC):
             self.input_quantizer = LearnedScaleFakeQuantize(activation_spec, channels)
         self.output_quantizer: LearnedScaleFakeQuantize | None = None
         if quantize_output:
-            # Behind ReLU an affine grid would spend codes below zero on nothing.
+            # After a ReLU, an affine grid would waste codes on negative values.
             rectified = isinstance(activation, nn.ReLU) and activation_spec.grid == "affine"
             grid: Grid = "unsigned" if rectified else activation_spec.grid
             self.output_quantizer = LearnedScaleFakeQuantize(replace(activation_spec, grid=grid))
@@ -109,18 +113,18 @@ class QuantizedLayer(nn.Module, ABC):
         self.register_buffer("input_shift", None if shape is None else torch.zeros(shape))
         self.register_buffer("input_scale", None if shape is None else torch.ones(shape))
         self.input_padding = (0, 0, 0, 0)
-        """Left, right, above and below, of an input that is shifted."""
+        """Padding applied to the input before it is shifted: (left, right, top, bottom)."""
         self.scales_input = self.shifts_input = False
-        """True if ``input_scale`` isn't 1, ``input_shift`` isn't 0 throughout."""
+        """Whether ``input_scale`` differs from 1, and whether ``input_shift`` differs from 0."""
         self.register_load_state_dict_pre_hook(_restore_rounding)
         self.register_load_state_dict_pre_hook(_default_scaling)
         self.register_load_state_dict_post_hook(_find_scaling)
         self.activation = activation
-        self._source = (source,)  # in a tuple: it belongs to another layer
+        self._source = (source,)  # The tuple avoids registering another layer's submodule.
         self.affine: AffineCalibration | None = None
         self.cached_weight: Tensor | None = None
         """The :meth:`rounded_weight` during :func:`~ptq4vm.quantizers.cached_weights`."""
-        self.to(self.weight.device)  # what was made here, too
+        self.to(self.weight.device)  # Move the new quantizers and buffers to the weight's device.
 
     @property
     def activation_quantizers(self) -> list[LearnedScaleFakeQuantize]:
@@ -129,7 +133,7 @@ class QuantizedLayer(nn.Module, ABC):
         return [quantizer for quantizer in quantizers if quantizer is not None]
 
     def _input_scale_shape(self, layer: nn.Conv2d | nn.Linear) -> tuple[int, ...] | None:
-        # Layers with one grid for all channels gain from a scale for each.
+        # Only inputs that are quantized per tensor benefit from per-channel scaling.
         quantizer = self.input_quantizer
         if quantizer is None or quantizer.log_scale.numel() > 1:
             return None
@@ -140,10 +144,10 @@ class QuantizedLayer(nn.Module, ABC):
 
     @torch.no_grad()
     def scale_input_(self, scale: Tensor, shift: Tensor) -> None:
-        """Read (x - shift) / scale instead of x, and adapt weight and bias, in place.
+        """Replace the input x by (x - shift) / scale, and compensate in weight and bias, in place.
 
-        The float output stays the same up to rounding, and exactly if the shift is 0 and the scale
-        a power of two.
+        As in SmoothQuant, the float output stays the same up to rounding. It is exactly the same if
+        the shift is 0 and the scale is a power of two.
 
         Args:
             scale: positive, shaped as ``input_scale``; on any device.
@@ -166,22 +170,25 @@ class QuantizedLayer(nn.Module, ABC):
         self.weight_quantizer.restart_(self.weight)
 
     def read_from_(self, source: LearnedScaleFakeQuantize) -> None:
-        """Take an input that is shifted, scaled and on the grid of this quantizer already."""
+        """Make the layer expect an input that is already shifted, scaled and quantized.
+
+        ``source`` is the quantizer that produces this input.
+        """
         self._source = (source,)
         self.input_quantizer = None
         self.scales_input = self.shifts_input = False
 
     def scaled_like(self, weight: Tensor) -> Tensor:
-        """Return a weight of the float layer as this layer has it, times the input's scale."""
+        """Multiply a weight of the float layer by ``input_scale``, to match this layer's weight."""
         return weight if self.input_scale is None else weight * self.for_weight(self.input_scale)
 
     def for_weight(self, channels: Tensor) -> Tensor:
-        """Reshape values of the input's channels, as ``input_scale``, to broadcast to weights."""
+        """Reshape a tensor shaped like ``input_scale`` to broadcast against the weight."""
         return channels if self.weight.shape[1] == len(channels) else channels[:, None]
 
     @property
     def input_grid(self) -> LearnedScaleFakeQuantize | None:
-        """The quantizer on whose grid the layer's input lies; None where that is not known."""
+        """The quantizer of the input, in this layer or an earlier one; None if unknown."""
         return self._source[0] if self.input_quantizer is None else self.input_quantizer
 
     def forward(self, x: Tensor) -> Tensor:  # noqa: D102
@@ -197,13 +204,13 @@ class QuantizedLayer(nn.Module, ABC):
 
     @property
     def adds_codes(self) -> bool:
-        """Whether the layer multiplies and adds integer codes, not their values."""
+        """Whether the layer accumulates integer codes instead of dequantized values."""
         fixed = self.weight_quantizer.fixed and self.affine is None
         grid = self.input_grid
         return fixed and grid is not None and grid.on_grid
 
     def rounded_weight(self) -> Tensor:
-        """Return the weight's codes less their zero points, or their values; see `adds_codes`."""
+        """Return codes minus zero points if :attr:`adds_codes`, else the dequantized weight."""
         if self.adds_codes:
             return self.weight_quantizer.codes(self.weight) - self.weight_quantizer.zero_point
         return self.weight_quantizer(self.weight)
@@ -220,12 +227,12 @@ class QuantizedLayer(nn.Module, ABC):
         """Return the layer's output for this weight and bias."""
 
     def _multiply_affine(self, x: Tensor, weight: Tensor, affine: AffineCalibration) -> Tensor:
-        """Return the output for this weight, the layer's bias, and γ and β."""
+        """Return the output for this weight and the layer's bias, with γ and β applied."""
         return self.multiply(x, *affine(weight, self.bias))
 
     @abstractmethod
     def as_map(self, x: Tensor) -> Tensor:
-        """Return an input or an output of the layer as a map, (B, C, h, w)."""
+        """Reshape an input or output of the layer to a feature map, (B, C, h, w)."""
 
     @abstractmethod
     def _for_each_output(self, values: Tensor) -> Tensor:
@@ -237,18 +244,18 @@ class QuantizedLayer(nn.Module, ABC):
             return sums
         learns = any(parameter.requires_grad for parameter in self.parameters())
         if not x.requires_grad and not learns:
-            return sums  # in half the time
+            return sums  # No gradient is needed. Skipping the float pass halves the time.
         return with_gradient_of(self._add_values(x, self.weight_quantizer(self.weight)), sums)
 
     @torch.no_grad()
     def _sum_codes(self, x: Tensor, codes: Tensor) -> Tensor:
-        if torch.is_autocast_enabled(x.device.type):  # which would round the sums
+        if torch.is_autocast_enabled(x.device.type):  # Autocast would round the integer sums.
             with torch.autocast(x.device.type, enabled=False):
                 return self._sum_codes(x.float(), codes)
         # Both factors are integers of magnitude below 2^8; their float32 sums are exact up to 2^24.
         if self.input_quantizer is None:
-            # The input lies on the grid of source, scale (code - zero point): rounding removes the
-            # error of the division.
+            # The source has already quantized the input to scale * (code - zero point). Rounding
+            # only removes the float error of the division.
             x = (x / self.input_grid.scale).round_()  # type: ignore[union-attr]
         else:
             x = self.input_quantizer.codes(x)
@@ -257,24 +264,24 @@ class QuantizedLayer(nn.Module, ABC):
         bias = self._for_each_output(self.bias)
         if self.output_quantizer is None:
             return x.mul_(step).add_(bias)
-        # The bias in units of the sums, as kernels add it in 32-bit integers.
+        # Round the bias to the accumulator scale, since kernels add it as a 32-bit integer.
         return x.add_((bias / step).round_()).mul_(step)
 
     def accumulator_scale(self) -> Tensor:
-        """Return the value of one unit of a sum of products of codes, (out channels,).
+        """Return the accumulator scale, weight scale times input scale, (out channels,).
 
         Raises:
-            RuntimeError: the grid of the input is not known.
+            RuntimeError: the quantizer of the input is unknown.
         """
         if self.input_grid is None:
             raise RuntimeError("the grid of the input is not known")
         return self.weight_quantizer.scale.flatten() * self.input_grid.scale.flatten()
 
     def start_affine(self, *, per_channel: bool, scale_bias: bool = False) -> None:
-        """Add γ = 1 and β = 0, one for each output channel or for the layer.
+        """Add a learnable output scale γ and shift β, initialized to 1 and 0.
 
         Args:
-            per_channel: one for each output channel.
+            per_channel: learn γ and β per output channel instead of per layer.
             scale_bias: γ scales the bias too.
         """
         channels = self.weight.shape[0] if per_channel else 1
@@ -283,7 +290,7 @@ class QuantizedLayer(nn.Module, ABC):
 
     @torch.no_grad()
     def fix_(self) -> None:
-        """Put the weight on its grid, and bound the zero points, for good, in place."""
+        """Round the weight permanently and clamp the activation zero points, in place."""
         self.weight_quantizer.fix_(self.weight)
         for quantizer in self.activation_quantizers:
             quantizer.bound_()
@@ -299,7 +306,7 @@ class QuantizedLayer(nn.Module, ABC):
             return
         if not self.weight_quantizer.fixed:
             raise RuntimeError("fix_ must come before absorb_affine_")
-        # γ scales codes and grid alike, so the codes stay; only their scale changes.
+        # γ multiplies both the weight and its scale, so the integer codes don't change.
         self.weight_quantizer.absorb_(self.affine.scale_like(self.weight))
         weight, bias = self.affine(self.weight, self.bias)
         self.weight.copy_(weight)
@@ -308,10 +315,10 @@ class QuantizedLayer(nn.Module, ABC):
 
     @torch.no_grad()
     def shrink_state_(self, state: dict[str, Any], prefix: str) -> None:
-        """Take a built-in rounding out of a state dictionary, if it has ended or not begun.
+        """Drop the tensors of a built-in rounding from a state dict, unless it is being learned.
 
-        It has twice the weight's size. Loading starts it anew at the weight, which is rounded if
-        the rounding has ended.
+        These tensors take up to twice the size of the weight. Loading reinitializes them from the
+        stored weight. If the rounding is already learned, the rounded weight is stored.
         """
         rounding = self.weight_quantizer.rounding
         has_begun = any(quantizer.ready for quantizer in self.activation_quantizers)
@@ -324,7 +331,7 @@ class QuantizedLayer(nn.Module, ABC):
 
     @torch.no_grad()
     def to_float(self) -> nn.Module:
-        """Return a plain layer with this one's rounded weight and its bias."""
+        """Return a ``torch.nn`` layer with the rounded weight and the bias of this layer."""
         weight = self.weight_quantizer(self.weight)
         bias = self.bias
         if self.affine is not None:
@@ -339,11 +346,11 @@ class QuantizedLayer(nn.Module, ABC):
 
     @abstractmethod
     def _plain(self) -> nn.Module:
-        """Return a plain layer of the same shape, of any values."""
+        """Return a ``torch.nn`` layer of the same shape, with arbitrary weights."""
 
 
 def _restore_rounding(layer: QuantizedLayer, state: dict[str, Any], prefix: str, *_: Any) -> None:
-    """Add what :meth:`QuantizedLayer.shrink_state_` has taken out."""
+    """Restore the rounding tensors that :meth:`QuantizedLayer.shrink_state_` dropped."""
     quantizer = layer.weight_quantizer
     needed = [f"{prefix}weight{name}" for name in ("", "_quantizer.scale", "_quantizer.zero_point")]
     is_whole = any(f"{prefix}{name}" in state for name in ROUNDING_TENSORS)
@@ -387,7 +394,7 @@ class QuantizedConv2d(QuantizedLayer):
 
     @property
     def inner_geometry(self) -> ConvGeometry:
-        """Geometry of the convolution of the quantized input, padded before if it is shifted."""
+        """Geometry of the inner convolution. It has no padding if the input shift already pads."""
         return self.geometry._replace(padding=(0, 0)) if self.shifts_input else self.geometry
 
     def multiply(self, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:  # noqa: D102
@@ -424,7 +431,7 @@ class QuantizedLinear(QuantizedLayer):
         return F.linear(x, weight, bias)
 
     def as_map(self, x: Tensor) -> Tensor:  # noqa: D102
-        # One map of all rows: the first dimension may count windows or tokens, and not frames.
+        # Put all rows into one map, since the first dimension may be windows or tokens, not frames.
         return x.reshape(1, -1, 1, x.shape[-1]).permute(0, 3, 1, 2)
 
     def _for_each_output(self, values: Tensor) -> Tensor:

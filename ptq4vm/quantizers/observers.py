@@ -19,7 +19,7 @@ _SEARCH_SAMPLES, _SEARCH_SAMPLES_A_ROW = 32768, 2048
 _SEARCH_ROWS, _STEPS = 64, 40
 _SEARCHED_AT_ONCE = 2**16
 _SEARCHED_AT_ONCE_ON_GPU = 2**24
-"""64 MB. With pieces that fit the cache of a CPU, a GPU would wait for its kernel launches."""
+"""Values per chunk on a GPU (64 MB). With CPU-sized chunks, kernel launches would dominate."""
 
 _LOUDEST_TO_QUIETEST = 64
 
@@ -27,8 +27,8 @@ _LOUDEST_TO_QUIETEST = 64
 class Observer:
     """Observer of a tensor's values over many frames, in bounded memory.
 
-    It chooses one grid, or one for each channel. Minimum and maximum are exact; the rest of the
-    distribution is an evenly strided sample of every call. The samples are kept on ``device``.
+    The observer chooses qparams per tensor or per channel. It tracks the exact minimum and maximum,
+    and keeps an evenly strided sample of each call on ``device``.
     """
 
     def __init__(self, spec: QuantSpec, device: torch.device | str = "cpu") -> None:
@@ -79,34 +79,36 @@ class Observer:
         scale, zero_point = choose_qparams(
             low, high, self.spec.quant_min, self.spec.quant_max, self.spec.grid
         )
-        # A channel of small range in calibration may exceed it in other scenes.
+        # Limit how small a scale can be: a channel with a narrow range may exceed it in other
+        # scenes.
         least_scale = float(scale.max()) / _LOUDEST_TO_QUIETEST
         return scale.clamp(min=least_scale), zero_point
 
     def thinned(self, counts: Sequence[Sequence[int]], place: int) -> Self:
-        """Return an observer with only those samples that :func:`merge_observers` needs of it.
+        """Return a copy with only the samples that the range search uses after merging.
 
         Args:
-            counts: samples in a row after each call, for each of the merged observers.
-            place: which of them this is.
+            counts: for each observer passed to :func:`merge_observers`, the number of samples per
+                row that each call added.
+            place: index of this observer in ``counts``.
         """
         if not self.samples:
             return self
         stride = _search_stride(len(self.samples[0]), sum(map(sum, counts)))
         thinned = copy.copy(self)
         thinned.samples = []
-        position = 0  # in the merged samples
+        position = 0  # index into the merged samples
         for call, counts_of_call in enumerate(zip_longest(*counts, fillvalue=0)):
             for number, count in enumerate(counts_of_call):
                 if number == place and count > 0:
                     used = self.samples[call][:, -position % stride :: stride]
-                    thinned.samples.append(used.clone())  # a view would be sent as a whole
+                    thinned.samples.append(used.clone())  # Pickling a view sends its full storage.
                 position += count
         return thinned
 
 
 def _search_stride(rows: int, samples: int) -> int:
-    """Return n if every n-th sample of a row is used to search for a range."""
+    """Return the stride at which the range search subsamples each row."""
     searched = max(_SEARCH_SAMPLES, rows * _SEARCH_SAMPLES_A_ROW)
     return max(1, rows * samples // searched)
 
@@ -133,7 +135,7 @@ def merge_observers(observers: list[Observer]) -> Observer:
 
 
 class RangeFinder(ABC):
-    """Base class of range methods of your own, named by their path as ``range_method``.
+    """Base class for custom range calibration. Pass the class path as ``range_method``.
 
     Example:
         >>> class SigmaRange(RangeFinder):
@@ -150,9 +152,10 @@ class RangeFinder(ABC):
         """Return lowest and highest value to represent, (N,) each.
 
         Args:
-            values: a row for each grid, (N, samples): a weight's channels, or values of an
-                activation from all calibration frames, with their exact minimum and maximum.
-            spec: the grid.
+            values: (N, samples), one row per range. The rows hold the channels of a weight, or
+                activation samples from all calibration frames, including the exact minimum and
+                maximum.
+            spec: the quantization scheme.
         """
 
 
@@ -176,7 +179,7 @@ def find_range(values: Tensor, spec: QuantSpec) -> tuple[Tensor, Tensor]:
     if not values.is_cpu:
         return _search_mse(values, spec)
     lows, highs = [], []
-    # A few rows at a time stay in the cache from one candidate to the next.
+    # Search a few rows at a time, so that they stay in the CPU cache across candidates.
     for rows in values.split(_SEARCH_ROWS):
         low, high = _search_mse(rows, spec)
         lows.append(low)
@@ -188,15 +191,15 @@ def _search_mse(values: Tensor, spec: QuantSpec) -> tuple[Tensor, Tensor]:
     """Shrink both ends alternately, keeping the range with the least squared error."""
     low, high = values.amin(1), values.amax(1)
     fractions = torch.linspace(1.0, 1 / _STEPS, _STEPS).to(values)
-    # Some of the fractions, then those next to the best one; with few codes, the error of fractions
-    # in between may rise and fall, and all are tried.
+    # Search coarse to fine: try every n-th fraction, then the neighbours of the best one. At 4 bits
+    # or fewer the error has local minima in between, so try all fractions.
     stride = round(_STEPS**0.5) if spec.bits > 4 else 1
     nearby_offsets = torch.arange(1 - stride, stride, device=values.device)[:, None]
-    # The best low depends on high, and the other way round: two rounds over both ends.
+    # The best low and high depend on each other, so optimize each end twice.
     ends = ["both"] if spec.grid == "symmetric" else ["high", "low", "high", "low"]
     for end in ends:
         lows, highs = _shrink(low, high, end, fractions[::stride, None])
-        # The widest of equally good ones.
+        # On a tie, argmin picks the widest range.
         best = _range_errors(values, lows, highs, spec).argmin(0, keepdim=True)
         if stride > 1:
             nearby = (best * stride + nearby_offsets).clamp(0, _STEPS - 1)
@@ -218,10 +221,10 @@ def _shrink(low: Tensor, high: Tensor, end: str, fractions: Tensor) -> tuple[Ten
 def _range_errors(values: Tensor, lows: Tensor, highs: Tensor, spec: QuantSpec) -> Tensor:
     """Return the error of each row of values in its candidate ranges, (candidates, rows)."""
     scales, zero_points = choose_qparams(lows, highs, spec.quant_min, spec.quant_max, spec.grid)
-    # On a CPU, as many grids at a time as stay in the cache.
+    # On a CPU, evaluate only as many candidates at once as fit in the cache.
     at_once = _SEARCHED_AT_ONCE if values.is_cpu else _SEARCHED_AT_ONCE_ON_GPU
     grids_at_once = min(max(1, at_once // values.numel()), len(scales))
-    # In place: new memory for every candidate takes three times as long.
+    # Reuse one buffer. Allocating memory for every candidate takes three times as long.
     buffer = values.new_empty(grids_at_once, *values.shape)
     errors = []
     for start in range(0, len(scales), grids_at_once):

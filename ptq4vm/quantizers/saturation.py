@@ -1,23 +1,23 @@
-"""Weight codes whose products with 8-bit activations can be added in 16 bits, pair by pair.
+"""Limits on weight codes that prevent 16-bit saturation in 8-bit integer kernels.
 
 x86 CPUs without VNNI multiply unsigned activations by signed weights and add two neighbouring
-products at once (vpmaddubsw), saturating at 16 bits. OpenVINO's kernels pair the channels 2i and
-2i + 1 of each place of the kernel, ONNX Runtime's the inputs 2i and 2i + 1 of all places, channels
-last: measured, with every pair of inputs. Depthwise kernels pair none.
+products at once (vpmaddubsw), saturating at 16 bits. OpenVINO pairs channels 2i and 2i + 1 at each
+kernel position. ONNX Runtime flattens the kernel, channels last, and pairs inputs 2i and 2i + 1.
+Both pairings were measured by testing every pair of inputs. Depthwise kernels don't pair inputs.
 """
 
 import torch
 from torch import Tensor
 
 LARGEST_PAIR = 128
-"""Largest sum of two codes of one sign whose products fit: 128 · 255 < 2^15."""
+"""Largest sum of two same-sign codes that can't saturate: 128 · 255 < 2^15."""
 
 
 def largest_pair(codes: Tensor) -> Tensor:
-    """Return the largest magnitude of the sum of two paired codes of one sign, (out channels,).
+    """Return the largest absolute sum of paired same-sign codes, (out channels,).
 
     Args:
-        codes: weight codes of any but a depthwise layer, (out channels, in channels, ...).
+        codes: weight codes of a non-depthwise layer, (out channels, in channels, ...).
     """
     if codes[0].numel() == 1:  # a single input has no partner
         return codes.flatten().abs()
@@ -25,7 +25,7 @@ def largest_pair(codes: Tensor) -> Tensor:
 
 
 def fit_pairs(codes: Tensor) -> Tensor:
-    """Return the codes with no sum above :data:`LARGEST_PAIR`; the larger of two gives way.
+    """Shrink the larger code of each pair until no sum exceeds :data:`LARGEST_PAIR`.
 
     Args:
         codes: as for :func:`largest_pair`.
@@ -34,7 +34,7 @@ def fit_pairs(codes: Tensor) -> Tensor:
         return codes
     pairs = _pairs(codes)
     flat = _inputs_last(codes)
-    # With an odd number of channels an input is in two pairs, so one pass may not do.
+    # With an odd number of channels, an input can be in two pairs, so one pass may not be enough.
     while True:
         paired_codes = flat[:, pairs]  # (out channels, pairs, 2)
         excess = _sums(paired_codes) - LARGEST_PAIR
@@ -50,7 +50,7 @@ def fit_pairs(codes: Tensor) -> Tensor:
 
 
 def _inputs_last(codes: Tensor) -> Tensor:
-    """Flatten to (out channels, inputs), with the channels of each place next to each other."""
+    """Flatten to (out channels, inputs), in channels-last order."""
     return codes.reshape(*codes.shape[:2], -1).movedim(1, -1).flatten(1)
 
 
@@ -64,7 +64,7 @@ def _pairs(codes: Tensor) -> Tensor:
     """Return the indices of the paired inputs, (pairs, 2)."""
     channels = codes.shape[1]
     inputs = torch.arange(codes[0].numel(), device=codes.device)
-    # The last one of an odd number has no partner.
+    # If the count is odd, the last input has no partner.
     even_channels = channels - channels % 2
     even_inputs = len(inputs) - len(inputs) % 2
     within_places = inputs.view(-1, channels)[:, :even_channels].reshape(-1, 2)
@@ -73,6 +73,6 @@ def _pairs(codes: Tensor) -> Tensor:
 
 
 def _sums(pairs: Tensor) -> Tensor:
-    """Return the larger magnitude of the sums of positive and of negative codes, (..., 2)."""
+    """Return max(abs(a + b), abs(a), abs(b)) for each pair of codes (a, b) in (..., 2)."""
     first, second = pairs.unbind(-1)
     return (first + second).abs_().maximum(first.abs()).maximum(second.abs())

@@ -1,4 +1,4 @@
-"""Weights: the grid, the rounding to it, and the integer codes."""
+"""Weight quantization: qparams, rounding methods and integer codes."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -24,15 +24,15 @@ from ptq4vm.settings.phases import RoundingName
 from ptq4vm.settings.qconfig import QuantSpec
 
 _NEAR = 0.49
-"""Largest distance of a new latent from its code."""
+"""Largest initial distance of a latent weight from its code, in quantization steps."""
 _NAMES = {"rounding.v": "rounding", "rounding.latent": "latent", "rounding.home": "home"}
-"""Names of a rounding's tensors, and the names that checkpoints of a fit have for them."""
+"""Maps the name of each rounding tensor to its key in Lightning checkpoints."""
 ROUNDING_TENSORS = tuple(f"weight_quantizer.{name}" for name in _NAMES.values())
-"""Names of the tensors of built-in roundings in the state of a layer."""
+"""Keys of the built-in rounding tensors in a layer's state dict."""
 
 
 class WeightGrid(NamedTuple):
-    """The grid of a weight (out channels, ...): weight = scale (code - zero point)."""
+    """The qparams of a weight (out channels, ...): weight = scale * (code - zero point)."""
 
     scale: Tensor
     """Positive, (out channels, 1, ...)."""
@@ -45,10 +45,10 @@ class WeightGrid(NamedTuple):
 
 
 class Rounding(nn.Module, ABC):
-    """Rounds a weight that it does not own.
+    """Base class of weight rounding methods. The layer owns the weight and passes it in.
 
-    Block reconstruction learns the parameters of the one that its setting ``rounding`` names: by a
-    name in :data:`ROUNDINGS`, or by the path of a class of yours.
+    Block reconstruction learns the parameters of a rounding. Its setting ``rounding`` selects the
+    class, either by a name in :data:`ROUNDINGS` or by the path of a custom class.
 
     Example:
         >>> class SigmoidRounding(Rounding):
@@ -65,24 +65,24 @@ class Rounding(nn.Module, ABC):
     """
 
     decays = True
-    """Whether the learning rate of its parameters falls within a block."""
+    """Whether the learning rate of the rounding decays within each block."""
     hard = False
-    """True once the codes must be integers: after a block was learned."""
+    """True once the block is reconstructed. From then on, the codes must be integers."""
     init_args: Mapping[str, Any] = {}
-    """Arguments besides weight and grid, from the setting that named the class."""
+    """Constructor arguments other than weight and grid, taken from the ``rounding`` setting."""
 
     @classmethod
     def from_float(cls, weight: Tensor, grid: WeightGrid, **init_args: Any) -> Self:
-        """Return the rounding of a float weight, before it has learned anything."""
+        """Create an untrained rounding for a float weight."""
         rounding = cls(weight, grid, **init_args)
         rounding.init_args = init_args
         return rounding
 
     def penalty(self, beta: float) -> Tensor | None:
-        """Return what it adds to a step's loss, (); None if nothing.
+        """Return a scalar regularization term for the loss, or None if there is none.
 
         Args:
-            beta: falls from 20 to 2 within a block, see :func:`annealed_beta`.
+            beta: exponent, annealed from 20 to 2 within each block; see :func:`annealed_beta`.
         """
         return None
 
@@ -95,7 +95,7 @@ class Rounding(nn.Module, ABC):
         return dequantize_tensor(self.codes(weight, grid), grid.scale, grid.zero_point)
 
     def harden(self) -> None:
-        """Make all codes integers, where they aren't yet."""
+        """Switch from soft to hard rounding, so that all codes are integers."""
         self.hard = True
 
 
@@ -107,14 +107,14 @@ class NearestRounding(Rounding):
 
 
 class FixedRounding(NearestRounding):
-    """Passes on a weight that lies on its grid."""
+    """Returns an already quantized weight unchanged."""
 
     def forward(self, weight: Tensor, grid: WeightGrid) -> Tensor:  # noqa: D102
         return weight
 
 
 class NoRounding(Rounding):
-    """Passes on a float weight."""
+    """Returns the float weight unchanged."""
 
     def codes(self, weight: Tensor, grid: WeightGrid) -> Tensor:
         """Raise RuntimeError: a float weight has no codes."""
@@ -125,32 +125,32 @@ class NoRounding(Rounding):
 
 
 class AdaRound(Rounding):
-    """Rounds up or down by a learned V (arXiv 2004.10568): by h(V), or hard where h(V) ≥ ½.
+    """AdaRound (arXiv 2004.10568): learns a variable V per weight to round it up or down.
 
-    Soft rounding is differentiable, and begins at the float weight itself: h(V) is the fraction
-    that flooring cuts off.
+    Soft rounding adds h(V) to the floor and is differentiable. Hard rounding rounds up where h(V) ≥
+    ½.
 
     Args:
         weight: the float weight.
         grid: the weight's grid.
     """
 
-    decays = False  # the penalty needs full steps at the end
+    decays = False  # The regularizer needs the full learning rate until the end.
 
     def __init__(self, weight: Tensor, grid: WeightGrid) -> None:
         super().__init__()
         with torch.no_grad():
-            # h(V) then equals the fraction that floor cuts off, and soft rounding gives the weight
-            # itself.
+            # Initialize h(V) to the fractional part, so that soft rounding starts at the float
+            # weight.
             ratio = weight / grid.scale
             self.v = nn.Parameter(inverse_rectified_sigmoid(ratio - ratio.floor()))
 
     def penalty(self, beta: float) -> Tensor:
-        """Return the regularizer that drives every h(V) to 0 or 1, ()."""
+        """Return the scalar regularizer that drives every h(V) to 0 or 1."""
         return rounding_regularizer(self.v, beta)
 
     def codes(self, weight: Tensor, grid: WeightGrid) -> Tensor:
-        """Return the codes; soft ones lie between two integers."""
+        """Return the codes. With soft rounding, they lie between two integers."""
         up = rectified_sigmoid(self.v)
         if self.hard:
             up = (up >= 0.5).to(weight.dtype)
@@ -159,15 +159,16 @@ class AdaRound(Rounding):
 
 
 class LearnedCodes(Rounding):
-    """Learns the codes themselves, the gradient straight through their rounding.
+    """Learns the integer codes directly, with a straight-through estimator.
 
-    This is the recipes' own method; γ and β of :class:`~ptq4vm.quantizers.AffineCalibration` are
-    learned with it. What is rounded, a latent for each weight, begins at the code, up to 0.49 steps
-    nearer to the float weight, and moves by at most one step.
+    The shipped recipes use this method. γ and β of :class:`~ptq4vm.quantizers.AffineCalibration`
+    can be learned along with it. Each weight has a latent float value that is rounded to give its
+    code. The latent starts at the code, shifted by up to 0.49 steps toward the float weight. It can
+    move at most one step from there.
 
     Args:
-        weight: the weight on its grid.
-        reference: the float weight that the codes stand for, same shape.
+        weight: the quantized weight, which gives the initial codes.
+        reference: the float weight that the codes approximate, same shape.
         grid: the weight's grid.
     """
 
@@ -187,10 +188,10 @@ class LearnedCodes(Rounding):
         return cls(weight, weight, grid)
 
     def codes(self, weight: Tensor, grid: WeightGrid) -> Tensor:  # noqa: D102
-        # Bounded, or the codes would leave the neighbourhood of the float weight.
+        # Limit the latent to one step, to keep the codes close to the float weight.
         # hardtanh is a clamp whose backward pass is a single kernel.
         codes = self.home + hardtanh(self.latent - self.home, -1.0, 1.0)
-        # Almost half a step wider: at its bounds, hardtanh passes no gradient.
+        # Widen the range by almost half a step: hardtanh blocks the gradient at its bounds.
         codes = hardtanh(codes, grid.quant_min - 0.499, grid.quant_max + 0.499)
         with torch.no_grad():  # the gradient passes straight through
             codes.round_()
@@ -202,7 +203,7 @@ ROUNDINGS: dict[RoundingName, type[Rounding]] = {
     "codes": LearnedCodes,
     "solved": LearnedCodes,
 }
-"""What block reconstruction can learn, by the name in its settings."""
+"""Built-in rounding classes, keyed by the ``rounding`` setting of block reconstruction."""
 
 
 def find_rounding(choice: Choice) -> tuple[type[Rounding], dict[str, Any]]:
@@ -221,10 +222,10 @@ def find_rounding(choice: Choice) -> tuple[type[Rounding], dict[str, Any]]:
 
 
 class WeightQuantizer(nn.Module):
-    """Quantizes a weight (out channels, ...) that it does not own.
+    """Quantizes a weight (out channels, ...). The layer owns the weight and passes it in.
 
-    ``rounding`` is replaced as quantization proceeds: to nearest at first, learned in block
-    reconstruction and in global calibration, fixed at the end of either.
+    ``rounding`` is replaced as quantization proceeds. It starts as round-to-nearest, is learned
+    during block reconstruction or global calibration, and is fixed at the end of each phase.
 
     Args:
         weight: the float weight, whose range decides the grid.
@@ -234,7 +235,7 @@ class WeightQuantizer(nn.Module):
     scale: Tensor
     zero_point: Tensor
     absorbed: Tensor | None
-    """The product of all γ multiplied into the scale, shaped as it; None where it is not known."""
+    """Product of all γ folded into ``scale``, with the same shape; None if unknown."""
 
     def __init__(self, weight: Tensor, spec: QuantSpec) -> None:
         super().__init__()
@@ -245,7 +246,8 @@ class WeightQuantizer(nn.Module):
         scale, zero_point = choose_qparams(low, high, spec.quant_min, spec.quant_max, spec.grid)
         if spec.fits_pairs:
             scale = _widened(scale, weight, spec)
-        # One for each channel even where all are equal: γ for each channel is absorbed into them.
+        # Store qparams per channel even for per-tensor quantization, so that the scale can absorb a
+        # per-channel γ.
         channels = len(weight)
         shape = [channels] + [1] * (weight.dim() - 1)
         self.register_buffer("scale", scale.expand(channels).reshape(shape).clone())
@@ -258,19 +260,19 @@ class WeightQuantizer(nn.Module):
 
     @property
     def grid(self) -> WeightGrid:
-        """The grid in its present state."""
+        """The current qparams."""
         return WeightGrid(self.scale, self.zero_point, self.spec.quant_min, self.spec.quant_max)
 
     @property
     def fixed(self) -> bool:
-        """Whether the weight lies on its grid for good."""
+        """Whether the weight has been rounded permanently."""
         return isinstance(self.rounding, FixedRounding)
 
     @torch.no_grad()
     def restart_(self, weight: Tensor) -> None:
         """Reset grid and rounding for a new float weight of the same shape.
 
-        Learned parameters stay the same objects.
+        Learned parameters are updated in place, so references to them stay valid.
         """
         fresh = WeightQuantizer(weight, self.spec)
         self.scale.copy_(fresh.scale)
@@ -278,20 +280,20 @@ class WeightQuantizer(nn.Module):
         self.restart_rounding_(weight)
 
     def restart_rounding_(self, weight: Tensor) -> None:
-        """Let the rounding begin at a new weight, on the same grid."""
+        """Reinitialize the rounding from a new weight, keeping the qparams."""
         if self.rounding.state_dict():
             arguments = self.rounding.init_args
             fresh_rounding = self.rounding.from_float(weight, self.grid, **arguments)
             self.rounding.load_state_dict(fresh_rounding.state_dict())
 
     def start_latent(self, weight: Tensor, floats: Tensor | None) -> None:
-        """Learn the codes of a fixed weight.
+        """Make the codes of a fixed weight learnable, with :class:`LearnedCodes`.
 
         Args:
-            weight: on its grid.
-            floats: the float network's weight, same shape: decides how near to its neighbours each
-                latent begins. Each begins at its code if this is None, or if the γ that the scale
-                has absorbed are not known, as in some checkpoints of earlier versions.
+            weight: the quantized weight.
+            floats: the float network's weight, same shape. Each latent starts at its code, shifted
+                toward this weight. There is no shift if this is None, or if the absorbed γ are
+                unknown, as in some legacy checkpoints.
 
         Raises:
             RuntimeError: the weight is not fixed.
@@ -310,14 +312,14 @@ class WeightQuantizer(nn.Module):
             self.absorbed.mul_(gamma)
 
     def reference(self, floats: Tensor) -> Tensor | None:
-        """Return the float weight that the codes stand for: ``floats`` times all absorbed γ.
+        """Return the float weight that the codes approximate: ``floats`` times all absorbed γ.
 
-        None where these are not known.
+        Return None if the absorbed γ are unknown.
         """
         return None if self.absorbed is None else floats * self.absorbed
 
     def codes(self, weight: Tensor) -> Tensor:
-        """Return the weight's codes, as floats; learned ones may lie between two integers."""
+        """Return the weight's codes as floats. Soft rounding gives non-integer codes."""
         return self.rounding.codes(weight, self.grid)
 
     def forward(self, weight: Tensor) -> Tensor:
@@ -326,20 +328,20 @@ class WeightQuantizer(nn.Module):
 
     @torch.no_grad()
     def fix_(self, weight: Tensor) -> None:
-        """Put the weight on its grid, in place, and replace the rounding by a fixed one."""
+        """Round the weight permanently, in place, and switch to :class:`FixedRounding`."""
         self.rounding.harden()
         weight.copy_(self(weight))
         self.rounding = FixedRounding()
-        if self.spec.fits_pairs:  # learned codes have moved by a step or so
+        if self.spec.fits_pairs:  # Learning may have pushed pairs of codes over the limit.
             weight.copy_(fit_pairs(self.codes(weight)) * self.scale)
 
 
 def _widened(scale: Tensor, weight: Tensor, spec: QuantSpec) -> Tensor:
-    """Return the scale, (out channels,) or (1,), at which sums of paired products fit 16 bits."""
+    """Widen the scale, (out channels,) or (1,), so that sums of paired products fit 16 bits."""
     ones = [1] * (weight.dim() - 1)
     codes = weight / scale.reshape(-1, *ones)
     pairs = largest_pair(codes.clamp(spec.quant_min, spec.quant_max))
-    if len(scale) == 1:  # for all channels
+    if len(scale) == 1:  # per-tensor scale
         pairs = pairs.amax()
     return scale * (pairs / LARGEST_PAIR).clamp(min=1.0)
 
