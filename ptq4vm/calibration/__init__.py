@@ -1,7 +1,7 @@
-"""Measurements before calibration: sensitive layers, their bits, and the refiner's ranges.
+"""Measurements before calibration: layer sensitivity, bit allocation and refiner ranges.
 
-``walk.py`` brings activations from block to block, for layer sensitivity here and for BIQ in
-:mod:`ptq4vm.phases`.
+``activation_cache.py`` caches the activations between blocks. It is used for layer sensitivity
+here, and for BIQ in :mod:`ptq4vm.phases`.
 """
 
 from ptq4vm.graph.teacher import make_teacher, teacher_key

@@ -1,4 +1,4 @@
-"""The activations between blocks: each block runs once over the calibration sequences."""
+"""Cache of the activations between blocks, so each block runs once over the calibration set."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
@@ -18,17 +18,17 @@ Side = Literal["float", "quantized"]
 
 
 class BlockWalk:
-    """Runs networks block by block over the calibration sequences, keeping what later blocks read.
+    """Activation cache: runs the networks block by block, and keeps the inputs of later blocks.
 
     Args:
-        store: holds ``float/src`` and ``quantized/src``, (T, 3, H, W) for each sequence, and the
-            recurrent states before them, ``first/state0`` and so on, (C, h, w); see
-            :meth:`read_clips`.
-        network: the quantized network; None walks along the teacher alone.
+        store: storage for the activations. For each sequence, :meth:`read_clips` adds the frames
+            (``float/src`` and ``quantized/src``, (T, 3, H, W)) and the initial recurrent states
+            (``first/state0`` and so on, (C, h, w)).
+        network: the quantized network, or None to run only the teacher.
         teacher: the float network.
         layers: the quantized layers of each block of ``network``, by block name.
-        batch_size: sequences that a block is run over at once.
-        float_sequences: run the float blocks over the first so many sequences; None takes all.
+        batch_size: number of sequences per forward pass of a block.
+        float_sequences: run the teacher on only the first N sequences; None for all.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class BlockWalk:
         float_count = count if float_sequences is None else min(float_sequences, count)
         self.counts: dict[Side, int] = {"float": float_count, "quantized": count}
         self.outlier_sequences: Mapping[str, Sequence[int]] = {}
-        """Sequences that the solver leaves out, by block name."""
+        """Indices of the outlier sequences that the solver skips, by block name."""
         self._position = 0
 
     @classmethod
@@ -66,15 +66,15 @@ class BlockWalk:
         float_inputs: Sequence[Tensor] | None,
         targets: Sequence[Tensor],
     ) -> Self:
-        """Return a walk that has reached one block, whose activations are given.
+        """Create a cache for a single block from given activations.
 
         Args:
-            block: of ``network``.
+            block: a block of ``network``.
             network: the quantized network.
-            layers: the block's.
-            inputs: as :meth:`inputs` returns them.
-            float_inputs: likewise, of the teacher's block; None where they aren't known.
-            targets: as :meth:`targets` returns them. The state before the first frame is 0.
+            layers: the quantized layers of the block.
+            inputs: inputs of the quantized block, in the format of :meth:`inputs`.
+            float_inputs: inputs of the teacher's block, in the same format; None if unknown.
+            targets: teacher outputs, in the format of :meth:`targets`. The initial state is 0.
         """
         store = SequenceStore(None, len(inputs[0]), inputs[0].device)
         for name, value in zip(block.inputs, inputs, strict=True):
@@ -86,17 +86,17 @@ class BlockWalk:
                 store.keep(f"float/{name}", value)
         if block.state is not None:
             store.keep(f"first/state{block.state}", torch.zeros_like(targets[-1][:, 0]))
-        # Its own targets are given, so that no teacher is run.
+        # The targets are given, so the teacher never runs and the network can stand in for it.
         return cls(store, network, network, {block.name: layers}, batch_size=1)
 
     @cached_property
     def after_choice(self) -> set[nn.Module]:
-        """Quantized layers that may read other pixels than the float ones, as after ``topk``."""
+        """Quantized layers that may see different pixels than the teacher, e.g. after ``topk``."""
         names = without_values(layers_after_choice, self.networks["float"])
         return {self.networks["quantized"].get_submodule(name) for name in names}
 
     def read_clips(self, clips: Iterable[CalibrationClip], edges: bool = False) -> None:
-        """Store the frames of the clips, the states before them, and the ``edges`` of mattes."""
+        """Store each clip's frames and initial states, and with ``edges`` its soft-alpha mask."""
         teacher = self.networks["float"]
         for number, clip in enumerate(clips):
             sequence = slice(number, number + 1)
@@ -111,7 +111,7 @@ class BlockWalk:
                 self.store.write(f"first/state{state_number}", sequence, state)
 
     def reach(self, block: Block) -> None:
-        """Run the networks up to a block, and the teacher over it too."""
+        """Run the networks up to a block, then run the teacher's block to get the targets."""
         self.run_up_to(block)
         self._run_over_all(block.name, "float")
 
@@ -130,13 +130,13 @@ class BlockWalk:
         return [self.store.read(f"{side}/{name}", index) for name in block.inputs]
 
     def targets(self, block: Block, index: Tensor | slice) -> tuple[Tensor, ...]:
-        """Return the teacher's outputs, and last its states, (B, T, C, h, w) each."""
+        """Return the teacher block's outputs, then its state if any, (B, T, C, h, w) each."""
         return tuple(self.store.read(f"float/{name}", index) for name in _results(block))
 
     def run(
         self, block: Block, side: Side, inputs: Sequence[Tensor], index: Tensor | slice
     ) -> tuple[Tensor, ...]:
-        """Run the block of this name in one network, on inputs for the sequences of this index."""
+        """Run the float or quantized block. ``index`` selects the sequences' initial states."""
         state = None
         if block.state is not None:
             state = self.store.read(f"first/state{block.state}", index)
@@ -146,7 +146,7 @@ class BlockWalk:
     def _run_over_all(self, name: str, side: Side) -> None:
         block = self.blocks[side][name]
         if f"{side}/{block.outputs[0]}" in self.store:
-            return  # the teacher's, when the block was learned
+            return  # The teacher's outputs are already cached as this block's targets.
         count = self.counts[side]
         layers = self.layers.get(name, ()) if side == "quantized" else ()
         with cached_weights(layers):

@@ -20,18 +20,18 @@ def choose_bits(
 ) -> dict[str, str]:
     """Choose the bits of each layer that minimize the sum of the layers' errors.
 
-    Solves an integer program: each layer takes the base bits or one of the candidates, with the
-    error of :func:`combined_errors` measured at these bits. All layers together take at most the
-    bit operations, Σ MACs × weight bits × activation bits, that they take at the base bits, plus
-    ``budget``: layers below the base pay for those above. Layers with fixed bits are not chosen.
-    The objective assumes that the errors of single layers add up.
+    This solves an integer program. Each layer gets the base bits or one of the candidates, and its
+    error comes from :func:`combined_errors`. The total bit operations, Σ MACs × weight bits ×
+    activation bits, may exceed the total at the base bits by at most ``budget``. Layers with fewer
+    bits thus pay for layers with more. Layers with fixed bits keep them. The objective assumes that
+    the errors of single layers add up.
 
     Args:
         sensitivity: measured layers.
         base: bits of the layers that are not changed.
         candidates: other bits to choose from.
-        budget: bit operations to add, as a share of those of all layers at the base bits, the
-            fixed ones included.
+        budget: extra bit operations, as a fraction of the total at the base bits. The total
+            includes the fixed layers.
 
     Returns:
         Bits by layer name, without layers at the base bits and without fixed layers.
@@ -67,7 +67,7 @@ def choose_bits(
 
 
 def _solve(errors: np.ndarray, load: np.ndarray, limit: float) -> np.ndarray:
-    """Choose one option for each layer: least sum of errors, sum of loads within the limit.
+    """Choose one option per layer to minimize the total error, within a limit on total load.
 
     Args:
         errors: (layers, options).
@@ -77,7 +77,7 @@ def _solve(errors: np.ndarray, load: np.ndarray, limit: float) -> np.ndarray:
     Returns:
         Indices of the options, (layers,).
     """
-    # One 0/1 variable for each layer and option; those of a layer add up to 1.
+    # There is one binary variable per layer and option. The variables of each layer sum to 1.
     choices_per_layer = np.kron(np.eye(len(errors)), np.ones(errors.shape[1]))
     solution = milp(
         errors.ravel(),

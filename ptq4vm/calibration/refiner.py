@@ -1,4 +1,4 @@
-"""Ranges of the activations inside RVM's refiner, with which an export can make it integer."""
+"""Activation ranges of RVM's refiner. The export uses them to quantize the refiner."""
 
 from collections.abc import Iterable
 from contextlib import ExitStack
@@ -13,9 +13,9 @@ from ptq4vm.models.rvm_layers import DeepGuidedFilter
 from ptq4vm.utils import distributed
 
 _SEQUENCES = 24
-"""Sequences on whose first frame the ranges are measured, by all processes together."""
+"""Number of sequences across all ranks. The ranges are measured on the first frame of each."""
 _MARGIN = 1.25
-"""Frames that are shrunk from HD without a filter are sharper than calibration frames."""
+"""Headroom factor: HD frames downscaled without antialiasing are sharper than calibration data."""
 
 
 @torch.no_grad()
@@ -27,9 +27,10 @@ def measure_refiner(network: MattingModel, frames: Iterable[Tensor]) -> list[lis
         frames: this process's frames, (3, H, W) each; only the first few are used.
 
     Returns:
-        The largest magnitudes, a list for each layer; None except for RVM with its learned refiner.
+        For each layer, the per-channel absolute maxima including headroom. None unless the network
+        is RVM with its learned refiner.
     """
-    # The names of the values, here and in the export, are RVM's.
+    # Only RVM is supported, because this function and the export rely on its activation names.
     refiner = network.refiner if isinstance(network, RobustVideoMatting) else None
     if not isinstance(refiner, DeepGuidedFilter):
         return None
@@ -45,7 +46,9 @@ def measure_refiner(network: MattingModel, frames: Iterable[Tensor]) -> list[lis
         for frame in islice(frames, max(1, _SEQUENCES // distributed.world_size())):
             src = frame[None].to(network.runs_on)
             values, _ = network.forward_values(src, network.initial_state(src))
-            if network.downsample_ratio == 1:  # its layers work at this size for any frame
+            # The network skips the refiner at ratio 1, so call it here. Its layers always run at
+            # the low resolution, whatever the frame size.
+            if network.downsample_ratio == 1:
                 refiner(src, src, values["residual"], values["pha_unclamped"], values["hidden0"])
     ranges = []
     for layer in layers:

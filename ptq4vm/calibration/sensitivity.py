@@ -1,4 +1,4 @@
-"""Sensitivity of single layers: the error of the mattes when one alone is quantized."""
+"""Layer sensitivity: the alpha error when only one layer is quantized."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -49,12 +49,12 @@ SEQUENCES = 4
 
 
 class LayerError(NamedTuple):
-    """Difference of the mattes to the float network's, mean over frames."""
+    """Alpha error relative to the float network, averaged over frames."""
 
     mad: float
     """Mean absolute difference ×10³."""
     dtssd: float
-    """RMS difference of frame-to-frame steps ×10²; 0 for the first frame of a sequence."""
+    """RMS error of alpha's change between frames ×10²; 0 for the first frame of a sequence."""
 
 
 @dataclass(frozen=True)
@@ -94,8 +94,8 @@ def combined_errors(
 ) -> np.ndarray:
     """Combine MAD and dtSSD into one error per layer and option, (layers, options).
 
-    Each is divided by its sum over these layers at the base bits, so that both have equal weight
-    regardless of units; the two are added.
+    Each metric is divided by its sum over these layers at the base bits, so that both have equal
+    weight regardless of units. The two results are added.
 
     Raises:
         PTQ4VMError: a layer was not measured at one of the bits.
@@ -126,12 +126,12 @@ def measure_sensitivity(
     path: Path | None = None,
     progress: Progress | None = None,
 ) -> Sensitivity:
-    """Quantize each layer alone and measure the difference of the mattes to the float network's.
+    """Quantize one layer at a time and measure the alpha error relative to the float network.
 
     Activation ranges are calibrated once for each of ``bits`` on the float network's activations,
-    and weights are rounded to nearest. Evaluation clips are not used. Inputs of the current block
-    are kept in memory, so that only this and the following blocks run; for RVM at most about 20
-    floats per pixel of the frames measured on.
+    and weights are rounded to nearest. Evaluation clips are not used. The inputs of the current
+    block are cached in memory, so earlier blocks don't rerun. For RVM, the cache holds at most
+    about 20 floats per input pixel.
 
     Args:
         network: float network, on the device to measure on.
@@ -139,9 +139,9 @@ def measure_sensitivity(
         bits: bits to measure each layer at, including first and last layer.
         qconfig: other quantization settings; its ``first_last_bits`` and ``layer_bits`` only set
             :attr:`LayerSensitivity.fixed`.
-        sequences: number of calibration sequences to measure on; None for all. More than the
-            default, four, select nearly the same layers.
-        path: JSON file, written atomically after each layer; errors in it are not measured again.
+        sequences: number of calibration sequences to measure on; None for all. Using more than the
+            default of four hardly changes which layers are selected.
+        path: JSON file, written atomically after each layer. An existing file is resumed.
         progress: callback, called with (done, total, layer and bits) before each measurement.
 
     Returns:
@@ -194,7 +194,7 @@ def measure_sensitivity(
 
 
 def _keep_network(network: MattingModel, path: Path) -> None:
-    """Store the probe of a user's network next to new measurements, or compare it."""
+    """Save a custom network's output fingerprint for a new file, or verify it when resuming."""
     stored = path.with_suffix(f".{PROBE}.json")
     if not path.is_file():
         stored.unlink(missing_ok=True)
@@ -239,8 +239,8 @@ def _quantize(
     sensitivity: Sensitivity,
     clips: Sequence[CalibrationClip],
 ) -> MattingModel:
-    """Return the network at these bits, its ranges those of the float network's activations."""
-    # layer_bits override first_last_bits: the edges are measured at these bits too.
+    """Quantize the network to these bits, with ranges calibrated on float activations."""
+    # layer_bits overrides first_last_bits, so the first and last layer use these bits too.
     edges = {sensitivity.layers[0].name: bits, sensitivity.layers[-1].name: bits}
     qconfig = replace(qconfig, bits=bits, layer_bits=edges).used()
     converted = quantize_network(network, qconfig)
@@ -262,8 +262,8 @@ def _measure(
     todo: set[tuple[str, str]],
     progress: Progress,
 ) -> Iterator[None]:
-    """Measure the missing errors, block after block, and stop after each layer."""
-    teacher = next(iter(networks.values()))  # with its quantization off
+    """Measure the missing errors block by block, and yield after each layer."""
+    teacher = next(iter(networks.values()))  # Any of them will do, with quantization disabled.
     store = SequenceStore(None, len(clips), next(teacher.parameters()).device)
     walk = BlockWalk(store, None, teacher, {}, batch_size=1)
     walk.read_clips(clips)
@@ -292,10 +292,10 @@ def _error(
     walk: BlockWalk,
     clips: Sequence[CalibrationClip],
 ) -> LayerError:
-    """Return the error of quantizing one layer alone, in the block that the walk has reached."""
+    """Return the error of quantizing only one layer. The cache must have reached its block."""
     other_layers = quantized_layers(network)
     del other_layers[name]
-    # Only this block and those after it run, on what the float network has computed before.
+    # Run only this block and the later blocks, starting from cached float activations.
     blocks = network.blocks()[position:]
     inputs = {key for block in blocks for key in block.inputs if f"float/{key}" in walk.store}
     frame_errors = []
@@ -355,14 +355,14 @@ class _FileLayer(TypedDict):
 
 
 class SensitivityFile(TypedDict):
-    """Content of the file, as far as it is read again."""
+    """The fields of a sensitivity file that are read back."""
 
     settings: dict[str, Any]
     layers: list[_FileLayer]
 
 
 def _has_earlier_framing(path: Path) -> bool:
-    """Return whether a file was begun on clips as versions up to 0.2 prepared them."""
+    """Return whether a sensitivity file uses the legacy clip framing of versions up to 0.2."""
     if not path.is_file():
         return False
     content = read_stored("sensitivity", path, SensitivityFile, "a sensitivity file")
@@ -370,7 +370,7 @@ def _has_earlier_framing(path: Path) -> bool:
 
 
 def read_errors(path: Path, settings: dict[str, Any], found: Sensitivity) -> None:
-    """Read errors measured before into ``found``; raise if the settings differ."""
+    """Load previously measured errors into ``found``. Raise if the settings differ."""
     if not path.is_file():
         return
     content = read_stored("sensitivity", path, SensitivityFile, "a sensitivity file")
