@@ -1,14 +1,15 @@
 """Graph passes, block partition and checkpoints of quantized networks.
 
-What holds for all of it:
+The package guarantees the following:
 
 * Nothing is inferred from names. Layers, their BatchNorm, and the first and last layer are found by
   running a frame.
 * Every quantized layer and every state is in exactly one block, and the blocks reproduce
   ``forward_frame`` bit for bit.
-* A pass leaves the float output as it was.
+* Graph passes preserve the float output.
 * Loading a checkpoint runs no code from it, and checks every tensor.
-* Weights as ``.pth`` and as ONNX give the same quantized network, or an error.
+* The same weights give the same quantized network from a ``.pth`` file as from an ONNX file.
+  Otherwise an error is raised.
 """
 
 from ptq4vm.graph.blocks import SequenceStore, block_layers, partition, run_block, run_blocks

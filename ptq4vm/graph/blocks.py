@@ -1,4 +1,4 @@
-"""Blocks of a network: checks, execution over sequences, and a store for their values."""
+"""Validating a network's blocks, running them over sequences, and storing their activations."""
 
 import mmap
 import os
@@ -43,14 +43,15 @@ def partition(network: MattingModel) -> tuple[Block, ...]:
             )
     names = ["src", *(name for block in blocks for name in block.outputs)]
     if duplicates := [name for name in dict.fromkeys(names) if names.count(name) > 1]:
-        # Calibration keeps values by name: the later one would replace what its own block reads.
+        # Activations are cached by name, so a duplicate could overwrite the input of its own block.
         raise PTQ4VMError(
             f"Expected a name of its own for each value between the blocks of {network.name}, got "
             f"{duplicates[0]!r} for several. Rename one of them."
         )
     src = example_frame(network)
     states = network.initial_state(src)
-    # A state in no block would not be reconstructed, one in two would be advanced twice a frame.
+    # A state without a block would never be reconstructed. A state in two blocks would be updated
+    # twice per frame.
     state_numbers = sorted(block.state for block in blocks if block.state is not None)
     if state_numbers != list(range(len(states))):
         raise PTQ4VMError(
@@ -78,7 +79,7 @@ def partition(network: MattingModel) -> tuple[Block, ...]:
 
 
 def named_blocks(network: MattingModel, names: Collection[str]) -> list[Block]:
-    """Return the network's blocks of these names, in its order."""
+    """Return the blocks with these names, in execution order."""
     return [block for block in network.blocks() if block.name in names]
 
 
@@ -93,7 +94,7 @@ def block_layers(network: MattingModel, block: Block) -> list[str]:
 
 
 def slim_layers(network: MattingModel, float_model: MattingModel) -> set[str]:
-    """Return the quantized layers of a slim network whose weights aren't the float model's."""
+    """Return the names of a slim network's quantized layers that were relearned or resized."""
     blocks = [block for block in network.blocks() if block.name in network.relearned]
     names = {name for block in blocks for name in block_layers(network, block)}
     for name, layer in quantized_layers(network).items():
@@ -105,13 +106,13 @@ def slim_layers(network: MattingModel, float_model: MattingModel) -> set[str]:
 def restart_state(
     network: MattingModel, blocks: Collection[str], state: RecurrentState, src: Tensor
 ) -> RecurrentState:
-    """Return a recurrent state in which these blocks of the network begin a clip.
+    """Return the recurrent state with the entries of these blocks reset to their initial value.
 
-    A slim network can take the float model's state only in the blocks that it shares with it.
+    A slim network can reuse the float model's state only in the blocks that both have in common.
 
     Args:
         network: The network that gets the state.
-        blocks: Names of the blocks whose state is emptied.
+        blocks: Names of the blocks whose state is reset.
         state: State of the float model.
         src: Frames of the clips, (B, T, 3, H, W).
     """
@@ -168,8 +169,8 @@ def run_blocks(
 ) -> tuple[dict[str, Tensor], RecurrentState]:
     """Run a network, or part of it, over sequences block by block.
 
-    Each block processes all frames before the next block starts. The result equals that of
-    :meth:`MattingModel.forward_values` frame by frame; stateless blocks process all frames at once,
+    Each block processes all frames before the next block starts. The result is the same as calling
+    :meth:`MattingModel.forward_values` frame by frame. Stateless blocks process all frames at once,
     which makes better use of threads and GPUs.
 
     Args:
@@ -178,12 +179,14 @@ def run_blocks(
             ``src`` for a whole network.
         state: Recurrent state of the network before the first frame, e.g.
             ``network.initial_state(src[:, 0])``.
-        recompute: Keep only the blocks' outputs for the gradient, and run each block once more in
-            the backward pass: the same result with less memory. Weights must not be cached.
+        recompute: Use activation checkpointing: keep only the block outputs, and rerun each block
+            in the backward pass. This gives the same result with less memory. Weights must not be
+            cached.
 
     Returns:
-        The input values and all block outputs, (B, T, C, h, w), and the states: those of these
-        blocks after each frame, (B, T, C, h, w), the others unchanged.
+        The activations by name and the recurrent states. The activations are the inputs and all
+        block outputs, (B, T, C, h, w). The states of these blocks are returned for every frame, (B,
+        T, C, h, w). Other states are unchanged.
     """
     named_values, states = dict(values), list(state)
     for block in blocks:
@@ -207,11 +210,11 @@ def _frames(x: Tensor) -> Tensor:
 
 
 _TRAINING = 6e9
-"""Bytes that are left for training on small GPUs; on others it is half of the memory."""
+"""Bytes kept free for training on small GPUs. Larger GPUs keep half of their memory free."""
 
 
 class SequenceStore:
-    """Named tensors for N sequences, in GPU memory while enough of it is free, or in mapped files.
+    """Stores named tensors for N sequences, on the GPU if they fit, else in memory-mapped files.
 
     The operating system caches the files in memory and writes the rest to disk, so the number of
     sequences is not limited by memory. The files are unlinked, so their space is freed whenever the
@@ -248,7 +251,7 @@ class SequenceStore:
         self._tensors[name][index].copy_(value)
 
     def keep(self, name: str, values: Tensor) -> None:
-        """Keep all sequences of a name, (N, T, ...), as they are, without a copy."""
+        """Store all sequences of ``name``, (N, T, ...), without copying them."""
         self._tensors[name] = values
 
     def _allocate(self, name: str, value: Tensor) -> Tensor:
@@ -257,7 +260,7 @@ class SequenceStore:
         size = 4 * self.num_sequences * value.numel()  # in bytes
         if self.device.type == "cuda":
             free, total = torch.cuda.mem_get_info(self.device)
-            # What torch has freed but keeps is free too.
+            # Unused memory in torch's caching allocator counts as free.
             free += torch.cuda.memory_reserved(self.device)
             free -= torch.cuda.memory_allocated(self.device)
             if free - size > max(total / 2, min(_TRAINING, 3 / 4 * total)):

@@ -46,11 +46,11 @@ class _Header(TypedDict):
 def save_quantized(
     network: MattingModel, qconfig: QConfig, path: Path, made: dict[str, Any]
 ) -> None:
-    """Write a quantized network, with its weights on their grids, atomically.
+    """Save a quantized network atomically. Its weights must be fixed.
 
     Args:
         network: Calibrated network from :func:`quantize_network`.
-        qconfig: Configuration of its conversion.
+        qconfig: Configuration that the network was quantized with.
         path: File to write.
         made: Provenance of the checkpoint, plain JSON, stored in the header.
 
@@ -69,7 +69,7 @@ def save_quantized(
         codes = layer.weight_quantizer.codes(layer.weight).contiguous()
         tensors[f"{name}.weight"] = _pack(codes, layer.weight_quantizer.spec.bits)
     header = {**describe_quantized(network, qconfig), "made": made}
-    # Of the quantized weights, so that a network can be checked without its float weights.
+    # Fingerprint the quantized network, so that loading can verify it without the float weights.
     if (probe := take_probe(network)) is not None:
         header[PROBE] = probe
     with atomic_write(path) as part:
@@ -77,7 +77,7 @@ def save_quantized(
 
 
 def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any]:
-    """Return the header of a quantized network, from which it can be built again."""
+    """Return the header that is needed to rebuild a quantized network."""
     layers = quantized_layers(network)
     return {
         "format_version": FORMAT_VERSION,
@@ -86,7 +86,7 @@ def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any
         "qconfig": qconfig.to_dict(),
         "layers": {name: layer_bits(layer) for name, layer in layers.items()},
         FLOAT_MODEL: network.float_model,  # optional
-        _REFINER: network.refiner_ranges,  # optional too
+        _REFINER: network.refiner_ranges,  # optional
     }
 
 
@@ -127,17 +127,17 @@ def has_header(path: Path, key: str) -> bool:
     if path.suffix.lower() != ".safetensors" or not path.is_file():
         return False
     with path.open("rb") as file:
-        # safetensors: the header's length in 8 bytes, little endian, then the header as JSON. In
-        # another file the length may be anything, hence the bound.
+        # A safetensors file starts with the header length (8 bytes, little endian), followed by the
+        # JSON header. Cap the length, since these bytes are arbitrary in other files.
         size = int.from_bytes(file.read(8), "little")
         return f'"{key}"'.encode() in file.read(min(size, 64 * 2**20))
 
 
 def read_header(path: Path) -> dict[str, Any]:
-    """Return the JSON header of a quantized checkpoint, with validated types and present names.
+    """Read the JSON header of a quantized checkpoint, upgrade it and validate its types.
 
     Raises:
-        PTQ4VMError: The file is no ptq4vm checkpoint, or of a later format.
+        PTQ4VMError: The file isn't a ptq4vm checkpoint, or its format is too new.
     """
     try:
         with safe_open(path, "pt") as file:
@@ -155,10 +155,10 @@ def read_header(path: Path) -> dict[str, Any]:
 
 
 def checked_header(header: Mapping[str, Any], path: Path) -> dict[str, Any]:
-    """Return a header with today's names.
+    """Upgrade a header to the current format and validate it.
 
     Raises:
-        PTQ4VMError: It is of a later format, or a value has another type.
+        PTQ4VMError: The format is too new, or a value has the wrong type.
     """
     header = upgrade("checkpoint", header, path)
     return validate(
@@ -167,11 +167,11 @@ def checked_header(header: Mapping[str, Any], path: Path) -> dict[str, Any]:
 
 
 def load_quantized(path: Path) -> tuple[MattingModel, QConfig]:
-    """Load a quantized network in eval mode, and the configuration of its conversion.
+    """Load a quantized network in eval mode, and return it with its qconfig.
 
     Raises:
-        PTQ4VMError: The file is no ptq4vm checkpoint, its tensors do not fit the network in its
-            header, or codes are outside the range of their grids.
+        PTQ4VMError: The file isn't a ptq4vm checkpoint, its tensors don't match the network in its
+            header, or its integer codes are out of range.
     """
     path = Path(path)
     header = read_header(path)
@@ -200,7 +200,7 @@ def load_quantized(path: Path) -> tuple[MattingModel, QConfig]:
     tensors = complete_tensors(tensors, network.state_dict(), header.get("made"))
     if not any(f"{name}.weight_quantizer.absorbed" in tensors for name in layers):
         for layer in layers.values():
-            layer.weight_quantizer.absorbed = None  # not known
+            layer.weight_quantizer.absorbed = None  # The file doesn't record the absorbed γ.
     check_tensors(network, tensors, path)
     for name, layer in layers.items():
         key = f"{name}.weight"
@@ -209,7 +209,8 @@ def load_quantized(path: Path) -> tuple[MattingModel, QConfig]:
         scale = tensors[f"{key}_quantizer.scale"]
         zero_point = tensors[f"{key}_quantizer.zero_point"]
         tensors[key] = (codes - zero_point) * scale
-        # Fixed, so that the forward pass neither rounds it again nor adds float values.
+        # Mark the weight as fixed, so that the forward pass accumulates integer codes and doesn't
+        # round the weight again.
         quantizer.rounding = FixedRounding()
     network.load_state_dict(tensors)
     network.qconfig = qconfig
@@ -220,9 +221,10 @@ def load_quantized(path: Path) -> tuple[MattingModel, QConfig]:
 def quantize_described(
     plain: MattingModel, header: dict[str, Any], tensors: Mapping[str, Tensor]
 ) -> tuple[MattingModel, QConfig]:
-    """Return the float network quantized as a header has it, before its weights are loaded."""
-    qconfig = QConfig(**header["qconfig"]).used()  # the first release kept an unused grid
-    # The layers whose outputs placement full quantizes have changed, and may change again.
+    """Quantize a float network as a header describes, without loading the stored weights."""
+    qconfig = QConfig(**header["qconfig"]).used()  # Legacy files may have an unused weight_grid.
+    # Read from the file which layer outputs are quantized. With placement full, this depends on the
+    # version that wrote it.
     suffix = ".output_quantizer.ready"
     outputs = [name.removesuffix(suffix) for name in tensors if name.endswith(suffix)]
     # The file replaces weights and scales, so the cheapest range method suffices.
@@ -233,7 +235,7 @@ def quantize_described(
         for name in folded:
             plain.set_submodule(name, torch.nn.Identity())
         network = quantize_network(plain, fast_qconfig, outputs)
-    # So has which layers of a user's network are quantized at all.
+    # The set of quantized layers in a custom network also depends on the version.
     float_layers = quantized_layers(network).keys() - header["layers"].keys()
     if float_layers:
         ignored = (*fast_qconfig.ignored_modules, *sorted(float_layers))
@@ -247,7 +249,10 @@ def quantize_described(
 def _norms_folded_by_0_5(
     network: MattingModel, plain: MattingModel, tensors: Mapping[str, Tensor]
 ) -> list[str]:
-    """Return the BatchNorms that a file has folded into layers whose weights are read elsewhere."""
+    """Return the BatchNorms that are folded in a legacy file, but not in ``network``.
+
+    They follow layers whose weights other operations read.
+    """
     suffix = ".running_mean"
     missing = [name for name in network.state_dict().keys() - tensors.keys() if suffix in name]
     if not missing or not any(layer.lends_weights for layer in trace(plain, example_frame(plain))):

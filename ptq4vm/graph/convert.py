@@ -1,4 +1,4 @@
-"""Conversion of a float network into a quantizable network, and what it costs."""
+"""Conversion of a float network to a quantizable one, and measurement of its size and compute."""
 
 import copy
 import warnings
@@ -34,8 +34,8 @@ def quantize_network(
     Args:
         network: Float network.
         qconfig: Quantization configuration.
-        outputs: With placement full, names of the layers whose outputs are quantized, as a
-            checkpoint has them; by default all for which it is worthwhile.
+        outputs: With placement full, the layers whose outputs are quantized, as recorded in a
+            checkpoint. By default, all layers that benefit from it.
 
     Raises:
         PTQ4VMError: ``layer_bits`` or ``ignored_modules`` name unknown modules; an attention module
@@ -56,10 +56,10 @@ def quantize_network(
     fold_batch_norm_(network)
     _require_convertible(network, qconfig)
     layers = _layers_to_quantize(network, qconfig)
-    if outputs is None:  # else a checkpoint is read, and the warning was given when it was made
+    if outputs is None:  # Otherwise a checkpoint is being loaded, and the user was already warned.
         _warn_of_float_layers(network, qconfig)
         layers = _without_lenders(layers)
-    # By execution, not definition: project_seg is defined after project_mat and never runs.
+    # Use execution order: RVM defines project_seg after project_mat, but never runs it.
     edges = {layers[0].name, layers[-1].name}
     inner = [layer.name for layer in layers if layer.name not in edges]
     qconfig = qconfig.with_small_layers(
@@ -72,7 +72,7 @@ def quantize_network(
         activation: nn.Module | None = None
         if layer.name in fused_activations:
             activation = network.get_submodule(fused_activations[layer.name])
-            # The layer runs it from now on; at its old place nothing must happen any more.
+            # The activation is now fused into the layer, so it must not run a second time.
             network.set_submodule(fused_activations[layer.name], nn.Identity())
         plain: Any = network.get_submodule(layer.name)
         linear = isinstance(plain, nn.Linear)
@@ -84,9 +84,9 @@ def quantize_network(
         quantize_input = qconfig.placement != "paper"
         quantize_output = qconfig.placement == "paper"
         if qconfig.placement == "full":
-            # An input that is already on the grid needs no second quantizer. Outputs stay float
-            # after global pooling, where integer compute saves little, at the first layer, whose
-            # channels differ the most in range, and at the last, whose alpha needs more than 256
+            # An input that is already quantized needs no second quantizer. Outputs stay float in
+            # three cases. After global pooling, integer compute saves little. In the first layer,
+            # the channel ranges differ the most. In the last layer, alpha needs more than 256
             # levels.
             quantize_input = output_specs.get(layer.source) != activation_spec
             worthwhile = not layer.pooled and layer.name not in edges
@@ -112,19 +112,19 @@ def quantize_network(
 
 
 def _enough_sequences(network: MattingModel) -> int:
-    """Return how many calibration sequences input scales need to go without extra headroom."""
+    """Return the number of calibration sequences below which input scales get extra headroom."""
     if isinstance(network, RobustVideoMatting):
-        return 1  # the scales were tuned on it
-    # Other classes keep the results of the shipped fits, which have 8 sequences or more.
+        return 1  # Input scaling was tuned on RVM.
+    # For other classes, 8 leaves the shipped fits unaffected: they use at least 8 sequences.
     return 16 if isinstance(network, ModuleNetwork) else 8
 
 
 def fold_batch_norm_(network: MattingModel) -> MattingModel:
     """Fold BatchNorm, in eval mode, into the preceding convolution, in place and losslessly.
 
-    A BatchNorm without such a convolution, as in DenseNet, becomes a function with constants. If
-    its class overrides ``forward``, it is kept. Pairs are found by tracing. The network is also
-    traced at downsample_ratio 0.5, so that the refiner, which doesn't run at 1.0, is folded too.
+    A BatchNorm without such a convolution, as in DenseNet, becomes a ``FrozenBatchNorm2d``. A
+    BatchNorm subclass that overrides ``forward`` is kept. Pairs are found by tracing. The refiner
+    doesn't run at downsample_ratio 1.0, so the network is also traced at 0.5.
     """
     norms: dict[str, Any] = {
         name: module for name, module in network.named_modules() if is_constant_norm(module)
@@ -162,8 +162,8 @@ def _constant(norm: nn.BatchNorm2d) -> nn.Module:
 @torch.no_grad()
 def _fold(conv: nn.Conv2d, norm: nn.BatchNorm2d) -> None:
     def exact(value: Any) -> Tensor:
-        # float64, since dividing by a small standard deviation loses precision in float32; on the
-        # CPU, since Apple's GPUs have none.
+        # Use float64, since dividing by a small standard deviation loses precision in float32. Use
+        # the CPU, since Apple GPUs don't support float64.
         return value.cpu().double()  # type: ignore[no-any-return]
 
     # y = γ (W x + b - μ) / σ + β = (γ/σ) W x + (γ/σ) (b - μ) + β
@@ -196,7 +196,7 @@ def _require_convertible(network: MattingModel, qconfig: QConfig) -> None:
 
 
 def _without_lenders(layers: Sequence[TracedLayer]) -> list[TracedLayer]:
-    """Leave out the layers whose weights other operations read: calibration rescales weights."""
+    """Exclude layers whose weights other operations read, because calibration rescales weights."""
     names = ", ".join(layer.name for layer in layers if layer.lends_weights)
     others = [layer for layer in layers if not layer.lends_weights]
     problem = f"These layers stay in float, because other operations read their weights: {names}."
@@ -237,13 +237,13 @@ def _layers_to_quantize(network: MattingModel, qconfig: QConfig) -> list[TracedL
 
 
 def _warn_of_float_layers(network: MattingModel, qconfig: QConfig) -> None:
-    """Warn of layers that multiply by weights, and are neither quantized nor ignored."""
+    """Warn about unsupported layers with weights that aren't listed in ``ignored_modules``."""
     names = []
     for name, module in network.named_modules():
         if isinstance(module, LAYERS) or qconfig.is_float(name):
             continue
         parameters = module.named_parameters(recurse=False)
-        # Norms have one weight a channel. Those of recurrent layers are weight_ih_l0 and so on.
+        # Skip norms, whose weights are 1D. Match by prefix for recurrent layers (weight_ih_l0).
         if any(key.startswith("weight") and weight.dim() > 1 for key, weight in parameters):
             names.append(f"{name} ({type(module).__name__})")
     if names:
@@ -258,7 +258,7 @@ def _warn_of_float_layers(network: MattingModel, qconfig: QConfig) -> None:
 def _fused_activations(
     network: MattingModel, layers: Sequence[TracedLayer], qconfig: QConfig
 ) -> dict[str, str]:
-    """Return, by layer name, the activation modules that quantized layers take over."""
+    """Map each layer name to the name of the activation module that is fused into the layer."""
     # With placement full only ReLU is fused, as in integer kernels.
     kinds = {"paper": nn.Module, "full": nn.ReLU}.get(qconfig.placement, ())
     activations = {
@@ -288,14 +288,14 @@ class NetworkCost:
     size_mb: float
     """Stored weights, biases and scales, in 10^6 bytes.
 
-    Weights count at their own bits, everything else as float32.
+    Weights are counted at their bit width, and everything else as float32.
     """
     bit_operations: float
     """Σ MACs x weight bits x activation bits of one frame, in 10^9."""
     effective_flops: float
-    """Σ MACs x 2 W A / (W + A) / 32 of one frame, W and A the bits, in 10^9.
+    """Σ MACs x 2 W A / (W + A) / 32 per frame, in 10^9, for W weight and A activation bits.
 
-    As in arXiv 2506.10840; of a float network it is the MACs.
+    This is the definition of arXiv 2506.10840. For a float network, it equals the MACs.
     """
     macs: float
     """Multiply-accumulates of one frame, in 10^9."""
@@ -359,10 +359,10 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
 
 
 def network_facts(network: FrameModel, height: int, width: int) -> NetworkFacts:
-    """Return the facts of a network: stored ones of an exported network, else measured ones."""
+    """Return a network's metadata. Exported models store it; for others it is measured."""
     if network.facts is not None:
         return network.facts
-    torch_network = cast(MattingModel, network)  # the only kind that stores none
+    torch_network = cast(MattingModel, network)  # Only PyTorch models have no stored metadata.
     cost = network_cost(torch_network, height, width)
     qconfig: QConfig | None = torch_network.qconfig
     bits = "W32A32" if qconfig is None else bits_label(qconfig, cost)

@@ -1,4 +1,4 @@
-"""The float model that a quantized one was made from."""
+"""Recording and finding the float model that a quantized model was made from."""
 
 import warnings
 from collections.abc import Mapping
@@ -19,15 +19,15 @@ FLOAT_MODEL = "float_model"
 def describe_float_model(
     network: MattingModel, weights: str | Path | None, probe: Probe | None = None
 ) -> dict[str, Any]:
-    """Return where the weights of a float model are, their checksum, and its probe.
+    """Return the weights path, the checksum and the output fingerprint of a float model.
 
     Args:
         network: the float model, before BatchNorm is folded.
         weights: ``official``, a file, or None for a model that was given in memory.
-        probe: its probe, if the caller has taken it.
+        probe: the model's output fingerprint, if it is already computed.
     """
     if weights == "official" and origin_of(network.name) is not None:
-        weights = None  # those of the user's function, which may change
+        weights = None  # The weights come from the user's function and may change.
     if weights is not None and weights != "official":
         weights = str(Path(weights).resolve())
     described = {"weights": weights, "checksum": weights_checksum(network)}
@@ -36,7 +36,7 @@ def describe_float_model(
 
 
 def without_path(recorded: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Return the description for an exported model, which is passed on to other people."""
+    """Remove the local weights path from a description, since exported models get shared."""
     if recorded is None or recorded.get("weights") == "official":
         return recorded
     return {**recorded, "weights": None}
@@ -47,10 +47,10 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
 
     Args:
         name: registry name of the network.
-        recorded: ``float_model`` of the quantized model. Files of version 0.1 have none, and are
-            taken to come from the official weights.
-        weights: the user's choice, which takes precedence. A warning says if it isn't the recorded
-            one.
+        recorded: ``float_model`` of the quantized model. Files from version 0.1 lack it, and are
+            assumed to use the official weights.
+        weights: explicit weights, which take precedence. A warning is issued if they differ from
+            the recorded weights.
 
     Raises:
         PTQ4VMError: The recorded weights are unknown, missing or changed, and none are given.

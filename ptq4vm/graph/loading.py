@@ -38,7 +38,7 @@ from ptq4vm.utils.torch_files import load_plain
 _KEY = "ptq4vm_network"
 """Key of the network's description in a Lightning checkpoint."""
 _ROUNDING = "rounding"
-"""Key, in the description, of a user's class of roundings."""
+"""Key of a custom rounding class in the network's description."""
 OwnRounding = tuple[type[Rounding], dict[str, Any]]
 _PREFIX = "network."
 """Prefix of the network's tensors in the state of a LightningModule."""
@@ -92,7 +92,7 @@ def add_description(
 ) -> None:
     """Add the network's description to a Lightning checkpoint, for :func:`load_fit`.
 
-    A network without ``qconfig`` is a slim one.
+    Pass None as ``qconfig`` for a slim network.
     """
     if qconfig is None:
         checkpoint[SLIM_HEADER] = describe_slim(network)
@@ -112,7 +112,7 @@ def add_description(
 
 
 def restore_ranges(checkpoint: Mapping[str, Any], network: MattingModel) -> None:
-    """Give a network the refiner's ranges of a Lightning checkpoint, which aren't tensors."""
+    """Restore the refiner ranges from a Lightning checkpoint. They aren't in its state dict."""
     network.refiner_ranges = checkpoint.get(_KEY, {}).get("refiner_ranges")
 
 
@@ -123,7 +123,7 @@ def load_fit(path: Path) -> MattingModel | None:
         path: A ``.ckpt`` file.
 
     Returns:
-        The network in eval mode; None if no fit of ptq4vm wrote the file.
+        The network in eval mode, or None if the file isn't from a ptq4vm fit.
 
     Raises:
         PTQ4VMError: The fit had not reached all blocks, or the file is damaged.
@@ -162,7 +162,7 @@ def load_fit(path: Path) -> MattingModel | None:
 
 
 def _check_network(plain: MattingModel, recorded: Mapping[str, Any], path: Path) -> None:
-    """Compare a user's network with that of a fit, which takes its float weights."""
+    """Check that a custom network matches the network of a fit. This needs the float weights."""
     if PROBE not in recorded:
         return
     with suppress(PTQ4VMError):
@@ -178,16 +178,19 @@ def _check_network(plain: MattingModel, recorded: Mapping[str, Any], path: Path)
 
 
 def fold_learned_(network: MattingModel) -> None:
-    """Fix the weights, and fold γ and β into weight scales and biases, as a checkpoint has them."""
+    """Fix the weights and fold γ and β into weight scales and biases, ready for saving."""
     for layer in quantized_layers(network).values():
-        # In this order: γ is folded into codes that no longer change.
+        # The codes must be fixed before γ is folded.
         layer.fix_()
         layer.absorb_affine_()
     snap_weights_(network)
 
 
 def snap_weights_(network: MattingModel) -> None:
-    """Compute fixed weights from their codes, as loading does: γ has left rounding errors."""
+    """Recompute fixed weights from their codes, as loading does.
+
+    This removes the float rounding errors left by folding γ.
+    """
     for layer in quantized_layers(network).values():
         quantizer = layer.weight_quantizer
         codes = quantizer.codes(layer.weight)
@@ -195,11 +198,11 @@ def snap_weights_(network: MattingModel) -> None:
 
 
 def _find_rounding(choice: Any, path: Path) -> OwnRounding | None:
-    """Return a user's class of roundings with its arguments; None for a checkpoint without one.
+    """Return a checkpoint's custom rounding class and its arguments, or None if it has none.
 
     Raises:
-        PTQ4VMError: The class isn't imported. A checkpoint may come from anyone, so that nothing
-            is imported because of it.
+        PTQ4VMError: The class isn't imported yet. Checkpoints are untrusted, so they never trigger
+            an import.
     """
     if choice is None:
         return None
@@ -220,7 +223,7 @@ def _add_learned(
     *,
     scale_bias: bool,
 ) -> None:
-    """Add the rounding and the γ and β that a fit was learning, if any, for their tensors."""
+    """Recreate the rounding, γ and β that a fit was learning, so their tensors can be loaded."""
     quantizer = layer.weight_quantizer
     if own_rounding is not None:
         rounding_class, arguments = own_rounding
@@ -230,7 +233,7 @@ def _add_learned(
     elif f"{prefix}weight_quantizer.latent" in tensors:
         quantizer.rounding = LearnedCodes.from_float(layer.weight, quantizer.grid)
     if f"{prefix}weight_quantizer.absorbed" not in tensors:
-        quantizer.absorbed = None  # not known
+        quantizer.absorbed = None  # The file doesn't record the absorbed γ.
     gamma = tensors.get(f"{prefix}affine.log_scale")
     if gamma is not None:
         layer.start_affine(per_channel=len(gamma) == len(layer.weight), scale_bias=scale_bias)

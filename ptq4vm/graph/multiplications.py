@@ -1,4 +1,4 @@
-"""Multiplications of a frame by operation, to see what stays in float."""
+"""Counts of multiplications per frame and operation, to report what stays in float."""
 
 from collections import Counter
 from functools import partial
@@ -18,11 +18,11 @@ _OPERATIONS = {
     "mm": "linear layers",
     "addmm": "linear layers",
 }
-"""Names of operators for users. The others multiply activations by each other."""
+"""User-facing operator names. Other operators multiply two activations and count as attention."""
 
 
 def float_multiplications(network: MattingModel, height: int, width: int) -> dict[str, float]:
-    """Return the share of a frame's multiplications that isn't quantized, by operation.
+    """Return the fraction of a frame's multiplications that run in float, by operation.
 
     Example:
         >>> from ptq4vm.graph import float_multiplications
@@ -45,15 +45,16 @@ def float_multiplications(network: MattingModel, height: int, width: int) -> dic
 
 @torch.no_grad()
 def _count(height: int, width: int, network: MattingModel) -> dict[str, dict[Any, int]]:
-    """Return the operations of a frame by operator, for each module and for all, ``Global``.
+    """Return the FLOPs of one frame, by module and operator. The key ``Global`` has the totals.
 
-    Names of modules begin with the network's class.
+    Module names are prefixed with the network's class name.
     """
     frame = example_frame(network, height, width)
     formulas: dict[Any, Any] = {
         torch.ops.aten._scaled_dot_product_flash_attention_for_cpu: _attention
     }
-    if hasattr(torch.ops.torchvision, "deform_conv2d"):  # a network that uses it has imported it
+    # The operator is registered if the network uses it.
+    if hasattr(torch.ops.torchvision, "deform_conv2d"):
         formulas[torch.ops.torchvision.deform_conv2d] = _deformable
     with FlopCounterMode(display=False, custom_mapping=formulas) as counter:
         network(frame[:, None])

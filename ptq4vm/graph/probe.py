@@ -1,7 +1,7 @@
-"""A network's mattes of a fixed clip, by which it is recognized.
+"""Output fingerprints ("probes"), which identify a network by its mattes of a fixed clip.
 
-Name and weights don't show other arguments, constants or operations. Probes are compared with a
-tolerance, since other CPUs and versions of PyTorch round differently.
+A network's name and weights don't reveal changed arguments, constants or operations. Probes are
+compared with a tolerance, since rounding differs between CPUs and PyTorch versions.
 """
 
 import warnings
@@ -21,33 +21,40 @@ from ptq4vm.models.devices import full_float32
 from ptq4vm.models.registry import callers_models, origin_of
 
 Probe = dict[str, Any]
-"""Frame ``size`` and downsample ``ratio``, the ``means`` of cells, and the ``range`` of alpha."""
+"""Frame ``size``, downsample ``ratio``, pooled output ``means``, and the ``range`` of alpha."""
 PROBE = "probe"
-"""Key of a probe in stored files. Those of built-in networks and of earlier versions have none."""
+"""Key of the probe in stored files. It is absent for built-in networks and in legacy files."""
 _ALPHA_CELLS, _COLOR_CELLS, _TOLERANCE = 8, 2, 2e-4
 _OVERSHOOT = 0.5
 """How far resizing or a linear head may take alpha beyond [0, 1]; logits go much further."""
 
 
 def take_probe(network: MattingModel) -> Probe | None:
-    """Return the probe of a user's network; None for a built-in one, whose code is known."""
+    """Return the output fingerprint of a custom network, or None for a built-in network.
+
+    Built-in networks need no fingerprint, since their code is known.
+    """
     if network.name not in callers_models():
         return None
     return _measure(network, network.example_size, network.downsample_ratio)
 
 
 def are_alike(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Return whether two probes are of one network."""
+    """Return whether two probes match within the tolerance."""
     one, other = first.get("means", ()), second.get("means", ())
     return len(one) == len(other) and np.allclose(one, other, 0, _TOLERANCE, equal_nan=True)
 
 
 def require_same_network(network: MattingModel, stored: Any, what: object) -> None:
-    """Raise a PTQ4VMError unless a network gives the probe that ``what`` has stored, if any."""
+    """Raise a PTQ4VMError if the network doesn't reproduce the ``stored`` probe.
+
+    Nothing is checked if ``stored`` is None. ``what`` names the probe's source in messages.
+    """
     if stored is None:
         return
     try:
-        # A script may calibrate at a small size on purpose. In a command, an argument is missing.
+        # A script may calibrate at a smaller size on purpose, so only warn. On the command line, a
+        # different size means that an argument is missing.
         has_other_size = network.own_size and list(network.example_size) != list(stored["size"])
         if has_other_size and not origin_of(network.name):
             warnings.warn(
@@ -57,7 +64,7 @@ def require_same_network(network: MattingModel, stored: Any, what: object) -> No
             )
             return
         is_same = are_alike(stored, _measure(network, stored["size"], stored["ratio"]))
-    except (LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):  # of other frames
+    except (LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):  # e.g. wrong size
         is_same = False
     if not is_same:
         raise PTQ4VMError(
@@ -68,7 +75,7 @@ def require_same_network(network: MattingModel, stored: Any, what: object) -> No
 
 
 def require_alpha(probe: Probe | None, name: str) -> None:
-    """Raise a PTQ4VMError if the network of a probe returns something other than alpha."""
+    """Raise a PTQ4VMError if the probed output is too far outside [0, 1] to be alpha."""
     low, high = (0, 1) if probe is None else probe["range"]
     if not -_OVERSHOOT <= low <= high <= 1 + _OVERSHOOT:
         raise PTQ4VMError(
@@ -80,7 +87,7 @@ def require_alpha(probe: Probe | None, name: str) -> None:
 
 @cache
 def _portrait() -> np.ndarray:
-    from skimage.data import astronaut  # a person: most networks find nothing in noise
+    from skimage.data import astronaut  # Use a person: most networks find nothing in noise.
 
     return astronaut()
 
@@ -99,7 +106,7 @@ def _measure(network: MattingModel, size: tuple[int, int], ratio: float) -> Prob
         mask = functional.adaptive_avg_pool2d((picture[:, :1] > 0.5).float(), size)
         frame = torch.cat([frame, mask], 1)
     frames = [frame, frame.flip(3)] if network.initial_state(frame) else [frame]
-    # Quantized activations would turn the smallest difference into a whole step.
+    # Disable activation quantizers, which could amplify a tiny difference to a full step.
     layers = quantized_layers(network).values()
     grids = [grid for layer in layers for grid in layer.activation_quantizers if grid.enabled]
     try:

@@ -20,7 +20,7 @@ from ptq4vm.utils.torch_files import load_safetensors
 
 FORMAT_VERSION = 1
 SLIM_HEADER = "ptq4vm_slim"
-"""Key of the description, in a slim model and in a Lightning checkpoint of its fit."""
+"""Key of the header in a slim model file, and in the Lightning checkpoints of a slim fit."""
 _REMEDY = "Create one with `ptq4vm fit --config fit/slim.yaml`."
 
 
@@ -32,7 +32,7 @@ class _Header(TypedDict):
 
 
 def describe_slim(network: MattingModel) -> dict[str, Any]:
-    """Return the header of a slim network, from which it can be built again."""
+    """Return the header that is needed to rebuild a slim network."""
     return {
         "format_version": FORMAT_VERSION,
         "network": network.name,
@@ -57,7 +57,7 @@ def load_slim(path: Path) -> MattingModel:
     """Load a slim network in eval mode.
 
     Raises:
-        PTQ4VMError: The file is no slim model, is damaged, or is of a later format.
+        PTQ4VMError: The file isn't a slim model, is damaged, or has a format that is too new.
     """
     try:
         tensors, metadata = load_safetensors(path.read_bytes())
@@ -68,7 +68,7 @@ def load_slim(path: Path) -> MattingModel:
 
 
 def build_slim(header: Any, tensors: Mapping[str, Tensor], path: Path) -> MattingModel:
-    """Return the slim network with this header and these tensors; errors as :func:`load_slim`."""
+    """Build a slim network from its header and tensors. See :func:`load_slim` for errors."""
     header = validate(header, _Header, "the header of a slim model", path, _REMEDY)
     if header["format_version"] > FORMAT_VERSION:
         raise PTQ4VMError(f"{path} was written by a later version. Update ptq4vm.")

@@ -19,7 +19,7 @@ from ptq4vm.types import MattingOutput, RecurrentState, Teacher
 _FINDER = "rvm_mobilenetv3"
 """Network that finds the people in clips without alpha, for networks that take a mask."""
 _LARGE_KERNEL = 2**18
-"""Weights beyond which it takes long to convert a kernel to the format of each frame."""
+"""Kernels with more weights than this are made channels-last once, since doing so is slow."""
 
 
 def teacher_key(network: MattingModel) -> str:
@@ -29,9 +29,9 @@ def teacher_key(network: MattingModel) -> str:
 
 
 def device_folder(device: torch.device) -> str:
-    """Return the subfolder for what is cached of a device's outputs: none for those of a CPU.
+    """Return the cache subfolder for outputs computed on a device; empty for the CPU.
 
-    In the CPU's folders there may be what GPUs have computed in TF32, as earlier versions let them.
+    In legacy caches, the CPU folder may also hold outputs that a GPU computed in TF32.
     """
     return "" if device.type == "cpu" else device.type
 
@@ -40,16 +40,16 @@ def folded_copy(network: MattingModel, large_kernel: int = _LARGE_KERNEL) -> Mat
     """Return a faster copy of a float network, with BatchNorm folded."""
     folded = fold_batch_norm_(copy.deepcopy(network))
     for layer in folded.modules():
-        # Not subclasses, which may take a view of their kernel.
+        # Skip subclasses: they may call view() on their kernel.
         if type(layer) is nn.Conv2d and layer.weight.numel() > large_kernel:
             layer.weight.data = layer.weight.data.contiguous(memory_format=types.IMAGE_FORMAT)
     return folded
 
 
 def scoring_copy(network: MattingModel) -> MattingModel:
-    """Return a :func:`folded_copy` with all kernels channels last, which saves RVM a fifth.
+    """Return a :func:`folded_copy` with all kernels channels-last. RVM takes 20 % less time.
 
-    It rounds the last bits differently, so calibration would give other models with it.
+    The outputs differ in the last bits, so using this copy for calibration would change the result.
     """
     return folded_copy(network, large_kernel=0)
 
@@ -80,9 +80,9 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
             output = network.forward_frame(frame, state)
             state = output.state
             fgr.append(output.fgr)
-            pha.append(output.pha.clamp(0, 1))  # a slight overshoot is ordinary
+            pha.append(output.pha.clamp(0, 1))  # Alpha may overshoot slightly.
             states.append(state)
-        # Unlike unroll, all states are returned: losses and windows need them.
+        # Unlike unroll, return the state after every frame. The losses and GAC's windows need it.
         all_states = tuple(torch.stack(steps, 1) for steps in zip(*states, strict=True))
         return MattingOutput(torch.stack(fgr, 1), torch.stack(pha, 1), all_states)
 
@@ -98,8 +98,8 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
 def find_people(
     device: torch.device, src: Tensor, state: RecurrentState | None = None
 ) -> MattingOutput:
-    """Matte a clip without a mask. The network is loaded when it is first needed."""
-    if get_worker_info() is not None:  # where CUDA can't be used
+    """Matte a clip with RVM, which needs no mask. RVM is loaded on first use."""
+    if get_worker_info() is not None:  # DataLoader workers can't use CUDA.
         device = torch.device("cpu")
     ratio = auto_downsample_ratio(*src.shape[-2:])
     return _load_finder(device, ratio).forward(src, state)

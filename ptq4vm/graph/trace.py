@@ -30,24 +30,25 @@ class TracedLayer:
     macs: int = 0
     """Multiply-accumulates for one frame of the traced size."""
     values: int = 0
-    """Values read and written for one frame of the traced size, without weights."""
+    """Number of activation values read and written for one frame of the traced size."""
     batch_norm: str | None = None
-    """Name of the BatchNorm that alone reads the output, and reads no other."""
+    """Name of the foldable BatchNorm. It is the only consumer of the output."""
     activation: str | None = None
-    """Name of the activation function that alone reads the (normalised) output."""
+    """Name of the activation function, if it is the only consumer of the (normalised) output."""
     source: str | None = None
-    """Name of the layer whose output, directly or via its activation, is the input."""
+    """Name of the layer that produces the input, directly or through its activation function."""
     pooled: bool = False
     """True if the output is a single pixel, as after global pooling."""
     plain: bool = True
-    """False if its class is a subclass of torch's that computes something else."""
+    """False if the layer is a subclass that computes something other than its base class."""
     follows_choice: bool = False
-    """True if it runs after an operation such as ``topk``, which chooses pixels by their values.
+    """True if the layer runs after a data-dependent selection of pixels, such as ``topk``.
 
-    The quantized network may choose others, so their inputs can't be compared one by one.
+    The quantized and float networks may select different pixels, so the layer's inputs can't be
+    compared elementwise.
     """
     lends_weights: bool = False
-    """True if an operation outside of the layers reads its weight or bias."""
+    """True if an operation outside the traced modules reads this layer's weight or bias."""
 
 
 @dataclass
@@ -61,7 +62,7 @@ class _Call:
 
 
 class _Readers(TorchDispatchMode):
-    """Counter of the operations that read the outputs of calls, which it finds by their ids."""
+    """Counts the operations that consume each layer output. Tensors are tracked by ``id``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,7 +71,7 @@ class _Readers(TorchDispatchMode):
         self.depth = 0
         """Number of recorded modules that are running."""
         self.read_outside: set[int] = set()
-        """Ids of what is read while none is running."""
+        """Ids of the tensors that are read outside of any recorded module."""
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
@@ -89,11 +90,11 @@ class _Readers(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
     def enter(self, *_: Any) -> None:
-        """Note that a recorded module begins."""
+        """Mark the start of a recorded module's forward pass."""
         self.depth += 1
 
     def leave(self, *_: Any) -> None:
-        """Note that it ends."""
+        """Mark the end of a recorded module's forward pass."""
         self.depth -= 1
 
 
@@ -139,14 +140,14 @@ def _require_input(name: str, module: nn.Module, inputs: tuple[Tensor, ...]) -> 
 
 
 class _Recorder:
-    """Layers that are executed, from hooks that follow their modules."""
+    """Records the executed layers through forward hooks."""
 
     def __init__(self) -> None:
         self.layers: dict[str, TracedLayer] = {}
         self.readers = _Readers()
         self._calls: list[_Call] = []
-        # The layer of a tensor by the tensor's id: a module that reads the output reads the same
-        # object. The tensor is kept, so that its id isn't reused.
+        # Maps a tensor's id to the layer that produced it; consumers receive the same object. The
+        # tensor is kept alive so that its id isn't reused.
         self._produced: dict[int, tuple[TracedLayer, Tensor]] = {}
         self._unfoldable: set[str | None] = {None}
         """Names of BatchNorms that can't be folded."""
@@ -167,7 +168,7 @@ class _Recorder:
         layer.values += inputs[0].numel() + output.numel()
         layer.follows_choice |= self.readers.has_chosen
         layer.source = source.name if source else None
-        layer.pooled = output.numel() == len(module.weight)  # one value a channel
+        layer.pooled = output.numel() == len(module.weight)  # one value per channel
         layer.plain = _is_plain(module, inputs[0])
         if layer.plain:
             call = _Call(layer)
@@ -195,17 +196,17 @@ class _Recorder:
         if layer is None:
             return
         layer.activation = name
-        if output is inputs[0]:  # in place: what reads it from here on reads the activation
+        if output is inputs[0]:  # In-place activation: later reads don't see the raw layer output.
             self.readers.calls.pop(id(output), None)
         self._produced[id(output)] = (layer, output)
 
     def _layer_before(self, inputs: tuple[Tensor, ...]) -> TracedLayer | None:
-        """Return the layer whose output the inputs are."""
+        """Return the layer that produced the first input, or None."""
         layer, _ = self._produced.get(id(inputs[0]), (None, None))
         return layer
 
     def find_lenders(self, network: MattingModel) -> None:
-        """Note the layers and norms whose tensors must stay, since other operations read them."""
+        """Mark layers and norms whose tensors other operations read. They must not be modified."""
         for name, module in network.named_modules():
             tensors = (*module.parameters(recurse=False), *module.buffers(recurse=False))
             if self.readers.read_outside.isdisjoint(map(id, tensors)):
@@ -237,7 +238,7 @@ def layers_after_choice(network: MattingModel) -> set[str]:
 
 
 def is_constant_norm(module: nn.Module) -> bool:
-    """Return whether a module is a BatchNorm that only scales and shifts by what it holds.
+    """Return whether a module is a standard BatchNorm2d with running statistics.
 
     Subclasses may do more: timm's BatchNormAct2d holds an activation.
     """
@@ -256,20 +257,21 @@ def _is_plain(layer: Any, inputs: Tensor) -> bool:
     plain_class = next((kind for kind in LAYERS if isinstance(layer, kind)), None)
     if plain_class is None or type(layer).forward is plain_class.forward:
         return True
-    # Not the inputs themselves, since an activation may leave all of them unchanged.
+    # Test on synthetic values: a hidden activation might have no effect on the real inputs.
     x = torch.arange(inputs.numel(), dtype=inputs.dtype, device=inputs.device).sin()
     x = x.reshape(inputs.shape)
     return torch.equal(layer.forward(x), plain_class.forward(layer, x))
 
 
 def without_values(function: Callable[[MattingModel], Result], network: MattingModel) -> Result:
-    """Call a function of a network that needs shapes only, without computing values.
+    """Call a function that needs only shapes on a meta-device copy of the network.
 
-    Values take long and much memory at large frame sizes.
+    A real forward pass is slow and needs much memory at large frame sizes, so it is only a
+    fallback.
     """
     try:
         return function(copy.deepcopy(network).to("meta"))
-    except Exception:  # a user's network may depend on values, or can't be copied
+    except Exception:  # A custom network may be data-dependent or impossible to copy.
         return function(network)
 
 
