@@ -1,5 +1,5 @@
-"""Settings of quantizers, phases, runs and exports, as frozen dataclasses that check themselves.
+"""Settings of quantizers, phases, runs and exports, as frozen, self-validating dataclasses.
 
-Nothing here imports PyTorch, so that a command answers a mistyped option at once. That
-includes ``TYPE_CHECKING`` blocks, which jsonargparse executes.
+This package must not import PyTorch, so that commands report a mistyped option immediately. The
+rule also covers ``TYPE_CHECKING`` blocks, because jsonargparse executes them.
 """

@@ -1,17 +1,17 @@
-"""The two kinds of batch size: of each process, and of all processes together."""
+"""Per-process and global batch sizes."""
 
 import warnings
 
 BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
-"""Arguments of the datamodule that only a fit takes; `quantize` has them for each phase."""
+"""Datamodule arguments that only a fit accepts. `quantize` sets them per phase instead."""
 GLOBAL_BATCHES = ("block_global_batch_size", "gac_global_batch_size")
-"""Settings of `quantize` for all processes together. Runs store them only if they are set."""
+"""Global batch size settings of `quantize`. A run stores them only if they are set."""
 
 
 def choose_global_batch(batch_size: int, global_batch_size: int | None) -> int | None:
-    """Return the batch size of all processes together; None if each process has its own.
+    """Return the global batch size, or None if the per-process batch size applies.
 
-    A ``batch_size`` takes precedence, so that a program can set it on top of any recipe.
+    A ``batch_size`` other than 1 takes precedence, so that a script can override any recipe.
     """
     if batch_size == 1 or global_batch_size is None:
         return global_batch_size

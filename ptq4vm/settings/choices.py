@@ -1,4 +1,4 @@
-"""Classes of the user that stand for a built-in choice, named by their path in a setting."""
+"""Settings that accept either a built-in name or the path of a custom class."""
 
 import sys
 from collections.abc import Iterable, Mapping
@@ -17,10 +17,10 @@ Choice = str | dict[str, Any]
 
 
 def require_choice(setting: str, choice: object, known: Iterable[str]) -> None:
-    """Check the form of a choice; its class isn't imported.
+    """Check the syntax of a choice, without importing its class.
 
     Raises:
-        PTQ4VMError: It is neither a known name nor the path of a class.
+        PTQ4VMError: The choice is neither a known name nor a class path.
     """
     if choice in tuple(known):
         return
@@ -37,7 +37,7 @@ def find_class(choice: Choice, base: type) -> tuple[type, dict[str, Any]]:
     """Import the class that a choice names; return it with its arguments.
 
     Raises:
-        PTQ4VMError: It can't be imported, or isn't a subclass of ``base``.
+        PTQ4VMError: The class can't be imported, or isn't a subclass of ``base``.
     """
     path, arguments = _path_and_arguments(choice)
     found = import_class(path)
@@ -47,10 +47,10 @@ def find_class(choice: Choice, base: type) -> tuple[type, dict[str, Any]]:
 
 
 def find_callable(setting: str, choice: Choice) -> tuple[str, Any, dict[str, Any]]:
-    """Import the function or class that a choice names; return its path, itself and its arguments.
+    """Import the function or class that a choice names; return (path, callable, arguments).
 
     Raises:
-        PTQ4VMError: The choice has no path, or that can't be imported.
+        PTQ4VMError: The choice has no path, or the import fails.
     """
     require_choice(setting, choice, ["a name"])
     path, arguments = _path_and_arguments(choice)
@@ -61,7 +61,8 @@ def import_class(path: str) -> Any:
     """Import a class, a function or a classmethod by its path.
 
     Raises:
-        PTQ4VMError: The module or the class doesn't exist, or its code fails; with Python's reason.
+        PTQ4VMError: The module or class doesn't exist, or the import raises. The message includes
+            the original error.
     """
     owner, _, name = path.rpartition(".")
     try:
@@ -71,14 +72,14 @@ def import_class(path: str) -> Any:
             if error.name != owner or "." not in owner:
                 raise
             return resolve_name(path)  # a method of a class
-    except Exception as error:  # any that a user's file raises
+    except Exception as error:  # User code may raise anything.
         raise PTQ4VMError(f"Can't import {path}: {_reason(error)}.") from error
 
 
 def find_imported(choice: Choice, base: type) -> tuple[type, dict[str, Any]] | None:
-    """Return the class and arguments of a choice that a file names, without importing anything.
+    """Return the class and arguments of a stored choice, or None if the class isn't imported.
 
-    Unlike a configuration, a stored model may come from anyone. None if nobody has imported it.
+    This function never imports anything. Unlike a configuration, a stored model is untrusted.
     """
     path, arguments = _path_and_arguments(choice)
     module_name, _, name = relocated_path(path).rpartition(".")
@@ -89,7 +90,7 @@ def find_imported(choice: Choice, base: type) -> tuple[type, dict[str, Any]] | N
 
 
 def own_parameters(created: type) -> set[str]:
-    """Return the names of the arguments that classes outside of ptq4vm add to those of a base."""
+    """Return the constructor arguments that custom subclasses add to their ptq4vm base class."""
     names: set[str] = set()
     for kind in created.__mro__:
         if "__init__" not in vars(kind):
@@ -108,7 +109,7 @@ def own_parameters(created: type) -> set[str]:
 def _path_and_arguments(choice: Any) -> tuple[Any, Any]:
     if not isinstance(choice, Mapping):
         return choice, {}
-    # jsonargparse puts arguments that are given as options beside those of a file.
+    # jsonargparse puts command-line arguments next to init_args, not inside it.
     options = {name: choice[name] for name in choice.keys() - {"class_path", "init_args"}}
     arguments = choice.get("init_args") or {}
     path = choice.get("class_path") if isinstance(arguments, Mapping) else None
@@ -116,8 +117,8 @@ def _path_and_arguments(choice: Any) -> tuple[Any, Any]:
 
 
 def _reason(error: Exception) -> str:
-    """Return Python's message, and where in the user's file the error is."""
-    if isinstance(error, SyntaxError):  # names the line itself
+    """Format an exception with its location in the user's file."""
+    if isinstance(error, SyntaxError):  # Its message already includes the line.
         return f"{type(error).__name__}: {error}"
     place = ""
     for frame in extract_tb(error.__traceback__):

@@ -1,6 +1,7 @@
 """The five rules that change settings after their sources are merged, for fits and `quantize`.
 
-docs/experiments.md describes them. A fit has its method in the group ``model``, a run in ``rows``.
+docs/experiments.md describes the rules. A fit configures its method under ``model``, and a
+`quantize` run under ``rows``.
 """
 
 import math
@@ -17,36 +18,40 @@ from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.targets import TARGETS, find_target
 
 Values = dict[str, Any]
-"""Nested settings as JSON has them, without ``init_args``."""
+"""Nested, JSON-serializable settings, without the ``init_args`` level."""
 _UNSOLVED_STEPS, _UNSOLVED_AFFINE_LR = 300, 1e-3
-"""What a rounding needs that starts at the float weights. Solved weights need neither."""
+"""Steps and affine_lr for a rounding that starts from float weights. ``solved`` needs neither."""
 _MOST_PIXELS = 2**23
-"""Of one frame from each sequence, or from each scored clip: time and disk grow with them."""
+"""Limit on frame pixels times the number of sequences or scored frames, to bound time and disk."""
 _BATCH_PIXELS = 2**20
-"""Of one frame from each sequence of a batch: memory grows with them."""
+"""Limit on frame pixels times the global batch size, to bound memory."""
 _FEWEST_SEQUENCES, _FEWEST_SCORED, _SCORED_CLIPS = 8, 2, 8
 _DATA = (
     "num_sequences", "seq_length", "enlarge", "settle", "augment", "labels", "eval_clips",
     "eval_frames", "batch_size", "steps_per_epoch",
 )  # fmt: skip
-"""Arguments of the datamodule that a recipe can set, and that are stored as they are."""
+"""Datamodule arguments that a recipe can set and that are stored unchanged."""
 
 
 class Job(NamedTuple):
-    """What the rules know of a job."""
+    """The information about a job that the rules need."""
 
     sources: Sequence[Source]
     network: Any
-    """The network, with any weights; None if it isn't known."""
+    """The network, or None if it is unknown. Its weights don't matter."""
     only_biq: bool
-    """False if the clips are for another phase too, which may compare frames."""
+    """False if another phase also uses the clips, since that phase may compare frames."""
     resumed_settings: Callable[[Values], tuple[object, Values] | None]
-    """Returns the place of the stopped job with these settings, and :func:`keep_stored` of it."""
+    """Finds an interrupted job with these settings.
+
+    It returns the job's location and the settings merged by :func:`keep_stored`, or None.
+    """
 
     def permits(self, key: str, path: str, default: bool = False) -> Any:
-        """Return the last value of a rule's key; False if a later source states the setting.
+        """Return whether the rule flag ``key`` allows changing the setting at ``path``.
 
-        The key of a shipped file never covers a value from a file of the user's.
+        The result is the flag's last value, or False if a later source sets ``path`` explicitly. A
+        flag in a shipped file never applies to a value that the user has set.
         """
         stating = [source for source in self.sources if is_explicit(path, source.paths)]
         is_users = bool(stating) and not stating[-1].is_shipped
@@ -59,7 +64,7 @@ class Job(NamedTuple):
 
 
 def add_rule_keys(parser: ArgumentParser) -> None:
-    """Add the keys by which a file lets a rule change its values, and those of earlier files."""
+    """Add the options that let rules change values from the same file or from preceding files."""
     text = "let the data settings so far follow a network's own size and missing state"
     parser.add_argument("--follow_network", type=bool | Literal["size"] | None, help=text)
     text = "raise the steps and affine_lr so far for a rounding other than solved"
@@ -69,7 +74,7 @@ def add_rule_keys(parser: ArgumentParser) -> None:
 
 
 def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
-    """Return the settings that run, and a line on each value that differs from the given one."""
+    """Apply the rules. Return the final settings and one message per changed value."""
     values = deepcopy(given)
     reasons: dict[str, str] = {}
     first = before = flat_settings(given)
@@ -104,7 +109,7 @@ def _set(values: Values, path: str, value: Any) -> None:
 
 
 def _follow_batch(values: Values, job: Job) -> str:
-    """Of a batch size for each process and one for all, keep the one from the later source."""
+    """Choose between the per-process and the global batch size: the later source wins."""
     for local, total, _ in _batch_paths(values):
         stating = [source.paths for source in job.sources if source.paths.keys() & {local, total}]
         if stating and total not in stating[-1]:
@@ -116,7 +121,7 @@ def _follow_batch(values: Values, job: Job) -> str:
 
 def _follow_rounding(values: Values, job: Job) -> str:
     def needs(options: Values, steps: int | None, group: str, steps_path: str) -> tuple[bool, bool]:
-        """Return whether a block reconstruction needs more steps, and whether it needs a rate."""
+        """Return whether to raise the number of steps, and whether to set ``affine_lr``."""
         if options.get("rounding", "solved") == "solved" or not options.get("learn_rounding"):
             return False, False
         is_short = (steps or _UNSOLVED_STEPS) < _UNSOLVED_STEPS
@@ -155,7 +160,7 @@ def _follow_network(values: Values, job: Job) -> str:
         reasons.append(f"works at {size[0]}x{size[1]}")
         pixels = math.prod(size)
         if permitted["height"] and permitted["width"]:
-            # It sees whole frames at this size, whatever theirs is, so no crops are needed.
+            # The network resizes every frame to this size, so no crops are needed.
             suited |= {"height": size[0], "width": size[1], "enlarge": 1.0}
         else:
             pixels = min(pixels, max(1, data["height"] * data["width"]))
@@ -166,14 +171,14 @@ def _follow_network(values: Values, job: Job) -> str:
             suited["eval_frames"] = min(scored, max(frames // _SCORED_CLIPS, _FEWEST_SCORED))
     has_state = any(block.state is not None for block in network.blocks())
     if job.only_biq and not has_state and permitted["seq_length"] is True:
-        reasons.append("has no state")  # further frames would show it nearly the same again
+        reasons.append("has no state")  # Without a state, consecutive frames are nearly redundant.
         suited |= {"seq_length": 1, "settle": min(data["settle"], 1)}
     data |= {name: value for name, value in suited.items() if permitted[name]}
     return f"the network {' and '.join(reasons)} (follow_network)"
 
 
 def _limit_batch(values: Values, job: Job, pixels: int) -> None:
-    """Take more steps with a smaller total batch, if frames of so many pixels would fill memory."""
+    """Lower the global batch size and add steps if frames of this size need too much memory."""
     most, flat = max(1, _BATCH_PIXELS // pixels), flat_settings(values)
     for _, total, steps in _batch_paths(values):
         if (flat.get(total) or 0) <= most or not job.permits("follow_network", total, True):
@@ -188,7 +193,7 @@ def _follow_target(values: Values, job: Job) -> str:
     target, qconfig, usual = group.get("target"), group.get("qconfig"), QConfig().to_dict()
     if qconfig is None:
         return ""
-    for name in qconfig:  # a saved configuration has what its own target chose
+    for name in qconfig:  # Reset values that a saved configuration chose for a different target.
         stating = [each.paths for each in job.sources if f"{prefix}qconfig.{name}" in each.paths]
         saved = stating[-1] if stating else {}
         earlier = saved.get("saved_target") or saved.get(f"{prefix}target")
@@ -197,7 +202,7 @@ def _follow_target(values: Values, job: Job) -> str:
     if target is None:
         return "there is no target"
     qconfig |= find_target(target).fitted(qconfig)
-    if prefix:  # rows may have other bits
+    if prefix:  # Only for a fit: the rows of a run may use other bits.
         qconfig["weight_grid"] = QConfig(**qconfig).used().weight_grid
     return f"the target is {target}"
 
@@ -209,7 +214,7 @@ def _follow_stopped(values: Values, job: Job) -> str:
 
 
 def keep_stored(today: Values, stored: Values, stated: Collection[str], prefix: str = "") -> Values:
-    """Return the stated values of today, and all others as a job has stored them."""
+    """Merge settings for resuming: explicit values from ``today``, all others from ``stored``."""
     merged = {}
     for key in {**today, **stored}:
         path = f"{prefix}{key}"
@@ -223,16 +228,16 @@ def keep_stored(today: Values, stored: Values, stated: Collection[str], prefix: 
 
 
 def changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> Values:
-    """Return the entries that have another value."""
+    """Return the entries of ``after`` that differ from ``before``."""
     return {name: value for name, value in after.items() if value != before.get(name)}
 
 
 def data_arguments(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the numbers and flags among a datamodule's stored settings, as its arguments."""
+    """Convert a datamodule's stored numbers and flags back to constructor arguments."""
     arguments = {name: stored[name] for name in _DATA if name in stored}
     if "size" in stored:
         arguments["height"], arguments["width"] = stored["size"]
-    # These are stored only where they are set.
+    # The following settings are stored only if they are set.
     arguments["colored_light"] = stored.get("colored_light") or 0.0
     arguments["public_people"] = bool(stored.get("public_people"))
     if "batch_size" in stored:

@@ -1,7 +1,7 @@
-"""The sources of a job's settings: which file or option states which of them.
+"""Tracking of which settings are set explicitly, and by which file or option.
 
 Settings are named by their paths without ``init_args``, such as ``gac.lr``. A group's path stands
-for all of its settings. jsonargparse merges the values; ``decide.py`` has the rules that follow.
+for all of its settings. jsonargparse merges the values, and ``decide.py`` then applies its rules.
 """
 
 from collections.abc import Collection, Sequence
@@ -22,29 +22,29 @@ _RECIPE = "recipe."
 
 
 class Source(NamedTuple):
-    """Settings of a file, of an option, or of arguments in Python."""
+    """Settings from one source: a file, a command-line option, or Python arguments."""
 
     settings: dict[str, Any]
     file: Path | None = None
 
     @property
     def paths(self) -> dict[str, Any]:
-        """The values by path. ``--model CLASS`` states none of the model's settings."""
+        """The values by dotted path. ``--model CLASS`` makes no model setting explicit."""
         flat = flat_settings(self.settings)
         return {path.replace(".init_args.", "."): flat[path] for path in flat if path != "model"}
 
     @property
     def is_shipped(self) -> bool:
-        """Whether it is one of ptq4vm's own configurations."""
+        """Whether this source is a configuration file that ships with ptq4vm."""
         return self.is_in(recipes_folder().parent)
 
     def is_in(self, folder: Path) -> bool:
-        """Return whether it is a file below a folder."""
+        """Return whether this source is a file inside ``folder``, at any depth."""
         return self.file is not None and self.file.resolve().is_relative_to(folder.resolve())
 
 
 def read_sources(argv: Sequence[str]) -> list[Source]:
-    """Return the files and options of a command line, in order; the parser reports mistakes."""
+    """Return the files and options in argv, in order. Usage errors are left to the parser."""
     sources = []
     for arg, following in pairwise([*argv, ""]):
         if not arg.startswith("--"):
@@ -63,26 +63,26 @@ def read_sources(argv: Sequence[str]) -> list[Source]:
 
 
 def explicit_keys(sources: Sequence[Source]) -> set[str]:
-    """Return the paths that the user states, and ``recipe.NAME`` for a shipped recipe.
+    """Return the paths that the user set explicitly, plus ``recipe.NAME`` for a shipped recipe.
 
     Shipped files don't count: they may change between the start of a job and its resumption.
     """
     own = [source for source in sources if not source.is_shipped]
     recipes = [each.file.stem for each in sources if each.file and each.is_in(recipes_folder())]
     stated = {path for source in own for path in source.paths}
-    return stated | {f"{_RECIPE}{name}" for name in recipes[-1:]}  # its bases come before it
+    return stated | {f"{_RECIPE}{name}" for name in recipes[-1:]}  # The others are its bases.
 
 
 def chosen_recipe(stated: Collection[str]) -> str | None:
-    """Return the shipped recipe that the user has named, or has built on."""
+    """Return the shipped recipe that the user selected, directly or as a base."""
     return next((name.removeprefix(_RECIPE) for name in stated if name.startswith(_RECIPE)), None)
 
 
 def is_explicit(path: str, stated: Collection[str]) -> bool:
-    """Return whether a setting, its whole group, or a part of it is among these paths."""
+    """Return whether ``stated`` contains this path, a parent group, or a setting below the path."""
     return is_covered(path, stated) or any(name.startswith(f"{path}.") for name in stated)
 
 
 def is_covered(path: str, stated: Collection[str]) -> bool:
-    """Return whether a setting or its whole group is among these paths."""
+    """Return whether ``stated`` contains this path or one of its parent groups."""
     return any(f"{path}.".startswith(f"{name}.") for name in stated)

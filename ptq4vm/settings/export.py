@@ -1,4 +1,4 @@
-"""Options of exported models. Importing them takes no PyTorch, so that commands start fast."""
+"""Export options. This module doesn't import PyTorch, so that commands start fast."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
@@ -15,7 +15,7 @@ LayoutName = Literal["ptq4vm", "rvm", "obs"]
 OBS_SIZE = "192x320"
 """Frame size of layout ``obs``."""
 OPSETS = range(13, 21)
-"""From the first opset with per-channel quantization to the last that torch's exporter writes."""
+"""Supported opsets, from the first with per-channel quantization to the last that torch exports."""
 DEFAULT_OPSET = 17
 _HOST = {"outputs": "both", "frame_bits": 32, "state_bits": 32}
 _REQUIRED: Mapping[str, Mapping[str, Any]] = {
@@ -23,19 +23,19 @@ _REQUIRED: Mapping[str, Mapping[str, Any]] = {
     "rvm": _HOST,
     "obs": {**_HOST, "target": "onnxruntime", "dynamic_size": False, "batch": 1},
 }
-"""Options that the programs behind a layout depend on."""
+"""Option values that each layout requires, because its host programs depend on them."""
 _STATELESS = ("dynamic_size", "state_bits", "layout", "batch")
-"""Options that a model which keeps its state doesn't have."""
+"""Options that can't be combined with ``stateful``."""
 _OF_RUNTIMES = ("pack", "simulate", "frame_bits", "state_bits")
 REFUSED: Mapping[TargetName, tuple[str, ...]] = {
-    # It reads packed weights only where the other factor is a float.
+    # TensorRT accepts packed weights only if the activations are float.
     "tensorrt": ("pack",),
     "litert": ("pack", "simulate", "state_bits", "opset", "dynamic_size", "layout", "batch"),
     "executorch": (*_OF_RUNTIMES, "opset", "dynamic_size", "layout", "outputs", "batch"),
     "qonnx": _OF_RUNTIMES,
     "aimet": _OF_RUNTIMES,
 }
-"""Options that a target doesn't have."""
+"""Unsupported options, by target."""
 
 
 def require_target(name: str) -> TargetName:
@@ -53,37 +53,34 @@ def require_target(name: str) -> TargetName:
 
 @dataclass(frozen=True)
 class ExportOptions:
-    """Options of an exported graph, besides the network and the frame size.
+    """Options of an exported model, other than the network and the frame size.
 
     Args:
         target: runtime that must execute the quantized network: ``onnxruntime``, ``openvino``,
-            ``tensorrt``, which is checked in ONNX Runtime, or ``litert`` and ``executorch`` for
-            phones, which have their own files instead of ONNX. Or a format for compilers, in which
-            activations may have fewer than 8 bits: ``qonnx``, or ``aimet`` for a float graph and
-            its encodings (FILE.encodings). By default ``onnxruntime`` for layout ``obs``, else
-            ``openvino``.
+            ``tensorrt`` (checked in ONNX Runtime), or ``litert`` and ``executorch`` (for phones,
+            not ONNX files). Two formats for compilers also allow activations below 8 bits:
+            ``qonnx``, and ``aimet``, a float model with its encodings (FILE.encodings). By default
+            ``onnxruntime`` for layout ``obs``, else ``openvino``.
         opset: ONNX opset version, 13 to 20; 17 by default, and 21 with ``pack``.
-        dynamic_size: export with dynamic height and width; the model is then traced with the given
-            ones.
-        pack: store weights of up to 4 bits as INT4 or UINT4, two per byte, which requires opset 21;
-            otherwise in bytes that the runtime unpacks.
-        simulate: also export layers that the target doesn't execute as integers; their result is
-            the same, in wider arithmetic.
-        frame_bits: 32 for float frames and mattes, (B, C, H, W) in [0, 1]; or 8 for uint8 ones,
-            (B, H, W, C), as cameras, files and screens have them, which saves their conversion.
-            Target ``litert`` always has 8.
-        state_bits: 32, or 8 for int8 states outside the graph: a quarter of the memory traffic, one
-            scale for all states, which is stored in the file. Rounding the states in every frame
+        dynamic_size: export with dynamic height and width. The given size is used for tracing.
+        pack: store weights of up to 4 bits as INT4 or UINT4, two per byte, which requires opset 21.
+            Otherwise they are stored in bytes that the runtime unpacks.
+        simulate: also export layers that the target doesn't execute as integers. They run in wider
+            arithmetic and give the same result.
+        frame_bits: 32 for float frames and mattes, (B, C, H, W) in [0, 1]; or 8 for uint8, (B, H,
+            W, C). Cameras, files and screens use uint8, so 8 saves a conversion. Target ``litert``
+            always uses 8.
+        state_bits: 32, or 8 to pass recurrent states as int8, with a quarter of the memory traffic.
+            All states share one scale, stored in the file. Rounding the states in every frame
             changes the mattes slightly.
-        layout: inputs and outputs of the graph. ``ptq4vm`` has the frame and the states, and the
-            mattes and the new states. ``rvm`` is for programs written for RVM's official ONNX file:
+        layout: inputs and outputs of the model. ``ptq4vm`` takes the frame and states, and returns
+            the mattes and new states. ``rvm`` is for programs written for RVM's official ONNX file:
             they also pass ``downsample_ratio``, which is ignored, and may start with states of
             shape (1, 1, 1, 1). ``obs`` is for OBS background removal, with frames of 192x320.
-        outputs: ``alpha`` leaves out the foreground color and all that only it needs; alpha stays
-            the same.
-        batch: number of frames at a time, e.g. of several cameras; each has a state of its own.
+        outputs: ``alpha`` skips computing the foreground color. Alpha stays the same.
+        batch: number of frames at a time, e.g. from several cameras. Each has its own state.
         stateful: write an OpenVINO model (FILE.xml and FILE.bin) that keeps the recurrent state
-            itself, for FFmpeg and other programs that know one input, ``src``, and one output,
+            itself, for FFmpeg and other programs that expect one input, ``src``, and one output,
             ``pha``. Alpha has three equal channels.
 
     Raises:
@@ -150,5 +147,5 @@ class ExportOptions:
 
     @property
     def graph_outputs(self) -> OutputNames:
-        """The mattes that the graph has."""
+        """The outputs of the exported model. A stateful model returns only alpha."""
         return "alpha" if self.stateful else self.outputs

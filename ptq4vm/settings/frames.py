@@ -1,13 +1,13 @@
-"""What a model takes and gives for a frame, and the size at which it works."""
+"""Types of a model's per-frame inputs and outputs, and its working resolution."""
 
 from typing import Literal
 
 OutputNames = Literal["both", "alpha"]
 Bits = Literal[8, 32]
 MaskUse = Literal["first", "each"]
-"""Frames with which a model takes a mask of the people: the first frame, or each frame."""
+"""When a model takes a person mask: with the first frame only, or with each frame."""
 WORKING_SIDE = 512
-"""Length in pixels of a frame's longer side at which models work, as RVM's authors advise."""
+"""Longer side of the working resolution, in pixels, as recommended by RVM's authors."""
 
 
 def auto_downsample_ratio(height: int, width: int) -> float:

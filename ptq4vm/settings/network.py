@@ -1,4 +1,4 @@
-"""The arguments of a user's network function, merged and typed like those of any other class."""
+"""Merging and type conversion of the arguments of a custom network function."""
 
 import json
 import warnings
@@ -14,7 +14,7 @@ from ptq4vm.settings.explicit import Source
 
 
 def merge_network(sources: Sequence[Source]) -> Choice | None:
-    """Return the ``network`` of the sources; a later one changes only the arguments it states."""
+    """Merge ``network`` across sources. A later source overrides only the arguments it sets."""
     path, given = None, dict[str, list[Any]]()
     for source in sources:
         choice = source.settings.get("network") or {}
@@ -32,7 +32,7 @@ def merge_network(sources: Sequence[Source]) -> Choice | None:
 
 
 def typed_arguments(make: Callable[..., Any], arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return plain arguments as the types with which the function declares them."""
+    """Convert JSON arguments to the types in the function's annotations."""
     typed = dict(arguments)
     for name, value in arguments.items():
         if parsed := _parse(make, name, [value]):
@@ -44,9 +44,10 @@ def typed_arguments(make: Callable[..., Any], arguments: dict[str, Any]) -> dict
 def _parse(
     make: Callable[..., Any], name: str, values: list[Any]
 ) -> tuple[ArgumentParser, Namespace] | None:
-    """Parse successive values of an argument; None if they have no type to follow."""
+    """Parse successive values of an argument by its annotation; None if that is not possible."""
     kind = Parameter.empty
-    with suppress(KeyError, NameError):  # it is among **kwargs, or its type is for checkers only
+    # The argument may be in **kwargs, or its type may be imported only for type checking.
+    with suppress(KeyError, NameError):
         kind = signature(make, eval_str=True).parameters[name].annotation
     if kind is Parameter.empty:
         return None

@@ -13,7 +13,7 @@ from ptq4vm.utils.files import check_fields
 FlowName = Literal["dis", "raft"]
 RoundingName = Literal["adaround", "codes", "solved"]
 RETRAINING_RATES = {"rounding_lr": 0.015, "scale_lr": 1e-2, "affine_lr": 5e-3}
-"""Settings at which retrained blocks have the rates that they were tuned with: those of w4a4."""
+"""Reference learning rates that block retraining was tuned with, from the w4a4 recipe."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,11 +22,11 @@ class FlowSettings:
 
     Args:
         flow: ``dis`` needs no weights, ``raft`` needs ``flow_weights``.
-        flow_weights: RAFT's weights: a file with torchvision's names, or ``raft_small`` or
-            ``raft_large`` for the published ones, which are downloaded.
+        flow_weights: RAFT's weights: a file with torchvision's keys, or ``raft_small`` or
+            ``raft_large`` to download the published weights.
 
     Raises:
-        PTQ4VMError: a setting has another type or is out of range.
+        PTQ4VMError: a setting has the wrong type or is out of range.
     """
 
     flow: FlowName = "dis"
@@ -46,39 +46,39 @@ class FlowSettings:
 class ReconstructionSettings:
     """Settings of block reconstruction; the defaults are QDrop, with learning rates for short fits.
 
-    Methods are settings: rounding to nearest (``learn_rounding`` and ``learn_scales`` false),
-    AdaRound, BRECQ (``drop_prob`` 0) and QDrop. :data:`ptq4vm.settings.published.METHODS` has the
-    published ones exactly. The recipes have methods of their own: ``rounding: solved``, or
-    ``codes`` with an ``affine_lr``, see :class:`~ptq4vm.quantizers.LearnedCodes`.
+    These settings select the method: round-to-nearest (``learn_rounding`` and ``learn_scales``
+    false), AdaRound, BRECQ (``drop_prob`` 0) or QDrop. For the exact published settings, see
+    :data:`ptq4vm.settings.published.METHODS`. The recipes instead use ``rounding: solved``, or
+    ``codes`` with an ``affine_lr``; see :class:`~ptq4vm.quantizers.LearnedCodes`.
 
     Args:
-        scale_inputs: scale the input channels of convolutions, and of solved linear layers, where
-            that lowers their error; see :mod:`ptq4vm.phases.solver.input_scales`.
+        scale_inputs: scale the input channels of convolutions and solved linear layers, much like
+            SmoothQuant, if it lowers their error; see :mod:`ptq4vm.phases.solver.input_scales`.
         learn_rounding: learn the rounding of the weights, else round to nearest.
         learn_scales: learn scales and zero points of the activations.
-        drop_prob: QDrop: share of values that stay float, in the block's input and at each
-            quantizer inside it.
-        rounding: ``adaround`` learns a V for each weight, pushed to round up or down by a
-            regularizer; ``codes`` learns the codes straight through their rounding, each within a
-            step of the float weight's; ``solved`` first solves each layer by least squares, and
-            learns the codes from there; or the path of a class of yours, see
+        drop_prob: QDrop probability that a value stays float, at the block's input and at each
+            quantizer in the block.
+        rounding: ``adaround`` learns to round each weight up or down, with a regularizer. ``codes``
+            learns the integer weights with a straight-through estimator, within one step of the
+            float weights. ``solved`` first runs GPTQ with a least-squares correction, then
+            continues like ``codes``. A custom class path also works; see
             :class:`~ptq4vm.quantizers.Rounding`.
-        rounding_lr: Adam's learning rate for the roundings' V; or for the codes, in steps of their
-            grids, with cosine decay within each block.
+        rounding_lr: Adam's learning rate for AdaRound's V, or for the integer weights. For integer
+            weights it is in quantization steps, with cosine decay within each block.
         scale_lr: Adam's learning rate for log scales and zero points, with cosine decay within each
             block.
-        affine_lr: Adam's learning rate for γ and β of every output channel, which are learned with
-            the rounding, with cosine decay within each block; see
-            :class:`~ptq4vm.quantizers.AffineCalibration`. 0 learns none, as published methods.
-        absolute_scales: ``scale_lr`` is that of the scales themselves instead of their logarithms,
-            as published methods state it.
-        rounding_weight: weight of the rounding's penalty, AdaRound's regularizer.
-        warmup: share of a block's steps without the penalty.
+        affine_lr: Adam's learning rate for the scale γ and shift β of each output channel. They are
+            learned with the rounding, with cosine decay within each block; see
+            :class:`~ptq4vm.quantizers.AffineCalibration`. 0 disables them, as in published methods.
+        absolute_scales: apply ``scale_lr`` to the scales instead of their logarithms, as published
+            methods do.
+        rounding_weight: weight of the rounding penalty (AdaRound's regularizer).
+        warmup: fraction of a block's steps without the rounding penalty.
 
-    A setting that has no effect beside the others gives a warning.
+    A warning is issued if a setting has no effect in the chosen combination.
 
     Raises:
-        PTQ4VMError: a share isn't within [0, 1], or the rounding is unknown.
+        PTQ4VMError: a fraction is outside [0, 1], or the rounding is unknown.
     """
 
     scale_inputs: bool = False
@@ -104,18 +104,18 @@ class ReconstructionSettings:
 
     @property
     def learns(self) -> bool:
-        """False for rounding to nearest."""
+        """Whether anything is learned; False for round-to-nearest."""
         return self.learn_rounding or self.learn_scales
 
     @property
     def solves(self) -> bool:
-        """True if each block starts from solved weights."""
+        """True if each block starts from the weights of the GPTQ solver."""
         return self.learn_rounding and self.rounding == "solved"
 
     def _warn_of_idle(self) -> None:
-        """Warn of settings that change nothing beside the others."""
+        """Warn about settings that have no effect in this combination."""
         if not self.learns:
-            return  # a baseline that shares the settings of others
+            return  # The round-to-nearest baseline inherits settings meant for other methods.
         penalized = self.learn_rounding and self.rounding not in ("codes", "solved")
         for name, applies, requirement in (
             ("rounding_weight", penalized, "a learned rounding with a penalty, as adaround"),
@@ -132,17 +132,18 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
     """Settings of :class:`BlockReconstructionModule`; the defaults are QDrop's method.
 
     Args:
-        granularity: reconstruct the outputs of blocks, or of every single layer as AdaRound does:
-            all layers of a block side by side, each on its own input, no gradients between them.
-        retrain_factor: the first seven blocks of RVM MobileNetV3 learn new weights together, on
-            small crops, for this many epochs; the rest of the encoder for a tenth of that, and the
-            last three blocks for a quarter, rounded up. By default they don't. It needs
-            ``rounding: solved``, ``scale_inputs``, ``learn_scales``, and affine input grids of
-            fewer than 8 bits.
-        retrain_rounding_lr: replaces ``rounding_lr`` in retrained blocks, whose weights learn in
-            proportion to it. They are tuned for 0.015.
-        retrain_scale_lr: replaces ``scale_lr`` there, for their grids; tuned for 0.01.
-        retrain_affine_lr: replaces ``affine_lr`` there, for their biases; tuned for 0.005.
+        granularity: reconstruct the output of each block, or of each layer as AdaRound does. The
+            layers of a block then train in parallel on their own inputs, with no gradients between
+            them.
+        retrain_factor: epochs for jointly retraining the first seven blocks of RVM MobileNetV3 on
+            small crops. The rest of the encoder gets a tenth as many epochs, and the last three
+            blocks a quarter, rounded up. Off by default. It needs ``rounding: solved``,
+            ``scale_inputs``, ``learn_scales``, and affine input grids of fewer than 8 bits.
+        retrain_rounding_lr: replaces ``rounding_lr`` in retrained blocks, and scales the learning
+            rate of their weights; tuned for 0.015.
+        retrain_scale_lr: replaces ``scale_lr`` for the qparams of retrained blocks; tuned for 0.01.
+        retrain_affine_lr: replaces ``affine_lr`` for the biases of retrained blocks; tuned for
+            0.005.
     """
 
     granularity: Literal["block", "layer"] = "block"
@@ -161,12 +162,12 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
                 )
 
     def retraining_speed(self, name: str) -> float:
-        """Return a rate of retraining, such as ``scale_lr``, as a multiple of the tuned one."""
+        """Return a retraining learning rate, such as ``scale_lr``, divided by its tuned value."""
         rate = getattr(self, f"retrain_{name}")
         return float(getattr(self, name) if rate is None else rate) / RETRAINING_RATES[name]
 
     def require_placement(self, qconfig: QConfig) -> None:
-        """Check that single layers can be reconstructed with a placement.
+        """Check that the placement supports layer-wise reconstruction, if that is selected.
 
         Raises:
             PTQ4VMError: ``granularity`` is ``layer``, and the placement isn't ``deploy``.
@@ -184,19 +185,19 @@ class GlobalLossSettings:
     """Weights of the terms of :func:`global_loss`.
 
     Args:
-        truth_weight: weight of the alpha loss against the true alpha, or the teacher's where there
-            is no true one.
+        truth_weight: weight of the alpha loss against the true alpha. Clips without true alpha use
+            the teacher's alpha.
         teacher_weight: weight of the alpha loss against the teacher's alpha.
         l1_weight: weight of the mean absolute error within an alpha loss.
-        mse_weight: weight of the mean squared error within it. The paper's loss is this one alone.
+        mse_weight: weight of the mean squared error within an alpha loss. The paper uses only this
+            term.
         fgr_weight: weight of the mean absolute foreground error against the teacher.
-        state_weight: weight of the mean absolute error of the recurrent states against the
-            teacher's.
-        feature_weight: weight of the error of the blocks' feature maps, as a share of their
-            variance, against the teacher's. It constrains the network where alpha is right
-            already, and so on people and places never seen.
+        state_weight: weight of the mean absolute error of the recurrent states against the teacher.
+        feature_weight: weight of the blocks' feature error against the teacher, relative to the
+            feature variance. It constrains the network even where alpha is correct, which helps on
+            unseen people and places.
         coherence_weight: weight of the squared error of alpha's change between frames, against the
-            teacher's.
+            teacher.
         flow_weight: λ of optical flow assistance (OFA); 0 turns it off.
         flow_of: what OFA warps and compares with the next frame. ``alpha`` is the published form,
             and the default. ``error`` is alpha minus the teacher's alpha. That loss is 0 for a
@@ -237,30 +238,30 @@ class GACSettings(GlobalLossSettings, FlowSettings):
 
     Args:
         affine: ``per_channel`` γ and β, or the paper's ``per_layer`` scalars.
-        scale_bias: γ scales the bias too, γ (W x + b) + β, as in the paper's published code; by
-            default it scales the product alone, as in the paper's formula.
+        scale_bias: γ scales the bias too, γ (W x + b) + β, as in the paper's published code. By
+            default γ scales only W x, as in the paper's formula.
         lr: Adam's learning rate for log γ, β, log scales and zero points; cosine decay over the
             fit.
-        absolute_scales: ``lr`` is that of the activation scales themselves instead of their
-            logarithms, as published: at a scale of 0.05, 1e-4 is one of 2e-3 in its logarithm.
-        weight_lr: Adam's learning rate for the weights' codes, in steps of their grids, straight
-            through the rounding; each moves by at most one step. 0 keeps the roundings of block
-            reconstruction, as the paper does.
-        max_grad_norm: gradients are scaled down to this norm; 0 leaves them as they are.
-        window: frames to unroll over, from anywhere in a sequence, beginning with the float
-            network's state there; by default the whole sequence from its beginning.
-        average: decay of an exponential moving average, over the steps, of all that is learned; the
-            result is the average. 0 keeps the last step. Codes that oscillate between two values
-            come to rest at the more frequent one.
-        vary: share of the steps whose clips get a random zoom, light and noise; by default none.
-            Such clips show errors that block reconstruction has not seen. ``auto`` is 1, or 0 if
-            it has retrained the encoder, which it does on such clips.
-        fixed_blocks: share of the blocks, from the first on, that learn nothing; by default none.
-            ``retrained`` is the whole encoder if block reconstruction has retrained it, and else
-            none. ``auto`` is the same, but 0.3 without retraining.
+        absolute_scales: apply ``lr`` to the activation scales instead of their logarithms, as
+            published. At a scale of 0.05, a rate of 1e-4 equals 2e-3 in log space.
+        weight_lr: Adam's learning rate for the integer weights, in quantization steps, with a
+            straight-through estimator. Each weight moves by at most one step. 0 keeps the rounding
+            from block reconstruction, as the paper does.
+        max_grad_norm: clip gradients to this norm; 0 disables clipping.
+        window: number of frames to unroll. A window starts anywhere in a sequence, from the float
+            network's state at that frame. By default the whole sequence is unrolled.
+        average: decay of an exponential moving average (EMA) of all learned parameters. The EMA is
+            the result; 0 keeps the last step. Integer weights that oscillate between two values
+            settle at the more frequent value.
+        vary: fraction of the steps that augment clips with random zoom, light and noise; by default
+            none. This exposes errors that block reconstruction has not seen. ``auto`` is 1, or 0 if
+            the encoder was retrained, since retraining already augments.
+        fixed_blocks: fraction of the blocks to freeze, starting at the first; by default none.
+            ``retrained`` freezes the encoder if block reconstruction retrained it, else nothing.
+            ``auto`` is the same, but uses 0.3 without retraining.
         scale_lr: learning rate of the activations' scales and zero points; by default ``lr``.
-        warmup_steps: the learning rates rise linearly over so many steps; by default none. Adam's
-            first steps move every parameter by the full rate, however noisy its gradient is.
+        warmup_steps: steps of linear learning rate warm-up; by default none. Adam's first steps
+            move every parameter by the full rate, however noisy its gradient is.
     """
 
     affine: Literal["per_channel", "per_layer"] = "per_channel"
@@ -298,10 +299,10 @@ class GACSettings(GlobalLossSettings, FlowSettings):
 
 
 def require_truth(settings: GACSettings, data: Any) -> None:
-    """Check that a loss against the true alpha is not asked for where a datamodule has no labels.
+    """Check that the datamodule has labels if the loss uses the true alpha.
 
     Raises:
-        PTQ4VMError: it is.
+        PTQ4VMError: ``truth_weight`` is positive, but ``data.labels`` is false.
     """
     if settings.truth_weight > 0 and not data.labels:
         raise PTQ4VMError(
@@ -311,7 +312,7 @@ def require_truth(settings: GACSettings, data: Any) -> None:
 
 
 def warn_of_window(settings: GACSettings, seq_length: int) -> None:
-    """Say so if the sequences are too short for the ``window``."""
+    """Warn if the sequences are shorter than ``window``."""
     if (settings.window or 0) > seq_length:
         warnings.warn(
             f"GAC's window is {settings.window}, but its sequences have {seq_length} frames. For "

@@ -1,6 +1,6 @@
 """Published methods by name, with all settings as their authors chose them.
 
-The values, and how long each method learns, are in ``lightning_configs/paper/base.yaml``.
+The values and training lengths are in ``lightning_configs/paper/base.yaml``.
 """
 
 from dataclasses import replace
@@ -17,8 +17,8 @@ METHODS: dict[str, BlockReconstructionSettings | GACSettings] = {
     "gac": _GAC,
     "gac_ofa": replace(_GAC, flow_weight=0.05),
 }
-"""Settings of the phase by method: BRECQ and QDrop, and GAC, without and with OFA, after either.
+"""Phase settings by method. GAC, with or without OFA, runs after BRECQ or QDrop.
 
-BRECQ is as in the comparison of arXiv 2506.10840: it learns roundings and scales together. BRECQ's
-own code learns the scales after all roundings.
+BRECQ follows the comparison in arXiv 2506.10840, and learns rounding and scales together. The
+original BRECQ code learns all rounding first and the scales afterwards.
 """

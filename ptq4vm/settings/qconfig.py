@@ -18,14 +18,14 @@ WeightRange = Literal["auto", "full", "safe"]
 
 @dataclass(frozen=True)
 class QuantSpec:
-    """Quantization grid of one tensor."""
+    """Quantization scheme of one tensor."""
 
     bits: int
     grid: Grid = "affine"
     granularity: Granularity = "per_tensor"
     range_method: Choice = "mse"
     fits_pairs: bool = False
-    """For weights: sums of two products with 8-bit activations fit 16 bits."""
+    """Limit the weights so that a sum of two products with 8-bit activations fits 16 bits."""
 
     def __post_init__(self) -> None:
         if not 2 <= self.bits <= 8:
@@ -58,31 +58,31 @@ class QConfig:
             ``paper`` quantizes weights and the output of each layer's activation function, like the
             published code.
         first_last_bits: Bits of weights and activations of the first and the last executed layer.
-        weight_grid: Grid of weights below 8 bits; an error if there are none. ``affine`` fits them
-            best, and code minus zero point still fits the 8-bit integers that runtimes multiply.
-            8-bit weights are always symmetric, as runtimes require.
+        weight_grid: Grid of weights below 8 bits. Changing it without such weights is an error.
+            ``affine`` fits best, and code minus zero point still fits the int8 that runtimes
+            multiply. 8-bit weights are always symmetric, as runtimes require.
         weight_granularity: One weight scale for each output channel, or one for all.
         weight_range: Integer kernels add two products in 16 bits on CPUs without VNNI. ``safe``
             widens the scales of 8-bit weights so that these sums fit; with ``full``, they may
             saturate. ``auto`` is ``safe`` for export targets with such kernels, else ``full``.
         activation_grid: Grid of the activations. ``affine`` fits every tensor, and becomes unsigned
             for non-negative data.
-        depthwise_granularity: One grid for the whole input of a depthwise convolution, or one for
-            each channel. Each channel is multiplied by its own weights only, so its scale folds
-            into theirs. OpenVINO supports this; ONNX Runtime's integer kernels need one grid for
-            all channels, which ``scale_inputs`` of block reconstruction brings to one range.
-        range_method: Calibration method of ranges: minmax, percentile, mse, or the path of a class
-            of yours, see :class:`RangeFinder`.
+        depthwise_granularity: Quantize the input of depthwise convolutions per tensor or per
+            channel. Channels don't mix, so per-channel scales fold into the weight scales. OpenVINO
+            supports this. ONNX Runtime's integer kernels need one scale; ``scale_inputs`` of block
+            reconstruction then equalizes the channel ranges.
+        range_method: Range calibration method: minmax, percentile, mse, or the path of a custom
+            class; see :class:`RangeFinder`.
         ignored_modules: Dotted names of submodules that stay float in calibration. RVM's refiner
             runs only at downsample_ratio < 1. Calibration measures its ranges, and exports for
             OpenVINO and ONNX Runtime make its layers integer.
-        small_layers: Share of the network's weights that keep 8 bits, in the smallest layers. At 4
-            bits, these cause much of the error, and they take little space in the file.
+        small_layers: Keep the smallest layers at 8-bit weights, up to this fraction of all weights.
+            These layers cause much of the error at 4 bits, and take little space.
         layer_bits: Bits by layer name, ``{"aspp.aspp1.0": "W8A8"}``; they override ``bits``,
             ``first_last_bits`` and ``small_layers``.
 
     Raises:
-        PTQ4VMError: A value is invalid, or the combination of placement and granularity is.
+        PTQ4VMError: A value is invalid, or the placement doesn't support the granularity.
 
     Example:
         >>> from ptq4vm import QConfig
@@ -124,7 +124,7 @@ class QConfig:
             )
         # A YAML file gives a list; the dataclass is frozen.
         object.__setattr__(self, "ignored_modules", tuple(self.ignored_modules))
-        # Building the grids is the check of their bits.
+        # Building the specs validates the bit widths.
         for bits in self._all_bits():
             self._specs(bits)
 
@@ -143,7 +143,7 @@ class QConfig:
         return min(parse_bits(bits)[1] for bits in self._all_bits())
 
     def require_used(self) -> None:
-        """Check that every setting applies to something.
+        """Check that ``weight_grid`` has an effect if it is set.
 
         Raises:
             PTQ4VMError: ``weight_grid`` is given, and all weights have 8 bits.
@@ -155,14 +155,14 @@ class QConfig:
             )
 
     def used(self) -> Self:
-        """Return the configuration without a ``weight_grid`` that applies to nothing."""
+        """Return the configuration with ``weight_grid`` reset to its default if it is unused."""
         return self if self.uses_weight_grid else replace(self, weight_grid="symmetric")
 
     def _specs(self, bits: str, *, depthwise: bool = False) -> tuple[QuantSpec, QuantSpec]:
         weight_bits, activation_bits = parse_bits(bits)
         safe = self.weight_range == "safe"
-        # Runtimes multiply weights as signed integers of 8 bits: no room for a zero point; nor with
-        # 7 bits, if pairs are to fit.
+        # Runtimes multiply weights as int8, so 8-bit weights can't have a zero point. With the safe
+        # range, 7-bit weights can't either, since pairs of products could saturate.
         most_bits_with_zero_point = 6 if safe else 7
         weight_spec = QuantSpec(
             bits=weight_bits,
@@ -182,7 +182,7 @@ class QConfig:
     def specs(
         self, layer: str, *, edge: bool, depthwise: bool = False
     ) -> tuple[QuantSpec, QuantSpec]:
-        """Return weight and activation grid of a layer.
+        """Return the weight spec and the activation spec of a layer.
 
         Args:
             layer: Dotted name of the layer.
@@ -193,7 +193,7 @@ class QConfig:
         return self._specs(self.layer_bits.get(layer, default), depthwise=depthwise)
 
     def with_small_layers(self, weights: Mapping[str, int]) -> Self:
-        """Return the configuration with the ``small_layers`` of a network as ``layer_bits``.
+        """Return the configuration with ``small_layers`` resolved into ``layer_bits``.
 
         Args:
             weights: Number of weights of each layer that is quantized.
@@ -214,7 +214,7 @@ class QConfig:
         return any(layer == name or layer.startswith(f"{name}.") for name in self.ignored_modules)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain JSON, from which ``QConfig(**d)`` rebuilds the configuration."""
+        """Return a JSON-serializable dict ``d``. ``QConfig(**d)`` rebuilds the configuration."""
         return asdict(self)
 
 
@@ -223,10 +223,10 @@ def require_choices(settings: object, **choices: Any) -> None:
 
     Args:
         settings: object with the settings as attributes.
-        choices: Literal by name of the setting.
+        choices: the Literal type of each setting, by name.
 
     Raises:
-        PTQ4VMError: one has another value.
+        PTQ4VMError: a setting has a value that its Literal doesn't allow.
     """
     for name, literal in choices.items():
         if (value := getattr(settings, name)) not in get_args(literal):
@@ -239,7 +239,7 @@ def parse_bits(bits: str) -> tuple[int, int]:
     """Parse bits: ``W4A8`` -> (4, 8).
 
     Raises:
-        PTQ4VMError: The text has another form.
+        PTQ4VMError: The text is malformed.
     """
     match = re.fullmatch(r"[Ww](\d+)[Aa](\d+)", str(bits))
     if match is None:

@@ -25,7 +25,7 @@ from ptq4vm.utils.values import use_builtin_fields_
 
 Settings = TypeVar("Settings")
 AUTO = "auto"
-"""Bits of a network that costs as much as W4A4, with more bits in the most sensitive layers."""
+"""Value of ``bits`` for mixed precision: the cost of W4A4, with more bits in sensitive layers."""
 BASE_BITS = "W4A4"
 """Bits from which ``auto`` starts."""
 DEFAULT_BUDGET = 0.0
@@ -33,18 +33,18 @@ DEFAULT_BUDGET = 0.0
 
 @dataclass(frozen=True)
 class Method:
-    """Block reconstruction, or global calibration of another method's network.
+    """One method of a run: block reconstruction, or global calibration of an earlier result.
 
     The table of a run has a row for each method and each of ``bits``.
 
     Args:
         title: name in the table.
         start: method whose network is calibrated globally; None for block reconstruction.
-        options: options of the phase, which override those of the run.
-        qconfig: changes of the run's qconfig; only without ``start``.
-        checkpoint: quantized checkpoint that is taken as it is, without a phase, or the folder of a
-            fit; it must have the run's bits and qconfig.
-        method: published method, whose settings replace those of the run: ``brecq`` or ``qdrop``;
+        options: settings of the phase that override the run's settings.
+        qconfig: overrides of the run's qconfig; only without ``start``.
+        checkpoint: quantized checkpoint or fit folder to use unchanged, without running a phase. It
+            must have the run's bits and qconfig.
+        method: published method whose settings replace the run's settings: ``brecq`` or ``qdrop``;
             with ``start``, ``gac`` or ``gac_ofa``.
         steps: replaces the run's ``block_steps``; only without ``start``.
     """
@@ -91,18 +91,18 @@ class Method:
 
 
 _RESERVED = ("float", "quantized")
-"""Names of the files of the float network and of the result."""
+"""File names reserved for the float model and the final quantized model."""
 DEFAULT_ROWS = {
     "rtn": Method("round to nearest", options={"learn_rounding": False, "learn_scales": False}),
     "biq": Method("BIQ"),
     "gac": Method("BIQ + GAC", start="biq", options={"flow_weight": 0.0}),
     "ofa": Method("BIQ + GAC + OFA", start="biq"),
 }
-"""Steps of the paper, by file name."""
+"""The stages of the paper's method. Each key is also the file name of the stage's model."""
 
 
 def check_rows(rows: Mapping[str, Method]) -> dict[str, Method]:
-    """Check that methods are well named and start only from earlier ones; return them as a dict.
+    """Validate the names and the order of the methods, and return the methods as a dict.
 
     Raises:
         PTQ4VMError: There are no methods, a name is not an identifier, a method starts from one
@@ -148,21 +148,20 @@ _LEAST = {
 
 @dataclass(frozen=True)
 class QuantizeSettings:
-    """Settings of :func:`quantize` that decide its result, beside the network and the data.
+    """Settings that determine the result of :func:`quantize`, other than network and data.
 
     Args:
-        bits: one or more of W8A8, W4A8, W4A4, ..., or ``auto``: W4A4, with W4A8 or W8A8 in the
-            layers that gain most and W3A4 in those that lose least, selected by quantizing each
-            layer alone on calibration sequences.
-        budget: for ``auto`` only: bit operations above those of W4A4, as a share of them; by
-            default 0: layers of fewer bits pay for those of more.
-        rows: methods to compare, by name, each with a row in the table; the last one's network is
-            the result. By default the steps of the paper.
+        bits: one or more of W8A8, W4A8, W4A4, ..., or ``auto`` for mixed precision. ``auto`` is
+            W4A4, with W4A8 or W8A8 in the most sensitive layers and W3A4 in the least sensitive. It
+            quantizes one layer at a time on calibration sequences to rank them.
+        budget: for ``auto`` only: extra bit operations, as a fraction of the W4A4 total. At the
+            default of 0, layers with fewer bits pay for layers with more.
+        rows: methods to compare, by name, each with a row in the table. The last method gives the
+            result. By default the steps of the paper.
         qconfig: all other quantization settings; its ``bits`` are replaced by each of ``bits``.
-        target: runtime of the result; sets the options in ``qconfig`` that it needs to execute
-            integers, where they are at their defaults: placement, depthwise_granularity and, for
-            TensorRT, activation_grid. Methods may choose otherwise, except for the last. By
-            default ``qconfig`` is unchanged.
+        target: runtime of the result. It adapts ``qconfig`` options that are at their defaults for
+            integer execution: placement, depthwise_granularity and, for TensorRT, activation_grid.
+            Every method but the last may override them. By default ``qconfig`` is unchanged.
         block_reconstruction: settings of :class:`BlockReconstructionModule`; methods may
             override them.
         gac: settings of :class:`GACModule`; methods may override them.
@@ -170,8 +169,8 @@ class QuantizeSettings:
         block_batch_size: sequences per step of block reconstruction, in each process.
         gac_epochs: passes over the calibration set in global calibration.
         gac_batch_size: sequences per step of global calibration, in each process.
-        scale: share of these steps, batch sizes and epochs that is run, each at least 1, such as
-            ``1/100``, to try the published lengths where they take too long.
+        scale: fraction that scales down the steps, batch sizes and epochs, each to at least 1. For
+            example, ``1/100`` gives a short trial of the published schedules.
         scoring: ``float``, or ``png8`` to truncate mattes to 8 bits.
         slim: settings of :class:`SlimModule`.
         slim_steps: steps in which RVM learns a slim decoder before it is quantized; 0 keeps its
@@ -179,7 +178,8 @@ class QuantizeSettings:
         slim_batch_size: crops per step of the slim decoder.
         block_global_batch_size: sequences per step of block reconstruction in all processes
             together, in place of ``block_batch_size``.
-        gac_global_batch_size: the same in place of ``gac_batch_size``.
+        gac_global_batch_size: sequences per step of global calibration in all processes together,
+            in place of ``gac_batch_size``.
 
     Raises:
         PTQ4VMError: a setting is out of range, or contradicts another.
@@ -270,7 +270,7 @@ class QuantizeSettings:
         """Return ``scale`` times a count, rounded, at least 1.
 
         Raises:
-            PTQ4VMError: ``scale`` is not a share.
+            PTQ4VMError: ``scale`` is not a fraction in (0, 1].
         """
         try:
             scale = Fraction(self.scale)
@@ -285,7 +285,7 @@ class QuantizeSettings:
 
     @property
     def methods(self) -> dict[str, Method]:
-        """``rows``, or the steps of the paper."""
+        """The methods to run: ``rows``, or :data:`DEFAULT_ROWS` if it is None."""
         return DEFAULT_ROWS if self.rows is None else self.rows
 
     @property
@@ -294,41 +294,41 @@ class QuantizeSettings:
         return DEFAULT_BUDGET if self.budget is None else self.budget
 
     def plain(self) -> dict[str, Any]:
-        """Return all settings as dictionaries and plain values, with the methods."""
+        """Return all settings, including the methods, as nested dictionaries."""
         budget = self.auto_budget if AUTO in self.bits else None
         rows = {key: self._plain_method(method) for key, method in self.methods.items()}
         plain = {**asdict(self), "budget": budget, "rows": rows}
-        if self.slim_steps == 0:  # so that runs without these settings count as the same
+        if self.slim_steps == 0:  # Omit unused settings, to match stored runs that lack them.
             del plain["slim"], plain["slim_steps"], plain["slim_batch_size"]
-        for name in GLOBAL_BATCHES:  # older runs lack these settings too
+        for name in GLOBAL_BATCHES:  # Legacy runs lack these settings too.
             if plain[name] is None:
                 del plain[name]
         return plain
 
     def _plain_method(self, method: Method) -> dict[str, Any]:
-        """Return a method as a dictionary, with the settings of a published one as options."""
+        """Return a method as a dictionary. A published method is expanded into its options."""
         plain = asdict(method)
         if plain.pop("method") is not None:
             plain["options"] = asdict(self.options(method))
-        if method.steps is None:  # so that runs without this setting count as the same
+        if method.steps is None:  # Omit the unused setting, to match stored runs that lack it.
             del plain["steps"]
         return plain
 
     def steps(self, method: Method) -> int:
-        """Return the steps of an epoch in a method's block reconstruction, at the ``scale``."""
+        """Return the steps per epoch of a method's block reconstruction, times ``scale``."""
         return self.scaled(method.steps or self.block_steps)
 
     def batch(self, phase: Literal["block", "gac"]) -> tuple[int, int | None]:
-        """Return ``batch_size`` and ``global_batch_size`` of a phase's data, at the ``scale``."""
+        """Return ``batch_size`` and ``global_batch_size`` of a phase, times ``scale``."""
         size = getattr(self, f"{phase}_batch_size")
         total = choose_global_batch(size, getattr(self, f"{phase}_global_batch_size"))
         return self.scaled(size), total and self.scaled(total)
 
     def run_plans(self) -> dict[str, QConfig]:
-        """Return the configuration of each of ``bits`` before a method's changes.
+        """Return the qconfig for each of ``bits``, before any method overrides it.
 
-        That of ``auto`` is W4A4's. A ``weight_grid`` is kept at 8 bits too, since a method may
-        lower them; see :func:`row_plan`.
+        ``auto`` gets the W4A4 qconfig. ``weight_grid`` is kept even at 8 bits, since a method may
+        lower the bit width; see :func:`row_plan`.
         """
         target = None if self.target is None else find_target(self.target)
         qconfig = self.qconfig if target is None else target.fit(self.qconfig)
@@ -337,7 +337,7 @@ class QuantizeSettings:
         }
 
     def plans(self, method: Method = _NO_CHANGES) -> dict[str, QConfig]:
-        """Return the configuration of a method for each of ``bits``; by default without changes."""
+        """Return the qconfig for each of ``bits``, with the overrides of ``method`` if given."""
         return {bits: row_plan(plan, method) for bits, plan in self.run_plans().items()}
 
     def final_plans(self) -> dict[str, QConfig]:
@@ -360,10 +360,10 @@ class QuantizeSettings:
         return _replaced(common, method.options, f"options of the method {method.title!r}")
 
     def require_data(self, data: Any) -> None:
-        """Check that a datamodule has the labels that global calibration is set to learn from.
+        """Check that the datamodule has labels if global calibration needs them.
 
         Raises:
-            PTQ4VMError: It has none by its settings.
+            PTQ4VMError: A method uses the true alpha, but ``data.labels`` is false.
         """
         for method in self.methods.values():
             if isinstance(options := self.options(method), GACSettings):
@@ -372,7 +372,7 @@ class QuantizeSettings:
 
 
 def _canonical(bits: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the bits of a run in upper case; at least one, and each once."""
+    """Return the bits of a run in upper case. Reject an empty list and duplicates."""
     if isinstance(bits, str) or not all(isinstance(name, str) for name in bits or ()):
         raise PTQ4VMError(f"Expected a list of bits, e.g. [W8A8], got {bits!r}.")
     names = tuple(name if name == AUTO else canonical_bits(name) for name in bits or ())
@@ -385,7 +385,7 @@ def _canonical(bits: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def with_changes(plan: QConfig, method: Method) -> QConfig:
-    """Return a quantization configuration with the changes of a method.
+    """Return a qconfig with the overrides of a method applied.
 
     Raises:
         PTQ4VMError: The method changes a setting that doesn't exist.
@@ -394,7 +394,10 @@ def with_changes(plan: QConfig, method: Method) -> QConfig:
 
 
 def row_plan(plan: QConfig, method: Method) -> QConfig:
-    """Return one of :meth:`QuantizeSettings.run_plans` as a method uses it for a row."""
+    """Return the qconfig of a row: apply the method's overrides, and reset an unused grid.
+
+    ``plan`` comes from :meth:`QuantizeSettings.run_plans`.
+    """
     return with_changes(plan, method).used()
 
 
@@ -412,7 +415,7 @@ def require_budget(budget: float) -> None:
     """Check that a budget is not negative.
 
     Raises:
-        PTQ4VMError: it is.
+        PTQ4VMError: The budget is negative or NaN.
     """
     if not budget >= 0.0:
         raise PTQ4VMError(

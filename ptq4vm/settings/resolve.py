@@ -1,4 +1,4 @@
-"""From recipes, files and options to the settings of `quantize`, for the command and for Python."""
+"""Resolution of recipes, files and options into `quantize` settings, for the CLI and Python."""
 
 import json
 from collections.abc import Sequence
@@ -23,22 +23,22 @@ from ptq4vm.settings.decide import add_rule_keys
 from ptq4vm.settings.quantize import AUTO, DEFAULT_ROWS, QuantizeSettings
 
 _BUILTIN = "builtin"
-"""Name of the built-in clips, unless there is such a folder."""
+"""Name of the built-in clips. An existing folder with this name takes precedence."""
 
 
 def resolve(
     configurations: Sequence[Path], clips: str | None = None, options: Sequence[str] = ()
 ) -> tuple[list[str], list[str]]:
-    """Return all that sets a job, in order of precedence: bases, files, clips, options.
+    """Build the argv of a job, from lowest to highest precedence: bases, files, clips, options.
 
     Args:
         configurations: YAML files, or ``settings.json`` of runs. Their classes become importable.
-        clips: a video, a folder of clips or ``builtin``; None for those of the configurations.
-        options: words of a command line, such as ``--block_steps=8``.
+        clips: a video, a folder of clips or ``builtin``; None to use the configured clips.
+        options: command-line arguments, such as ``--block_steps=8``.
 
     Returns:
-        Arguments for a parser with :func:`add_job_settings`, by their current names, and a note on
-        each earlier name.
+        The argv for a parser set up by :func:`add_job_settings`, and a note for each legacy option.
+        The argv uses the current option names.
 
     Raises:
         PTQ4VMError: A base is missing, or the settings of a run are damaged.
@@ -49,7 +49,7 @@ def resolve(
     for file in files:
         run = _read_run(file, own_clips=clips is not None)
         words.append(f"--config={file if run is None else json.dumps(run)}")
-    words.append("--base=null")  # its settings are among the files
+    words.append("--base=null")  # The base files are already included above.
     if clips == _BUILTIN and not Path(_BUILTIN).exists():
         words += ["--data.source=Builtin", "--data.evaluation=null"]
     elif clips is not None:
@@ -59,7 +59,7 @@ def resolve(
 
 
 def add_job_settings(parser: ArgumentParser) -> None:
-    """Add all settings of `quantize` but ``data`` and ``trainer``, which need Lightning."""
+    """Add all `quantize` settings except ``data`` and ``trainer``, which need Lightning."""
     parser.add_argument(
         "--config", action="config", help="YAML file; may be repeated, later files take precedence"
     )
@@ -79,7 +79,7 @@ def add_job_settings(parser: ArgumentParser) -> None:
 
 
 def _read_run(path: Path, own_clips: bool) -> dict[str, Any] | None:
-    """Return ``settings.json`` of a run of any version as a configuration; None for other files."""
+    """Convert a run's ``settings.json``, of any version, to a config; None for other files."""
     stored = read_settings(path)
     data = stored.get("data")
     if not isinstance(data, dict) or "sources" not in data:
@@ -90,7 +90,7 @@ def _read_run(path: Path, own_clips: bool) -> dict[str, Any] | None:
         if settings is None:
             return None
         if AUTO not in settings["bits"]:
-            settings["budget"] = None  # the first release stored one that decided nothing
+            settings["budget"] = None  # Legacy runs may store a budget that had no effect.
         if isinstance(settings["budget"], str):
             raise PTQ4VMError(
                 f"{path} has a budget of {settings['budget']}, which this version can't express. "
@@ -103,9 +103,10 @@ def _read_run(path: Path, own_clips: bool) -> dict[str, Any] | None:
 
 
 def _row_order(stored: dict[str, Any], table: Path) -> list[str]:
-    """Return the names of a run's rows in the order in which they ran; the last is its result.
+    """Return the names of a run's rows in execution order. The last row is the result.
 
-    Versions up to 0.1 stored them alphabetically. The table of a finished run has their order.
+    Versions up to 0.1 stored the rows alphabetically. For a finished run, the order is recovered
+    from its results table.
     """
     rows = stored["rows"]
     names = list(rows)

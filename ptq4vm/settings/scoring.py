@@ -10,18 +10,21 @@ Scoring = Literal["float", "png8"]
 results.
 """
 Protocol = Literal["lr", "hr"]
-"""Low-resolution evaluation, or the high-resolution one: no Conn, and Grad without normalization.
+"""Low- or high-resolution protocol. ``hr`` omits Conn and doesn't normalize Grad.
 
 Both are defined in "Robust High-Resolution Video Matting with Temporal Guidance" (Lin et al.).
 """
 SuiteName = Literal["rvm_lr", "rvm_hr"]
 """Data sets of RVM's paper, at low or high resolution."""
 FLOAT_ALPHA = "float_alpha"
-"""Name of the float model's mean alpha among the values of each frame."""
+"""Key of the float model's mean alpha in the per-frame scores."""
 LEAST_ALPHA = 2e-4
-"""Mean alpha of frames with people in them; one of 20 x 20 pixels in 1920 x 1080."""
+"""Minimum mean alpha of a frame that shows a person: about 20 x 20 pixels in 1920 x 1080."""
 
 
 def has_person(float_alpha: Sequence[float]) -> bool:
-    """Return whether a quarter of the frames show somebody; empty rooms have a stray one."""
+    """Return whether at least a quarter of the frames show a person.
+
+    A single frame isn't enough, since empty rooms give occasional false positives.
+    """
     return 4 * sum(alpha >= LEAST_ALPHA for alpha in float_alpha) >= len(float_alpha)

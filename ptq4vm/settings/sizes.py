@@ -1,4 +1,4 @@
-"""Frame sizes as settings write them."""
+"""Parsing of frame sizes written as HEIGHTxWIDTH."""
 
 import re
 
@@ -10,7 +10,7 @@ def parse_size(text: str) -> tuple[int, int]:
     """Parse ``288x512`` as (height, width) = (288, 512).
 
     Raises:
-        PTQ4VMError: The text has another form, or the size is out of range.
+        PTQ4VMError: The text is malformed, or the size is out of range.
     """
     match = re.fullmatch(r"(\d{1,9})x(\d{1,9})", text)
     if match is None:

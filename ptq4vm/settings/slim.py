@@ -13,16 +13,15 @@ class SlimSettings(FlowSettings):
     """Settings of :class:`SlimModule`.
 
     Args:
-        widths: channels of the decoder's steps, from the coarsest to the finest. RVM MobileNetV3
-            has 80, 40, 32 and 16. By default the last two are halved. Multiples of 8 suit the
-            kernels of CPUs.
-        crop: side of the squares that a step learns from, in pixels; a multiple of 16.
-        lead_in: maximum number of frames that settle both decoders' states before each step.
-        lr: size of a step, relative to the root mean square of each tensor of weights; cosine decay
-            over the fit. Above 0.005, learning becomes unstable.
-        max_grad_norm: gradients are scaled down to this norm; 0 leaves them as they are.
-        mse_weight: weight of the mean squared error of alpha; its mean absolute error has 1.
-        coherence_weight: weight of the same errors of alpha's change between frames.
+        widths: channels of the decoder stages, from the coarsest to the finest. RVM MobileNetV3 has
+            80, 40, 32 and 16. By default the last two are halved. Multiples of 8 suit CPU kernels.
+        crop: side of the square training crops, in pixels; a multiple of 16.
+        lead_in: maximum number of warm-up frames for both decoders' states before each step.
+        lr: learning rate, relative to the root mean square of each weight tensor; cosine decay over
+            the fit. Above 0.005, learning becomes unstable.
+        max_grad_norm: clip gradients to this norm; 0 disables clipping.
+        mse_weight: weight of the mean squared error of alpha. The L1 error has weight 1.
+        coherence_weight: weight of the L1 and squared errors of alpha's change between frames.
         fgr_weight: weight of the mean absolute error of the foreground.
         margin_weight: weight of the mean absolute error of alpha before it is clamped.
 

@@ -23,13 +23,13 @@ class Target:
     saturates: bool = False
     """True if sums of the integer kernels may saturate at 16 bits, on CPUs without VNNI."""
     is_runtime: bool = True
-    """False for formats that compilers for NPUs and FPGAs read; they express any number of bits."""
+    """False for the input formats of NPU and FPGA compilers, which support any bit width."""
     refused: tuple[str, ...] = ()
-    """Options of :class:`ExportOptions` that it doesn't have."""
+    """Options of :class:`ExportOptions` that this target doesn't support."""
     suffix: str = ".onnx"
-    """Suffix of its files."""
+    """File extension of exported models."""
     always_exported: bool = False
-    """True if ``quantize`` writes its file for one frame size even if no size is given."""
+    """True if ``quantize`` exports a fixed-size model even if no size is given."""
 
     @property
     def name(self) -> str:
@@ -38,7 +38,7 @@ class Target:
 
     @property
     def reads_onnx(self) -> bool:
-        """False for runtimes with a format of their own, in which a model has one frame size."""
+        """False for runtimes with their own file format. Their models have a fixed frame size."""
         return self.suffix == ".onnx"
 
     def fit(self, qconfig: QConfig) -> QConfig:
@@ -70,7 +70,7 @@ class Target:
         return replace(qconfig, **scheme)
 
     def fitted(self, qconfig: Mapping[str, Any]) -> dict[str, Any]:
-        """Return what :meth:`fit` does, for a configuration in plain values."""
+        """Apply :meth:`fit` to a qconfig that is given as a dictionary."""
         fitted = self.fit(QConfig(**qconfig))
         return {**qconfig, **{name: x for name, x in vars(fitted).items() if isinstance(x, str)}}
 
@@ -79,10 +79,10 @@ class Target:
 
         Args:
             qconfig: the configuration.
-            what: description of it, for the message.
+            what: description of the configuration, for the error message.
 
         Raises:
-            PTQ4VMError: it doesn't.
+            PTQ4VMError: the target can't execute the configuration as integers.
         """
         by_channel = qconfig.depthwise_granularity == "per_channel"
         executable = {
@@ -114,7 +114,7 @@ TARGETS: Mapping[str, Target] = {
     "qonnx": Target(
         "QONNX", _ALL_PLACEMENTS, channel_grids=True, is_runtime=False, refused=REFUSED["qonnx"]
     ),
-    # Encodings of a version that has no axis: only weights can have a grid for each channel.
+    # This version of AIMET's encodings has no axis field, so only weights can be per-channel.
     "aimet": Target("AIMET", _ALL_PLACEMENTS, is_runtime=False, refused=REFUSED["aimet"]),
 }
 
