@@ -1,4 +1,4 @@
-"""Collective operations on torch.distributed; without a process group there is one process."""
+"""Collective operations on torch.distributed. They also work without a process group."""
 
 import atexit
 import faulthandler
@@ -21,16 +21,16 @@ Result = TypeVar("Result")
 Items = TypeVar("Items", bound=Sequence[Any])
 
 _BROKEN = ("gloo", "NCCL", "Connection closed by peer", "Connection reset by peer", "Broken pipe")
-"""Markers of broken connections in messages of plain RuntimeErrors."""
+"""Substrings that identify a broken connection in the message of a generic RuntimeError."""
 
 _PATIENCE = 2.0
 """Seconds to wait for a process to end after its connections are closed."""
 
 _GRACE = 5.0
-"""Seconds in which a process can end by itself before it is killed."""
+"""Grace period, in seconds, for a process to exit before it is killed."""
 
 _joint = 0
-"""Number of runs, fits and tests under way in which no process can end before the others."""
+"""Number of active runs, fits and tests that need all ranks to stay alive ("joint work")."""
 
 _known: list[str] = []
 """Names of all processes of this run by rank, from :func:`ptq4vm.utils.processes.this_process`."""
@@ -51,7 +51,7 @@ def rank() -> int:
 
 
 def shard(items: Items) -> Items:
-    """Return this process's share, a strided slice; shares differ in length by at most one."""
+    """Return this rank's shard, a strided slice. Shards differ in length by at most one."""
     return items[rank() :: world_size()]  # type: ignore[return-value]
 
 
@@ -69,22 +69,22 @@ def gather(value: Result) -> list[Result]:
 
 
 def gather_shards(items: Sequence[Result]) -> list[Result]:
-    """Return the items of all processes in their order before :func:`shard`; a collective call."""
+    """Undo :func:`shard`: gather all items in their original order; a collective call."""
     shares = gather(list(items))
     return [own[turn] for turn in range(len(shares[0])) for own in shares if turn < len(own)]
 
 
 def merge(values: Mapping[str, Result]) -> dict[str, Result]:
-    """Return the dictionaries of all processes as one; a collective call."""
+    """Merge the dictionaries of all ranks; a collective call."""
     return {name: value for shard in gather(values) for name, value in shard.items()}
 
 
 def together(work: Callable[[], Result]) -> Result:
-    """Run work in every process; if it fails in one, raise in all, so that none waits forever.
+    """Run ``work`` on every rank. If one rank fails, raise on all ranks to avoid a deadlock.
 
     Raises:
         PTQ4VMError: another process failed.
-        Exception: the error of this process's work.
+        Exception: whatever ``work`` raised on this rank.
     """
     result, mistake = None, None
     try:
@@ -101,29 +101,32 @@ def together(work: Callable[[], Result]) -> Result:
 
 
 def run_on_main(work: Callable[..., Any], *arguments: Any) -> None:
-    """Run work in rank 0 while the others wait; errors as for :func:`together`."""
+    """Run ``work`` on rank 0 while the other ranks wait. See :func:`together` for errors."""
     together(lambda: work(*arguments) if rank() == 0 else None)
 
 
 def broadcast_from_main(work: Callable[..., Result], *arguments: Any) -> Result:
-    """Run work in rank 0, and return its result in every process; errors as for :func:`together`.
+    """Run ``work`` on rank 0 and broadcast its result. See :func:`together` for errors.
 
-    Use it to look for files that rank 0 writes. On NFS, a machine that has looked for a file
-    remembers for up to a minute that it was missing.
+    Use this to check for files that rank 0 writes. An NFS client caches a failed lookup for up to a
+    minute, so other machines might not see a new file.
     """
     result = together(lambda: work(*arguments) if rank() == 0 else None)
     return gather(result)[0]  # type: ignore[return-value]
 
 
 def main_process_first(work: Callable[[], Result]) -> Result:
-    """Run work in rank 0 and then in the others, which can use its files; see :func:`together`."""
+    """Run ``work`` on rank 0 first, so that the other ranks can reuse the files it writes.
+
+    See :func:`together` for errors.
+    """
     result = together(lambda: work() if rank() == 0 else None)
     others = together(lambda: work() if rank() > 0 else None)
     return others if rank() > 0 else result  # type: ignore[return-value]
 
 
 def leave() -> None:
-    """End the process group. Afterwards, each process works alone."""
+    """Destroy the process group. Afterwards, each process works alone."""
     global _joint
     _joint = 0
     if world_size() > 1:
@@ -131,11 +134,11 @@ def leave() -> None:
 
 
 def introduce(jointly: bool = True) -> None:
-    """Exchange process names, so that a lost process can be named later; a collective call.
+    """Exchange process names, so that a dead rank can be reported later; a collective call.
 
     Args:
-        jointly: All processes work together until :func:`end_joint_work` or :func:`leave`. If the
-            first process ends before that, the others on its machine are killed.
+        jointly: Begin joint work, which lasts until :func:`end_joint_work` or :func:`leave`. If
+            rank 0 exits during joint work, the other ranks on its machine are killed.
     """
     global _joint
     _joint += jointly
@@ -154,27 +157,29 @@ def end_joint_work() -> None:
 
 
 def end_run(status: int = 1) -> None:
-    """End this process and the others within seconds, after an error in this one.
+    """Shut down all ranks within seconds after an error on this rank.
 
-    The others wait in an operation that this process never began. With NCCL, this process would
-    wait for them too: at exit, Lightning destroys the process group, which takes all ranks.
-    Call this from an exit handler, when the error is printed.
+    The other ranks are blocked in a collective call that this rank never entered. With NCCL, this
+    rank would hang too: Lightning destroys the process group at exit, and that needs all ranks.
+    Call this from an exit handler, after the error has been printed.
 
     Args:
-        status: exit status of this process, by which W&B marks its run as failed.
+        status: exit status of this process. W&B uses it to mark the run as failed.
     """
     if world_size() > 1 and rank() == 0:
-        _wait_for_end(_others(), _PATIENCE)  # they may have errors of their own to print
+        _wait_for_end(_others(), _PATIENCE)  # Give the other ranks time to print their errors.
         end_others()
     if "wandb" in sys.modules and rank() == 0:
-        # W&B's own exit handler doesn't see a returned status, and the timer would cut its upload.
+        # Finish W&B now. Its exit handler can't see a returned status, and the timer below would
+        # interrupt its upload.
         sys.modules["wandb"].teardown(status)
     if world_size() == 1:
         return
     for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError):  # closed
+        with suppress(OSError, ValueError):  # The stream may be closed.
             stream.flush()
-    # In the first process, other loggers still write. This timer needs no lock of the interpreter.
+    # Rank 0 gets more time, since its loggers are still writing. The faulthandler timer fires
+    # without the GIL.
     seconds = _GRACE if rank() == 0 else _PATIENCE
     faulthandler.dump_traceback_later(seconds, exit=True, file=os.open(os.devnull, os.O_WRONLY))
 
@@ -185,11 +190,11 @@ def _end_joint_run() -> None:
 
 
 def follow_starter() -> None:
-    """Let a process that Lightning has started end with the first one, which is its parent.
+    """Make a rank that Lightning launched exit when its parent, rank 0, dies.
 
-    From :func:`introduce` on, it ends with the first process only during joint work.
+    After :func:`introduce`, this applies only during joint work.
     """
-    # torchrun sets RANK too, and ends its processes itself.
+    # Skip torchrun, which also sets RANK and terminates its workers itself.
     if int(os.environ.get("LOCAL_RANK", 0)) > 0 and "RANK" not in os.environ:
         _begin_to_watch(parent_process())
 
@@ -201,10 +206,10 @@ def _begin_to_watch(first: str) -> None:
 
 
 def _watch(first: str) -> None:
-    """Kill this process shortly after the first one was lost.
+    """Kill this process shortly after rank 0 dies. This runs in a watchdog thread.
 
-    While it waits in an NCCL call, it can't notice that or handle a signal, and would keep its GPU
-    for half an hour. This thread still runs.
+    A process that is blocked in an NCCL call can't notice a dead rank or handle a signal. Without
+    the watchdog, it would hold its GPU for half an hour.
     """
     while world_size() > 1 or not _known:
         first = _known[0] if _known else first
@@ -216,7 +221,10 @@ def _watch(first: str) -> None:
 
 
 def lost(error: BaseException) -> str | None:
-    """Name the lost process that broke a connection, or else quote the error; None for others."""
+    """Return a message for a communication error, or None for any other error.
+
+    The message names the dead ranks if they are known, and quotes the error otherwise.
+    """
     broken = isinstance(error, distributed.DistError) or any(mark in str(error) for mark in _BROKEN)
     if not isinstance(error, RuntimeError) or not broken:
         return None
@@ -239,8 +247,8 @@ def is_main_process() -> bool:
     """
     if world_size() > 1:
         return rank() == 0
-    # torchrun sets LOCAL_RANK too, and SLURM's PROCID is that of the shell which Lightning was
-    # started from.
+    # The order matters. torchrun sets LOCAL_RANK as well as RANK. Ranks that Lightning launches
+    # inherit SLURM_PROCID from the parent shell.
     for names in (("RANK",), ("LOCAL_RANK", "NODE_RANK"), ("SLURM_PROCID",)):
         if names[0] in os.environ:
             return all(int(os.environ.get(name, 0)) == 0 for name in names)
@@ -254,15 +262,15 @@ def is_first_left() -> bool:
 
 
 def end_others() -> None:
-    """End the other processes on this machine from rank 0: first with SIGTERM, then with SIGKILL.
+    """On rank 0, terminate the other ranks on this machine with SIGTERM, then SIGKILL.
 
     A process that waits in an NCCL call can't handle SIGTERM.
     """
     others = _others()
     if not others or not is_main_process():
         return
-    # Lightning kills this process once it sees that one which it started has ended by a signal.
-    with suppress(ValueError):  # outside of the main thread
+    # Ignore SIGCHLD: Lightning kills this process if it sees that a child died from a signal.
+    with suppress(ValueError):  # signal() works only in the main thread.
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     for number in (signal.SIGTERM, signal.SIGKILL):
         for process in filter(is_running, others):
@@ -272,7 +280,7 @@ def end_others() -> None:
 
 
 def _others() -> list[str]:
-    """Return the names of the other processes of this run that run on this machine."""
+    """Return the process names of the other live ranks on this machine."""
     return [process for process in _known if process != this_process() and is_running(process)]
 
 
