@@ -1,23 +1,23 @@
 """BIQ, GAC and OFA: the method in plain PyTorch, next to the LightningModules that run it.
 
-* BIQ: ``reconstruction.py`` has the equation and the loss, ``block_reconstruction.py`` the fit.
-  ``solver`` gives a block its start. ``retraining`` gives several blocks new weights, for
-  activations of few bits. ``plan.py`` says which of them an epoch takes.
-* GAC and OFA: ``global_calibration.py`` has the equation and the loss, ``gac.py`` the fit.
-* The slim decoder, before both: ``slim``.
-* ``fitting`` has what makes each of them a Lightning fit, and nothing of the method.
+* BIQ: ``biq/method.py`` has the equation and the loss, and ``biq/module.py`` runs the fit.
+  ``solver`` initializes a block with GPTQ. ``retraining`` trains new weights for several blocks,
+  for low-bit activations. ``biq/plan.py`` assigns the blocks to epochs.
+* GAC and OFA: ``gac/method.py`` has the equation and the loss, and ``gac/module.py`` runs the fit.
+* ``slim`` distills a slim decoder, before BIQ and GAC.
+* ``fitting`` has the Lightning code that all phases share. It contains none of the method.
 
-What is learned is in ``layers.py`` and ``weights.py`` of :mod:`ptq4vm.quantizers`. What holds for
-all phases:
+The learned parameters are defined in ``layers.py`` and ``weights.py`` of :mod:`ptq4vm.quantizers`.
+All phases follow these rules:
 
-* A resumed fit gives the result of one that was not interrupted, bit for bit. Checkpoints are
-  taken only between steps.
-* All that learns by gradients does so in ``training_step``.
-* Everything that decides a result is in the phase's ``contract``; paths and devices are not.
-* ``fast_dev_run`` takes a step of each epoch of BIQ, or one of GAC, and writes no network.
-* Random numbers depend on seed, step and process alone: the order in which a step draws them
-  decides results bit for bit.
-* Gradients of several processes are averaged in one message, for the parameters that learn.
+* A resumed fit is bit-identical to an uninterrupted fit. Checkpoints are saved only between steps.
+* All gradient-based learning happens in ``training_step``.
+* The phase's ``contract`` is its resume fingerprint. It covers everything that affects the result,
+  but no paths or devices.
+* ``fast_dev_run`` takes one step per BIQ epoch, or one GAC step, and writes no model.
+* Random numbers depend only on seed, step and rank. Reordering the random calls within a step
+  changes the result.
+* A single all-reduce averages the gradients of the parameters that are being trained.
 """
 
 from ptq4vm.phases.base import PTQPhase

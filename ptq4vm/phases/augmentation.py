@@ -1,8 +1,8 @@
-"""New views of calibration clips, for the steps of global calibration and of retraining.
+"""Data augmentation of calibration clips, for global calibration and retraining.
 
-Block reconstruction has fitted the network to the calibration clips, so these hide the errors that
-it makes in other scenes. A view that it hasn't seen shows them. The views stay close to real
-footage: from made-up clothes and backgrounds, the network learns to drop hands.
+Block reconstruction has fitted the network to the calibration clips, so these clips hide the errors
+it makes in other scenes. Augmented clips reveal those errors. The augmentations stay close to real
+footage, because synthetic clothes and backgrounds teach the network to drop hands.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,25 +19,26 @@ from ptq4vm.models.devices import send
 from ptq4vm.types import CalibrationClip
 
 _ZOOM, _GAMMA = 1.3, 1.4
-"""Largest factors."""
+"""Maximum zoom factor and maximum gamma."""
 _SATURATION, _BRIGHTNESS, _TINT = (0.5, 1.5), (0.7, 1.25), (0.85, 1.15)
-"""Ranges of factors."""
+"""Ranges of the color jitter factors."""
 _NOISE = 0.008
-"""Largest σ."""
+"""Maximum standard deviation of the noise."""
 
 
 class VariedClip(CalibrationClip):
-    """Clips with all outputs of the teacher's blocks, so that the loss needs no second pass."""
+    """Augmented clips with all teacher block outputs, which saves the loss a second pass."""
 
     teacher_values: Mapping[str, Tensor] | None = None
-    """By name, (B, T, C, h, w). None in a changed copy, for which they may be wrong."""
+    """Block outputs by name, (B, T, C, h, w). None in a modified copy, where they may be stale."""
 
 
 @torch.no_grad()
 def vary_clips(clips: CalibrationClip, teacher: MattingModel, random: Random) -> VariedClip:
-    """Return clips, (B, T, C, H, W), a little closer, perhaps mirrored, and in other light.
+    """Augment clips, (B, T, C, H, W), with a slight zoom, a random flip and color jitter.
 
-    True alpha and optical flow follow the frames. The teacher mattes them from an empty state.
+    True alpha and optical flow are transformed with the frames. The teacher mattes the augmented
+    frames from an empty state.
     """
     camera, light = _Camera(clips.src, random), _draw_light(clips.src, random)
     src, pha = light(camera.move(clips.src)), camera.move(clips.pha)
@@ -61,13 +62,13 @@ def vary_clips(clips: CalibrationClip, teacher: MattingModel, random: Random) ->
 
 
 def vary_frames(src: Tensor, random: Random) -> Tensor:
-    """Return frames, (B, T, C, H, W), as :func:`vary_clips` changes them."""
+    """Apply the augmentations of :func:`vary_clips` to frames, (B, T, C, H, W)."""
     camera, light = _Camera(src, random), _draw_light(src, random)
     return light(camera.move(src))
 
 
 class _Camera:
-    """A random part of the frames, perhaps mirrored, enlarged to their size."""
+    """Random resized crop with a random horizontal flip."""
 
     def __init__(self, src: Tensor, random: Random) -> None:
         height, width = src.shape[-2:]
@@ -92,7 +93,7 @@ class _Camera:
 
 
 def _draw_light(src: Tensor, random: Random) -> Callable[[Tensor], Tensor]:
-    """Return a function that changes the colors of such frames and adds noise, but keeps a mask."""
+    """Sample a color jitter with noise for frames shaped like ``src``; masks pass through."""
     saturation = random.uniform(*_SATURATION)
     gamma = _GAMMA ** random.uniform(-1, 1)
     tint = torch.tensor([random.uniform(*_TINT) for _ in "rgb"]).view(3, 1, 1)

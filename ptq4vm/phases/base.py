@@ -1,4 +1,4 @@
-"""Base module of the learning phases: float teacher, calibration data, resume contract."""
+"""Base module of the learning phases: float teacher, calibration data, resume fingerprint."""
 
 import os
 from collections.abc import Collection, Mapping
@@ -61,14 +61,14 @@ _PUBLISHED_FLOW = ("raft_small", "raft_large")
 class PTQPhase(TeacherStudentModule, FoldingModule):
     """Base class of learning phases: has a float teacher and writes a quantized checkpoint.
 
-    Arguments that a subclass of yours adds are settings of the fit too, which a resumed fit must
-    have again. In a script, keep them as attributes of the same names.
+    Arguments added by a custom subclass count as settings of the fit, so they must match on resume.
+    In a script, store them as attributes of the same names.
 
     Args:
         network: quantizable network to learn.
         qconfig: quantization configuration; None if the network stays float.
         teacher: float network.
-        settings: settings of the phase, a dataclass; part of the resume contract.
+        settings: settings of the phase, a dataclass; part of the resume fingerprint.
         output: quantized checkpoint to write; None for Lightning's own checkpoints only.
         scoring: as for :class:`MattingModule`.
     """
@@ -76,27 +76,27 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     network: MattingModel
     settings: FlowSettings
     arguments: Mapping[str, Any] = {}
-    """Arguments by name, of a phase that was made from a configuration."""
+    """Constructor arguments by name, if the phase was created from a configuration."""
     optimizer_settings: Mapping[str, Any] = {}
-    """``optimizer`` and ``lr_scheduler`` of a configuration, which replace the phase's own."""
+    """The configuration's ``optimizer`` and ``lr_scheduler``, which override the defaults."""
     averaging: L.Callback | None = None
-    """The phase's own callback that averages its steps, if it has one."""
+    """The phase's built-in weight averaging (EMA) callback, if any."""
     fit_clips: FitClips | None = None
     """Clips that the running trainer scores, with the teacher's mattes."""
     protocol: Protocol = "lr"
-    """Protocol of the metrics on those clips, which depends on their size."""
+    """Metric protocol for :attr:`fit_clips`; it depends on the frame size."""
     validated_model: str | None = None
     """Checksum of the model that was validated after the last step, if any was."""
     requeue_folder: Path | None = None
-    """Folder of the checkpoint of SLURM's requeue; by default where Lightning looks for it."""
+    """Folder for SLURM requeue checkpoints; by default, where Lightning looks for them."""
     takes_loader = False
     """True if a plain DataLoader of clips can replace the datamodule."""
     epoch_is = "epoch"
     """Name of the unit learned in an epoch, for messages."""
     log_prefix = ""
-    """Prefix of the names of curves in a run with several fits, such as ``w4a4/gac/``."""
+    """Prefix of logged names in a run with several fits, such as ``w4a4/gac/``."""
     logged: tuple[str, ...] = ()
-    """Names of the metrics that a fit logs, besides those of validation."""
+    """Names of the training metrics that a fit logs; validation metrics aren't listed."""
     keeps_sequences = False
     """True if training batches consist only of indices of calibration sequences."""
     output_name = FINAL_CHECKPOINT
@@ -127,21 +127,21 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self.settings = settings
         self._fit = ExitStack()
         self.reached = (0, 0)
-        """Epoch, and number of its finished batches, from which the fit resumes."""
+        """Resume position: the epoch and the number of batches finished in it."""
         self._retrained: list[str] | bool = []
-        """What :func:`retrained_blocks` returns; checkpoints pass it on to later phases."""
+        """Result of :func:`retrained_blocks`; checkpoints pass it on to later phases."""
         self._draws_by_data = False
-        """True if an earlier version began the fit: all its draws depend on the data's seed."""
+        """True when resuming a legacy fit, which uses the data seed for all sampling."""
         self._as_written: dict[str, MattingModel] = {}
-        """Replacement of ``network`` during the last validation."""
+        """The folded network that replaces ``network`` during the last validation."""
 
     # ---- Lightning's hooks, in the order of a fit ------------------------------------------------
 
     def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callbacks that let a fit resume, and end with scores when its work is done."""
-        self._limit_threads_of_fork()  # the first hook that Lightning calls there
+        """Return the callbacks for resuming, the final validation and progress output."""
+        self._limit_threads_of_fork()  # this is the first hook that runs in a forked process
         if self.is_fitting:
-            check_callbacks(self, self.trainer)  # before their own setup
+            check_callbacks(self, self.trainer)  # must run before the callbacks' setup
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
         resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
         ending = [LastValidation(), unfinished, FreeOnException()]
@@ -156,9 +156,9 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             )
         check_trainer(self, self.trainer, stage)
         if stage == "fit":
-            self._unfold()  # a second fit learns on
+            self._unfold()  # a second fit continues training
         self._log_data_apart()
-        distributed.introduce(jointly=stage != "predict")  # where each ends with its own clips
+        distributed.introduce(jointly=stage != "predict")  # in predict, ranks finish independently
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
         self.reached = (0, 0)
         self._draws_by_data = False
@@ -172,7 +172,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     def on_fit_start(self) -> None:
         """Disable DDP's gradient synchronization, see :meth:`on_before_optimizer_step`.
 
-        DDP waits for every parameter that was trainable at its start; phases learn a few at a time.
+        DDP waits for every parameter that was trainable at startup, but a phase trains only a few
+        at a time.
         """
         if isinstance(self.trainer.strategy, DDPStrategy):
             self._fit.enter_context(self.trainer.strategy.block_backward_sync())
@@ -188,7 +189,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         gradient_clip_val: float | None = None,
         gradient_clip_algorithm: str | None = None,
     ) -> None:
-        """Scale the gradients down to the setting ``max_grad_norm``, if the phase has one.
+        """Clip the gradient norm to ``max_grad_norm``, if the phase has that setting.
 
         The trainer's ``gradient_clip_val`` and ``gradient_clip_algorithm`` take precedence.
         """
@@ -211,14 +212,14 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             return super().validation_step(batch, batch_idx)
 
     def teardown(self, stage: str) -> None:
-        """Restore gradient synchronization, and free what scoring has kept."""
+        """Restore gradient synchronization and free the evaluation data."""
         self._fit.close()
         self.free_memory()
         if stage != "predict":
             distributed.end_joint_work()
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Add the contract to a checkpoint, and what `ptq4vm.load_model` needs to open it."""
+        """Add the resume fingerprint, and the metadata that `ptq4vm.load_model` needs."""
         super().on_save_checkpoint(checkpoint)
         contract = self.contract(self.trainer, self.matting_data, "fit")
         checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
@@ -230,22 +231,24 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             checkpoint[RETRAINED] = self._retrained
         add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
         arguments = to_jsonable({**self.hparams, **self._own_settings()})
-        if arguments.get("weights") is None:  # given in memory; loading checks the default ones
+        # The weights were passed in memory; loading checks the default weights.
+        if arguments.get("weights") is None:
             arguments.pop("weights", None)
         checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = arguments
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Check the contract and the tensor shapes of a checkpoint before Lightning loads it.
+        """Check a checkpoint's resume fingerprint and tensor shapes before Lightning loads it.
 
         Raises:
-            PTQ4VMError: the checkpoint is of another module, network or fit, or has no contract.
+            PTQ4VMError: the checkpoint belongs to another module, network or fit, or has no resume
+                fingerprint.
         """
         self._unfold()
         restore_ranges(checkpoint, self.network)
         if self.is_fitting:
             if self.matting_data is not None and has_legacy_framing(checkpoint):
                 self.matting_data.keep_earlier_framing()
-                self.setup("fit")  # which Lightning calls before it reads the checkpoint
+                self.setup("fit")  # Lightning's own call came before the checkpoint was read
             self._require_same(
                 checkpoint, self.trainer.ckpt_path, self.trainer, self.matting_data, "fit"
             )
@@ -261,14 +264,14 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     def contract(
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
-        """Return the contract of a fit: everything that affects its result, as plain values.
+        """Return the resume fingerprint: everything that affects the result, as JSON values.
 
         Files are represented by their content. Paths, devices, loggers and data loading workers are
         excluded, since they may differ when a fit is resumed. For stages other than ``fit``, the
-        contract has only the settings of the network itself.
+        fingerprint has only the settings of the network itself.
         """
         settings = asdict(self.settings)
-        del settings["flow_weights"]  # a path; the key of the flow has the content
+        del settings["flow_weights"]  # this is a path; flow.key covers the file's content
         contract = {
             "phase": type(self).__name__,
             "float_network": self._teacher_key,
@@ -309,7 +312,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             checkpoint: Lightning checkpoint to resume from.
 
         Returns:
-            A log line on the point of resumption; None without a checkpoint.
+            A log line that says where the fit resumes; None without a checkpoint.
 
         Raises:
             PTQ4VMError: the trainer, the files or the checkpoint aren't suitable.
@@ -327,7 +330,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         return describe_resumption(content, checkpoint, self.epoch_is, epochs)
 
     def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
-        """Translate a checkpoint of an earlier format in place, where that takes the phase."""
+        """Upgrade a legacy checkpoint in place; a hook for phase-specific conversions."""
 
     def _require_same(
         self,
@@ -351,7 +354,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
 
     @property
     def needs_many_people(self) -> bool:
-        """Whether the model gets worse on others if it is calibrated on few people."""
+        """Whether the model generalizes poorly if it is calibrated on few people."""
         return self.qconfig is None or self.qconfig.fewest_activation_bits <= 4
 
     @property
@@ -361,15 +364,15 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
 
     @property
     def accepted_epochs(self) -> Collection[int | None]:
-        """Values of ``max_epochs`` that stand for :attr:`epochs`."""
+        """Values of ``max_epochs`` that are accepted and replaced by :attr:`epochs`."""
         return {self.epochs}
 
     @property
     def seed(self) -> int:
-        """Seed of a fit's random draws: order of batches, dropped activations, windows of frames.
+        """Seed for the batch order, the QDrop masks and the frame windows.
 
-        It is the seed of ``lightning.seed_everything``, or of the datamodule if there is none. The
-        datamodule's own seed decides which clips are drawn.
+        This is the seed of ``lightning.seed_everything``, or the datamodule's seed if none was set.
+        The choice of clips always depends on the datamodule's seed.
         """
         data_seed = 0 if self.matting_data is None else self.matting_data.seed
         return data_seed if self._draws_by_data else _global_seed(data_seed)
@@ -382,7 +385,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
 
     @property
     def calibration(self) -> VideoMattingDataModule:
-        """Datamodule of the running trainer, where a DataLoader won't do."""
+        """Datamodule of the running trainer; raises unless it is a VideoMattingDataModule."""
         if self.matting_data is None:
             raise PTQ4VMError(
                 f"{type(self).__name__} reads all clips before its first step, which a DataLoader "
@@ -399,12 +402,12 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             return False
 
     def save_settings(self, **arguments: Any) -> None:
-        """Save these arguments and the settings as hyperparameters, in plain values."""
+        """Save these arguments and the settings as JSON-serializable hyperparameters."""
         settings = {**arguments, "scoring": self.scoring, **asdict(self.settings)}
         self.save_hyperparameters(to_jsonable(settings))
 
     def _make_teacher(self, network: MattingModel) -> Teacher:
-        """Wrap a copy of the float network; a probe is a whole pass on the CPU, so reuse ours."""
+        """Wrap a copy of the float network, reusing our output fingerprint to save a CPU pass."""
         teacher = make_teacher(network, self._teacher_key)
         return teacher._replace(probe=lambda: self._probe)
 
@@ -412,7 +415,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         limit = self.trainer.limit_val_batches
         if stage == "test":
             limit = self.trainer.limit_test_batches
-        elif stage == "predict":  # needs only the masks
+        elif stage == "predict":  # prediction needs only the masks
             limit = 0 if teacher.mask is None else self.trainer.limit_predict_batches
         if not limit:
             return None
@@ -424,7 +427,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         return clips
 
     def _log_data_apart(self) -> None:
-        """Log the data's settings as a group if a subclass has one of the same name."""
+        """Log the data settings under ``data`` if a name clashes with a setting of a subclass."""
         data = self.matting_data
         if data is None or not data.hparams.keys() & self.hparams.keys():
             return
@@ -434,7 +437,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
                 logger.log_hyperparams({"data": dict(data.hparams)})
 
     def free_memory(self) -> None:
-        """Drop what only a running trainer needs."""
+        """Free the state that is needed only while a trainer runs."""
         self._as_written = {}
         self.fit_clips = self.validated_model = self.pictures = None
 
@@ -442,7 +445,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         """Return the number of steps over which the learning rate decays.
 
         Raises:
-            PTQ4VMError: It isn't known.
+            PTQ4VMError: The number of steps is unknown.
         """
         steps = self.trainer.estimated_stepping_batches
         if steps < 0:
@@ -453,7 +456,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         return max(1, int(steps))
 
     def _save(self, origin: dict[str, Any]) -> None:
-        """Fold what was learned, and write the quantized checkpoint from rank 0."""
+        """Fold the learned parameters, and write the quantized checkpoint from rank 0."""
         if self._retrained:
             key = "retrained" if self._retrained is True else "retrained_blocks"
             origin = {**origin, key: self._retrained}

@@ -34,7 +34,7 @@ _RUNS_OF_JOBS: set[str] = set()
 
 
 class AlphaWriter(L.Callback):
-    """Writer of scored or predicted mattes as 8-bit PNGs, ``<set>/<clip>/pha/<frame>.png``.
+    """Writes scored or predicted mattes as 8-bit PNGs to ``<set>/<clip>/pha/<frame>.png``.
 
     Alpha is rounded to the nearest of the 256 levels.
 
@@ -69,7 +69,7 @@ class AlphaWriter(L.Callback):
 
 
 class PromptStop(L.Callback):
-    """Immediate end of a run on SIGTERM.
+    """Stops a run immediately on SIGTERM.
 
     Restores the signal handler that Lightning replaced. Lightning's handler first waits for the
     other ranks, and hangs if they don't get the signal.
@@ -87,22 +87,22 @@ class PromptStop(L.Callback):
 
 
 BLOCKWISE_WORK = 3.0
-"""Time of a frame in block reconstruction, relative to global calibration; measured on a CPU."""
+"""Time per frame of block reconstruction, relative to global calibration; measured on a CPU."""
 
 
 def crop_work(crop: int, size: tuple[int, int]) -> float:
-    """Return the time of a crop of the slim decoder, relative to a frame of global calibration."""
+    """Return the training time of one slim decoder crop, relative to one GAC frame."""
     return min(1.0, crop**2 / math.prod(size)) / 2
 
 
 class WorkProgress(L.Callback):
-    """Progress in frames of global calibration, a unit that adds up over phases.
+    """Reports progress in a unit common to all phases: the time of one GAC frame.
 
     Args:
         advance: callback, called with the work done since the last call.
-        shares: shares of the layers in the network's time, by name.
+        shares: each layer's fraction of the network's run time, by name.
         scored_frame: work of scoring a frame.
-        skip: callback, called with the work that a resumed fit has done before; by default
+        skip: callback, called with the work done before the fit was resumed; by default
             ``advance``.
     """
 
@@ -146,7 +146,7 @@ class WorkProgress(L.Callback):
         if isinstance(phase, SlimModule):
             return frames * crop_work(phase.settings.crop, data.size)
         if not isinstance(phase, BlockReconstructionModule):
-            return frames * phase.trainer.world_size  # whose processes share an epoch
+            return frames * phase.trainer.world_size  # the ranks split each epoch
         stage = phase.stage_at(epoch)
         if stage.part is not None:
             return data.local_batch_size * stage.part.work(data.size)
@@ -175,10 +175,10 @@ class WorkProgress(L.Callback):
 
 
 class AlphaStrips(L.Callback):
-    """Pictures and videos of the first clips: source, float and quantized alpha, and difference.
+    """Logs images and videos of the first clips: source, float and quantized alpha, difference.
 
-    Each clip has its own key, ``val/alpha/<set>/<clip>``. Weights & Biases also gets videos, below
-    ``val/video``. For a CSV logger, the pictures are files in the folder of its table.
+    Each clip has its own key, ``val/alpha/<set>/<clip>``. Weights & Biases also gets videos, under
+    ``val/video``. With a CSV logger, the images are saved in its log folder.
 
     Args:
         clips: number of clips.
@@ -209,12 +209,12 @@ class AlphaStrips(L.Callback):
         if number >= self.clips:
             return
         teacher, float_pha = pl_module.teacher, batch.float_pha
-        if float_pha is None or pl_module.hooks_change_frames:  # of the user's own clips
+        if float_pha is None or pl_module.hooks_change_frames:  # custom clips have no cached alpha
             float_pha = teacher.unroll(frames_for(teacher, batch)).pha
         self._strips[batch.name] = side_by_side(batch.src[0], float_pha[0], outputs.pha[0])
 
     def on_validation_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
-        """Log the clips of all ranks in the first one."""
+        """Gather the clips of all ranks and log them on rank 0."""
         strips, self._strips = distributed.merge(self._strips), {}
         for name, frames in strips.items() if trainer.is_global_zero else ():
             log_picture(trainer, f"val/alpha/{name}", frames[-1], PANELS)
@@ -224,7 +224,7 @@ class AlphaStrips(L.Callback):
 
 
 class CalibrationSheet(L.Callback):
-    """Log of the first frames of the calibration set as one picture, ``calibration/sheet``."""
+    """Logs the first frames of the calibration set as a contact sheet, ``calibration/sheet``."""
 
     def on_train_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
         data = pl_module.matting_data if isinstance(pl_module, PTQPhase) else None
@@ -246,8 +246,8 @@ def _log_video(
 class CalibrationHistograms(L.Callback):
     """Histograms of activation ranges, γ and β, logged after each epoch.
 
-    Block reconstruction logs the blocks that it has finished in the epoch, global calibration all
-    layers. A range is the log2 of scale times number of steps, per tensor or per channel.
+    Block reconstruction logs the blocks finished in the epoch. Global calibration logs all layers.
+    A range is logged as log2(scale × number of quantization steps), per tensor or per channel.
     """
 
     def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
@@ -282,7 +282,7 @@ class CalibrationHistograms(L.Callback):
 
 
 class ResultLog(L.Callback):
-    """Results in Weights & Biases: quantized models as artifacts, and the report of `quantize`."""
+    """Logs quantized models as artifacts, and the `quantize` report, to Weights & Biases."""
 
     def teardown(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
         """Log the quantized model that a fit has written."""
@@ -356,7 +356,7 @@ def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
         import wandb  # optional dependency
 
         if wandb.run is not None and wandb.run.id in _RUNS_OF_JOBS:
-            wandb.finish()  # or Lightning would log this job there too
+            wandb.finish()  # otherwise Lightning would log this job to the previous run
         if wandb.run is not None or "WANDB_RUN_ID" in os.environ:
             continue
         # The logger has no public way to take an ID after its creation, and W&B reads its
@@ -375,13 +375,13 @@ def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
 
 
 class LoggedConfig(SaveConfigCallback):
-    """Configuration of a run: saved as config.yaml, and logged as hyperparameters.
+    """Saves the configuration of a run as config.yaml and logs it as hyperparameters.
 
-    That of a fit has no ``ckpt_path``: running it again starts a new fit.
+    The saved configuration of a fit omits ``ckpt_path``, so rerunning it starts a new fit.
     """
 
     folder: Path | None = None
-    """Folder to save it to; by default Lightning's, which runs with W&B's logger share."""
+    """Output folder. The default is Lightning's log folder, which all W&B runs share."""
 
     @property
     def path(self) -> Path:
@@ -389,14 +389,14 @@ class LoggedConfig(SaveConfigCallback):
         return (self.folder or Path()) / self.config_filename
 
     def save_config(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
-        """Save and log the configuration; Lightning calls this once, in the first process."""
+        """Save and log the configuration; Lightning calls this once, on rank 0."""
         config = self.config.clone()
-        for name in ("base", "recipe"):  # whose values are among the others
+        for name in ("base", "recipe"):  # their values are already merged into the config
             config.pop(name, None)
         if stage == "fit":
             config.pop("ckpt_path", None)
             if config.data.seed == config.seed_everything:
-                # With another --seed_everything, the file then draws other clips too.
+                # Omit the data seed, so a rerun with another --seed_everything samples new clips.
                 config.data.pop("seed")
         if self.folder is not None:
             self.folder.mkdir(parents=True, exist_ok=True)

@@ -7,9 +7,9 @@ import torch
 from torch import Generator, Tensor
 
 _STRIDE = 16
-"""Pixels of the frame for each pixel of the coarsest features; crops are aligned to them."""
+"""Stride of the coarsest feature map in frame pixels; crops are aligned to it."""
 _EDGE_SHARE = 0.85
-"""Share of the crops that are centered on an edge. The others keep the background clean."""
+"""Fraction of the crops centered on an edge. The other crops keep the background clean."""
 
 
 def draw_crop(
@@ -18,10 +18,10 @@ def draw_crop(
     """Cut the same square out of all features of a sequence.
 
     Args:
-        features: maps of any stride, (1, T, C, h, w) each; the frames are among them.
+        features: feature maps of any stride, including the frames, (1, T, C, h, w) each.
         pha: the float network's alpha of one of the frames, (1, H, W) on the CPU.
-        size: side of the square in pixels of the frames, unless they are smaller.
-        generator: source of the random draws.
+        size: side of the square in frame pixels, limited by the frame size.
+        generator: random number generator.
     """
     height, width = max(feature.shape[-2:] for feature in features.values())
     is_edge = (pha[0] > 0.03) & (pha[0] < 0.97)

@@ -36,20 +36,20 @@ def layerwise_loss(
     run_float: Callable[[], object],
     compare: Callable[[tuple[Tensor, ...], tuple[Tensor, ...]], Tensor] = reconstruction_loss,
 ) -> Tensor:
-    """Return AdaRound's loss: every layer of a block on its own input, no gradient between them.
+    """Return AdaRound's layer-wise loss for a block; no gradient flows between the layers.
 
     Args:
         layers: the quantized layers of a block.
         originals: the float layers, in the same order.
         run: runs the quantized block.
         run_float: runs the float block.
-        compare: returns the loss of the layers' outputs against the float layers'.
+        compare: returns the loss between the quantized and the float layer outputs.
     """
     with torch.no_grad(), _recording(originals, detach=False) as targets:
         run_float()
     with _recording(layers, detach=True) as outputs:
         run()
-    # As (N, 1, C, h, w), the form of the blocks' outputs.
+    # Reshape to (N, 1, C, h, w), the layout of block outputs.
     return compare(
         tuple(output[:, None] for output in outputs), tuple(output[:, None] for output in targets)
     )
@@ -57,14 +57,14 @@ def layerwise_loss(
 
 @contextmanager
 def _recording(layers: Sequence[nn.Module], *, detach: bool) -> Iterator[list[Tensor]]:
-    """Collect the outputs of layers in order of execution, (N, C, ...); ``detach`` their inputs."""
+    """Record layer outputs, (N, C, ...), in execution order; optionally detach layer inputs."""
     outputs: list[Tensor] = []
 
     def keep(layer: nn.Module, _: object, output: Tensor) -> None:
         channels_last = isinstance(layer, nn.Linear | QuantizedLinear)
         outputs.append(output.movedim(-1, 1) if channels_last else output)
 
-    # Without a path to the layer before, each layer answers for its own rounding only.
+    # With detached inputs, each layer's loss trains only its own rounding.
     def cut(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         return tuple(value.detach() for value in inputs)
 
@@ -83,27 +83,27 @@ def alpha_loss(pha: Tensor, target: Tensor, l1_weight: float, mse_weight: float)
 
 
 def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> Tensor:
-    """Compute the squared error of feature maps relative to each frame's variance, averaged.
+    """Compute the mean squared error of feature maps, normalized by each frame's variance.
 
-    Feature maps are the block outputs (B, T, C, h, w) with more than 4 channels; pictures and
-    mattes are left out, and the narrower maps of a slim decoder. Without feature maps, as in a
-    network of one block, the loss is 0.
+    Feature maps are the block outputs (B, T, C, h, w) with more than 4 channels. Images, mattes and
+    the narrower maps of a slim decoder are skipped. The loss is 0 without feature maps, as in a
+    single-block network.
     """
     frame = (2, 3, 4)
     means, norms, distances, sizes = [], [], [], []
     for name, target in targets.items():
         if target.shape[2] > _MATTE_CHANNELS and values[name].shape == target.shape:
             means.append(target.mean(frame))
-            # A norm doesn't store the squares.
+            # vector_norm avoids materializing the squares.
             norms.append(torch.linalg.vector_norm(target, dim=frame))
             distances.append(torch.linalg.vector_norm(values[name] - target, dim=frame))
             sizes.append(target[0, 0].numel())
     if not sizes:
         return targets["pha"].new_zeros(())
-    # All maps at once, (maps, B, T), to save kernel launches.
+    # Stack all maps to (maps, B, T) to save kernel launches.
     size = send(torch.tensor(sizes, dtype=means[0].dtype), means[0].device).view(-1, 1, 1)
     errors = torch.stack(distances).square() / size
-    # E[x²] - E[x]², of all channels of a frame together. Flat maps would divide by 0.
+    # The variance is E[x²] - E[x]² over all channels of a frame. The clamp guards flat maps.
     variances = torch.stack(norms).square() / size - torch.stack(means).square()
     return (errors / variances.clamp(min=_LEAST_VARIANCE)).mean()
 
@@ -125,7 +125,7 @@ def temporal_loss(pha: Tensor, previous: Tensor, flow: Tensor, visible: Tensor) 
 
 
 def sum_terms(terms: Mapping[str, Tensor]) -> Tensor:
-    """Return the sum of the terms of a loss, ()."""
+    """Return the sum of the loss terms, a scalar."""
     return torch.stack(list(terms.values())).sum()
 
 

@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 _MOMENTUM = 0.9
 _ITERATIONS = 5
 _QUINTIC = (3.4445, -4.775, 2.0315)
-"""Published coefficients of the Newton-Schulz iteration: singular values end near 1."""
+"""Published Newton-Schulz coefficients, which drive the singular values close to 1."""
 
 
 def learned_roundings(layers: Iterable[QuantizedLayer]) -> list[nn.Parameter]:
-    """Return what decides the weights' codes: V of AdaRound, or the learned codes themselves."""
+    """Return the rounding parameters: AdaRound's V, or the learned integer weights."""
     parameters: list[nn.Parameter] = []
     for layer in layers:
         parameters.extend(layer.weight_quantizer.rounding.parameters())
@@ -50,7 +50,7 @@ def learned_affine(layers: Iterable[QuantizedLayer]) -> list[nn.Parameter]:
 
 @torch.no_grad()
 def has_moved_weights(layers: Iterable[QuantizedLayer]) -> bool:
-    """Return whether any learned integer weight differs from the one at which its steps began."""
+    """Return whether training changed any integer weight from its initial value."""
     moved = []
     for layer in layers:
         quantizer = layer.weight_quantizer
@@ -71,9 +71,9 @@ def make_optimizer(
     settings: "ReconstructionSettings",
     retrained: Sequence[dict[str, Any]] = (),
 ) -> torch.optim.Adam:
-    """Return Adam over what these layers learn: groups ``rounding``, ``affine`` and ``scales``.
+    """Return Adam for these layers, with the groups ``rounding``, ``affine`` and ``scales``.
 
-    The ``retrained`` groups follow them.
+    Any ``retrained`` groups are appended, and the optimizer is then a :class:`MuonAdam`.
     """
     layers = list(layers)
     groups = [
@@ -88,7 +88,7 @@ def make_optimizer(
 
 
 def complete_optimizer_(optimizer: torch.optim.Optimizer, retrained: list[dict[str, Any]]) -> None:
-    """Give a user's optimizer the retrained groups that it lacks, and say that it isn't Muon."""
+    """Add missing retraining groups to a custom optimizer, and warn that it replaces Muon."""
     if isinstance(optimizer, MuonAdam):
         return
     warnings.warn(
@@ -105,14 +105,14 @@ def complete_optimizer_(optimizer: torch.optim.Optimizer, retrained: list[dict[s
 def scale_groups(
     quantizers: Sequence[LearnedScaleFakeQuantize], lr: float, *, absolute: bool
 ) -> list[dict[str, Any]]:
-    """Return Adam's groups for what activation quantizers learn, named ``scales``.
+    """Return Adam's parameter groups for activation quantizers, named ``scales``.
 
     Args:
-        quantizers: ranges of those with ``absolute`` scales are set, or :func:`set_learning_rates`
-            is called before every step.
+        quantizers: activation quantizers. With ``absolute``, either their ranges must be set or
+            :func:`set_learning_rates` must be called before every step.
         lr: learning rate of log scales and zero points.
-        absolute: ``lr`` is that of the scales themselves: a step of Adam by ``lr`` in a scale s is
-            one by ``lr`` / s in its logarithm. Each scale then has a group of its own.
+        absolute: ``lr`` applies to the scales instead of their logarithms. An Adam step of ``lr``
+            in a scale s is a step of ``lr`` / s in log s, so each scale gets its own group.
     """
     groups: list[dict[str, Any]] = [{"params": [], "lr": lr, "name": "scales"}]
     for quantizer in quantizers:
@@ -121,7 +121,7 @@ def scale_groups(
                 continue
             if absolute and parameter is quantizer.log_scale:
                 scale_lr = lr * _steepness(parameter)
-                name = f"scale/{len(groups)}"  # LearningRateMonitor takes no name twice
+                name = f"scale/{len(groups)}"  # LearningRateMonitor needs unique names
                 groups.append({"params": [parameter], "lr": scale_lr, "name": name})
             else:
                 groups[0]["params"].append(parameter)
@@ -129,10 +129,10 @@ def scale_groups(
 
 
 def _steepness(log_scale: Tensor) -> float:
-    """Return 1 / scale, which converts a learning rate of the scale to one of its logarithm.
+    """Return 1 / scale, the factor that converts a scale's learning rate to log space.
 
-    Published rates assume one grid for all channels, so the largest scale is used. The tiny scale
-    of an almost constant channel would make the rate far too high for the others.
+    Published rates assume per-tensor quantization, so the largest scale is used. The tiny scale of
+    an almost constant channel would make the rate far too high for the other channels.
     """
     return float(log_scale.detach().max().neg().exp())
 
@@ -143,13 +143,13 @@ def set_learning_rates(
     settings: "ReconstructionSettings",
     progress: float,
 ) -> None:
-    """Decay the learning rates of a block by a cosine; that of some roundings stays.
+    """Apply cosine decay to a block's learning rates; some roundings keep a constant rate.
 
     Args:
-        optimizer: from :func:`make_optimizer`.
-        layers: of the block.
+        optimizer: optimizer from :func:`make_optimizer`.
+        layers: the block's layers.
         settings: settings of the reconstruction.
-        progress: share of steps done.
+        progress: fraction of the steps that are done.
     """
     rates = {"affine": settings.affine_lr, "scales": settings.scale_lr, "scale": settings.scale_lr}
     if find_rounding(settings.rounding)[0].decays:
@@ -159,7 +159,7 @@ def set_learning_rates(
         name, _, _ = str(group.get("name")).partition("/")
         if name in rates:
             group["lr"] = rates[name] * cosine(progress)
-        # Reading a scale waits for the device; those of other blocks have no gradient.
+        # Reading a scale syncs the device, so skip other blocks' scales, which have no gradient.
         if name == "scale" and id(group["params"][0]) in log_scale_ids:
             group["lr"] *= _steepness(group["params"][0])
 
@@ -186,7 +186,7 @@ class Muon(torch.optim.Optimizer):
 
 
 class MuonAdam(torch.optim.Adam):
-    """Adam, with :class:`Muon`'s step for the groups that have ``muon``.
+    """Adam that takes a :class:`Muon` step instead for parameter groups marked ``muon``.
 
     With two optimizers, Lightning would neither clip nor accumulate gradients.
     """
@@ -200,7 +200,7 @@ class MuonAdam(torch.optim.Adam):
             if group.get("muon"):
                 _step_muon(group, self.state)
                 for parameter in group["params"]:
-                    parameter.grad = None  # so that Adam leaves it alone
+                    parameter.grad = None  # Adam skips parameters without a gradient
         super().step()
         return loss
 
@@ -210,7 +210,7 @@ def _step_muon(group: dict[str, Any], states: dict[Tensor, Any]) -> None:
         if parameter.grad is None:
             continue
         state = states[parameter]
-        if not state:  # Adam loads no state without a step
+        if not state:  # Adam's load_state_dict requires a "step" entry
             state.update(momentum=torch.zeros_like(parameter), step=torch.zeros(()))
         momentum = state["momentum"].lerp_(parameter.grad, 1 - _MOMENTUM)
         nesterov = parameter.grad.lerp(momentum, _MOMENTUM)
@@ -221,8 +221,8 @@ def _step_muon(group: dict[str, Any], states: dict[Tensor, Any]) -> None:
 
 
 def orthogonalize(matrix: Tensor) -> Tensor:
-    """Return the matrix with its singular values near 1; those near 0 stay small."""
-    if len(matrix) > matrix.shape[1]:  # the same result from a smaller square
+    """Push the singular values towards 1 by Newton-Schulz iteration; tiny ones stay small."""
+    if len(matrix) > matrix.shape[1]:  # the transpose has a smaller Gram matrix
         return orthogonalize(matrix.T).T.contiguous()
     linear, cubic, quintic = _QUINTIC
     x = matrix / (matrix.norm() + 1e-12)

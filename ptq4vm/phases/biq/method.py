@@ -1,13 +1,13 @@
 """BIQ: block-wise initial quantization, one block after the other.
 
-Block Q reads x_q from the quantized blocks before it, and learns the outputs y of the float block,
-its recurrent state included:
+Block Q takes its input x_q from the preceding quantized blocks. It learns to match the outputs y of
+the float block, including the recurrent state:
 
     minimize over V and s:  ‖Q(x_q; V, s) − y‖²  +  λ Σ (1 − |2 h(V) − 1|^β)
 
-V are the roundings of the weights, s the scales of the activations. :class:`BlockReconstruction` is
-the method. :func:`reconstruct_block` runs it as a plain loop,
-:class:`~ptq4vm.phases.BlockReconstructionModule` as a Lightning fit.
+V are the AdaRound variables of the weights, and s the activation scales.
+:class:`BlockReconstruction` implements the method. :func:`reconstruct_block` runs it as a plain
+loop, and :class:`~ptq4vm.phases.BlockReconstructionModule` as a Lightning fit.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -42,7 +42,7 @@ from ptq4vm.quantizers import (
 from ptq4vm.settings.phases import ReconstructionSettings
 
 Compare = Callable[[tuple[Tensor, ...], tuple[Tensor, ...]], dict[str, Tensor]]
-"""Function of a block's outputs and the float block's that returns terms of a loss by name."""
+"""Loss function that maps quantized and float block outputs to named loss terms."""
 
 
 def compare_outputs(outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> dict[str, Tensor]:
@@ -51,25 +51,24 @@ def compare_outputs(outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) ->
 
 
 class StepLosses(NamedTuple):
-    """The loss of a step, and its terms, ()."""
+    """The total loss of a step and its terms, all scalars."""
 
     total: Tensor
     reconstruction: Tensor
     rounding: Tensor | None
-    """The roundings' penalty, unweighted; None where it is not in the loss."""
+    """The unweighted rounding penalty; None if the loss doesn't include it."""
 
 
 class BlockReconstruction:
     """BIQ of one block: :meth:`begin`, optimizer steps on :meth:`losses`, and :meth:`end`.
 
     Args:
-        block: of the quantized network; its layers are changed in place.
-        walk: has reached the block.
-        settings: of block reconstruction.
-        scored: sequences for the losses before and after learning.
-        gather: returns what each process has, where all reconstruct this block on sequences of
-            their own.
-        share: returns what this process does of a list of work, each n-th item for n processes.
+        block: block of the quantized network; its layers are changed in place.
+        walk: activation cache, advanced to this block.
+        settings: block reconstruction settings.
+        scored: sequences on which the loss is measured before and after learning.
+        gather: all-gather function, for ranks that each reconstruct the block on their own shard.
+        share: returns this rank's shard of a list: every n-th item for n ranks.
         compare: returns the terms of the reconstruction loss.
     """
 
@@ -91,7 +90,7 @@ class BlockReconstruction:
         self.share = share
         self.compare = compare
         self.terms: dict[str, Tensor] = {}
-        """Terms of the last reconstruction loss by name, ()."""
+        """Scalar terms of the latest reconstruction loss, by name."""
         self.layers = walk.layers[block.name]
 
     def begin(self) -> Tensor:
@@ -114,7 +113,7 @@ class BlockReconstruction:
         return nearest_loss
 
     def _scale_inputs(self, run: Callable[[], None], sequences: int) -> None:
-        # By size, so that each process gets as many large layers as the others.
+        # Sort by size to balance the large layers across ranks.
         layers = sorted(self.layers, key=lambda layer: layer.weight.numel())
         others = group_readers(layers, partial(self._run_one, 0))
         own = choose_input_scales(
@@ -126,7 +125,7 @@ class BlockReconstruction:
             sequences=sequences,
             gather=self.gather,
         )
-        # The processes have taken the layers in turn.
+        # The layers were sharded round-robin, so interleave the results.
         scales = chain.from_iterable(zip_longest(*self.gather(own)))
         for first, scale in zip(others, scales, strict=False):
             readers = [first, *others[first]]
@@ -136,8 +135,8 @@ class BlockReconstruction:
         """Return the losses of a step.
 
         Args:
-            index: of its sequences.
-            progress: share of the block's steps that are done, in [0, 1].
+            index: indices of the sequences in the batch.
+            progress: fraction of the block's steps that are done, in [0, 1].
         """
         inputs = self.walk.inputs(self.block, "quantized", index)
         float_inputs = None
@@ -153,13 +152,13 @@ class BlockReconstruction:
         )
 
     def end(self) -> tuple[Tensor, Tensor]:
-        """Round for good by what was learned; return the loss before and after that."""
+        """Harden the learned rounding; return the loss before and after hardening."""
         soft_loss = self._score()
         harden(self.layers)
         return soft_loss, self._score()
 
     def loss(self, inputs: Sequence[Tensor], index: Tensor | slice) -> Tensor:
-        """Return the block's reconstruction loss on inputs that stand in for its own, ()."""
+        """Return the block's scalar reconstruction loss on the given inputs."""
         outputs = self.walk.run(self.block, "quantized", inputs, index)
         return self._sum_terms(outputs, self.walk.targets(self.block, index))
 
@@ -168,7 +167,7 @@ class BlockReconstruction:
         return sum_terms(self.terms)
 
     def _choose_together(self, observer: Observer) -> tuple[Tensor, Tensor]:
-        """Return scale and zero point for the values of all processes, computed by the first."""
+        """Merge the observers of all ranks; return the scale and zero point from rank 0."""
         counts = self.gather([sample.shape[1] for sample in observer.samples])
         if len(counts) > 1:
             (place,) = self.share(range(len(counts)))
@@ -181,7 +180,7 @@ class BlockReconstruction:
         return self.loss(self.walk.inputs(self.block, "quantized", self.scored), self.scored)
 
     def _run_each(self) -> None:
-        # One at a time: an observer samples each call alike, and memory stays that of one sequence.
+        # Run one sequence per call: observers sample each call equally, and memory stays low.
         for number in range(self.walk.store.num_sequences):
             self._run_one(number)
 
@@ -192,10 +191,10 @@ class BlockReconstruction:
 
 
 class LayerReconstruction(BlockReconstruction):
-    """As AdaRound: each layer of the block on its own input, all side by side."""
+    """Layer-wise reconstruction as in AdaRound, for all layers of the block in parallel."""
 
     def loss(self, inputs: Sequence[Tensor], index: Tensor | slice) -> Tensor:
-        """Return the summed reconstruction loss of all single layers, ()."""
+        """Return the sum of the per-layer reconstruction losses, a scalar."""
         walk = self.walk
         block = self.block
         names = block_layers(walk.networks["quantized"], block)
@@ -213,11 +212,11 @@ class BlockReport:
     """The block's reconstruction loss for three roundings of its weights."""
 
     nearest: float
-    """To nearest, before learning."""
+    """Loss with round-to-nearest, before learning."""
     soft: float
-    """By h(V), after learning; to nearest, where rounding is not learned."""
+    """Loss after learning, with soft rounding h(V), or nearest if rounding isn't learned."""
     hard: float
-    """By h(V) ≥ ½, as the weights are in the end."""
+    """Loss with the final, hard rounding h(V) ≥ ½."""
 
 
 def reconstruct_block(
@@ -234,18 +233,19 @@ def reconstruct_block(
 ) -> BlockReport:
     """Find the ranges of a block, learn its rounding and scales, and make the rounding hard.
 
-    Recurrent states begin at 0. Which sequences and values are drawn is decided by torch's seed.
+    Recurrent states start at 0. Sampling of sequences and values uses torch's global seed.
 
     Args:
-        block: of ``network``.
+        block: a block of ``network``.
         network: the quantized network; the block's layers are changed in place.
-        inputs: from the quantized blocks before, (B, T, C, h, w) for each of ``block.inputs``.
-        targets: the float block's outputs, and last its states where it has them, likewise.
-        settings: of block reconstruction.
-        float_inputs: from the float blocks before, which QDrop mixes into ``inputs``.
+        inputs: outputs of the preceding quantized blocks, (B, T, C, h, w) for each of
+            ``block.inputs``.
+        targets: the float block's outputs, followed by its states if any, (B, T, C, h, w) each.
+        settings: block reconstruction settings.
+        float_inputs: outputs of the preceding float blocks, which QDrop mixes into ``inputs``.
         steps: optimizer steps.
-        batch_size: sequences in a step, drawn anew for each; None takes all.
-        on_step: called with the number of steps done, after each.
+        batch_size: number of sequences sampled for each step; None uses all.
+        on_step: called after each step with the number of steps done.
 
     Example:
         >>> import torch
@@ -287,11 +287,11 @@ def reconstruct_block(
     return BlockReport(float(nearest_loss), float(soft_loss), float(hard_loss))
 
 
-# ---- the pieces ----------------------------------------------------------------------------------
+# ---- helpers -------------------------------------------------------------------------------------
 
 
 def prepare_layers(layers: Iterable[QuantizedLayer], settings: ReconstructionSettings) -> None:
-    """Replace rounding to nearest by a learned one and start γ and β, in place, as set."""
+    """Add learned rounding, γ and β to the layers in place, if the settings enable them."""
     if not settings.learn_rounding:
         return
     rounding_class, arguments = find_rounding(settings.rounding)
@@ -302,7 +302,7 @@ def prepare_layers(layers: Iterable[QuantizedLayer], settings: ReconstructionSet
             layer.start_affine(per_channel=True)
         for activation_quantizer in layer.activation_quantizers:
             for parameter in activation_quantizer.parameters():
-                # Offsets of grids without a zero point stay frozen.
+                # Quantizers without a zero point keep their offset frozen.
                 parameter.requires_grad_(parameter.requires_grad and settings.learn_scales)
 
 
@@ -312,10 +312,10 @@ def find_ranges(
     run: Callable[[], None],
     choose: Callable[[Observer], tuple[Tensor, Tensor]] = Observer.calculate_qparams,
 ) -> None:
-    """Set the activation ranges of layers, their weights rounded to nearest.
+    """Calibrate the activation ranges of layers, with the weights rounded to nearest.
 
     Args:
-        layers: of one block.
+        layers: the layers of one block.
         run: runs the block over all sequences.
         choose: returns scale and zero point for an observer.
     """
@@ -335,21 +335,21 @@ def block_step(
     settings: ReconstructionSettings,
     progress: float,
 ) -> StepLosses:
-    """Return the loss of one step: reconstruction under QDrop, and the roundings' penalty.
+    """Return the loss of one step: reconstruction with QDrop, plus the rounding penalty.
 
     Args:
-        reconstruct: runs the block on inputs and returns its reconstruction loss, ().
-        layers: of the block.
-        inputs: from the quantized blocks before, (B, T, C, h, w) each.
-        float_inputs: from the float blocks before; None mixes none into ``inputs``.
-        settings: of block reconstruction.
-        progress: share of the block's steps that are done, in [0, 1].
+        reconstruct: runs the block on inputs and returns its scalar reconstruction loss.
+        layers: the block's layers.
+        inputs: outputs of the preceding quantized blocks, (B, T, C, h, w) each.
+        float_inputs: outputs of the preceding float blocks; None leaves ``inputs`` unmixed.
+        settings: block reconstruction settings.
+        progress: fraction of the block's steps that are done, in [0, 1].
     """
     if settings.drop_prob > 0.0 and float_inputs is not None:
-        # QDrop in the block's input; dropping, below, is QDrop at its quantizers.
+        # Apply QDrop to the block input. dropping() below applies it to the block's quantizers.
         pairs = zip(inputs, float_inputs, strict=True)
         inputs = [_mix(quantized, floats, settings.drop_prob) for quantized, floats in pairs]
-    # Weights are rounded once a step, not once a frame; their gradient sums over the frames.
+    # Round the weights once per step, not per frame. Their gradient sums over the frames.
     with dropping(range_quantizers(layers), settings.drop_prob), cached_weights(layers):
         reconstruction = reconstruct(inputs)
     beta = annealed_beta(progress, settings.warmup)
@@ -370,11 +370,11 @@ def _rounding_penalty(layers: Sequence[QuantizedLayer], beta: float) -> Tensor |
 
 
 def harden(layers: Iterable[QuantizedLayer]) -> None:
-    """Round up or down for good by what was learned, in place."""
+    """Switch the learned roundings from soft to hard, in place."""
     for layer in layers:
         layer.weight_quantizer.rounding.harden()
 
 
 def _mix(quantized: Tensor, floats: Tensor, drop_prob: float) -> Tensor:
-    """Replace a random share of the quantized values by float ones."""
+    """Replace a random fraction of the quantized values by float values (QDrop)."""
     return torch.lerp(quantized, floats, random_mask(quantized, drop_prob).to(quantized.dtype))

@@ -1,8 +1,8 @@
-"""BIQ as a Lightning fit, in which the blocks learn in the order in which they run.
+"""BIQ as a Lightning fit that trains the blocks in execution order.
 
-``plan.py`` gives each block an epoch, or several to a retrained part. ``reconstruction.py`` has the
-method for a block, and ``retraining`` that for a part. The hooks of
-:class:`BlockReconstructionModule` stand in the order in which Lightning calls them.
+``plan.py`` assigns one epoch to each block and several to a retrained part. ``method.py``
+reconstructs a block, and the ``retraining`` package retrains a part. The hooks of
+:class:`BlockReconstructionModule` are listed in the order in which Lightning calls them.
 """
 
 from collections.abc import Collection, Mapping
@@ -62,16 +62,15 @@ from ptq4vm.utils import distributed
 
 _MOVED_WEIGHTS = "ptq4vm_moved_weights"
 _SCORED_SEQUENCES = 2
-"""Sequences of the logged losses of a block: enough for a log, and little work beside learning."""
+"""Number of sequences for a block's logged losses: enough for a log, and cheap to run."""
 
 
 class BlockReconstructionModule(PTQPhase):
     """Quantizes a network block by block against the float network's own blocks.
 
-    Each epoch is one block, so the phase sets the trainer's epochs. What happens to a block
-    is in :class:`~ptq4vm.phases.biq.method.BlockReconstruction`, called by the hooks.
-    Each step takes a batch of sequences; the steps of an epoch are the datamodule's
-    ``steps_per_epoch``.
+    Each epoch trains one block, so the phase sets the trainer's epochs. The hooks call
+    :class:`~ptq4vm.phases.biq.method.BlockReconstruction`, which implements the method. Each step
+    takes a batch of sequences. The datamodule's ``steps_per_epoch`` sets the epoch length.
 
     With ``retrain_factor``, the blocks of a part learn together, for several epochs. A step then
     takes a frame or four crops for each sequence of the batch.
@@ -86,16 +85,16 @@ class BlockReconstructionModule(PTQPhase):
         qconfig: bits, grids and placement of the quantizers.
         output: path of the quantized checkpoint.
         scoring: ``float`` or ``png8`` metrics.
-        target: runtime that is to run the result as integers, as in ``quantize``: it sets the
-            options of ``qconfig`` that it needs. By default ``qconfig`` is unchanged.
-        slim: model of a :class:`SlimModule`, which is quantized instead of the float network; of a
-            folder, the newest in it. Its blocks are the targets, since the float network's have
-            other channels. Scores are against the float network.
+        target: integer runtime to deploy to, as in ``quantize``. It sets the ``qconfig`` options
+            that the runtime needs. By default ``qconfig`` is unchanged.
+        slim: model from a :class:`SlimModule`, quantized instead of the float network; a folder
+            selects its newest model. Its blocks are the targets, since the float network has
+            different channels. Scores are against the float network.
         settings: fields of :class:`BlockReconstructionSettings`.
 
     Raises:
-        PTQ4VMError: ``granularity`` doesn't suit the placement; or as in
-            :func:`~ptq4vm.graph.quantize_network`.
+        PTQ4VMError: ``granularity`` doesn't suit the placement, or
+            :func:`~ptq4vm.graph.quantize_network` fails.
 
     Example:
         >>> from ptq4vm.phases import BlockReconstructionModule
@@ -110,7 +109,7 @@ class BlockReconstructionModule(PTQPhase):
     logged = ("biq/nearest", "biq/rec", "biq/round", "biq/block", "biq/soft", "biq/hard")
     keeps_sequences = True
     reconstruction_class: type[BlockReconstruction] = BlockReconstruction
-    """What happens to a block, unless ``granularity`` is ``layer``; a subclass can replace it."""
+    """Class that reconstructs a block unless ``granularity`` is ``layer``; can be overridden."""
 
     def __init__(
         self,
@@ -134,7 +133,7 @@ class BlockReconstructionModule(PTQPhase):
         if target is not None:
             qconfig = find_target(target).fit(qconfig).used()
         options.require_placement(qconfig)
-        find_rounding(options.rounding)  # a mistake in the user's file is told before any work
+        find_rounding(options.rounding)  # fail early if a custom rounding has an error
         teacher = float_network(network, weights, downsample_ratio)
         slim = None if slim is None else latest_slim(slim)
         start = teacher if slim is None else load_slim_of(teacher, slim)
@@ -152,7 +151,7 @@ class BlockReconstructionModule(PTQPhase):
         )
         self.slim = slim
         """The file of the slim model, if one is quantized."""
-        self._slim_model = [] if slim is None else [start]  # in a list, as the teacher
+        self._slim_model = [] if slim is None else [start]  # a list hides it from Lightning
         self._find_blocks()
         prepare_layers(quantized_layers(self.network).values(), options)
         self._walk: BlockWalk | None = None
@@ -160,7 +159,7 @@ class BlockReconstructionModule(PTQPhase):
         self._moved_weights: bool = False
         """Whether the steps have changed any integer weight so far."""
         self.stated: Collection[str] = stated
-        """Names of the settings that the user has given, and not a recipe."""
+        """Names of the settings that the user set explicitly, not through a recipe."""
         self._make_plan(qconfig)
 
     def _make_plan(self, qconfig: QConfig) -> None:
@@ -186,11 +185,11 @@ class BlockReconstructionModule(PTQPhase):
         self.learned_blocks = tuple(block for block in self.blocks if self.layers[block.name])
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the blocks, whose functions ``ddp_spawn`` can't send to its processes."""
+        """Omit the blocks, because ``ddp_spawn`` can't pickle their functions."""
         return {**super().__getstate__(), "blocks": (), "learned_blocks": ()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Find the blocks again."""
+        """Rebuild the blocks after unpickling."""
         super().__setstate__(state)  # type: ignore[no-untyped-call]
         self._find_blocks()
 
@@ -206,31 +205,31 @@ class BlockReconstructionModule(PTQPhase):
 
     @property
     def accepted_epochs(self) -> set[int]:
-        """The number of blocks too, which scripts may give for any settings."""
+        """Accepted ``max_epochs``: :attr:`epochs` or, with any settings, the number of blocks."""
         return {self.epochs, len(self.learned_blocks)}
 
     @property
     def learns(self) -> bool:
-        """False for rounding to nearest."""
+        """Whether any parameter is trained; False for round-to-nearest."""
         return self.settings.learns
 
     def stage_at(self, epoch: int) -> Stage:
-        """Return what learns in an epoch."""
+        """Return the stage, a block or a retrained part, that an epoch trains."""
         return next(stage for stage in self._stages if epoch in stage.epochs)
 
     @property
     def current_stage(self) -> Stage:
-        """What learns in the current epoch."""
+        """The stage that the current epoch trains."""
         return self.stage_at(self.current_epoch)
 
     @property
     def block(self) -> Block:
-        """The block of the current epoch; of a retrained part, its first one."""
+        """The block of the current epoch, or the first block of a retrained part."""
         return next(block for block in self.blocks if block.name == self.current_stage.blocks[0])
 
     @property
     def finished_layers(self) -> dict[str, QuantizedLayer]:
-        """The layers that are finished at the end of the current epoch, and not before, by name."""
+        """The layers whose training ends with the current epoch, by name."""
         is_last = self.current_epoch == self.current_stage.epochs[-1]
         return self._layers_of(self.current_stage.blocks if is_last else ())
 
@@ -258,15 +257,15 @@ class BlockReconstructionModule(PTQPhase):
         return contract
 
     def losses(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> dict[str, Tensor]:
-        """Return the terms of a step's reconstruction loss by name, (); a subclass can add some.
+        """Return the scalar terms of the reconstruction loss by name; a subclass can add terms.
 
-        Their sum is learned, with the roundings' penalty. Each is logged as ``biq/NAME``, or as
-        ``retrain/PART/NAME``. The term of the feature maps is ``rec``.
+        Training minimizes their sum plus the rounding penalty. Each term is logged as ``biq/NAME``
+        or ``retrain/PART/NAME``. ``rec`` is the feature map term.
 
         Args:
-            outputs: of the quantized block, (B, T, C, h, w) each, with its recurrent state last. Of
-                a retrained part, the maps that it is judged by.
-            targets: likewise, of the float block.
+            outputs: outputs of the quantized block, (B, T, C, h, w) each, with the recurrent state
+                last. For a retrained part, the feature maps that its loss compares.
+            targets: the corresponding outputs of the float block.
         """
         retraining = self._retraining if self._walk is not None else None
         if retraining is not None:
@@ -276,7 +275,7 @@ class BlockReconstructionModule(PTQPhase):
     # ---- the fit, hook by hook -------------------------------------------------------------------
 
     def setup(self, stage: str) -> None:
-        """Name the settings that can't apply, then prepare the data."""
+        """Warn about settings that have no effect, then prepare the data."""
         if stage == "fit" and self.trainer.is_global_zero:
             is_usual = self.reconstruction_class is BlockReconstruction
             stated = self.stated if is_usual else {*self.stated, "reconstruction_class"}
@@ -286,14 +285,14 @@ class BlockReconstructionModule(PTQPhase):
         super().setup(stage)
 
     def configure_optimizers(self) -> torch.optim.Optimizer | None:
-        """Return Adam over what all blocks learn; None for rounding to nearest."""
+        """Return one Adam for the parameters of all blocks; None for round-to-nearest."""
         if not self.learns:
             return None
         layers = quantized_layers(self.network).values()
         return make_optimizer(layers, self.settings, self._retrained_groups())
 
     def on_fit_start(self) -> None:
-        """Open the store of activations, and read the calibration sequences into it."""
+        """Open the activation cache and load the calibration sequences into it."""
         quantizers = range_quantizers(quantized_layers(self.network).values())
         has_learned = self.retrainings.state_dict() or any(each.ready for each in quantizers)
         if self.trainer.ckpt_path is None and has_learned:
@@ -338,7 +337,7 @@ class BlockReconstructionModule(PTQPhase):
         if retraining is None:
             self.walk.reach(self.block)
             has_ranges = any(each.ready for each in range_quantizers(self._layers(self.block)))
-            if not has_ranges and batches == 0:  # or the inputs would be scaled twice
+            if not has_ranges and batches == 0:  # a resumed block must not scale its inputs twice
                 self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
         elif is_first_epoch or self.current_epoch == self.current_stage.epochs[0]:
             self.walk.run_up_to(self.block)
@@ -346,28 +345,28 @@ class BlockReconstructionModule(PTQPhase):
         self._set_learning_rates(self.current_epoch, batches)
 
     def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
-        """Seed the step's random draws."""
-        # By step and process: a resumed fit must drop the same values, and no two processes should.
+        """Seed the random number generator for this step."""
+        # Seed by step and rank: QDrop masks must repeat on resume and differ between ranks.
         step_seed = derive_seed(self.seed, self.global_step)
         torch.manual_seed(derive_seed(step_seed, distributed.rank()))
 
     def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:
-        """Return the loss of the epoch's block on these sequences, or that of a retrained part."""
+        """Return the loss of the current block or retrained part."""
         if not self.learns:
-            # Lightning wants a loss, in several processes at least; no parameter is in it.
+            # Lightning requires a loss, at least with several ranks, so return a dummy.
             return torch.zeros((), device=self.device, requires_grad=True)
         retraining = self._retraining
         if retraining is None:
             loss = self._reconstruct(batch, batch_idx)
         else:
             loss = self._retrain(retraining, len(batch), batch_idx)
-        if self.trainer.progress_bar_callback is not None:  # reading it waits for a GPU
+        if self.trainer.progress_bar_callback is not None:  # reading the loss syncs the GPU
             self.log("loss", loss, prog_bar=True, logger=False)
         return loss
 
     def _reconstruct(self, batch: Tensor, batch_idx: int) -> Tensor:
         """Return ‖Q(x_q) − y‖² for these sequences, plus the rounding's penalty if it has one."""
-        # Their places in this process's share.
+        # Convert global sequence indices to indices in this rank's shard.
         index = batch // distributed.world_size()
         reconstruction = self.reconstruction
         losses = reconstruction.losses(index, batch_idx / self._batches)
@@ -408,11 +407,11 @@ class BlockReconstructionModule(PTQPhase):
             harden(self.finished_layers.values())
             finished.append(retraining)
         for optimizer in self.trainer.optimizers:
-            for parameter in finished.parameters():  # checkpoints needn't carry their moments
+            for parameter in finished.parameters():  # keep their optimizer state out of checkpoints
                 optimizer.state.pop(parameter, None)
 
     def _end_block(self) -> None:
-        """Round the block's weights for good, and log its losses before and after that."""
+        """Harden the block's rounding, and log the loss before and after hardening."""
         soft, hard = self.reconstruction.end()
         self._moved_weights = self._moved_weights or has_moved_weights(self._layers(self.block))
         number = self.learned_blocks.index(self.block)
@@ -441,14 +440,14 @@ class BlockReconstructionModule(PTQPhase):
             self._set_learning_rates(self.current_epoch + 1, 0)
 
     def on_fit_end(self) -> None:
-        """Put every weight on its grid and write the quantized checkpoint."""
+        """Fold the learned parameters into the weights and write the quantized checkpoint."""
         if self.settings.learn_rounding and not (self._moved_weights or self._retrained):
             tell_of_unmoved_weights(self.trainer, "rounding_lr", self.settings.rounding_lr)
         solved = {"solved": True} if self.settings.solves else {}
         self._save({"phase": "block_reconstruction", **solved})
 
     def free_memory(self) -> None:
-        """Free the store of activations, and the data of a part that is being retrained."""
+        """Free the activation cache and the retraining data."""
         super().free_memory()
         for retraining in self.retrainings.values():
             retraining.drop_data()  # type: ignore[operator]
@@ -459,12 +458,12 @@ class BlockReconstructionModule(PTQPhase):
     # ---- validation between blocks ---------------------------------------------------------------
 
     def on_validation_start(self) -> None:
-        """Check that the network is calibrated, unless a fit is still at it."""
+        """Check that the network is calibrated, except during a fit."""
         if not self.is_fitting:
             super().on_validation_start()
 
     def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
-        """Score the network, with the blocks in float that haven't begun to learn."""
+        """Score the network; blocks that haven't started training run in float."""
         float_layers: list[QuantizedLayer] = []
         learners: dict[str, nn.Module] = {}
         if self.is_fitting:
@@ -484,7 +483,7 @@ class BlockReconstructionModule(PTQPhase):
             place_in_plan(checkpoint, self._stages)
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Leave out the roundings of finished and of waiting blocks."""
+        """Omit the rounding parameters of blocks that are finished or not yet started."""
         super().on_save_checkpoint(checkpoint)
         checkpoint[_MOVED_WEIGHTS] = self._moved_weights
         network = [*self._unfolded, self.network][0]
@@ -492,7 +491,7 @@ class BlockReconstructionModule(PTQPhase):
             layer.shrink_state_(checkpoint["state_dict"], f"network.{name}.")
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Make the roundings of finished blocks hard; without a fit, those of all blocks."""
+        """Harden the rounding of finished blocks, or of all blocks outside a fit."""
         super().on_load_checkpoint(checkpoint)
         self._moved_weights = checkpoint.get(_MOVED_WEIGHTS, True)
         epoch = self.reached[0] if self.is_fitting else self.epochs
@@ -500,11 +499,11 @@ class BlockReconstructionModule(PTQPhase):
             if stage.epochs[-1] < epoch:
                 harden(self._layers_of(stage.blocks).values())
 
-    # ---- the pieces ------------------------------------------------------------------------------
+    # ---- helpers ---------------------------------------------------------------------------------
 
     @property
     def walk(self) -> BlockWalk:
-        """The activations between blocks.
+        """The cache of the activations between blocks.
 
         Raises:
             RuntimeError: no fit is running.
@@ -523,7 +522,7 @@ class BlockReconstructionModule(PTQPhase):
         return [group for each in self.retrainings.values() for group in each.groups()]  # type: ignore[operator]
 
     def _set_learning_rates(self, epoch: int, batch_idx: int) -> None:
-        """Set the rates for a batch; they are 0 for what doesn't learn in its stage."""
+        """Set the learning rates for a batch; they are 0 for groups its stage doesn't train."""
         optimizer, current = self.trainer.optimizers[0], self.stage_at(epoch)
         layers = list(self._layers_of(current.blocks).values()) if current.part is None else []
         progress = batch_idx / self._batches if current.part is None else 1.0
@@ -535,7 +534,7 @@ class BlockReconstructionModule(PTQPhase):
                 retraining.set_learning_rates(optimizer, self.settings, step, steps)
 
     def _steps(self, stage: Stage, epoch: int, batch_idx: int) -> tuple[int, int]:
-        """Return the number of a batch within a stage, and the number of the stage's batches."""
+        """Return the index of a batch within a stage, and the stage's total number of batches."""
         step = (epoch - stage.epochs[0]) * self._batches + batch_idx
         return step, len(stage.epochs) * self._batches
 

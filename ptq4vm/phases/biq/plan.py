@@ -25,7 +25,7 @@ class Stage(NamedTuple):
 def choose_parts(
     network: MattingModel, qconfig: QConfig, settings: BlockReconstructionSettings
 ) -> list[type[Part]]:
-    """Return the parts of a network that are retrained, unless they keep float layers."""
+    """Return the parts to retrain. The caller drops parts that keep float layers."""
     is_allowed = settings.solves and settings.scale_inputs and settings.learn_scales
     if not settings.retrain_factor or not is_allowed:
         return []
@@ -61,11 +61,11 @@ def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int)
 def warn_of_settings(
     settings: BlockReconstructionSettings, stated: Collection[str], retrained: int
 ) -> None:
-    """Name the user's settings that retraining lacks or ignores.
+    """Warn about settings that retraining ignores, or needs and doesn't get.
 
     Args:
         settings: settings of the fit.
-        stated: names of those that the user has given, and ``reconstruction_class`` if replaced.
+        stated: names of the explicit settings, plus ``reconstruction_class`` if it is overridden.
         retrained: number of retrained blocks.
     """
     if not retrained:
@@ -101,7 +101,7 @@ def warn_of_settings(
 def warn_of_other_network(
     network: MattingModel, qconfig: QConfig, settings: BlockReconstructionSettings
 ) -> None:
-    """Say so if a recipe would retrain, but has no parts for this network."""
+    """Warn if the recipe asks for retraining but this network doesn't support it."""
     would_retrain = (
         settings.retrain_factor and settings.solves and qconfig.fewest_activation_bits <= 4
     )

@@ -1,1 +1,1 @@
-"""What all phases need to run as Lightning fits: checks, checkpoints, stops and scores."""
+"""Lightning code shared by all phases: checks, checkpoints, stopping and scoring."""

@@ -14,19 +14,19 @@ from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.torch_files import load_plain
 
 CONTRACT = "ptq4vm"
-"""Key of the contract in a checkpoint."""
+"""Checkpoint key of the resume fingerprint."""
 RETRAINED = "ptq4vm_retrained"
-"""Key of the names of the retrained blocks, if there are any."""
+"""Checkpoint key that lists the retrained blocks, if any."""
 RETRAINING = "retrainings."
 """Prefix of the tensors that a checkpoint has only while their part is retrained."""
 RESULTS = "ptq4vm_results"
-"""Key of the results in the tensors that Lightning brings back from forked or spawned processes."""
+"""State dict key under which a forked or spawned process returns its results."""
 TEACHER = "ptq4vm_teacher"
-"""Key of the probe of the float network, if it is the user's own."""
+"""Key of a custom model's output on a fixed clip, which reveals changed code."""
 INTERRUPTED = "ptq4vm_interrupted"
-"""Key of a state that the user's code saves after an exception, perhaps within a step."""
+"""Key that marks a checkpoint saved by user code after an exception, possibly mid-step."""
 FORMAT_VERSION = 3
-"""Format of the contract."""
+"""Format version of the resume fingerprint."""
 
 
 class WholeCheckpoints(TorchCheckpointIO):
@@ -41,10 +41,10 @@ class WholeCheckpoints(TorchCheckpointIO):
     def save_checkpoint(
         self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None
     ) -> None:
-        """Write the checkpoint atomically; in place of an interrupted state, the last good one.
+        """Write the checkpoint atomically. After an exception, copy the last good one instead.
 
         Raises:
-            PTQ4VMError: it can't be written; an existing file is kept.
+            PTQ4VMError: the file can't be written; an existing file is kept.
         """
         if "://" in str(path):
             super().save_checkpoint(checkpoint, path, storage_options)
@@ -52,8 +52,8 @@ class WholeCheckpoints(TorchCheckpointIO):
         if INTERRUPTED in checkpoint:
             self._copy_last_good(Path(path))
             return
-        # Through memory: torch.save reports a full disk with an exception of its own. Not by
-        # getbuffer, after which Python 3.12.1 crashes if that can't be written.
+        # Serialize in memory, because torch.save reports a full disk with its own exception type.
+        # Avoid getbuffer(): with it, Python 3.12.1 crashes if the write fails.
         buffer = io.BytesIO()
         torch.save(checkpoint, buffer)
         with atomic_write(Path(path)) as part:
@@ -75,7 +75,7 @@ class WholeCheckpoints(TorchCheckpointIO):
     def load_checkpoint(
         self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None
     ) -> dict[str, Any]:
-        """Read tensors and plain values, regardless of ``weights_only``.
+        """Load only tensors and built-in types, regardless of ``weights_only``.
 
         Raises:
             PTQ4VMError: the file doesn't exist, is damaged, has other content, or isn't a Lightning

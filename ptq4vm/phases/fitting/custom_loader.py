@@ -1,4 +1,4 @@
-"""Batches of a user's own DataLoader as calibration or evaluation clips."""
+"""Converts batches of a custom DataLoader to calibration or evaluation clips."""
 
 from typing import Any
 
@@ -10,14 +10,14 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 
 _OVERSHOOT = 0.25
-"""How far resizing may take values beyond [0, 1]; normalized frames and bytes go much further."""
+"""Tolerance beyond [0, 1] for resizing overshoot. Normalized or 0-255 frames far exceed it."""
 
 
 def checked_frames(batch: Any, channels: int) -> Tensor:
     """Return the clips of a batch, (B, T, C, H, W) in [0, 1].
 
     Raises:
-        PTQ4VMError: The batch is something else.
+        PTQ4VMError: The batch has the wrong type, shape, dtype or value range.
     """
     src = batch[0] if isinstance(batch, list | tuple) and len(batch) == 1 else batch
     if not isinstance(src, Tensor):
@@ -33,7 +33,7 @@ def checked_frames(batch: Any, channels: int) -> Tensor:
 
 
 def scored_clips(batch: Any, teacher: MattingModel) -> list[MattingClip]:
-    """Return a chunk of an evaluation clip as it is, or each clip of a plain batch as one."""
+    """Split a tensor batch into clips; a chunk of an evaluation clip is passed through."""
     if hasattr(batch, "src"):
         return [batch]
     clips = checked_frames(batch, channels=3 if teacher.mask is None else 4).split(1)
@@ -45,13 +45,13 @@ def with_targets(batch: Any, teacher: Teacher, flow: FlowEstimator) -> Calibrati
     """Return frames together with the float network's mattes and the optical flow.
 
     Args:
-        batch: clips, (B, T, 3, H, W) in [0, 1]; or a list of this one tensor, as a
-            ``TensorDataset`` gives.
+        batch: clips, (B, T, 3, H, W) in [0, 1], optionally in a one-element list as from a
+            ``TensorDataset``.
         teacher: the float network, which begins each clip with an empty state.
         flow: flow estimator.
 
     Raises:
-        PTQ4VMError: The batch is something else.
+        PTQ4VMError: The batch has the wrong type, shape, dtype or value range.
     """
     src = checked_frames(batch, channels=3 if teacher.mask is None else 4)
     output = teacher.forward(src, None)

@@ -1,7 +1,7 @@
-"""The end of a fit: its network becomes the written model, and still takes the fit's checkpoints.
+"""Folds the learned parameters after a fit, and keeps an unfolded copy to load checkpoints.
 
-With ``ddp_notebook`` and ``ddp_spawn``, Lightning fits copies of the module and of its callbacks,
-and brings back only a state dictionary. The results of the copies travel in it.
+With ``ddp_notebook`` and ``ddp_spawn``, Lightning fits copies of the module and its callbacks in
+worker processes, and returns only a state dict. The workers therefore put their results in it.
 """
 
 import multiprocessing
@@ -22,22 +22,22 @@ from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.utils import distributed
 
 _ORIGINALS: WeakValueDictionary[str, "ReportingCallback"] = WeakValueDictionary()
-"""Callbacks that were created in this process, by the token that their copies share."""
+"""Callbacks created in this process, keyed by a token that their worker copies share."""
 
 
 class ReportingCallback(L.Callback):
-    """Callback that gets the results of its copy, if a fit runs in other processes."""
+    """Callback that receives the results of its copy when the fit runs in worker processes."""
 
     def __init__(self) -> None:
         self.token = uuid4().hex
         _ORIGINALS[self.token] = self
 
     def results(self) -> dict[str, Any]:
-        """Return what the fit has given this callback, as plain values."""
+        """Return the results that this callback collected during the fit, as built-in types."""
         raise NotImplementedError
 
     def take_results(self, results: Mapping[str, Any]) -> None:
-        """Take the :meth:`results` of a copy."""
+        """Adopt the :meth:`results` of this callback's copy in a worker process."""
         raise NotImplementedError
 
 
@@ -61,7 +61,7 @@ class FoldingModule(L.LightningModule):
         return multiprocessing.current_process().name != self._process
 
     def _limit_threads_of_fork(self) -> None:
-        """Use one thread in a forked copy: it would wait forever for its parent's threads."""
+        """Limit a forked worker to one thread, or it would deadlock on its parent's threads."""
         if not self._is_copy:
             return
         launcher = self.trainer.strategy.launcher
@@ -73,11 +73,11 @@ class FoldingModule(L.LightningModule):
         return self.output is not None and not is_fast_dev_run(trainer)
 
     def _finish(self, save: Callable[..., object] | None = None, *arguments: Any) -> None:
-        """Put every weight on its grid, in place, and keep the network as the fit had it.
+        """Fold the learned parameters into the network in place, and keep an unfolded copy.
 
         Args:
-            save: writes the model, in rank 0. It is called even if the network can't be copied.
-            arguments: its arguments.
+            save: writes the model on rank 0. It is called even if the network can't be copied.
+            arguments: arguments for ``save``.
         """
         try:
             unfolded = snapshot(self.network)
@@ -88,7 +88,7 @@ class FoldingModule(L.LightningModule):
         self._unfolded = [unfolded.cpu()]
 
     def _unfold(self) -> None:
-        """Go back to the network as the fit had it, which has the tensors of its checkpoints."""
+        """Restore the unfolded network, whose tensors match the fit's checkpoints."""
         if self._unfolded:
             self.network = self._unfolded.pop().to(self.device)
 
@@ -98,14 +98,14 @@ class FoldingModule(L.LightningModule):
         return {**self._unfolded[0].state_dict(prefix="network."), **others}
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Give a checkpoint that is saved after the fit the same tensors as one during it."""
+        """After the fit, save the unfolded tensors, to match checkpoints saved during the fit."""
         if self._is_finished:
             checkpoint["state_dict"] = self._unfolded_state()
-            if "current_model_state" in checkpoint:  # of WeightAveraging
+            if "current_model_state" in checkpoint:  # added by WeightAveraging
                 checkpoint["current_model_state"] = checkpoint["state_dict"]
 
     def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the tensors; in a copy that has finished its fit, all results too."""
+        """Return the state dict; a worker process adds its results once the fit is finished."""
         state = super().state_dict(*args, **kwargs)
         if self._is_finished and self._is_copy and self.trainer.strategy.launcher is not None:
             callbacks: list[L.Callback] = self.trainer.callbacks  # type: ignore[attr-defined]
@@ -119,7 +119,7 @@ class FoldingModule(L.LightningModule):
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
-        """Load tensors; with the results of a copy, end as that copy did."""
+        """Load a state dict. If it holds a worker's results, adopt them and fold the network."""
         if RESULTS not in state_dict:
             return super().load_state_dict(state_dict, *args, **kwargs)
         results = state_dict[RESULTS]

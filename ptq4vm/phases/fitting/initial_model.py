@@ -1,4 +1,4 @@
-"""The model from which a phase starts, in folders of fits."""
+"""Finds and loads the model that a phase starts from, in the folders of previous fits."""
 
 import io
 import os
@@ -24,11 +24,11 @@ Places = str | Path | Sequence[str | Path]
 
 
 class Seed(NamedTuple):
-    """Seed of the fit that looks for a start."""
+    """Seed of the fit that is looking for its initial model."""
 
     value: int
     is_given: bool
-    """False for the default, which says less about the start than the fit's job does."""
+    """True for an explicit seed. A default seed counts less than a matching SLURM job."""
 
 
 def sweep_trial() -> str | None:
@@ -40,8 +40,8 @@ def _choose(models: Sequence[Path], seed: Seed | None) -> Path:
     """Return the newest model, preferring the fit's own sweep trial, seed, SLURM job and task.
 
     Args:
-        models: at least one, the newest first.
-        seed: seed of the fit; by default that of ``lightning.seed_everything``, if it was called.
+        models: one or more candidates, newest first.
+        seed: seed of the fit; defaults to the ``lightning.seed_everything`` seed, if set.
     """
     if seed is None and "PL_GLOBAL_SEED" in os.environ:
         seed = Seed(int(os.environ["PL_GLOBAL_SEED"]), is_given=True)
@@ -58,21 +58,21 @@ def _choose(models: Sequence[Path], seed: Seed | None) -> Path:
             has_seed or "seed" not in record,
         )
 
-    return max(models, key=kinship)  # which returns the first of equals
+    return max(models, key=kinship)  # on a tie, max returns the first, which is the newest
 
 
 def latest_checkpoint(path: Places, seed: Seed | None = None) -> Path:
-    """Return the quantized checkpoint in folders of fits that suits a fit best; a file unchanged.
+    """Return the best-matching quantized checkpoint in fit folders; a file is returned as is.
 
     Raises:
-        PTQ4VMError: there is none.
+        PTQ4VMError: no checkpoint is found.
     """
     checkpoints = list_checkpoints(path)
     if checkpoints:
         return _choose(checkpoints, seed)
     first, *others = places = _as_paths(path)
     if first.suffix and not others:
-        return first  # whoever reads it says that it is missing
+        return first  # the loader will report the missing file
     raise PTQ4VMError(
         f"No quantized checkpoint in {' or '.join(map(str, places))}. Run block reconstruction "
         "first, or name another file or folder with --model.checkpoint."
@@ -80,10 +80,10 @@ def latest_checkpoint(path: Places, seed: Seed | None = None) -> Path:
 
 
 def load_initial_model(path: Path) -> tuple[MattingModel, QConfig]:
-    """Load a quantized checkpoint, or the network in a Lightning checkpoint as a fit writes it.
+    """Load the network from a quantized checkpoint or from a fit's Lightning checkpoint.
 
     Raises:
-        PTQ4VMError: It has no quantized network.
+        PTQ4VMError: The file has no quantized network.
     """
     network = load_fit(path) if path.suffix == ".ckpt" else None
     if network is not None and network.qconfig is not None:
@@ -92,14 +92,14 @@ def load_initial_model(path: Path) -> tuple[MattingModel, QConfig]:
 
 
 def initial_bits(path: Path) -> str:
-    """Return the bits of what :func:`load_initial_model` loads."""
+    """Return the bit widths of an initial model, such as ``W8A8``."""
     if path.suffix == ".ckpt":
         return load_initial_model(path)[1].bits
     return str(read_header(path)["qconfig"]["bits"])
 
 
 def is_solved(path: Path) -> bool:
-    """Return whether the weights of what :func:`load_initial_model` loads come from the solver."""
+    """Return whether the weights of an initial model come from the GPTQ solver."""
     if path.suffix != ".ckpt":
         return bool((read_header(path)["made"] or {}).get("solved"))
     settings = WholeCheckpoints().load_checkpoint(path).get(CONTRACT, {})
@@ -107,9 +107,9 @@ def is_solved(path: Path) -> bool:
 
 
 def retrained_blocks(path: Path) -> list[str] | bool:
-    """Return the names of the retrained blocks of what :func:`load_initial_model` loads.
+    """Return the names of the retrained blocks of an initial model.
 
-    Version 0.4 stored only True, if the whole encoder was among them.
+    Files from version 0.4 store only True, which means that the whole encoder was retrained.
     """
     if path.suffix == ".ckpt":
         return WholeCheckpoints().load_checkpoint(path).get(RETRAINED) or []
@@ -118,13 +118,14 @@ def retrained_blocks(path: Path) -> list[str] | bool:
 
 
 def with_start(fit: Any, start: Path | None) -> Any:
-    """Return a Lightning checkpoint of global calibration that names a start which exists.
+    """Return a Lightning checkpoint of GAC that points to an existing initial model.
 
-    The start only gives the network its form, so the checkpoint itself can replace a missing one.
+    The initial model only provides the network's structure. If it is missing, the checkpoint itself
+    is used instead.
 
     Args:
         fit: the checkpoint: a path, or anything else that Lightning reads.
-        start: present place of the start; None for the place that the checkpoint names.
+        start: current path of the initial model; None for the path stored in the checkpoint.
 
     Raises:
         PTQ4VMError: The fit has started from another model than ``start``.
@@ -147,12 +148,12 @@ def with_start(fit: Any, start: Path | None) -> Any:
 
 
 def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
-    """Return the checkpoint in folders of fits from which an interrupted fit started.
+    """Search fit folders for the model that an interrupted fit started from.
 
-    It isn't the newest one if block reconstruction has run again since.
+    That model is no longer the newest if block reconstruction has run again since.
 
     Args:
-        folder: ``checkpoint`` of the fit.
+        folder: the fit's ``checkpoint`` argument.
         resumed: content of the Lightning checkpoint from which the fit is resumed.
     """
     start = (resumed.get(CONTRACT) or {}).get("start")
@@ -163,10 +164,10 @@ def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
 
 
 def latest_slim(path: str | Path, seed: Seed | None = None) -> Path:
-    """Return the full path of a slim model; of a folder of fits, the one that suits a fit best.
+    """Return the absolute path of a slim model, choosing the best match if given a folder.
 
     Raises:
-        PTQ4VMError: there is none.
+        PTQ4VMError: no slim model is found.
     """
     path = Path(path).resolve()
     files = [path] if path.is_file() else list(path.rglob(SLIM_CHECKPOINT))
@@ -181,7 +182,7 @@ def load_slim_of(teacher: MattingModel, path: Path) -> MattingModel:
     """Load a slim model, at the downsample ratio of its float network.
 
     Raises:
-        PTQ4VMError: it can't be read, or has learned from another network.
+        PTQ4VMError: the model can't be read, or was distilled from another network.
     """
     slim = load_slim(path)
     origin = slim.float_model or {}
@@ -195,13 +196,13 @@ def load_slim_of(teacher: MattingModel, path: Path) -> MattingModel:
 
 
 def list_checkpoints(places: Places) -> list[Path]:
-    """Return the quantized checkpoints in these places, the newest first."""
+    """Return the quantized checkpoints under these paths, newest first."""
     checkpoints = []
     for place in _as_paths(places):
         if place.is_file():
             checkpoints.append(place)
         else:
-            # Fits of version 0.1 wrote runs/qdrop/quantized.safetensors: it stands for its folder.
+            # Legacy (0.1) paths such as runs/qdrop/quantized.safetensors mean the parent folder.
             folder = place.parent if place.name == FINAL_CHECKPOINT else place
             checkpoints += folder.rglob(FINAL_CHECKPOINT)
     return newest_first(checkpoints)

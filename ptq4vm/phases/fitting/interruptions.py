@@ -1,7 +1,7 @@
-"""Callbacks that let a fit resume, at whichever moment it is interrupted.
+"""Callbacks that keep a fit resumable, no matter when it is interrupted.
 
-Signals and errors come at any moment: a block may be half solved, or the optimizer within its step.
-So checkpoints are taken only between two steps.
+A signal or an error can arrive while a block is half solved or the optimizer is mid-step.
+Checkpoints are therefore saved only between steps.
 """
 
 from functools import partial
@@ -15,9 +15,10 @@ from ptq4vm.utils.progress import print_notes
 
 
 class LastGoodCheckpoint(L.Callback):
-    """Checkpoints before each epoch, in place of those that Lightning saves after an exception.
+    """Replaces Lightning's on-exception checkpoints by a checkpoint before each epoch.
 
-    Such a checkpoint would have a half-finished step, and its barrier would hang the other ranks.
+    Saving after an exception would store a half-finished step, and the barrier in the save would
+    hang the other ranks.
     """
 
     def __init__(self) -> None:
@@ -49,13 +50,13 @@ class LastGoodCheckpoint(L.Callback):
 
 
 def _skip_once(callback: L.Callback, *_: Any) -> None:
-    del callback.on_exception  # the method of the class is left
+    del callback.on_exception  # this restores the method of the class
 
 
 class FreeOnException(L.Callback):
-    """Teardown of the phase after an exception, which Lightning skips.
+    """Frees the phase's memory after an exception, when Lightning skips teardown.
 
-    A sweep's pruner ends trials by an exception, and each would keep its activations.
+    A sweep's pruner ends trials by raising, so each pruned trial would leak its activation cache.
     """
 
     def on_exception(self, trainer: L.Trainer, phase: Any, exception: BaseException) -> None:  # noqa: D102
@@ -63,7 +64,7 @@ class FreeOnException(L.Callback):
 
 
 class FirstCheckpoint(L.Callback):
-    """``last.ckpt`` before the first step, so that a fit can be resumed from its first epoch."""
+    """Saves ``last.ckpt`` before the first step, so that the first epoch is resumable too."""
 
     def on_train_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
         if trainer.ckpt_path is None:
@@ -71,13 +72,16 @@ class FirstCheckpoint(L.Callback):
 
 
 def save_now(trainer: L.Trainer, filename: str | None = None) -> None:
-    """Let the trainer's ModelCheckpoints save, or those of one filename, unless they monitor."""
+    """Make the trainer's ModelCheckpoints save now, optionally only those with ``filename``.
+
+    A callback that monitors a metric skips its top-k checkpoint.
+    """
     for callback in trainer.checkpoint_callbacks:
         if not isinstance(callback, ModelCheckpoint) or is_fast_dev_run(trainer):
             continue
         if filename not in (None, callback.filename):
             continue
-        # ModelCheckpoint has no public way to save at another moment.
+        # ModelCheckpoint has no public API to save on demand.
         metrics = callback._monitor_candidates(trainer)
         if callback.monitor is None:
             callback._save_topk_checkpoint(trainer, metrics)

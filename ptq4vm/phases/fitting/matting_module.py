@@ -1,4 +1,4 @@
-"""Scoring of matting networks on evaluation clips, as LightningModules."""
+"""LightningModules that score matting networks on evaluation clips."""
 
 from contextlib import ExitStack
 from typing import Any
@@ -20,7 +20,7 @@ from ptq4vm.utils import distributed
 
 
 class _FullFloat32(L.Callback):
-    """:func:`~ptq4vm.models.devices.full_float32` for a whole fit or test."""
+    """Enables :func:`~ptq4vm.models.devices.full_float32` for a whole fit or test."""
 
     def __init__(self) -> None:
         self._context = ExitStack()
@@ -35,11 +35,11 @@ class _FullFloat32(L.Callback):
 
 
 class MattingModule(L.LightningModule):
-    """Scoring of a matting network in validation, test and prediction, chunk by chunk of clips.
+    """Runs and scores a matting network chunk by chunk, in validation, test and prediction.
 
-    The recurrent state is carried between the chunks of a clip. Clips with true alpha give the five
-    matting metrics, clips with the float network's alpha :func:`~ptq4vm.metrics.fidelity_metrics`.
-    Frames that aren't annotated, see :class:`~ptq4vm.types.MattingClip`, are left out.
+    The recurrent state is carried between the chunks of a clip. Clips with true alpha get the five
+    matting metrics. Clips with float alpha get :func:`~ptq4vm.metrics.fidelity_metrics`.
+    Unannotated frames are skipped, see :class:`~ptq4vm.types.MattingClip`.
 
     Args:
         network: float, quantized or exported network.
@@ -59,19 +59,19 @@ class MattingModule(L.LightningModule):
         self.test_fidelity = fidelity_metrics(scoring, prefix="test/")
         self._state: RecurrentState | None = None
         self._previous: dict[str, tuple[Tensor, Tensor] | None] = {}
-        """Alpha and target of the last scored frame, by comparison; dtSSD compares the next one."""
+        """Alpha and target of the last scored frame per comparison, for dtSSD across chunks."""
         self.per_frame: dict[str, dict[str, list[float]]] = {}
         """Values of each frame in the last test or validation, by clip and metric."""
         self.pictures: dict[str, bytes] | None = None
-        """A picture of each scored clip next to the float model; None to keep none."""
+        """Side-by-side image of each scored clip and its float alpha; None disables them."""
 
     def use_protocol(self, protocol: Protocol) -> None:
-        """Score true alpha by this protocol, in validation too."""
+        """Use this protocol for the ground-truth metrics, in both test and validation."""
         self.val_metrics = matting_metrics(self.scoring, "val/", protocol)
         self.test_metrics = matting_metrics(self.scoring, "test/", protocol)
 
     def gather_per_frame(self) -> dict[str, dict[str, list[float]]]:
-        """Return :attr:`per_frame` with the clips of all processes; a collective call."""
+        """Gather :attr:`per_frame` from all ranks; every rank must call this."""
         joined: dict[str, dict[str, list[float]]] = {}
         for share in distributed.gather(self.per_frame):
             for name, curves in share.items():  # scenes of one held-out person may share a name
@@ -130,12 +130,12 @@ class MattingModule(L.LightningModule):
         """Update metrics with the frames of a chunk whose target is known.
 
         Args:
-            comparison: Name of the comparison, whose last frame is remembered for the next chunk.
+            comparison: Key under which the last frame is kept for the next chunk.
             clip: The chunk.
             metrics: Collection of metrics; None for no comparison.
             preds: Alpha, (1, T, 1, H, W).
-            target: Likewise, NaN in frames that aren't annotated; None if the clip has none.
-            curves: Values of each frame by metric, to be extended.
+            target: Target alpha of the same shape, NaN in unannotated frames; None if missing.
+            curves: Per-frame values by metric, extended in place.
         """
         if int(clip.start) == 0:
             self._previous[comparison] = None
@@ -174,7 +174,7 @@ class MattingModule(L.LightningModule):
         self._log_metrics(self.test_fidelity)
 
     def _log_metrics(self, metrics: Any) -> None:
-        # All ranks or none: compute is a collective operation.
+        # compute() is a collective operation, so either all ranks call it or none does.
         called = any(metric.update_called for metric in metrics.values())
         if self.trainer.strategy.reduce_boolean_decision(called, all=False):
             values = metrics.compute()
@@ -183,7 +183,7 @@ class MattingModule(L.LightningModule):
 
 
 class FloatMattes(MattingModule):
-    """Scoring of the float network from its precomputed mattes, without running it."""
+    """Scores the float network from its precomputed mattes, without running it."""
 
     def test_step(self, batch: MattingClip, batch_idx: int) -> None:  # type: ignore[override]  # noqa: D102
         if batch.src.shape[1] == 0:  # empty batch: this rank has no clip
@@ -196,7 +196,7 @@ class FloatMattes(MattingModule):
 
 
 class NoisyFrames(MattingModule):
-    """Scoring of the float network on frames with camera noise, against its mattes without."""
+    """Scores the float network on frames with camera noise against its noise-free mattes."""
 
     def test_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
         if batch.float_pha is not None:
@@ -210,12 +210,12 @@ class NoisyFrames(MattingModule):
 def add_noise(src: Tensor, start: int) -> Tensor:
     """Add noise to frames of a clip, (B, T, 3, H, W) in [0, 1].
 
-    Each value changes by a whole number of grey levels, from -2 to 2 with equal probability, drawn
-    on the CPU by the number of the frame: every device and every division into chunks has the same.
+    Each value changes by an integer number of grey levels, uniform from -2 to 2. The noise is
+    sampled on the CPU and seeded by the frame index, so it doesn't depend on device or chunking.
 
     Args:
         src: successive frames.
-        start: number of the first one in its clip.
+        start: index of the first frame in its clip.
     """
     noisy = src.clone()
     for number, frame in enumerate(noisy.unbind(1), start):

@@ -1,4 +1,4 @@
-"""Pictures of mattes, and how each kind of logger gets them."""
+"""Comparison images of mattes, and image logging for each kind of logger."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ PANELS = f"source, float, quantized, difference ×{_GAIN}"
 
 
 def side_by_side(src: Tensor, float_pha: Tensor, pha: Tensor) -> np.ndarray:
-    """Return frames and their mattes, (T, C, H, W) each, as :data:`PANELS`: (T, H, 4 W, 3) RGB."""
+    """Tile frames and mattes, (T, C, H, W) each, as :data:`PANELS`; return (T, H, 4 W, 3) RGB."""
     panels = [src, float_pha, pha, _GAIN * (pha - float_pha).abs()]
     joined = torch.cat([panel.expand_as(src) for panel in panels], dim=3).clamp(0, 1)
     return (joined * 255).round().byte().permute(0, 2, 3, 1).cpu().numpy()
@@ -33,7 +33,7 @@ def decode_picture(jpeg: bytes) -> np.ndarray:
 
 
 def log_picture(trainer: L.Trainer, name: str, picture: np.ndarray, caption: str) -> None:
-    """Log a picture, (H, W, 3) RGB; for a CSV logger, as a file in the folder of its table."""
+    """Log an (H, W, 3) RGB image; with a CSV logger, save it in the log folder."""
     step = last_step(trainer)
     for logger in trainer.loggers:
         if isinstance(logger, TensorBoardLogger):
@@ -47,5 +47,5 @@ def log_picture(trainer: L.Trainer, name: str, picture: np.ndarray, caption: str
 
 
 def last_step(trainer: L.Trainer) -> int:
-    """Return the number of the last step, at which Lightning logs the metrics of a validation."""
+    """Return the index of the last step, which Lightning uses to log validation metrics."""
     return max(0, trainer.global_step - 1)

@@ -1,4 +1,4 @@
-"""Progress of a fit in a log file, where Lightning's bar shows nothing until the end."""
+"""Progress lines for log files, where Lightning's bar shows nothing until the end."""
 
 import math
 import threading
@@ -16,9 +16,9 @@ from ptq4vm.utils.terminal import plain_console
 
 
 class ProgressLines(L.Callback):
-    """Lines with block or epoch, loss and time left, if the progress bar has no terminal.
+    """Prints the block or epoch, the loss and the time left if the output isn't a terminal.
 
-    A thread prints them, so that they continue during a long step or validation.
+    A background thread prints the lines, so they continue during a long step or validation.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class ProgressLines(L.Callback):
         self._clips = 0
         self._loss: Tensor | None = None
         self._start: tuple[float, float] | None = None
-        """Time of the first step, and the share of the fit that was done before it."""
+        """Time of the first step, and the fraction of the fit already done at that time."""
         self._left: timedelta | None = None
 
     def on_fit_start(self, trainer: L.Trainer, *_: Any) -> None:
@@ -45,7 +45,7 @@ class ProgressLines(L.Callback):
         self._loss = None
 
     def on_retraining_step(self, phase: Any, done: int, steps: int, loss: Tensor) -> None:
-        """Count the steps of the whole part, not those of its epoch."""
+        """Count steps over the whole retrained part instead of per epoch."""
         self._place = f"{_describe_epoch(phase.trainer, phase)}, retraining step {done}/{steps}"
         if done == 1 and phase.trainer.progress_bar_callback is not None:
             phase.print(f"Retraining the blocks from {phase.block.name} on, for {steps} steps")
@@ -92,7 +92,7 @@ class ProgressLines(L.Callback):
             thread.join()
             self._printer = None
 
-    on_exception = on_fit_end = teardown  # the scoring of the result has its own lines
+    on_exception = on_fit_end = teardown  # the final scoring prints its own progress
 
     def _print_lines(self, stopped: threading.Event) -> None:
         console = plain_console()
@@ -110,12 +110,12 @@ def _describe_epoch(trainer: L.Trainer, phase: Any) -> str:
 
 
 def _count(number: int, total: float) -> str:
-    """Return a text such as ``3/24``. For an unknown total, Lightning has -1 or infinity."""
+    """Format a count such as ``3/24``, omitting an unknown total (-1 or inf in Lightning)."""
     return f"{number}/{total}" if 0 < total < math.inf else str(number)
 
 
 def _share_done(trainer: L.Trainer, batches: int) -> float:
-    """Return the share of the fit that is done after this many batches of the current epoch."""
+    """Return the fraction of the fit done after this many batches of the current epoch."""
     epochs = trainer.current_epoch + batches / trainer.num_training_batches
     # A limit that isn't set is -1, so the other one decides.
     return max(epochs / max_epochs(trainer), trainer.global_step / trainer.max_steps)

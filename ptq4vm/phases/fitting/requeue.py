@@ -1,7 +1,7 @@
-"""SLURM's requeue signal: a fit saves between two steps, and any other work requeues at once.
+"""SLURM requeue handling: a fit first saves between steps, and other work requeues at once.
 
-Lightning would save inside the signal handler, when a block may be half solved. It leaves a signal
-alone that has a handler already.
+Lightning would save inside its signal handler, when a block may be half solved. We install our
+handler first, because Lightning doesn't replace an existing one.
 """
 
 import os
@@ -24,9 +24,9 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.processes import run_program
 
 REQUEUED = "hpc_ckpt_*[0-9].ckpt"
-"""Lightning's name of the checkpoint of a requeue."""
+"""Glob for Lightning's requeue checkpoints."""
 _AGREE_EVERY = 20
-"""Steps after which several processes ask each other for the signal, which makes GPUs wait."""
+"""Interval in steps at which ranks check together for the signal; each check stalls the GPUs."""
 
 
 def slurm_job() -> str | None:
@@ -49,12 +49,12 @@ def _requeue(*_: Any) -> None:
 
 
 def _free_signal(cluster: object) -> int | None:
-    """Return the signal on which the cluster wants a requeue, unless the user handles it."""
+    """Return the cluster's requeue signal, or None if the user already handles it."""
     number = None
     if isinstance(cluster, SLURMEnvironment):
         number = cluster.requeue_signal if cluster.auto_requeue else None
     elif hasattr(signal, "SIGUSR1") and signal.getsignal(signal.SIGUSR1) is _requeue:
-        number = signal.SIGUSR1  # in a command that hides its SLURM job from Lightning
+        number = signal.SIGUSR1  # the command hides its SLURM job from Lightning
     if number is None or threading.current_thread() is not threading.main_thread():
         return None
     return number if signal.getsignal(number) in (signal.SIG_DFL, _requeue) else None
@@ -71,7 +71,7 @@ def _handling(number: int, handler: Any) -> Iterator[None]:
 
 @contextmanager
 def requeue_on_signal(trainer_options: Mapping[str, Any]) -> Iterator[None]:
-    """Requeue at once inside the context, except in fits: all other work resumes from its files."""
+    """Requeue immediately on the signal, except during fits; other work resumes from its files."""
     plugins = trainer_options.get("plugins")
     plugins = plugins if isinstance(plugins, list) else [plugins]
     cluster = next((each for each in plugins if isinstance(each, ClusterEnvironment)), None)
@@ -86,7 +86,7 @@ def requeue_on_signal(trainer_options: Mapping[str, Any]) -> Iterator[None]:
 
 
 class DeferredRequeue(L.Callback):
-    """Checkpoint and requeue at the next point between two steps, in all processes together."""
+    """Saves a checkpoint and requeues at the next step boundary, on all ranks together."""
 
     def __init__(self) -> None:
         self._signal: int | None = None
@@ -94,11 +94,11 @@ class DeferredRequeue(L.Callback):
         self._handlers = ExitStack()
 
     def setup(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
-        """Take over the signal. While the clips are built, there is nothing to save."""
+        """Install a handler that requeues at once: data preparation has nothing to save."""
         cluster = trainer._accelerator_connector.cluster_environment
         self._signal = _free_signal(cluster) if stage == "fit" else None
         if self._signal is not None:
-            # A command finds its last.ckpt after a requeue; a script would begin again.
+            # The CLI finds its last.ckpt after a requeue, but a script would start over.
             self._resumes_by_itself = signal.getsignal(self._signal) is _requeue
             self._handlers.enter_context(_handling(self._signal, _requeue))
 
@@ -121,12 +121,12 @@ class DeferredRequeue(L.Callback):
             self._requeue_if_requested(trainer, phase)
 
     def on_train_end(self, trainer: L.Trainer, phase: Any) -> None:
-        """Leave the model and its scores to the next job, unless that would train on."""
+        """Leave writing and scoring to the requeued job, unless it would undo an early stop."""
         if not trainer.should_stop:
             self._requeue_if_requested(trainer, phase)
 
     def on_fit_end(self, trainer: L.Trainer, phase: Any) -> None:
-        """Let a script finish, since only its scores are left."""
+        """Ignore the signal in a script or after an early stop, since only scoring is left."""
         if self._signal is not None and (trainer.should_stop or not self._resumes_by_itself):
             signal.signal(self._signal, self._request)
 
@@ -143,11 +143,11 @@ class DeferredRequeue(L.Callback):
         _requeue()
 
     def teardown(self, *_: Any, **__: Any) -> None:
-        """Give the signal back."""
+        """Restore the previous signal handler."""
         self._handlers.close()
 
     def on_exception(self, trainer: L.Trainer, *_: Any) -> None:
-        """Give the signal back, after Lightning has restored the handlers that it found."""
+        """Restore the previous signal handler, after Lightning has restored the ones it saved."""
         if self._signal is not None:
             trainer._signal_connector.teardown()
             self.teardown()

@@ -27,7 +27,7 @@ def require_same_fit(
 ) -> None:
     """Check a checkpoint's settings, float network and tensor shapes against a phase.
 
-    A checkpoint in a legacy format is completed in place.
+    A legacy checkpoint is upgraded in place.
 
     Raises:
         PTQ4VMError: The checkpoint belongs to another fit.
@@ -50,22 +50,22 @@ def require_contract(
     initial: Mapping[str, Tensor] | None = None,
     learned: Sequence[str] = (),
 ) -> None:
-    """Check that a checkpoint has the contract of this fit: settings, data and weights.
+    """Check that a checkpoint matches this fit's resume fingerprint: settings, data and weights.
 
-    The first release stored none. Its checkpoints are completed in place, and a fit that resumes
-    from one must have the same float weights.
+    Checkpoints of the first release have no fingerprint. They are upgraded in place, and resuming
+    from them requires the same float weights.
 
     Args:
         checkpoint: content of the checkpoint.
-        now: expected contract.
+        now: expected fingerprint.
         path: path of the checkpoint, for messages.
         fitting: True to resume the fit; False to evaluate its network, where only the keys of
             ``now`` are compared.
         initial: tensors of the module before it loads the checkpoint.
-        learned: names of its parameters that learn.
+        learned: names of the module's trainable parameters.
 
     Raises:
-        PTQ4VMError: the contract differs or is missing.
+        PTQ4VMError: the fingerprint differs or is missing.
     """
     if fitting and INTERRUPTED in checkpoint:  # written by another plugin
         raise PTQ4VMError(
@@ -86,7 +86,7 @@ def require_contract(
         )
     # max_epochs may differ: a finished fit can be trained longer.
     ignored = {NUMBER, "max_epochs"}
-    # To the earlier version that wrote the checkpoint:
+    # Legacy checkpoints lack these keys. Compare them only if present.
     unknown = {"own_settings", *(f"retrain_{name}" for name in RETRAINING_RATES)}
     if "hyper_parameters" not in checkpoint:
         unknown |= {"callbacks", "one_batch", "optimizer", "lr_scheduler"}
@@ -104,7 +104,7 @@ def require_contract(
 
 
 def has_legacy_framing(checkpoint: Mapping[str, Any]) -> bool:
-    """Return whether a fit began on clips as versions up to 0.2 prepared them."""
+    """Return whether the checkpoint's fit uses the clip framing of versions up to 0.2."""
     contract = checkpoint.get(CONTRACT)
     data = contract.get("data") if isinstance(contract, dict) else None
     return not isinstance(data, dict) or "framing" not in data
@@ -113,7 +113,7 @@ def has_legacy_framing(checkpoint: Mapping[str, Any]) -> bool:
 def require_shapes(
     checkpoint: Mapping[str, Any], initial: Mapping[str, Any], path: str | Path | None, phase: str
 ) -> None:
-    """Raise a PTQ4VMError unless a checkpoint has the tensors of a phase's initial state."""
+    """Raise a PTQ4VMError unless the checkpoint's tensor names and shapes match the phase."""
     stored = checkpoint["state_dict"]
     differing = {name for name, _ in _shapes(stored) ^ _shapes(initial)}
     left_out = {name for name in differing - stored.keys() if name.endswith(ROUNDING_TENSORS)}
@@ -132,7 +132,7 @@ def _shapes(state: Mapping[str, Any]) -> set[tuple[str, Any]]:
 def describe_resumption(
     checkpoint: Mapping[str, Any], path: str | Path, epoch_is: str, epochs: int | None
 ) -> str:
-    """Return a log line on the point from which a checkpoint is resumed.
+    """Return a log line that says where a checkpoint resumes.
 
     Args:
         checkpoint: content of the checkpoint.
@@ -141,13 +141,14 @@ def describe_resumption(
         epochs: epochs of the resumed fit; None if the checkpoint is only evaluated.
 
     Raises:
-        PTQ4VMError: the checkpoint has more epochs.
+        PTQ4VMError: the checkpoint is already past ``epochs``.
     """
     epoch, batch = reached(checkpoint)
     place = f"{epoch_is} {epoch}, batch {batch}, step {checkpoint.get('global_step')}"
     if epochs is None:
         return f"weights of {path} ({place})"
-    planned = checkpoint.get(CONTRACT, {}).get("max_epochs", epochs)  # early releases have none
+    # Missing in legacy checkpoints.
+    planned = checkpoint.get(CONTRACT, {}).get("max_epochs", epochs)
     if 0 <= epochs < epoch:
         raise PTQ4VMError(
             f"{path} already has {epoch} epochs, max_epochs is {epochs}. "

@@ -1,4 +1,4 @@
-"""Settings of a fit as plain values, which checkpoints and records can store."""
+"""Resume fingerprint: the settings of a fit as JSON values, for checkpoints and records."""
 
 import json
 from collections.abc import Iterable
@@ -23,7 +23,7 @@ TRAINER_OPTIONS = (
     "gradient_clip_val",
     "gradient_clip_algorithm",
 )
-"""Options of a Trainer that change what a fit learns, besides its epochs and processes."""
+"""Trainer options that affect the result, in addition to the epoch count and world size."""
 _CALLBACKS: dict[type, tuple[str, ...]] = {
     EarlyStopping: ("monitor", "min_delta", "patience", "mode", "stopping_threshold"),
     GradientAccumulationScheduler: ("scheduling",),
@@ -37,18 +37,18 @@ def trainer_contract(trainer: L.Trainer, own_callback: L.Callback | None) -> dic
 
     Args:
         trainer: the trainer.
-        own_callback: a callback that follows from the phase's settings, and is left out.
+        own_callback: callback to leave out, because the phase's settings already describe it.
     """
     contract = {name: getattr(trainer, name) for name in TRAINER_OPTIONS}
     contract |= {"max_epochs": max_epochs(trainer), "processes": trainer.world_size}
     limit = trainer.limit_train_batches
-    if isinstance(limit, int) and limit == 1:  # which compares equal to 1.0, all batches
+    if isinstance(limit, int) and limit == 1:  # 1 (one batch) equals 1.0 (all batches)
         contract["one_batch"] = True
     others = [each for each in trainer.callbacks if each is not own_callback]  # type: ignore[attr-defined]
     callbacks = describe_callbacks(others)
     if callbacks:
         contract["callbacks"] = callbacks
-    if "EarlyStopping" in callbacks:  # these decide when it may stop
+    if "EarlyStopping" in callbacks:  # these trainer options affect when it stops
         names = ("min_epochs", "min_steps", "check_val_every_n_epoch", "val_check_interval")
         callbacks["EarlyStopping"] |= {name: getattr(trainer, name) for name in names}
     return contract
@@ -66,10 +66,10 @@ def describe_callbacks(callbacks: Iterable[object]) -> dict[str, dict[str, Any]]
 
 
 def to_jsonable(value: Any) -> Any:
-    """Return a value as JSON has it; paths become texts, and other objects their class names."""
+    """Convert a value to JSON types; paths become strings, and other objects their class names."""
     return json.loads(json.dumps(to_builtin(value), default=_describe))
 
 
 def _describe(value: object) -> str:
-    """Return a text that is the same for an equal object in another process."""
+    """Return a string that describes an object and is stable across processes."""
     return str(value) if isinstance(value, Path) else type(value).__qualname__

@@ -1,4 +1,4 @@
-"""The position of a fit in Lightning's counters: its epoch, and the finished batches of that."""
+"""Reads and sets a fit's resume position (epoch and batch) in Lightning's progress counters."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 from ptq4vm.errors import PTQ4VMError
 
 _STAGES = ("ready", "started", "processed", "completed")
-"""What Lightning counts of epochs and batches, in the order in which it raises the counts."""
+"""Lightning's counters for epochs and batches, in the order it increments them."""
 
 
 def reached(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
@@ -25,7 +25,7 @@ def reached(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
             return epoch, 0
         if not batches["is_last_batch"] or done < batches["current"]["ready"]:
             return epoch, done
-        # Until an epoch has started, the batches are those of the epoch before.
+        # Until an epoch has started, the batch counters refer to the previous epoch.
         return int(epochs["started"]), 0
     except (KeyError, TypeError, ValueError) as error:
         raise PTQ4VMError(
@@ -35,11 +35,11 @@ def reached(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def set_position_(checkpoint: dict[str, Any], epoch: int, batches: int) -> None:
-    """Let a fit resume at this epoch, after so many of its batches; in place.
+    """Edit a checkpoint in place so that the fit resumes in ``epoch``, after ``batches`` batches.
 
-    Lightning guesses from its counters in which hook a checkpoint was saved. After some hooks, it
-    skips ``on_train_epoch_start``, loses batches, or miscounts the epochs of later checkpoints.
-    With these counters, it begins the epoch as usual, and leaves out its finished batches.
+    Lightning infers from its counters which hook saved a checkpoint. After some hooks, it skips
+    ``on_train_epoch_start``, loses batches, or miscounts the epochs of later checkpoints. With the
+    counters set here, it starts the epoch normally and skips the finished batches.
     """
     loops = checkpoint["loops"]["fit_loop"]
     epochs = dict.fromkeys(_STAGES, epoch)

@@ -1,4 +1,4 @@
-"""Seeds of fits."""
+"""Keeps the global seed from leaking between fits."""
 
 import os
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ _NAMES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
 
 @contextmanager
 def isolated_seed() -> Iterator[None]:
-    """Context whose calls of ``lightning.seed_everything`` have no effect on later fits.
+    """Keep ``lightning.seed_everything`` calls inside this context from affecting later fits.
 
     Lightning keeps the seed in environment variables, and a phase reads it from there.
     """

@@ -1,4 +1,4 @@
-"""A copy of a network at the end of a fit, whatever the user's code has attached to it."""
+"""Copies a network at the end of a fit, even if user code has attached hooks or tensors."""
 
 import copy
 from collections.abc import Iterator, Mapping
@@ -15,8 +15,8 @@ from ptq4vm.quantizers import Rounding
 def snapshot(network: MattingModel) -> MattingModel:
     """Copy a network that is about to be folded.
 
-    The copy has the same roundings, since folding removes them from the network. It also has the
-    same hooks: copying a method would copy its phase or callback, which the hook is meant to reach.
+    The copy shares the rounding modules, since folding removes them from the original. It also
+    shares the hooks: deep-copying a bound method would detach it from its phase or callback.
     """
     modules = list(network.modules())
     shared: list[object] = [module for module in modules if isinstance(module, Rounding)]
@@ -31,7 +31,7 @@ def snapshot(network: MattingModel) -> MattingModel:
 
 @contextmanager
 def substituted(root: nn.Module, modules: Mapping[str, nn.Module]) -> Iterator[None]:
-    """Replace the submodules of these names inside the context."""
+    """Temporarily replace the named submodules."""
     originals = {name: root.get_submodule(name) for name in modules}
     for name, module in modules.items():
         root.set_submodule(name, module)

@@ -1,4 +1,4 @@
-"""How a fit ends: with a validation, and with an error if work is left."""
+"""Callbacks for the end of a fit: a final validation, and an error if the fit is unfinished."""
 
 from typing import Any
 
@@ -10,10 +10,10 @@ from ptq4vm.phases.fitting.interruptions import save_now
 
 
 class RefuseUnfinished(L.Callback):
-    """Error instead of a model, if a fit is stopped with work left.
+    """Raises an error instead of writing a model if a fit is stopped before it is finished.
 
-    Lightning ends a stopped fit like a finished one, and its checkpoint would count the epoch as
-    done. Early stopping is a proper end, unless the phase needs all of its epochs.
+    Lightning treats a stopped fit as finished, and its checkpoint would count the epoch as done.
+    Early stopping is allowed, unless the phase needs all of its epochs.
 
     Args:
         needs_all_epochs: True if a model exists only after the last epoch.
@@ -23,13 +23,13 @@ class RefuseUnfinished(L.Callback):
         self.needs_all_epochs = needs_all_epochs
 
     def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:
-        """Save and raise within an epoch, before Lightning counts it as done."""
+        """If stopped mid-epoch, save and raise before Lightning counts the epoch as done."""
         if not trainer.is_last_batch and (reason := self._reason(trainer)):
             save_now(trainer)
             raise PTQ4VMError(reason)
 
     def on_train_end(self, trainer: L.Trainer, *_: Any) -> None:
-        """Raise after a whole epoch, whose checkpoint is written."""
+        """Raise if the fit stopped between epochs; the checkpoint is already written."""
         if trainer.current_epoch != trainer.max_epochs and (reason := self._reason(trainer)):
             raise PTQ4VMError(reason)
 
@@ -37,7 +37,7 @@ class RefuseUnfinished(L.Callback):
     on_fit_end = on_train_end  # type: ignore[assignment]
 
     def _reason(self, trainer: L.Trainer) -> str | None:
-        """Return why a fit with epochs left is stopped; None if it isn't, or ends properly."""
+        """Return why the fit stopped prematurely; None if it is running or may stop here."""
         place = f"at step {trainer.global_step}, so no model was written"
         if 0 <= trainer.max_steps <= trainer.global_step:
             if not self.needs_all_epochs:
@@ -65,7 +65,7 @@ def has_taken_last_step(trainer: L.Trainer) -> bool:
 
 
 class LastValidation(L.Callback):
-    """Validation after the last epoch, whatever ``check_val_every_n_epoch`` is."""
+    """Forces a validation after the last epoch, regardless of ``check_val_every_n_epoch``."""
 
     def on_train_batch_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
@@ -73,9 +73,9 @@ class LastValidation(L.Callback):
             trainer.check_val_every_n_epoch = 1
 
     def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: BaseException) -> None:
-        """Write the model if only this validation has failed, as it does on a damaged clip."""
+        """Write the model if only the last validation failed, for example on a damaged clip."""
         is_last = has_taken_last_step(trainer)
         has_failed = trainer.validating and isinstance(exception, Exception)
-        # Other processes may be waiting for scores, and can't join in writing.
+        # This needs a single process: other ranks may be blocked waiting for scores.
         if pl_module.is_fitting and is_last and has_failed and trainer.world_size == 1:
             pl_module.on_fit_end()

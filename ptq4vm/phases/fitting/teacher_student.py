@@ -15,14 +15,14 @@ from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
 
 
 class TeacherStudentModule(MattingModule):
-    """Scoring of a network against its teacher, and of both against true alpha.
+    """Scores a network against its teacher, and both against true alpha.
 
     Batches are chunks of evaluation clips, or whole clips as tensors, (B, T, 3, H, W).
     """
 
     network: MattingModel
     hooks_change_frames = False
-    """True if a hook of the user's may change the frames, so that cached mattes don't apply."""
+    """True if a custom hook may change the frames, which invalidates the cached mattes."""
 
     def __init__(self, network: MattingModel, teacher: MattingModel, scoring: Scoring) -> None:
         super().__init__(network, scoring)
@@ -38,7 +38,7 @@ class TeacherStudentModule(MattingModule):
     def teacher(self) -> MattingModel:
         """Float network with folded BatchNorm, on this module's device."""
         teacher = self._teacher[0]
-        if teacher.runs_on != self.device:  # moving it goes through all of its modules
+        if teacher.runs_on != self.device:  # even a no-op .to() visits every submodule
             teacher.to(self.device)
         return teacher
 
@@ -68,7 +68,7 @@ class TeacherStudentModule(MattingModule):
         return output
 
     def _score_teacher(self, clip: MattingClip, metrics: Any) -> MattingClip:
-        """Score the float network; return the clip with its alpha, the other network's target."""
+        """Score the teacher; return the clip with the teacher's alpha as the student's target."""
         if clip.src.shape[1] == 0:  # empty batch: this rank has no clip
             return clip
         clip = self.with_float_alpha(clip)
@@ -79,7 +79,7 @@ class TeacherStudentModule(MattingModule):
         return clip
 
     def with_float_alpha(self, clip: MattingClip) -> MattingClip:
-        """Return the next chunk with the teacher's alpha, unless the datamodule has added it."""
+        """Add the teacher's alpha to the next chunk, unless it has a valid cached alpha."""
         if clip.float_pha is not None and not self.hooks_change_frames:
             return clip
         state = self._teacher_state if int(clip.start) > 0 else None

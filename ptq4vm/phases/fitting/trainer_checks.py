@@ -1,4 +1,4 @@
-"""What a phase needs of its Trainer, checked before the work starts."""
+"""Checks that a Trainer suits a phase, before any work starts."""
 
 import os
 import re
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
 
 _NOT_GIVEN = 1000
-"""Epochs of a Trainer that was given neither their number nor another limit."""
+"""Lightning's default ``max_epochs`` for a Trainer without any limit."""
 _REFUSED = {
     BaseFinetuning: "the phase decides which parameters learn",
     BatchSizeFinder: "its trial steps would change the model",
@@ -44,7 +44,7 @@ _REFUSED = {
 
 
 def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
-    """Check the options of a Trainer, and complete its number of epochs.
+    """Check the options of a Trainer, and set ``max_epochs`` if the phase determines it.
 
     Raises:
         PTQ4VMError: an option doesn't suit the phase, or the output exists.
@@ -108,18 +108,19 @@ def _has_several_devices(options: Mapping[str, Any]) -> bool:
 def _use_tasks_of_srun(has_several_devices: bool) -> None:
     """Hide SLURM from Lightning if it would expect processes that srun hasn't started.
 
-    People ask for cores by ``--ntasks=4``, or for two GPUs and one task. Lightning would refuse to
-    start, wait for the other processes, or use one GPU. Without SLURM, it starts them itself.
+    Users often request cores with ``--ntasks=4``, or two GPUs with one task. Lightning would then
+    refuse to start, wait for missing processes, or use one GPU. With SLURM hidden, Lightning
+    launches the processes itself.
 
     Raises:
         PTQ4VMError: srun has started processes that Lightning can't assign to machines.
     """
     if "TORCHELASTIC_RUN_ID" in os.environ:  # torchrun has started the processes
         return
-    count = os.environ.get("SLURM_STEP_NUM_TASKS", "1")  # set by srun alone
+    count = os.environ.get("SLURM_STEP_NUM_TASKS", "1")  # only srun sets this variable
     if count == "1":
         if has_several_devices or os.environ.get("SLURM_NTASKS", "1") != "1":
-            os.environ.pop("SLURM_NTASKS", None)  # by which Lightning recognizes SLURM
+            os.environ.pop("SLURM_NTASKS", None)  # Lightning detects SLURM by this variable
     elif "SLURM_NTASKS_PER_NODE" not in os.environ:
         raise PTQ4VMError(
             f"srun started {count} processes by --ntasks. For one process with {count} cores, set "
@@ -128,13 +129,13 @@ def _use_tasks_of_srun(has_several_devices: bool) -> None:
 
 
 def require_float32(precision: object) -> None:
-    """Check a Trainer's precision, as Lightning or the user writes it; None for the default.
+    """Check that a Trainer's precision is float32 in any spelling, or None for the default.
 
-    Quantized layers sum integer codes up to 2^24. float16 ends at 65,504, so that alpha would be
-    NaN, and bfloat16 rounds the sums.
+    Quantized layers accumulate integers up to 2^24. float16 overflows above 65,504, which would
+    make alpha NaN, and bfloat16 rounds the sums.
 
     Raises:
-        PTQ4VMError: It isn't float32.
+        PTQ4VMError: The precision isn't float32.
     """
     if precision not in (None, 32, "32", "32-true"):
         raise PTQ4VMError(
@@ -166,9 +167,9 @@ def _require_end(trainer: L.Trainer) -> None:
 
 
 def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
-    """Let a trainer that was given no number of epochs have the phase's."""
+    """Set the trainer's ``max_epochs`` to the phase's epoch count; raise if they conflict."""
     if is_fast_dev_run(trainer):
-        # A step of each epoch, and one validation at the end; Lightning would stop after a step.
+        # Run one step per epoch and validate at the end. Lightning would stop after the first step.
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.check_val_every_n_epoch = epochs
         trainer.fit_loop.max_epochs = epochs
@@ -205,11 +206,11 @@ def check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
 
 
 def _check_early_stopping(phase: "PTQPhase", trainer: L.Trainer) -> None:
-    """Check the metrics that EarlyStopping monitors; Lightning looks after the first epoch."""
+    """Check EarlyStopping's metric up front; Lightning checks it only after the first epoch."""
     callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
     packages = {type(part).__module__.partition(".")[0] for part in (phase, *callbacks)}
     if packages - {"lightning", "ptq4vm"}:
-        return  # a class of the user's may log more
+        return  # a custom class may log other metrics
     names = list(phase.logged)
     if trainer.limit_val_batches:
         names += [*phase.val_metrics, *phase.val_fidelity]

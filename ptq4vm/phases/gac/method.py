@@ -1,12 +1,13 @@
 """GAC and OFA: global affine calibration with optical flow assistance.
 
 Every quantized layer computes y = γ (W_q ∗ x_q) + b + β. The whole network is unrolled over the
-frames t of a clip, and learns by the error of its alpha α̂, λ being the weight of OFA:
+frames t of a clip and trained on the error of its alpha α̂:
 
     minimize over γ, β and s:  ‖α̂ − α‖²  +  λ Σ ‖α̂_t − warp(α̂_{t−1})‖₁
 
-s are the scales of the activations. :func:`loss_terms` has the terms of this loss by name, and
-those that the recipes add. :class:`~ptq4vm.phases.GACModule` runs the method as a Lightning fit.
+s are the activation scales, and λ is the OFA weight. :func:`loss_terms` computes these terms and
+the extra terms of the recipes. :class:`~ptq4vm.phases.GACModule` runs the method as a Lightning
+fit.
 """
 
 from collections.abc import Collection, Mapping
@@ -39,16 +40,17 @@ def begin_global_calibration(
     solved: bool = False,
     fixed_blocks: float = 0.0,
 ) -> None:
-    """Add γ and β to the quantized layers, in place; all learned parameters require gradients.
+    """Add γ and β to the quantized layers in place, and unfreeze the parameters that GAC trains.
 
     Args:
-        network: quantized, its weights fixed.
+        network: the quantized network, with fixed weights.
         teacher: the float network, BatchNorm folded.
-        per_channel: one γ and β for each output channel, or for each layer.
-        learn_codes: learn the weights' codes too.
+        per_channel: use one γ and β per output channel instead of per layer.
+        learn_codes: also train the integer weights.
         scale_bias: γ scales the bias too.
-        solved: the codes make up for each other's errors, so none leans towards its float weight.
-        fixed_blocks: share of the blocks, from the first on, whose layers are left as they are.
+        solved: True for GPTQ weights. They compensate for each other's errors, so the latent
+            weights aren't initialized towards the float weights.
+        fixed_blocks: fraction of the blocks to keep frozen, counted from the input.
     """
     slim = slim_layers(network, teacher)
     fixed = _first_layers(network, fixed_blocks)
@@ -56,7 +58,7 @@ def begin_global_calibration(
         if name in fixed:
             continue
         layer.start_affine(per_channel=per_channel, scale_bias=scale_bias)
-        # A loaded checkpoint is frozen throughout.
+        # All parameters of a loaded checkpoint are frozen.
         for quantizer in layer.activation_quantizers:
             quantizer.log_scale.requires_grad_(True)
             quantizer.offset.requires_grad_(quantizer.spec.grid == "affine")
@@ -67,9 +69,9 @@ def begin_global_calibration(
 
 
 def retrained_encoder(network: MattingModel, retrained: Collection[str] | bool) -> float:
-    """Return the encoder's share of the quantized blocks if it is retrained to its end, else 0.
+    """Return the encoder's fraction of the quantized blocks if its end is retrained, else 0.
 
-    The encoder is all that runs before the first block with a recurrent state.
+    The encoder consists of all blocks before the first recurrent block.
     """
     if isinstance(retrained, bool):
         return ENCODER_SHARE if retrained else 0.0
@@ -77,27 +79,27 @@ def retrained_encoder(network: MattingModel, retrained: Collection[str] | bool) 
     if not encoder or encoder[-1].name not in retrained:
         return 0.0
     quantized = [block.name for block in network.blocks() if block_layers(network, block)]
-    # Half a block more, since the number of blocks is rounded down.
+    # Add half a block, because converting the fraction back to a count rounds down.
     return (quantized.index(encoder[-1].name) + 1.5) / len(quantized)
 
 
 def _first_layers(network: MattingModel, share: float) -> set[str]:
-    """Return the names of the quantized layers in the first share of the blocks that have any."""
+    """Return the layer names of the leading quantized blocks; ``share`` is their fraction."""
     blocks = [names for block in network.blocks() if (names := block_layers(network, block))]
     return {name for names in blocks[: int(share * len(blocks))] for name in names}
 
 
 def draw_window(clips: CalibrationClip, length: int | None, seed: int) -> CalibrationClip:
-    """Draw successive frames out of a batch of clips, with the recurrent state before them.
+    """Sample a window of consecutive frames from a batch of clips, with its initial state.
 
-    About half of the windows begin with the clips: what a network takes for a person in its first
-    frames stays in its state. The others begin with the float network's state there.
+    About half of the windows start at frame 0, because whatever the network takes for a person in
+    the first frames stays in its state. The other windows start from the float network's state.
 
     Args:
         clips: (B, T, C, H, W).
-        length: frames of the window; the clips from their beginning, with their own first state, if
-            None or not less than T.
-        seed: of the draw; a generator of its own leaves the global one alone.
+        length: window length in frames. If it is None or at least T, the clips are returned
+            unchanged.
+        seed: seed for a local generator; the global random state isn't touched.
     """
     time = clips.src.shape[1]
     if length is None or length >= time:
@@ -131,8 +133,8 @@ def global_loss(
 ) -> Tensor:
     """Unroll the quantized network over a batch of clips; return the weighted loss.
 
-    The network's own state is fed back. Before the first frame both networks have that of the
-    clips, so that only the networks differ.
+    The network's own state is fed back. Both networks start from the initial state of the clips, so
+    any difference comes from the networks.
 
     Args:
         network: the quantized network.
@@ -141,7 +143,7 @@ def global_loss(
         settings: the weights of the terms.
 
     Returns:
-        The weighted sum of the terms, ().
+        The weighted sum of the terms, a scalar.
 
     Example:
         >>> import torch
@@ -170,12 +172,12 @@ def loss_terms(
     settings: GlobalLossSettings,
     teacher: MattingModel,
 ) -> dict[str, Tensor]:
-    """Return the terms of :func:`global_loss` by name, each multiplied by its weight, ().
+    """Return the weighted scalar terms of :func:`global_loss` by name.
 
     Args:
         values: the quantized network's alpha ``pha``, foreground ``fgr`` and feature maps of all
             blocks, (B, T, C, h, w).
-        states: its recurrent states after each frame, likewise.
+        states: the quantized network's recurrent states after each frame, (B, T, C, h, w).
         batch: clips, with alpha and states of the float network.
         settings: the weights of the terms.
         teacher: the float network. It runs if its foreground or its feature maps are compared.
@@ -189,8 +191,8 @@ def loss_terms(
         with torch.no_grad():
             frames = {"src": batch.src}
             targets, target_states = run_blocks(teacher.blocks(), frames, batch.first_state)
-    # A loss against a target in [0, 1] then has no gradient where the clamp already gives the
-    # target, and a helpful one where it doesn't.
+    # Clamp with a straight-through estimator. The gradient is zero where the clamped alpha already
+    # equals the target, and still useful where alpha saturates at the wrong value.
     unclamped = values.get("pha_unclamped", values["pha"])
     pha = clamp_ste(unclamped, 0.0, 1.0)
 
@@ -213,8 +215,8 @@ def loss_terms(
     if settings.feature_weight > 0:
         terms["feature"] = settings.feature_weight * feature_loss(values, targets)
 
-    # Changes from frame to frame: a mean over all frames, as the other terms, though the first has
-    # no predecessor.
+    # Average the temporal terms over all T frames like the other terms, although there are only T -
+    # 1 frame pairs.
     time = pha.shape[1]
     share = (time - 1) / time
     if settings.flow_weight > 0 and time > 1:

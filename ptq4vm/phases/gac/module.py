@@ -1,4 +1,4 @@
-"""GAC and OFA as a Lightning fit; ``global_calibration.py`` has the method."""
+"""GAC and OFA as a Lightning fit; ``method.py`` has the method."""
 
 import warnings
 from collections.abc import Mapping
@@ -55,9 +55,9 @@ from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 from ptq4vm.utils import distributed
 
 _BYTES_PER_PIXEL = 4000
-"""Memory of a step by the pixels of its frames, rounded up; measured with RVM MobileNetV3."""
+"""Training memory per frame pixel, rounded up; measured with RVM MobileNetV3."""
 _FIRST_BLOCKS_SHARE = 0.3
-"""Share of the blocks that ``fixed_blocks: auto`` keeps, unless the encoder is retrained."""
+"""Fraction of the blocks that ``fixed_blocks: auto`` freezes, unless the encoder is retrained."""
 
 
 def needs_much_memory(frames: Tensor) -> bool:
@@ -71,18 +71,18 @@ def needs_much_memory(frames: Tensor) -> bool:
 class GACModule(PTQPhase):
     """Learns γ and β of every quantized layer, and all activation scales, end to end.
 
-    The terms of a step's loss are those of :meth:`losses`: the network is
-    unrolled over each clip with its own quantized state fed back, and its alpha compared with the
-    true one, the float network's, or both. With ``flow_weight`` above 0, the alpha of the previous
-    frame, warped along the optical flow, is a temporal prior. γ and β are folded away at the end.
+    The network is unrolled over each clip with its own quantized state fed back. :meth:`losses`
+    compares its alpha with the true alpha, the float alpha, or both. With ``flow_weight`` above 0,
+    the alpha of the previous frame, warped along the optical flow, is a temporal prior. γ and β are
+    folded away at the end.
 
     The clips come from a :class:`~ptq4vm.data.VideoMattingDataModule`, or from a DataLoader of
-    tensors (B, T, 3, H, W) in [0, 1]. The teacher and the flow then run in every step.
+    tensors (B, T, 3, H, W) in [0, 1]. With a DataLoader, teacher and flow run in every step.
 
     Args:
         checkpoint: the quantized checkpoint to start from, as block reconstruction writes it, or
-            the ``.ckpt`` of a finished fit. Of one or several folders, it is the newest model,
-            preferably of the same sweep trial, seed or SLURM job.
+            the ``.ckpt`` of a finished fit. Given one or more folders, the newest model is used,
+            preferably from the same sweep trial, seed or SLURM job.
         weights: the teacher: ``official``, a file of float weights, or the float network itself. By
             default the weights that the checkpoint was made from.
         output: path of the quantized checkpoint.
@@ -118,7 +118,7 @@ class GACModule(PTQPhase):
 
     def __init__(
         self,
-        checkpoint: list[Path] | Path,  # in this order, or --print_config makes a list one path
+        checkpoint: list[Path] | Path,  # list first, or --print_config turns a list into a path
         weights: str | MattingModel | None = None,
         output: Path | None = None,
         scoring: Scoring = "float",
@@ -180,12 +180,12 @@ class GACModule(PTQPhase):
     def load_from_checkpoint(  # type: ignore[override]
         cls, checkpoint_path: Any, *args: Any, checkpoint: Path | None = None, **kwargs: Any
     ) -> Self:
-        """Load a fit as Lightning does, also if the model that it started from is gone.
+        """Load a fit as Lightning does, even if its initial model no longer exists.
 
         Args:
             checkpoint_path: Lightning checkpoint of the fit.
             args: as for Lightning's method.
-            checkpoint: present place of the model that the fit started from.
+            checkpoint: current path of the model that the fit started from.
             kwargs: as for Lightning's method.
         """
         path = with_start(checkpoint_path, checkpoint)
@@ -195,11 +195,11 @@ class GACModule(PTQPhase):
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
         contract = super().contract(trainer, data, stage)
-        # A checkpoint has all tensors, so it can be scored without its start.
+        # A checkpoint has all tensors, so it can be scored without the initial model.
         return {**contract, "start": self._start} if stage == "fit" else contract
 
     def check(self, trainer: L.Trainer, data: VideoMattingDataModule, *args: Any) -> str | None:
-        """Check the labels too; see :meth:`PTQPhase.check`."""
+        """Check the labels, then run :meth:`PTQPhase.check`."""
         require_truth(self.settings, data)
         return super().check(trainer, data, *args)
 
@@ -216,7 +216,7 @@ class GACModule(PTQPhase):
         groups = scale_groups(quantizers, scale_lr, absolute=settings.absolute_scales)
         groups.append({"params": learned_affine(layers), "lr": settings.lr})
         groups.append({"params": learned_roundings(layers), "lr": settings.weight_lr})
-        # Fused: on CPU three times as fast.
+        # Fused Adam is three times as fast on CPU.
         optimizer = torch.optim.Adam([group for group in groups if group["params"]], fused=True)
         total, warmup = self._total_steps(), settings.warmup_steps or 1
         schedule = torch.optim.lr_scheduler.LambdaLR(
@@ -225,14 +225,14 @@ class GACModule(PTQPhase):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     def configure_callbacks(self) -> list[Callback]:
-        """Return the callback that averages the steps too."""
+        """Return the base callbacks, plus an EMA of the parameters if ``average`` is set."""
         callbacks = super().configure_callbacks()
         if self.settings.average == 0:
             return callbacks
         # Lightning's EMAWeightAveraging averages one parameter at a time: three times as slow.
         average = get_ema_multi_avg_fn(self.settings.average)
         self.averaging = WeightAveraging(use_buffers=False, multi_avg_fn=average)
-        return [self.averaging, *callbacks]  # some of which save its state
+        return [self.averaging, *callbacks]  # EMA goes first: other callbacks save its state
 
     @cached_property
     def _targets(self) -> Teacher:
@@ -240,9 +240,9 @@ class GACModule(PTQPhase):
 
     def training_step(self, batch: CalibrationClip, batch_idx: int) -> Tensor:
         """Return the loss of a window of the clips, (B, T, ...)."""
-        if not isinstance(batch, CalibrationClip):  # from a DataLoader of the user's
+        if not isinstance(batch, CalibrationClip):  # the batch is from a custom DataLoader
             batch = with_targets(batch, self._targets, self.flow)
-        # By seed, process and step: a resumed fit draws the same frames.
+        # Seed by rank and step, so that a resumed fit samples the same frames.
         process_seed = derive_seed(self.seed, distributed.rank())
         step_seed = derive_seed(process_seed, self.global_step)
         window = draw_window(batch, self.settings.window, step_seed)
@@ -272,15 +272,15 @@ class GACModule(PTQPhase):
     def losses(
         self, values: Mapping[str, Tensor], states: RecurrentState, batch: CalibrationClip
     ) -> dict[str, Tensor]:
-        """Return the terms of a step's loss by name, (); a subclass can add and replace some.
+        """Return the scalar loss terms by name; a subclass can add or replace terms.
 
-        Their sum is learned. Each is logged as ``gac/NAME``, with its weight.
+        Training minimizes their sum. Each weighted term is logged as ``gac/NAME``.
 
         Args:
             values: alpha ``pha``, foreground ``fgr`` and feature maps of the quantized network,
                 (B, T, C, h, w).
-            states: its recurrent states after each frame, likewise.
-            batch: the clips, with true alpha ``pha`` and the float network's, ``teacher_pha``.
+            states: the quantized network's recurrent states after each frame, (B, T, C, h, w).
+            batch: the clips, with true alpha ``pha`` and float alpha ``teacher_pha``.
         """
         return loss_terms(values, states, batch, self.settings, self.teacher)
 
@@ -288,9 +288,9 @@ class GACModule(PTQPhase):
         self._trains = True
 
     def on_fit_end(self) -> None:
-        """Absorb γ and β and write the quantized checkpoint."""
+        """Fold γ and β into the layers and write the quantized checkpoint."""
         if not self._trains:
-            # Killed between the last step and this: Lightning skips training, and its end.
+            # The fit resumed after its last step, so Lightning skipped training and on_train_end.
             for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
                 if isinstance(callback, WeightAveraging):
                     callback.on_train_end(self.trainer, self)

@@ -1,8 +1,8 @@
-"""Retraining: several blocks learn new weights together, for activations of few bits.
+"""Retraining: quantization-aware training of several blocks at once, for low-bit activations.
 
-No rounding of the float weights makes up for 4-bit activations, least of all in the blocks with the
-largest maps, which have few channels and take differences of neighboring pixels.
+Weight rounding alone can't compensate for 4-bit activations. The blocks with the largest feature
+maps suffer most, because they have few channels and take differences of neighboring pixels.
 
-``part.py`` says what a part of a network has to provide, and ``rvm.py`` has RVM's three parts.
-``stage.py`` retrains a part in the steps of a fit, with the layers of ``layer.py``.
+A part is a group of blocks that train together. ``part.py`` defines its interface, and ``rvm.py``
+has RVM's three parts. ``stage.py`` retrains a part during a fit, using the layers of ``layer.py``.
 """

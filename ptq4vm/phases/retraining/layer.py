@@ -1,4 +1,4 @@
-"""A convolution that learns its float weight together with a grid for each input channel."""
+"""A convolution that learns its float weight and per-channel input qparams together."""
 
 from dataclasses import replace
 from typing import Any
@@ -11,20 +11,20 @@ from ptq4vm import types
 from ptq4vm.quantizers import Observer, QuantizedLayer
 
 _LEAST_INPUT_SPREAD = 1 / 30
-"""Least standard deviation of an input channel, as a share of its range."""
+"""Minimum standard deviation of an input channel, as a fraction of its range."""
 _LEAST_OUTPUT_SPREAD = 0.05
-"""Least standard deviation of an output channel, relative to the mean of all."""
+"""Minimum standard deviation of an output channel, relative to the mean over channels."""
 
 
 class RetrainedConv2d(nn.Module):
-    """Convolution of a quantized input, whose parameters all suit one learning rate.
+    """Convolution with a quantized input, normalized so that one learning rate fits all tensors.
 
-    The weight applies to standardized inputs, and the bias counts in standard deviations of the
-    output. Grids stretch around the mean input.
+    The weight applies to standardized inputs, and the bias is in units of the output's standard
+    deviation. Quantization ranges stretch around the mean input.
 
     Args:
-        layer: the quantized convolution, dense or depthwise, with an affine grid for its input. It
-            gives the shapes, and :meth:`start_` the values.
+        layer: the quantized convolution, dense or depthwise, with an affine input quantizer. It
+            provides the shapes; :meth:`start_` sets the values.
     """
 
     first_step: Tensor
@@ -55,7 +55,7 @@ class RetrainedConv2d(nn.Module):
 
     @torch.no_grad()
     def start_(self, conv: nn.Conv2d, x: Tensor) -> None:
-        """Compute as a float layer does, on grids for this sample of its input, (B, C, h, w)."""
+        """Initialize the weights from ``conv``, and the input qparams from ``x``, (B, C, h, w)."""
         observer = Observer(self.spec, x.device)
         for frame in x.split(1):
             observer.observe(frame)
@@ -76,7 +76,7 @@ class RetrainedConv2d(nn.Module):
 
         self.weight.copy_(conv.weight / self.weight_unit)
         self.bias.zero_()
-        # A little different for each channel, or copies of a channel would learn the same.
+        # Break the symmetry, or duplicated channels would learn the same values.
         self.log_stretch.copy_(torch.linspace(-0.05, 0.05, len(step)).view(-1, 1, 1))
         self.offset.zero_()
 
@@ -92,7 +92,7 @@ class RetrainedConv2d(nn.Module):
 
     @torch.no_grad()
     def copy_to(self, layer: QuantizedLayer) -> None:
-        """Give a new quantized layer the weight, bias and input grids that were learned."""
+        """Copy the learned weight, bias and input qparams to an uncalibrated quantized layer."""
         step, zero_point = self._grid()
         layer.weight.copy_(self.weight * self.weight_unit)
         layer.bias.copy_(self._output_for(layer.weight, torch.zeros_like(step)))
@@ -106,13 +106,13 @@ class RetrainedConv2d(nn.Module):
     def _grid(self) -> tuple[Tensor, Tensor]:
         """Return step and zero point, (C, 1, 1) each."""
         step = self.first_step * self.log_stretch.exp()
-        if self.padding:  # 0 must stay on the grid
+        if self.padding:  # zero padding must stay exactly representable
             return step, self.zero_point
         mean_code = self.mean_input / self.first_step + self.zero_point
         return step, mean_code + self.offset * (self.highest_code / 4) - self.mean_input / step
 
     def _output_for(self, weight: Tensor, constant: Tensor) -> Tensor:
-        """Return the output for an input that is the same in all pixels, (C, 1, 1)."""
+        """Return the output for a spatially constant input of shape (C, 1, 1)."""
         change = self._response(weight, constant - self.mean_input)
         return self.mean_output + self.bias * self.bias_unit + change
 
@@ -124,7 +124,7 @@ class RetrainedConv2d(nn.Module):
 
 
 class _Round(torch.autograd.Function):
-    """Rounds to codes from 0 to the highest; between them, the gradient passes straight through."""
+    """Rounds and clamps to [0, highest], with a straight-through gradient inside that range."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, highest: int) -> Tensor:

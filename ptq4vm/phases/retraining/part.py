@@ -24,12 +24,12 @@ Maps = tuple[Tensor, ...]
 
 
 class Rates(NamedTuple):
-    """Learning rates by group of parameters, for the settings of ``RETRAINING_RATES``."""
+    """Learning rates per parameter group, when the settings equal ``RETRAINING_RATES``."""
 
     mixing: float = 5e-3
-    """Of weights that mix the channels of maps."""
+    """Rate for weights that mix the channels of feature maps."""
     gates: float = 5e-3
-    """Of weights that read the mean of a map; 0 keeps them."""
+    """Rate for weights whose input is globally pooled; 0 freezes them."""
     depthwise: float = 5e-3
     grids: float = 5e-3
     biases: float = 5e-3
@@ -39,20 +39,20 @@ class Part(ABC):
     """Blocks that learn together. The class describes them, and an instance holds their data.
 
     Args:
-        walk: has reached the first block.
-        seed: of all draws; the same in all processes.
+        walk: activation cache, advanced to the part's first block.
+        seed: seed for all sampling; identical on all ranks.
     """
 
     name: ClassVar[str]
     blocks: ClassVar[tuple[str, ...]]
     share: ClassVar[Fraction]
-    """Its epochs, as a share of ``retrain_factor``."""
+    """Number of epochs as a fraction of ``retrain_factor``."""
     rates: ClassVar[Rates] = Rates()
     gates: ClassVar[tuple[str, ...]] = ()
-    """Endings of the names of the layers that read the mean of a map."""
+    """Name suffixes of the layers whose input is globally pooled."""
 
     sample: Batch
-    """Decides the first grids, and the rounding of the weights; the same in all processes."""
+    """Batch used to initialize the qparams and to round the weights; identical on all ranks."""
 
     def __init__(self, walk: BlockWalk, seed: int) -> None:
         self.seed = seed
@@ -60,48 +60,48 @@ class Part(ABC):
 
     @classmethod
     def epochs(cls, retrain_factor: int) -> int:
-        """Return the number of its epochs."""
+        """Return the number of epochs for this part."""
         return math.ceil(cls.share * retrain_factor)
 
     @staticmethod
     @abstractmethod
     def suits(network: MattingModel, qconfig: QConfig) -> bool:
-        """Return whether a network has this part, and these quantizers are worth retraining."""
+        """Return whether the network has this part and ``qconfig`` makes retraining worthwhile."""
 
     @staticmethod
     @abstractmethod
     def work(size: tuple[int, int]) -> float:
-        """Return the time of a step at batch size 1, in frames of global calibration."""
+        """Return the time of a step at batch size 1, relative to one GAC frame."""
 
     @abstractmethod
     def draw(self, number: int, batch_size: int) -> Batch:
-        """Return the batch with this number; all processes count their batches together."""
+        """Sample the batch with this index; batches are numbered globally across ranks."""
 
     @abstractmethod
     def run(self, network: MattingModel, batch: Batch) -> Maps:
-        """Return what a float or learning network makes of a batch."""
+        """Run the teacher or the student on a batch; return the maps that the loss compares."""
 
     def targets(self, batch: Batch) -> Maps:
-        """Return what the learning network should make of a batch."""
+        """Return the student's target maps for a batch."""
         return self.run(self.teacher, batch)
 
     @abstractmethod
     def compare(self, outputs: Maps, targets: Maps) -> dict[str, Tensor]:
-        """Return the terms of the loss by name, (); that of the feature maps is ``rec``."""
+        """Return the scalar loss terms by name; ``rec`` is the feature map term."""
 
     def prepare_(self, network: MattingModel) -> None:  # noqa: B027
-        """Change the float weights from which the blocks start, in place; by default not."""
+        """Adjust the initial float weights in place; the default does nothing."""
 
 
 class FeatureDistance:
-    """Weighted distance of feature maps, in standard deviations of a sample."""
+    """Weighted distance between feature maps, normalized by a sample's standard deviation."""
 
     def __init__(self, weights: Sequence[float], sample: Maps) -> None:
         self._weights = weights
         self._variances = [x.flatten(0, 1).var((0, 2, 3)).mean().clamp(min=1e-12) for x in sample]
 
     def __call__(self, outputs: Maps, targets: Maps) -> Tensor:
-        """Return the distance, ()."""
+        """Return the distance, a scalar."""
         terms = []
         maps = zip(outputs, targets, self._weights, self._variances, strict=True)
         for output, target, weight, variance in maps:
@@ -119,7 +119,7 @@ def frozen_copy(teacher: MattingModel) -> MattingModel:
 
 
 def record_inputs(modules: Mapping[str, nn.Module], run: Callable[[], object]) -> dict[str, Tensor]:
-    """Return the inputs of modules in all their calls during ``run``, by name."""
+    """Record the inputs of each named module during ``run``, concatenated over its calls."""
     inputs: dict[nn.Module, list[Tensor]] = defaultdict(list)
 
     def keep(module: nn.Module, arguments: tuple[Tensor, ...]) -> None:

@@ -26,13 +26,13 @@ from ptq4vm.quantizers import QConfig, clamp_ste
 from ptq4vm.utils import distributed
 
 _CROPS_A_STEP, _MEASURED_CROPS = 4, 128
-"""Crops at batch size 1, and crops of a part's sample."""
+"""Number of crops per step at batch size 1, and in a part's ``sample`` batch."""
 _MOST_FRAMES = 128
-"""Frames that the encoder learns from, of all processes together."""
+"""Maximum number of frames for retraining the encoder, summed over all ranks."""
 
 
 class _RVMPart(Part):
-    """What the three parts share."""
+    """Base class of RVM's three parts."""
 
     gates = (".fc1", ".fc2", "aspp2.1")
 
@@ -44,10 +44,10 @@ class _RVMPart(Part):
 
     @staticmethod
     def work(size: tuple[int, int]) -> float:
-        return 10_000 / math.prod(size)  # crops, in pixels; measured on a CPU
+        return 10_000 / math.prod(size)  # a step on crops costs 10,000 pixels; measured on a CPU
 
     def prepare_(self, network: MattingModel) -> None:
-        """Let idle channels copy those whose rounding matters most."""
+        """Fill dead channels with copies of the channels whose rounding error matters most."""
         expanding = expanding_blocks(network.get_submodule("backbone"))
         blocks = {}
         for name, module in network.named_modules():
@@ -60,17 +60,17 @@ class _RVMPart(Part):
 
 
 class FirstPart(_RVMPart):
-    """All blocks up to an eighth of the frame's size, on crops.
+    """The encoder blocks down to 1/8 resolution, trained on crops.
 
-    The loss compares what the next float layers make of their outputs: other errors don't matter.
-    Alpha is left out, since its gradient is too noisy.
+    The loss is measured after the next float layers, since only errors that pass through them
+    matter. Alpha isn't in the loss, because its gradient is too noisy.
     """
 
     name = "first"
     blocks = tuple(f"backbone.features.{index}" for index in range(7))
     share = Fraction(1)
     _WEIGHTS = (1.0, 0.5, 3.0, 1.5)
-    """Of the maps of :meth:`run`."""
+    """Loss weights for the maps that :meth:`run` returns."""
 
     def __init__(self, walk: BlockWalk, seed: int) -> None:
         super().__init__(walk, seed)
@@ -83,7 +83,7 @@ class FirstPart(_RVMPart):
         return self._crops.draw(batch_size * _CROPS_A_STEP, random)
 
     def run(self, network: Any, batch: Batch) -> Maps:
-        """Return the next encoder block's output, and what three decoder steps make of skips."""
+        """Return the outputs of the next encoder block and of three decoder steps on the skips."""
         src = batch["src"]
         values = {"src": src}
         for block in named_blocks(network, self.blocks):
@@ -91,7 +91,7 @@ class FirstPart(_RVMPart):
         state1, state2, *_ = network.initial_state(src)
         hidden2, _ = network.decoder.decode2(batch["context"], values["f2"], src, state2)
         hidden1, _ = network.decoder.decode1(hidden2, values["f1"], src, state1)
-        # This step reads deeper features, then f3, then the three colors.
+        # The input channels of decode3 are deeper features, then f3, then RGB.
         weight = network.decoder.decode3.conv[0].weight[:, -3 - values["f3"].shape[1] : -3]
         skip3 = functional.conv2d(values["f3"], weight, padding=1)
         deeper = network.backbone.features[len(self.blocks)](values["f3"])
@@ -102,10 +102,11 @@ class FirstPart(_RVMPart):
 
 
 class DeepPart(_RVMPart):
-    """All of the encoder at a sixteenth of the frame's size, on whole frames.
+    """The encoder blocks at 1/16 resolution, trained on whole frames.
 
-    Each of their pixels sees most of the frame, so crops won't do. They gain most from learned
-    grids. Their many weights must move slowly, or they forget the scenes that calibration lacks.
+    Their receptive field covers most of the frame, which rules out crops. These blocks gain most
+    from learned qparams. Their many weights need a low learning rate, or they forget scenes that
+    the calibration set lacks.
     """
 
     name = "deep"
@@ -119,9 +120,9 @@ class DeepPart(_RVMPart):
         "hidden4": 1.0,
         "hidden3": 2.0,
     }
-    """The ends of the encoder's stages, and what the next float blocks make of its result."""
+    """Loss weights for the outputs of the encoder stages and of the next float blocks."""
     _MEASURED_VIEWS, _MEASURED_PIXELS = 48, 6_000_000
-    """Most views of the sample, and most pixels, to bound memory."""
+    """Maximum number of augmented frames and of pixels in ``sample``, to bound memory."""
 
     def __init__(self, walk: BlockWalk, seed: int) -> None:
         super().__init__(walk, seed)
@@ -141,12 +142,12 @@ class DeepPart(_RVMPart):
         return self._views(self._measured + number * batch_size, batch_size)
 
     def _views(self, first: int, count: int) -> Batch:
-        """Return successive views, and what the quantized first part makes of them."""
+        """Return consecutive augmented frames and their features from the quantized first part."""
         src = torch.cat([self._view(first + place) for place in range(count)])
         return {"src": src, "f3": _encode(self._quantized, src)}
 
     def _view(self, number: int) -> Tensor:
-        """Return a new view of a frame, (1, 1, C, h, w); the frames take turns."""
+        """Return an augmented frame, (1, 1, C, h, w), cycling through the shuffled frames."""
         count = len(self._frames)
         turn, place = divmod(number, count)
         turn_seed = derive_seed(self.seed, turn)
@@ -160,7 +161,7 @@ class DeepPart(_RVMPart):
         return tuple(values[name] for name in self._WEIGHTS)
 
     def targets(self, batch: Batch) -> Maps:
-        """Return the maps of the whole float encoder, so that errors of the first part shrink."""
+        """Return targets from an all-float encoder, to also correct the first part's errors."""
         return super().targets({**batch, "f3": _encode(self.teacher, batch["src"])})
 
     def compare(self, outputs: Maps, targets: Maps) -> dict[str, Tensor]:  # noqa: D102
@@ -168,22 +169,22 @@ class DeepPart(_RVMPart):
 
 
 class LastPart(_RVMPart):
-    """All blocks from half of the frame's size on, on crops.
+    """The decoder blocks from 1/2 resolution to the output, trained on crops.
 
-    Their target is the matte that the float blocks make of the same inputs. The solver would fit
-    the squared error of their feature maps, which says little about alpha.
+    The target is the matte that the float blocks predict from the same inputs. The solver would
+    minimize the squared error of the feature maps, which says little about alpha.
     """
 
     name = "last"
     blocks = ("decode1", "decode0", "project_mat")
     share = Fraction(1, 4)
     _WEIGHTS = (1.0, 0.5)
-    """Of hidden0 and hidden1, which must keep their meaning for the refiner, and as the state."""
+    """Loss weights that preserve hidden0 for the refiner, and hidden1 as the recurrent state."""
     _ALPHA_WEIGHT, _COLOR_WEIGHT = 10.0, 3.0
     _SMALL_ERROR = 0.1
-    """Larger errors of alpha count by their logarithm: no better edge would repair them."""
+    """Alpha errors above this count logarithmically, since a better edge wouldn't fix them."""
     _CROPS, _SIDE, _FRAMES = 2048, 32, 2
-    """Crops of all processes together, their side in pixels, and their length."""
+    """Number of crops over all ranks, crop side in pixels, and crop length in frames."""
 
     def __init__(self, walk: BlockWalk, seed: int) -> None:
         super().__init__(walk, seed)
@@ -194,7 +195,7 @@ class LastPart(_RVMPart):
         self._distance = FeatureDistance(self._WEIGHTS, tuple(features))
 
     def _gather_crops(self, walk: BlockWalk, generator: Generator) -> Batch:
-        """Return crops of the blocks' inputs and first state, (N, T, C, h, w), most on an edge."""
+        """Crop the blocks' inputs and initial state, mostly at matte edges; (N, T, C, h, w)."""
         store, block = walk.store, walk.blocks["quantized"][self.blocks[0]]
         count = math.ceil(self._CROPS / sum(distributed.gather(store.num_sequences)))
         crops = []
@@ -241,7 +242,7 @@ PARTS: tuple[type[Part], ...] = (FirstPart, DeepPart, LastPart)
 
 
 class CropSampler:
-    """Draws crops in random light, most of them on the edge of a matte.
+    """Samples color-jittered crops, most of them on the edge of a matte.
 
     Args:
         teacher: float RVM, at ``downsample_ratio`` 1.
@@ -249,11 +250,11 @@ class CropSampler:
     """
 
     _STRIDE, _CELLS = 8, 8
-    """Pixels along a cell of the context, and cells along a crop."""
+    """Side of a context cell in pixels, and side of a crop in cells."""
     _ON_EDGE, _SWAPPED_COLORS = 0.75, 0.3
-    """Shares of the crops."""
+    """Fractions of the crops that are centered on an edge, and that get shuffled RGB channels."""
     _BRIGHTNESS, _TINT, _NOISE = (0.6, 1.2), (0.85, 1.15), 0.006
-    """Ranges of factors, and largest σ."""
+    """Ranges of the color jitter factors, and maximum standard deviation of the noise."""
 
     def __init__(self, teacher: MattingModel, frames: Tensor) -> None:
         self._views: list[tuple[Tensor, Tensor, Tensor]] = []
@@ -264,7 +265,7 @@ class CropSampler:
             self._views.append((src[0], values["hidden3"][0], edge_cells))
 
     def draw(self, count: int, random: Random) -> Batch:
-        """Return crops ``src``, (B, 3, h, w), and the float decoder's coarse ``context`` there."""
+        """Return crops ``src``, (B, 3, h, w), and the matching float decoder ``context``."""
         crops, contexts = zip(*(self._cut(random) for _ in range(count)), strict=True)
         batch = {"src": self._change_light(crops, random), "context": torch.stack(contexts)}
         return {name: x.contiguous(memory_format=types.IMAGE_FORMAT) for name, x in batch.items()}
@@ -284,7 +285,7 @@ class CropSampler:
         return src, context
 
     def _change_light(self, crops: Sequence[Tensor], random: Random) -> Tensor:
-        """Stack crops, each with its own colors and noise; all at once, to save kernels."""
+        """Stack crops and add per-crop color jitter and noise, batched to save kernel launches."""
         channels = []
         for crop in crops:
             is_swapped = random.random() < self._SWAPPED_COLORS
@@ -301,7 +302,7 @@ class CropSampler:
 
 
 def _gather_frames(walk: BlockWalk) -> Tensor:
-    """Return one frame of each sequence of all processes, as the encoder reads it, (N, 3, H, W)."""
+    """Gather one encoder input frame per sequence from all ranks, (N, 3, H, W)."""
     sequences = slice(math.ceil(_MOST_FRAMES / distributed.world_size()))
     (clips,) = walk.inputs(walk.blocks["quantized"][FirstPart.blocks[0]], "quantized", sequences)
     return torch.cat(distributed.gather(clips[:, 0].clone())).to(clips.device)
@@ -309,7 +310,7 @@ def _gather_frames(walk: BlockWalk) -> Tensor:
 
 @torch.no_grad()
 def _encode(rvm: MattingModel, x: Tensor) -> Tensor:
-    """Return what the first blocks make of frames."""
+    """Run the blocks of :class:`FirstPart` on frames."""
     for block in named_blocks(rvm, FirstPart.blocks):
         (x,) = run_block(block, [x])
     return x

@@ -1,4 +1,4 @@
-"""Retraining of one part, in the steps of a fit."""
+"""Retrains one part within the training steps of a fit."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -23,23 +23,23 @@ _SETTINGS = {
     "grids": "scale_lr",
     "biases": "affine_lr",
 }
-"""The setting that the rate of each group follows."""
+"""The setting that scales the learning rate of each parameter group."""
 _WARMUP_STEPS = 20
 _SAMPLES, _WEIGHT_SCALES = 16000, 41
-"""For the rounding of a weight: samples of its input, and scales that each output tries."""
+"""Number of input samples for GPTQ, and of candidate weight scales per output channel."""
 _MOST_VALUES, _LARGE_WEIGHT, _FEW_SCALES = 2**26, 2**15, 5
-"""Large layers take fewer of both, to save memory and time."""
+"""Limits that give large layers fewer samples and candidate scales, to save memory and time."""
 
 
 class Retraining(nn.Module):
     """Retraining of a part: :meth:`begin`, optimizer steps on :meth:`run`, and :meth:`end`.
 
-    The learning layers exist from the start, since DDP and a resumed optimizer must know them. Only
-    between :meth:`begin` and :meth:`end` do they have values, and a place in checkpoints.
+    The trainable layers exist from the start, since DDP and a resumed optimizer must know them.
+    They hold values and appear in checkpoints only between :meth:`begin` and :meth:`end`.
 
     Args:
-        kind: the part.
-        layers: its quantized layers by name, which are not yet calibrated.
+        kind: the class of the part.
+        layers: the part's quantized layers by name, not yet calibrated.
     """
 
     part: Part
@@ -58,7 +58,7 @@ class Retraining(nn.Module):
     # ---- the optimizer's groups ------------------------------------------------------------------
 
     def groups(self) -> list[dict[str, Any]]:
-        """Return the groups for :class:`~ptq4vm.phases.optimizers.MuonAdam`, at the rate 0."""
+        """Return parameter groups for :class:`~ptq4vm.phases.optimizers.MuonAdam`, with lr 0."""
         groups = []
         for name, parameters in self._grouped().items():
             if not parameters or not getattr(self.kind.rates, name):
@@ -84,7 +84,7 @@ class Retraining(nn.Module):
         return groups
 
     def groups_in(self, optimizer: torch.optim.Optimizer) -> dict[str, dict[str, Any]]:
-        """Return those of its :meth:`groups` that an optimizer has, by their short names."""
+        """Return this part's parameter groups in an optimizer, keyed by their short names."""
         groups = {}
         for group in optimizer.param_groups:
             part, _, name = str(group.get("name")).partition("/")
@@ -99,21 +99,21 @@ class Retraining(nn.Module):
         step: int,
         steps: int,
     ) -> None:
-        """Let the rates rise, and then fall linearly; they are 0 before and after the steps."""
+        """Apply linear warmup and decay; the learning rates are 0 outside this part's steps."""
         schedule = max(0.0, min((step + 1) / _WARMUP_STEPS, 1 - step / steps))
         for name, group in self.groups_in(optimizer).items():
             rate = getattr(self.kind.rates, name) * settings.retraining_speed(_SETTINGS[name])
             group["lr"] = rate * schedule
 
-    # ---- the work --------------------------------------------------------------------------------
+    # ---- training --------------------------------------------------------------------------------
 
     @torch.no_grad()
     def begin(self, walk: BlockWalk, seed: int) -> None:
-        """Gather the data, and start from the float weights unless a checkpoint has given others.
+        """Gather the data, and initialize from the float weights unless resuming this part.
 
         Args:
-            walk: has reached the first block.
-            seed: of all draws.
+            walk: activation cache, advanced to the part's first block.
+            seed: seed for all sampling.
         """
         self.part = self.kind(walk, seed)
         student = frozen_copy(walk.networks["float"])
@@ -124,21 +124,21 @@ class Retraining(nn.Module):
             inputs = self._record_inputs(convolutions)
             for name, learner in self.named_learners().items():
                 learner.start_(convolutions[name], inputs.pop(name))  # type: ignore[arg-type]
-            # Devices round differently, but must keep one model.
+            # Floating-point results differ between devices, so all ranks copy rank 0.
             self.learners.load_state_dict(distributed.gather(self.learners.state_dict())[0])
             self.is_learning = True
         for name, learner in self.named_learners().items():
             student.set_submodule(name, learner)
 
     def run(self, step: int, batch_size: int) -> tuple[Maps, Maps]:
-        """Return the outputs and the targets of a step; each process draws a batch of its own."""
+        """Return the outputs and the targets of a step; each rank samples its own batch."""
         number = step * distributed.world_size() + distributed.rank()
         batch = self.part.draw(number, batch_size)
         return self.part.run(self._student[0], batch), self.part.targets(batch)
 
     @torch.no_grad()
     def end(self, layers: Mapping[str, QuantizedLayer]) -> None:
-        """Give the quantized layers the learned grids, and the learned weights, rounded."""
+        """Copy the learned qparams and weights to the quantized layers, and round the weights."""
         learners = self.named_learners()
         own_names = distributed.shard(self.names)
         inputs = self._record_inputs({name: learners[name] for name in own_names})
@@ -157,7 +157,7 @@ class Retraining(nn.Module):
             vars(self).pop(name, None)
 
     def named_learners(self) -> dict[str, RetrainedConv2d]:
-        """Return the learning layers, by the names of the layers that they replace."""
+        """Return the trainable layers, keyed by the names of the layers they replace."""
         return dict(zip(self.names, self.learners, strict=True))  # type: ignore[arg-type]
 
     def _record_inputs(self, modules: Mapping[str, nn.Module]) -> dict[str, Tensor]:
@@ -166,20 +166,20 @@ class Retraining(nn.Module):
     # ---- checkpoints -----------------------------------------------------------------------------
 
     def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the tensors while the part learns, and else none."""
+        """Return the state dict, which is empty unless the part is being trained."""
         if self.is_learning:
             return super().state_dict(*args, **kwargs)
         return kwargs.get("destination", {})
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:  # type: ignore[override]
         self.is_learning = any(name.startswith(prefix) for name in state_dict)
-        if not self.is_learning:  # none is missing
+        if not self.is_learning:  # fill in the keys, so that strict loading succeeds
             state_dict.update(self.learners.state_dict(prefix=f"{prefix}learners."))
         super()._load_from_state_dict(state_dict, prefix, *args)
 
 
 def _round_weight(layer: QuantizedLayer, x: Tensor) -> None:
-    """Round a weight as the solver does; it has learned its inputs, so no error is left to fit."""
+    """Round a weight with GPTQ. It was trained on quantized inputs and needs no correction."""
     count = min(_SAMPLES, _MOST_VALUES // (x.shape[1] * layer.weight[0, 0].numel()))
     places = draw_places(layer, layer(x), count, None, Generator().manual_seed(0))
     inputs = sample_inputs(layer, x, places)

@@ -1,7 +1,8 @@
-"""The start of a slim decoder: which channels it keeps, and weights that make up for the others.
+"""Initializes a slim decoder by pruning channels and refitting the remaining weights.
 
-A convolution with fewer inputs predicts the missing ones from the rest, by linear regression. The
-channel whose prediction costs the outputs least is dropped, until few enough are left.
+A pruned convolution predicts its missing inputs from the remaining ones by linear regression.
+Pruning is greedy: it drops the channel that adds the least output error, until the target width is
+reached.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,23 +17,23 @@ from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.models.rvm_layers import DeepGuidedFilter
 
 _RIDGE = 1e-4
-"""Share of the mean input energy that is added to each channel's, so that weights stay small."""
+"""Ridge penalty as a fraction of the mean input energy; it keeps the weights small."""
 
 
 class Group(NamedTuple):
     """Channels that are kept or dropped together in several convolutions."""
 
     writers: list[tuple[str, int]]
-    """Convolutions that compute them, each with the number of their first output channel."""
+    """Convolutions that produce the channels, each with the group's output channel offset."""
     readers: list[tuple[str, int]]
-    """Convolutions that read them, each with the number of their first input channel."""
+    """Convolutions that consume the channels, each with the group's input channel offset."""
     size: int
     kept: int
 
 
 @contextmanager
 def input_moments(convolutions: Mapping[str, nn.Conv2d]) -> Iterator[dict[str, Tensor]]:
-    """Sum the products of each convolution's input channels over all pixels, inside the context.
+    """Accumulate the Gram matrix of each convolution's input channels inside the context.
 
     Yields:
         (C + 1, C + 1) in float64 on the CPU, by name. The last channel is the constant 1.
@@ -59,7 +60,7 @@ def choose_channels(
     Args:
         slim: network with fewer channels; BatchNorm is folded.
         original: the float network; BatchNorm is folded.
-        moments: result of :func:`input_moments` for the original's layers that learn.
+        moments: result of :func:`input_moments` on the original, for the layers to be trained.
     """
     weights = {name: _with_bias(original.get_submodule(name)) for name in moments}  # type: ignore[arg-type]
     rows = {name: list(range(len(weight))) for name, weight in weights.items()}
@@ -78,7 +79,7 @@ def choose_channels(
                 rows[name].remove(first + dropped)
     for name, weight in weights.items():
         if slim.get_parameter(f"{name}.weight").shape[:2] == (len(weight), weight.shape[1] - 1):
-            continue  # as wide as before
+            continue  # this layer isn't pruned
         fitted, _ = _regress(weight[rows[name]], moments[name], columns[name])
         slim.get_parameter(f"{name}.weight").copy_(fitted[:, :-1])
         slim.get_parameter(f"{name}.bias").copy_(fitted[:, -1].sum((1, 2)))
@@ -91,8 +92,8 @@ def _groups(slim: RobustVideoMatting, original: RobustVideoMatting) -> Iterator[
         conv, gates, candidate = f"{step}.conv.0", f"{step}.gru.ih.0", f"{step}.gru.hh.0"
         following = f"decoder.decode{level - 1}.conv.0"
         half, kept = width // 2, slim_width // 2
-        yield Group([(conv, 0)], [(following, 0)], half, kept)  # which bypass the GRU
-        yield Group([(conv, half)], [(gates, 0), (candidate, 0)], half, kept)  # which enter it
+        yield Group([(conv, 0)], [(following, 0)], half, kept)  # these channels bypass the GRU
+        yield Group([(conv, half)], [(gates, 0), (candidate, 0)], half, kept)  # the GRU's input
         state_writers = [(gates, 0), (gates, half), (candidate, 0)]
         state_readers = [(gates, half), (candidate, half), (following, half)]
         yield Group(state_writers, state_readers, half, kept)
@@ -118,16 +119,16 @@ def _with_bias(convolution: nn.Conv2d) -> Tensor:
 
 
 def _regress(weight: Tensor, moments: Tensor, kept: list[int]) -> tuple[Tensor, Tensor]:
-    """Return the best weights for the kept inputs, and the inverse of their moments."""
+    """Return the least-squares weights for the kept inputs, and their inverse Gram matrix."""
     ridge = _RIDGE * moments.diag()[:-1].mean()
     moments = moments + ridge * torch.eye(len(moments), dtype=moments.dtype)
     inverse = moments[kept][:, kept].inverse()
-    prediction = moments[:, kept] @ inverse  # of all inputs from the kept ones
+    prediction = moments[:, kept] @ inverse  # predicts all inputs from the kept inputs
     return torch.einsum("oihw,ij->ojhw", weight, prediction), inverse
 
 
 def _costs(weight: Tensor, moments: Tensor, kept: list[int]) -> Tensor:
-    """Return the squared error that dropping each kept input adds, as a share of the outputs'."""
+    """Return the squared error of dropping each kept input, relative to the output energy."""
     fitted, inverse = _regress(weight, moments, kept)
     energy = torch.einsum("oihw,ij,ojhw->", weight, moments, weight)
     return fitted.square().sum((0, 2, 3)) / inverse.diag() / energy

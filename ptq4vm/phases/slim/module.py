@@ -30,9 +30,9 @@ from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.utils import distributed
 
 _MEASURED_CROPS = 96
-"""Crops on which each process measures the channels, before some are chosen."""
+"""Number of crops per rank for the channel statistics that guide pruning."""
 _WARM_UP = 15
-"""Steps in which the learning rate rises."""
+"""Number of learning rate warmup steps."""
 
 
 class SlimModule(PTQPhase):
@@ -94,7 +94,7 @@ class SlimModule(PTQPhase):
         self._alphas: list[Tensor] = []
 
     def configure_optimizers(self) -> Any:
-        """Return Muon, with a learning rate for each tensor: their sizes differ a hundredfold."""
+        """Return Muon with per-tensor learning rates, since weight magnitudes vary 100-fold."""
         groups = []
         for name, parameter in self.network.named_parameters():
             if parameter.requires_grad:
@@ -109,14 +109,14 @@ class SlimModule(PTQPhase):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:  # noqa: D102
         super().on_load_checkpoint(checkpoint)
-        self._has_channels = checkpoint["global_step"] > 0  # or they may be half chosen
+        self._has_channels = checkpoint["global_step"] > 0  # at step 0, pruning may be incomplete
 
     def _unfold(self) -> None:
-        self._has_channels |= self._is_finished  # as a copy in another process may have
+        self._has_channels |= self._is_finished  # a worker process may have run the fit
         super()._unfold()
 
     def on_fit_start(self) -> None:
-        """Store the features that the decoder reads, and choose the channels."""
+        """Cache the decoder's input features, and choose the channels to keep."""
         super().on_fit_start()
         clips = self.calibration.calibration_set
         share = distributed.shard(range(len(clips)))
@@ -155,12 +155,12 @@ class SlimModule(PTQPhase):
         return {name: torch.cat([crop[name] for crop in crops]) for name in names}
 
     def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:
-        """Return the loss on a crop of each of the sequences with these numbers."""
-        # By seed, process and step: a resumed fit draws the same crops.
+        """Return the loss on one crop per sequence; the batch holds sequence indices."""
+        # Seed by rank and step, so that a resumed fit samples the same crops.
         process_seed = derive_seed(self.seed, distributed.rank())
         epoch_seed = derive_seed(process_seed, self.current_epoch)
         generator = Generator().manual_seed(derive_seed(epoch_seed, batch_idx))
-        places = (batch // distributed.world_size()).tolist()  # in this process's share
+        places = (batch // distributed.world_size()).tolist()  # indices in this rank's shard
         features = self._draw_crops(places, generator)
         most = self.settings.lead_in  # a third of the steps begin with an empty state
         settle = max(0, int(torch.randint(-most // 2, most + 1, (), generator=generator)))
@@ -175,19 +175,19 @@ class SlimModule(PTQPhase):
     def losses(
         self, mattes: Mapping[str, Tensor], targets: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
-        """Return the terms of a step's loss by name, (); a subclass can add and replace some.
+        """Return the scalar loss terms by name; a subclass can add or replace terms.
 
-        Their sum is learned. Each is logged as ``slim/NAME``, with its weight.
+        Training minimizes their sum. Each weighted term is logged as ``slim/NAME``.
 
         Args:
             mattes: alpha ``pha`` and foreground ``fgr`` of the slim network before they are
                 clamped, (2 B, T, C, h, w): without the refiner, then with it.
-            targets: the same of the float network.
+            targets: the corresponding outputs of the float network.
         """
         return slimming.loss_terms(mattes, targets, self.settings)
 
     def on_validation_start(self) -> None:
-        """Check that the network has a decoder."""
+        """Check that the slim decoder is initialized."""
         if not (self._has_channels or self._is_finished):
             raise PTQ4VMError("The slim decoder isn't learned yet. Pass --ckpt_path of a fit.")
 

@@ -1,8 +1,9 @@
 """A slim decoder for RVM: fewer channels where the maps are large, learned from the float model.
 
-The last steps of RVM's decoder work on the largest maps, and take half of a frame's time. The slim
-model has the original's encoder, so its features are computed once. Both decoders then run on small
-crops of them, mostly around the edges of people, and the slim one learns the original's matte.
+The last steps of RVM's decoder work on the largest maps and take half of the time per frame. The
+slim model keeps the original encoder, so the encoder features are computed once. Both decoders run
+on small crops of these features, mostly around the edges of people. The slim decoder is distilled
+from the original's matte.
 
 :class:`~ptq4vm.phases.SlimModule` runs the method as a Lightning fit.
 """
@@ -27,10 +28,10 @@ from ptq4vm.settings.slim import SlimSettings
 
 
 def require_slimmable(network: MattingModel, settings: SlimSettings) -> RobustVideoMatting:
-    """Return the network as RVM.
+    """Check that the network is an RVM that can be slimmed, and return it.
 
     Raises:
-        PTQ4VMError: It is another network or downsamples, or the widths don't make it slimmer.
+        PTQ4VMError: The network isn't RVM, it downsamples, or the widths don't make it slimmer.
     """
     if not isinstance(network, RobustVideoMatting):
         raise PTQ4VMError(f"Only RVM has a slim decoder, not {network.name}. Use recipe w8a8.")
@@ -47,7 +48,7 @@ def require_slimmable(network: MattingModel, settings: SlimSettings) -> RobustVi
 def make_slim(original: RobustVideoMatting, settings: SlimSettings) -> RobustVideoMatting:
     """Return a frozen copy of a folded RVM with fewer channels.
 
-    The encoder loses only channels without effect. The narrower layers of the decoder are zero.
+    The encoder loses only dead channels. The narrower decoder layers are initialized to zero.
     """
     arguments = {**original.arguments, "widths": settings.widths_for(original.widths)}
     slim: Any = create_model(original.name, downsample_ratio=original.downsample_ratio, **arguments)
@@ -64,7 +65,7 @@ def make_slim(original: RobustVideoMatting, settings: SlimSettings) -> RobustVid
 
 
 def learned_convolutions(network: MattingModel, names: Collection[str]) -> dict[str, nn.Conv2d]:
-    """Return the convolutions of the blocks of these names, and the refiner's, by name."""
+    """Return the convolutions of the named blocks and of the refiner, by name."""
     blocks = named_blocks(network, names)
     convolutions = {}
     for name, module in network.named_modules():
@@ -82,15 +83,16 @@ def decode(
 ) -> dict[str, Tensor]:
     """Run the last steps of the decoder, and the refiner.
 
-    The refiner enlarges to the size that the frames have already. Its layers work at that size for
-    frames of any size, so that they learn what they need.
+    The refiner runs without upsampling here. That suffices to train it, because its layers run at
+    the low resolution regardless of the output size.
 
     Args:
         network: slim or original network.
         names: names of the blocks to run.
         features: inputs of these blocks, (B, T, C, h, w) each.
-        settle: frames that the recurrent steps see first, from an empty state: the same frames,
-            to and fro. A decoder that only learns the first frames of clips drifts in later ones.
+        settle: number of warm-up frames for the recurrent state, which starts empty. The warm-up
+            plays the same frames back and forth. A decoder trained only on the first frames of
+            clips drifts in later frames.
 
     Returns:
         ``pha`` and ``fgr`` before they are clamped, (2 B, T, C, h, w): without the refiner, then
@@ -105,7 +107,7 @@ def decode(
         before = {name: feature[:, earlier] for name, feature in features.items()}
         with torch.no_grad():
             _, states = run_blocks(recurrent, before, state)
-        # These blocks return their state after each frame, the others keep theirs.
+        # The blocks that ran return one state per frame. The other states are unchanged.
         state = tuple(each[:, -1] if each.dim() == 5 else each for each in states)
     values, _ = run_blocks(blocks, features, state)
     residual, pha = (values[name] for name in blocks[-1].outputs)
@@ -120,11 +122,11 @@ def decode(
 def loss_terms(
     mattes: Mapping[str, Tensor], targets: Mapping[str, Tensor], settings: SlimSettings
 ) -> dict[str, Tensor]:
-    """Return the weighted terms of the loss by name, (), for two results of :func:`decode`."""
+    """Return the weighted scalar loss terms by name, for two results of :func:`decode`."""
     pha = clamp_ste(mattes["pha"], 0.0, 1.0)
     target = targets["pha"].clamp(0, 1)
     terms = {"teacher": alpha_loss(pha, target, l1_weight=1.0, mse_weight=settings.mse_weight)}
-    # The original's margin beyond the clamp keeps the noise of quantization out of alpha.
+    # Match the original's margin beyond [0, 1], so that the clamp removes quantization noise.
     beyond = mattes["pha"].clamp(-1, 2) - targets["pha"].clamp(-1, 2)
     terms["margin"] = settings.margin_weight * beyond.abs().mean()
     # The foreground is arbitrary where alpha is 0.

@@ -1,9 +1,9 @@
-"""The start of a block in closed form.
+"""Closed-form initialization of a block: SmoothQuant-like input scales, then GPTQ.
 
-``input_scales.py`` scales the inputs of its layers, by ``fine_scales.py`` or ``scale_search.py``.
-``room.py`` widens their grids. Both judge new scenes by ``channels.py``. ``blocks.py`` solves the
-weights, by ``layer_samples.py`` and ``least_squares.py``. ``outlier_sequences.py`` finds sequences
-that they all skip.
+``input_scales.py`` scales the layer inputs, using ``scales_8bit.py`` or ``scale_search.py``.
+``headroom.py`` widens the activation ranges. Both steps estimate the error in unseen scenes with
+``channel_stats.py``. ``blocks.py`` solves the weights, using ``layer_samples.py`` and ``gptq.py``.
+``outliers.py`` finds outlier sequences, which all these steps skip.
 """
 
 from ptq4vm.phases.solver.blocks import MOST_INPUTS as MOST_INPUTS

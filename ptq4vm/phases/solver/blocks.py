@@ -1,9 +1,9 @@
-"""Solved weights: each layer of a block in closed form, after the layers before it.
+"""GPTQ with a least-squares correction, applied to a block's layers in execution order.
 
 1. Ridge regression from the layer's quantized input to the float layer's output corrects the float
    weights. This repairs errors of earlier layers too (as in Qronos, arXiv 2505.11695).
-2. The weights are rounded with feedback, see :mod:`ptq4vm.phases.solver.gptq`.
-3. The bias takes the mean error.
+2. GPTQ rounds the weights, see :mod:`ptq4vm.phases.solver.gptq`.
+3. Bias correction absorbs the mean error.
 """
 
 import math
@@ -36,49 +36,49 @@ from ptq4vm.quantizers.saturation import fit_pairs
 from ptq4vm.quantizers.weights import NoRounding
 
 MOST_INPUTS = 4608
-"""Layers with more inputs to an output are rounded to nearest: moments grow with their square."""
+"""Layers with a larger fan-in are rounded to nearest, since the Hessian grows quadratically."""
 _FEW_INPUTS = 1024
-"""So are layers with more than this, and fewer samples than inputs: they take long for little."""
+"""Above this fan-in, layers with fewer samples than inputs skip GPTQ as not worth its time."""
 _MOST_PRODUCTS = 2**35
-"""Bounds the samples of a wide layer, each of which costs the square of its inputs."""
+"""Limit on samples × fan-in², the cost of computing a wide layer's Hessian."""
 _SAMPLES_AN_INPUT, _FEWEST_SAMPLES, _MOST_SAMPLES = 100, 4000, 16000
-"""Samples of a layer, by all processes together; at least one of each frame."""
+"""Samples per layer over all ranks: per input, minimum, maximum. Each frame gives at least one."""
 _SAMPLES_A_SEQUENCE, _SAMPLE_LIMIT = 100, 32000
-"""Raises their number in a large calibration set, up to a limit that bounds memory."""
+"""Samples per sequence, which raise the count for large calibration sets, and a memory cap."""
 _BATCH_VALUES, _BATCH_SEQUENCES = 2**19, 16
-"""Most input values, and most sequences, that a block is run on at once."""
+"""Maximum number of input values and of sequences in one batch."""
 _MANY_SEQUENCES = 32
-"""Of so many sequences, a block without a state reads one frame each: the others add little."""
+"""With at least this many sequences, a stateless block uses one frame of each; more add little."""
 _ENOUGH_PIXELS = 2**20
-"""Output pixels of a block, beyond which it reads no more than ``_MANY_SEQUENCES``."""
+"""Output pixel budget per block; it limits the sequence count, down to ``_MANY_SEQUENCES``."""
 _RELATED_PIXELS = 48
 """Pixels of a feature map that count as one observation in the regression."""
 _RIDGE, _DAMPING = 1e-3, 1e-4
-"""Least damping of the regression and of the rounding, as shares of the mean variance."""
+"""Minimum damping for the regression and for GPTQ, as fractions of the mean variance."""
 _ROOM_FOR_PAIRS = 1.02
-"""Widens a safe weight range, since feedback moves codes by a few steps."""
+"""Headroom for a saturation-safe weight range, since GPTQ moves weights by a few steps."""
 
 
 class _Call(NamedTuple):
-    """Places in one call of a layer, and the float layer's outputs there."""
+    """Sampled positions in one call of a layer, and the float layer's outputs at them."""
 
     places: Tensor
     targets: Tensor
     pixels: int
-    """Places of one frame that could be drawn."""
+    """Number of output positions per frame."""
 
 
 class _Sampled(Exception):
-    """Ends a block after the last call of the layer that is being solved."""
+    """Aborts a block's forward pass after the last call of the layer being solved."""
 
 
 class BlockSolver:
     """Solves the layers of a block whose activation ranges are set.
 
     Args:
-        block: of the quantized network; its layers are changed in place.
-        walk: has reached the block.
-        gather: returns what each process has; they add up the moments of their sequences.
+        block: block of the quantized network; its layers are changed in place.
+        walk: activation cache, advanced to this block.
+        gather: all-gather function, used to sum the moments over all ranks.
     """
 
     def __init__(self, block: Block, walk: BlockWalk, gather: Callable[[Any], list[Any]]) -> None:
@@ -87,32 +87,32 @@ class BlockSolver:
         inputs = walk.inputs(block, "quantized", slice(1))
         loud = walk.outlier_sequences.get(block.name, ())
         self.numbers = [number for number in range(walk.store.num_sequences) if number not in loud]
-        """Of the sequences that can be read. A batch is a slice of them."""
+        """Indices of the sequences that aren't outliers. A batch is a slice of this list."""
         stored = sum(gather(len(self.numbers)))
         reads_one_frame = block.state is None and stored >= _MANY_SEQUENCES
         self.length = 1 if reads_one_frame else inputs[0].shape[1]
         pixels = self.length * walk.targets(block, slice(1))[0].shape[3:].numel()
         wanted = min(stored, max(_MANY_SEQUENCES, _ENOUGH_PIXELS // pixels))
         self.count = count = math.ceil(len(self.numbers) * wanted / stored)
-        """Sequences that this process reads; none if all of its own are loud."""
+        """Number of sequences that this rank uses; 0 if its shard has only outliers."""
         self.sequences = sum(gather(count))
         self.frames = self.sequences * self.length
         values = self.length * sum(x[0, 0].numel() for x in inputs)
         size = min(max(1, _BATCH_VALUES // values), _BATCH_SEQUENCES)
         self.batches = [slice(start, min(start + size, count)) for start in range(0, count, size)]
         self.calls: dict[QuantizedLayer, dict[int, list[_Call]]] = {}
-        """By layer, in the order in which they run, and by the first sequence of the batch."""
+        """Sampled calls, keyed by layer in execution order, then by the batch's start index."""
         self._channels: dict[nn.Module, Channels] = {}
 
     @torch.no_grad()
     def solve(self) -> None:
-        """Put the solved weights on their grids, and let their roundings start there."""
+        """Solve and quantize the weights, and restart the learned rounding from the result."""
         with disable_quantization(self.layers):
             for batch in self.batches:
                 self._sample_targets(batch)
         orders = self.gather([self.layers.index(layer) for layer in self.calls])
         called = [self.layers[place] for place in max(orders, key=len)]
-        # Solved weights need no rounding, and float ones stand in for those to come.
+        # Disable rounding: solved weights are already quantized, and unsolved weights stay float.
         with temporary_rounding(self.layers, NoRounding):
             for layer in called:
                 self._solve_layer(layer)
@@ -120,22 +120,22 @@ class BlockSolver:
             layer.weight_quantizer.restart_rounding_(layer.weight)
 
     def run_each(self) -> None:
-        """Run the block on as many frames as solving reads, one sequence at a time."""
+        """Run the block on as many frames as the solver uses, one sequence at a time."""
         for number in range(self.count):
             self._run("quantized", slice(number, number + 1))
 
     def run_and_measure(self) -> None:
-        """Call :meth:`run_each`, and note how far each sequence reaches in the 8-bit grids."""
+        """Call :meth:`run_each`, and record each sequence's range at the 8-bit quantizers."""
         grids = fine_grids(self.layers)
         self._channels = measure_channels(grids, self.run_each, self.count, self.gather)
 
     @torch.no_grad()
     def add_headroom(self) -> None:
-        """Widen these grids for new scenes, once their ranges are found."""
+        """Add headroom for unseen scenes to the 8-bit quantizers, after their ranges are set."""
         add_headroom_(self.layers, self._channels)
 
     def _index(self, batch: slice) -> Tensor | slice:
-        """Return a batch's places in the store; if possible as a slice, which copies nothing."""
+        """Return a batch's indices in the store, as a slice if possible to avoid a copy."""
         numbers = self.numbers[batch]
         has_gaps = numbers[-1] - numbers[0] >= len(numbers)
         return torch.tensor(numbers) if has_gaps else slice(numbers[0], numbers[-1] + 1)
@@ -145,7 +145,7 @@ class BlockSolver:
         inputs = self.walk.inputs(self.block, side, index)
         time = inputs[0].shape[1]
         if self.length < time:
-            # Not always the first frame, which may have a mask, or lack a state.
+            # Vary the frame: the first frame is atypical, as it may have a mask or lack a state.
             frame = batch.start * time // self.count
             inputs = [x[:, frame : frame + 1] for x in inputs]
         self.walk.run(self.block, "quantized", inputs, index)
@@ -177,7 +177,7 @@ class BlockSolver:
             self._run("float" if has_floats else "quantized", batch)
 
     def _edges(self, batch: slice, length: int) -> Tensor | None:
-        """Return the matte's edges in the last fifth of the blocks, whose errors show there."""
+        """Return the matte edges for the last fifth of the blocks, whose errors show at edges."""
         names = list(self.walk.blocks["quantized"])
         if "edges" not in self.walk.store or names.index(self.block.name) < 0.8 * len(names):
             return None
@@ -196,7 +196,7 @@ class BlockSolver:
         measure = self._measure_alone if layer in self.walk.after_choice else self._measure
         own = add_moments(measure(layer, batch) for batch in self.batches) if batches else None
         solve_layer_(layer, add_moments(filter(None, self.gather(own))), observations)
-        # Processes on different machines may round otherwise, but must keep one model.
+        # Floating-point results may differ between machines, so all ranks copy rank 0.
         solved = [layer.weight, layer.bias, quantizer.scale, quantizer.zero_point]
         for tensor, of_first in zip(solved, self.gather([x.data for x in solved])[0], strict=True):
             tensor.copy_(of_first)
@@ -240,14 +240,14 @@ class BlockSolver:
 def solve_layer_(
     layer: QuantizedLayer, moments: Moments, observations: float = math.inf, scales: int = 1
 ) -> None:
-    """Set weight, weight grid and bias of a layer from its moments, in place.
+    """Set a layer's weight, weight qparams and bias from its moments, in place.
 
-    The fewer samples there are for each input, the closer the result stays to the float weight,
-    rounded to nearest. Constant inputs keep theirs. The regression counts only the independent
-    ``observations`` among the samples, or it would learn the calibration scenes by heart.
-    Outputs that are free to choose their weight scale try so many ``scales``.
+    With fewer samples per input, damping keeps the result closer to round-to-nearest. Constant
+    inputs keep their weights. To avoid overfitting the calibration scenes, the regression counts
+    only the independent ``observations`` among the samples. ``scales`` is the number of candidate
+    weight scales for each output channel whose scale is unconstrained.
     """
-    # Rounding takes tiny operations for each input, so a GPU pays only with many scales at once.
+    # GPTQ runs tiny operations for each input, so a GPU helps only with many candidate scales.
     # Apple's GPUs have no float64.
     device = layer.weight.device
     workplace = device if scales > 1 and device.type == "cuda" else torch.device("cpu")

@@ -1,4 +1,4 @@
-"""What the channels of an activation reach in each sequence, and the error of a grid for them."""
+"""Per-sequence ranges of activation channels, and their expected quantization error."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from ptq4vm.quantizers import QuantizedLayer
 
 _SAMPLES = 512
-"""Pixels of a call from which means are taken, about."""
+"""Approximate number of pixels sampled per call to estimate means."""
 _CLIPPED_PIXELS = 8
-"""Pixels that are taken to exceed a grid together with the highest one."""
+"""Assumed number of clipped pixels when a channel's maximum exceeds the range."""
 
 
 class Channels(NamedTuple):
@@ -24,9 +24,9 @@ class Channels(NamedTuple):
     mean: Tensor
     variance: Tensor
     zeros: Tensor
-    """Share of exact zeros, (C,) as mean and variance."""
+    """Fraction of exact zeros. Its shape is (C,), like ``mean`` and ``variance``."""
     pixels: int
-    """Values of a channel in one call."""
+    """Number of values per channel in one call."""
 
 
 def measure_channels(
@@ -35,13 +35,13 @@ def measure_channels(
     sequences: int,
     gather: Callable[[Any], list[Any]],
 ) -> dict[nn.Module, Channels]:
-    """Return the statistics of what some modules read, over the sequences of all processes.
+    """Return the input statistics of modules, over the sequences of all ranks.
 
     Args:
-        readers: layers, or their quantizers, each with its layer.
-        run: runs the block over this process's sequences, one after the other.
-        sequences: their number.
-        gather: returns what each process has.
+        readers: maps each module to measure, a layer or a quantizer, to its layer.
+        run: runs the block over this rank's sequences, one at a time.
+        sequences: number of sequences on this rank.
+        gather: all-gather function.
     """
     calls: dict[nn.Module, list[Tensor]] = defaultdict(list)
     pixels = {}
@@ -72,7 +72,7 @@ def measure_channels(
 
 
 def _summarize(sequences: list[Tensor], pixels: int) -> Channels:
-    """Return the statistics of the calls in each sequence, (calls, 5, C)."""
+    """Aggregate per-call statistics, given as one (calls, 5, C) tensor per sequence."""
     reach = torch.stack([calls[:, :2].amax(0) for calls in sequences])
     means, variances, zeros = torch.cat(sequences)[:, 2:].unbind(1)
     variance = variances.mean(0) + means.var(0, correction=0)
@@ -80,15 +80,16 @@ def _summarize(sequences: list[Tensor], pixels: int) -> Channels:
 
 
 def expected_errors(channels: Channels, ends: Tensor, steps: Tensor, gains: Tensor) -> Tensor:
-    """Return the mean squared error that each of N grids causes in new scenes, (N,).
+    """Return the expected MSE in unseen scenes for each of N candidate ranges, (N,).
 
-    Leave out the sequence in which a channel is loudest, and it exceeds the range of the others. A
-    new scene is taken to exceed the range of all by as much, and as often.
+    Clipping is a leave-one-out estimate. In each channel, the most extreme sequence exceeds the
+    range of the other sequences by some amount. Unseen scenes are assumed to exceed the whole
+    observed range by the same amount, and equally often.
 
     Args:
-        channels: of the values.
-        ends: highest and negated lowest value of the grids, (N, 2, C or 1).
-        steps: their steps, (N, C or 1).
+        channels: statistics of the activation.
+        ends: maximum and negated minimum of each range, (N, 2, C or 1).
+        steps: quantization step of each range, (N, C or 1).
         gains: squared error of the output for an error of 1 in each channel, (C,).
     """
     sequences = len(channels.reach)

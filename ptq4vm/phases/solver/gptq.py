@@ -1,4 +1,4 @@
-"""The weights of one layer in closed form, from second moments of its samples."""
+"""GPTQ and ridge regression for one layer, from the second moments of its samples."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -9,16 +9,16 @@ from torch import Tensor
 from ptq4vm.quantizers.weights import WeightGrid
 
 _AT_ONCE = 32
-"""Inputs whose errors are passed on to all later ones by one matrix product."""
+"""GPTQ block size: one matrix product applies all previous errors to this many columns."""
 _WHOLE_GRAM, _FLOAT32_CONDITION = 400, 2e5
 _SCALE_FACTORS = (0.8, 1.2)
-"""Range of the scales that are searched, relative to the best one for rounding to nearest."""
+"""Search range for weight scales, relative to the best scale for round-to-nearest."""
 
 
 class Moments(NamedTuple):
-    """Sums over samples of a layer's inputs x and of its output errors e, for each group.
+    """Second moments of a layer's inputs x and output errors e, summed over samples per group.
 
-    They are taken around the means: raw sums would lose a small variance in float32.
+    The sums are centered, because raw sums would lose a small variance in float32.
     """
 
     samples: int
@@ -40,7 +40,7 @@ def measure_moments(x: Tensor, e: Tensor) -> Moments:
 
 
 def _gram(x: Tensor) -> Tensor:
-    """Return xᵀx. It is symmetric, so of many inputs little more than half is computed."""
+    """Return xᵀx, using its symmetry to save almost half of the work for wide inputs."""
     if x.shape[2] <= _WHOLE_GRAM:
         return x.mT @ x
     left, right = x.chunk(2, 2)
@@ -69,9 +69,9 @@ def add_moments(parts: Iterable[Moments]) -> Moments:
 
 
 def damped(hessian: Tensor, damping: float) -> Tensor:
-    """Add a share of the mean variance to each input's; 1 if all are constant.
+    """Add ``damping`` times the mean diagonal to the Hessian's diagonal, or 1 if the mean is 0.
 
-    The result is in float64 unless the damping bounds its condition enough for float32.
+    The result is float64, unless the damping keeps the condition number low enough for float32.
     """
     is_tame = hessian.shape[1] <= _FLOAT32_CONDITION * damping
     hessian = hessian.to(torch.float32 if is_tame else torch.float64, copy=True)
@@ -82,19 +82,19 @@ def damped(hessian: Tensor, damping: float) -> Tensor:
 
 
 def fit_correction(moments: Moments, damping: float) -> Tensor:
-    """Return the change of weights that best explains the errors, (groups, outputs, inputs)."""
+    """Return the weight correction from ridge regression, (groups, outputs, inputs)."""
     factor = torch.linalg.cholesky(damped(moments.hessian, damping))
     return torch.cholesky_solve(moments.xe.to(factor), factor).mT.float()
 
 
 def search_scales(weight: Tensor, hessian: Tensor, grid: WeightGrid, count: int) -> Tensor:
-    """Return the best of so many scales near the grid's for each output, shaped as the grid's.
+    """Return the best of ``count`` nearby scales per output channel, shaped like ``grid.scale``.
 
     With few inputs, the error after :func:`gptq_round` is largely a matter of luck.
     """
     groups, outputs, _ = weight.shape
     factors = torch.linspace(*_SCALE_FACTORS, count, device=weight.device)
-    # Outputs are rounded independently, so all candidates pass as outputs of one layer.
+    # Outputs are rounded independently, so stack all candidates as the outputs of one layer.
     scales = (factors[:, None] * grid.scale.view(groups, 1, outputs)).view(groups, -1, 1)
     zero_points = grid.zero_point.view(groups, outputs, 1).repeat(1, count, 1)
     weights = weight.repeat(1, count, 1)
@@ -105,18 +105,18 @@ def search_scales(weight: Tensor, hessian: Tensor, grid: WeightGrid, count: int)
 
 
 def gptq_round(weight: Tensor, hessian: Tensor, grid: WeightGrid) -> Tensor:
-    """Round one input after the other, and let the later ones make up for each error.
+    """GPTQ: round the weights column by column. The remaining columns compensate for the error.
 
-    This is GPTQ (arXiv 2210.17323), in its form without an inverse (LDLQ, arXiv 2307.13304).
-    Inputs of much variance come first.
+    This is the inverse-free form (LDLQ, arXiv 2307.13304) of GPTQ (arXiv 2210.17323). Inputs with
+    the highest variance are rounded first (act-order).
 
     Args:
         weight: (groups, outputs, inputs).
         hessian: positive definite moments of the inputs, (groups, inputs, inputs).
-        grid: with a scale and a zero point for each output.
+        grid: qparams with a scale and a zero point for each output.
 
     Returns:
-        The codes, shaped as the weight.
+        The integer weights, shaped like ``weight``.
     """
     groups, _, inputs = weight.shape
     exact = weight / grid.scale.view(groups, -1, 1) + grid.zero_point.view(groups, -1, 1)

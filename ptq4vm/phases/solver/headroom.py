@@ -1,4 +1,4 @@
-"""Room in 8-bit grids for scenes that calibration hasn't seen."""
+"""Headroom in 8-bit activation ranges, for scenes that calibration hasn't seen."""
 
 from collections.abc import Mapping, Sequence
 
@@ -9,17 +9,20 @@ from ptq4vm.phases.solver.channel_stats import Channels, expected_errors, input_
 from ptq4vm.quantizers import QuantizedLayer
 
 HEADROOM_FACTORS = torch.logspace(0, 1, 17, base=2)
-"""Factors by which a grid can be widened, from 1 to 2."""
+"""Candidate factors for widening a range, from 1 to 2."""
 
 
 def fine_grids(layers: Sequence[QuantizedLayer]) -> dict[nn.Module, QuantizedLayer]:
-    """Return the 8-bit grids with their layers. Coarser ones gain by clipping, and get no room."""
+    """Map each activation quantizer with at least 8 bits to its layer.
+
+    Quantizers with fewer bits benefit from clipping, so they get no headroom.
+    """
     grids = {grid: layer for layer in layers for grid in layer.activation_quantizers}
     return {grid: layer for grid, layer in grids.items() if grid.spec.bits >= 8}
 
 
 def add_headroom_(layers: Sequence[QuantizedLayer], measured: Mapping[nn.Module, Channels]) -> None:
-    """Widen the measured grids in place, as far as less clipping outweighs the coarser steps."""
+    """Widen the measured ranges in place, to minimize expected clipping plus rounding error."""
     for layer in layers:
         for grid in layer.activation_quantizers:
             if grid not in measured:

@@ -1,4 +1,4 @@
-"""Scales and shifts of input channels, chosen by the error of each layer's output."""
+"""SmoothQuant-like scales and shifts of input channels, chosen by each layer's output error."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -34,30 +34,32 @@ def choose_input_scales(
 ) -> list[InputScale | None]:
     """Return a scale and shift for the input channels of each layer; None where none is worth it.
 
-    A layer that reads values of very different ranges, such as colors beside feature maps, spends
-    few codes of its one grid on the small ones. Channels divided by s = rᵅ, where r is a channel's
-    largest magnitude, come closer to each other; the weights multiplied by s differ more instead
-    (migration of difficulty as in SmoothQuant, arXiv 2211.10438, at every layer, since the division
-    fuses with the quantization that follows). Channels less a shift, the middle of their range or
-    their mean, are centred on 0 too (arXiv 2304.09145): what is constant needs no codes, and its
-    product with the weights, in the bias, is exact. Squeeze-excitation reads little else. Channels
-    that are often exactly 0, as the recurrent state before the first frame, keep 0 on the grid.
+    Input channels can have very different ranges, such as colors next to feature maps. A per-tensor
+    quantizer then leaves few levels for the small channels. Dividing each channel by s = rᵅ, where
+    r is its absolute maximum, evens out the ranges. The weights are multiplied by s, which migrates
+    the difficulty to them, as in SmoothQuant (arXiv 2211.10438). This works at every layer, since
+    the division fuses with the quantization that follows.
 
-    Exponent and shift with the least squared error of the layer's output are chosen: by
-    ``fine_scales.py`` for solved layers of 8 bits, else by ``scale_search.py``. Before
-    solving with 4-bit activations, a rule replaces the search.
+    Subtracting a shift, the midrange or the mean, also centers each channel on 0 (arXiv
+    2304.09145). The constant part then needs no levels, and its product with the weights moves into
+    the bias exactly. Squeeze-excitation inputs consist mostly of such a constant. Channels that are
+    often exactly 0, like the initial recurrent state, keep 0 representable.
+
+    The exponent and shift minimize the squared error of the layer's output. ``scales_8bit.py``
+    chooses them for solved 8-bit layers, and ``scale_search.py`` for other layers. Solved layers
+    with 4-bit activations use a fixed rule instead of the search.
 
     Args:
-        layers: of one block, their weights float.
+        layers: the layers of one block, with float weights.
         run: runs the block over all sequences, one after the other.
-        share: returns the layers that this process chooses for, from the inputs of all.
-        solved: the weights will be solved. Otherwise only convolutions are scaled.
-        others: by layer, further ones that read its input and get its scale.
+        share: returns this rank's shard of the layers. The input statistics come from all ranks.
+        solved: True if GPTQ will solve the weights. Otherwise only convolutions are scaled.
+        others: maps a layer to the other layers that share its input and its scale.
         sequences: number of sequences of ``run``.
-        gather: returns what each process has.
+        gather: all-gather function.
     """
     scalable = [layer for layer in layers if layer.input_scale is not None]
-    if not solved:  # published and learned roundings keep their results on linear layers
+    if not solved:  # skip linear layers to preserve the results of published and learned roundings
         scalable = [layer for layer in scalable if not isinstance(layer, QuantizedLinear)]
     fine: dict[nn.Module, QuantizedLayer] = {
         layer: layer for layer in scalable if solved and layer.activation_spec.bits >= _FINE_BITS
@@ -102,17 +104,18 @@ def choose_input_scales(
 def group_readers(
     layers: Sequence[QuantizedLayer], run: Callable[[], object]
 ) -> dict[QuantizedLayer, list[QuantizedLayer]]:
-    """Return the layers that choose a scale, each with the others that take it.
+    """Group layers that share an input scale; map the first of each group to the rest.
 
-    Linear layers that read one tensor, as those of attention do, share their scale. It can then be
-    folded into the norm before them, and a runtime quantizes the tensor once.
+    Linear layers with the same input tensor, such as attention projections, share a scale. The
+    scale can then be folded into the preceding norm, and a runtime quantizes the tensor once.
 
     Args:
-        layers: of one block.
+        layers: the layers of one block.
         run: runs the block over one sequence.
     """
     linear = [x for x in layers if isinstance(x, QuantizedLinear) and x.input_scale is not None]
-    read: dict[QuantizedLayer, list[Tensor]] = defaultdict(list)  # kept, so that ids stay unique
+    # Holding the tensors keeps their ids unique.
+    read: dict[QuantizedLayer, list[Tensor]] = defaultdict(list)
     if len(linear) > 1:
         with disable_quantization(layers), ExitStack() as hooks:
             for reader in linear:
@@ -127,7 +130,7 @@ def group_readers(
 
 
 def set_input_scales(layers: Sequence[QuantizedLayer], scales: Sequence[InputScale | None]) -> None:
-    """Scale and shift the inputs of layers, in place, where that is worth it."""
+    """Apply input scales and shifts to layers in place, skipping entries that are None."""
     for layer, input_scale in zip(layers, scales, strict=True):
         if input_scale is not None and layer.input_scale is not None:
             scale, shift = (values.view_as(layer.input_scale) for values in input_scale)

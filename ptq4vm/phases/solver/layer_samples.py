@@ -1,4 +1,4 @@
-"""Samples of a quantized layer: the inputs that it multiplies to compute some of its outputs."""
+"""Samples output positions of a quantized layer, and the input patches that produce them."""
 
 import torch
 from torch import Generator, Tensor
@@ -7,23 +7,23 @@ from torch.nn import functional
 from ptq4vm.quantizers import QuantizedConv2d, QuantizedLayer
 
 _EDGE_WEIGHT = 30
-"""How much likelier a pixel on the edge of the matte is drawn than another."""
+"""Extra sampling weight of a pixel on the matte edge; every pixel has a base weight of 1."""
 
 
 def draw_places(
     layer: QuantizedLayer, output: Tensor, count: int, edges: Tensor | None, generator: Generator
 ) -> Tensor:
-    """Draw pixels of a convolution's output, or rows of a linear layer's; all if there are few.
+    """Sample output pixels of a convolution, or output rows of a linear layer.
 
     Args:
         layer: the layer.
         output: its output in one call.
-        count: number of places.
-        edges: 1 on the edges of the mattes of these frames, (N, 1, H, W); None draws evenly.
-        generator: on the CPU, so that every device draws the same.
+        count: number of positions. If the output has no more than this, all are returned.
+        edges: 1 on the matte edges of these frames, (N, 1, H, W); None samples uniformly.
+        generator: a CPU generator, so that the samples are the same on every device.
 
     Returns:
-        Frame, row and column, (3, count); of a linear layer the row, (1, count).
+        Frame, row and column indices, (3, count). For a linear layer, row indices, (1, count).
     """
     total = output.numel() // len(layer.weight)
     is_map = isinstance(layer, QuantizedConv2d)
@@ -32,7 +32,7 @@ def draw_places(
     elif edges is None or not is_map or len(edges) != len(output):
         index = torch.randint(total, (count,), generator=generator)
     else:
-        # On the CPU: Apple's GPUs pool wrongly where the sizes don't divide.
+        # Pool on the CPU: Apple's GPUs give wrong results if the sizes aren't divisible.
         near = functional.adaptive_max_pool2d(edges.cpu(), output.shape[2:]).flatten()
         limits = (1 + _EDGE_WEIGHT * near.long()).cumsum(0)
         drawn = torch.randint(int(limits[-1]), (count,), generator=generator)
@@ -45,7 +45,7 @@ def draw_places(
 
 
 def sample_inputs(layer: QuantizedLayer, x: Tensor, places: Tensor) -> Tensor:
-    """Return shifted, scaled and quantized inputs at some places, (groups, places, inputs)."""
+    """Return the shifted, scaled and quantized inputs at ``places``, (groups, places, inputs)."""
     if isinstance(layer, QuantizedConv2d):
         x, groups = _patches(layer, x, places), layer.geometry.groups
     else:
@@ -60,14 +60,14 @@ def sample_inputs(layer: QuantizedLayer, x: Tensor, places: Tensor) -> Tensor:
 
 
 def sample_outputs(layer: QuantizedLayer, inputs: Tensor) -> Tensor:
-    """Return the outputs of the unrounded weight for such inputs, (groups, places, outputs)."""
+    """Apply the unrounded weight to sampled inputs; return (groups, places, outputs)."""
     groups, _, width = inputs.shape
     weight = layer.weight.reshape(groups, -1, width)
     return torch.baddbmm(layer.bias.view(groups, 1, -1), inputs, weight.mT)
 
 
 def _patches(layer: QuantizedConv2d, x: Tensor, places: Tensor) -> Tensor:
-    """Return what the kernel covers at each place, (places, C, kh, kw)."""
+    """Return the input patch under the kernel at each position, (places, C, kh, kw)."""
     stride, padding, dilation, _ = layer.geometry
     height, width = x.shape[2:]
     frame, row, column = places[..., None, None]

@@ -1,8 +1,8 @@
-"""Sequences with huge activations that alpha doesn't need, which would make the grids coarse.
+"""Finds outlier sequences, whose huge activations would inflate the quantization ranges.
 
-Where a network is sure, as on a plain wall, its activations can be fifty times as large as usual.
-Alpha saturates there, so they can be clipped. But a transformer's outliers must be kept. Only alpha
-tells the two kinds apart; a layer's own error doesn't.
+Where a network is confident, as on a plain wall, its activations can be fifty times larger than
+usual. Alpha saturates there, so these outliers can be clipped. A transformer's outliers must be
+kept, though. Only the alpha error tells the two kinds apart; a layer's output error doesn't.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -17,23 +17,24 @@ from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.utils import distributed
 
 _LOUD, _QUIET_SHARE = 4, 0.25
-"""A loud sequence spans so many times the range that this share of the sequences keeps within."""
+"""A sequence is an outlier if its range exceeds this factor times this quantile of all ranges."""
 _FEWEST_SEQUENCES, _MOST_TRIED = 4, 8
 _BITS = 8
 _CLIPPING_SHARE = 0.25
-"""Share of the narrow grids' error in alpha that may be due to clipping."""
+"""Maximum fraction of the alpha error that clipping may cause with the narrowed ranges."""
 
 _Hook = Callable[[nn.Module, tuple[Tensor, ...]], Tensor | None]
 
 
 @torch.no_grad()
 def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
-    """Return the sequences of this process that the solver leaves out, by block.
+    """Return this rank's outlier sequences by block; the solver skips them.
 
-    All processes decide together, on all sequences.
+    All ranks decide together, based on all sequences.
 
-    There are none unless their alpha survives the grids of the other sequences. Networks with
-    activations of fewer than 8 bits have none either: their grids clip such values anyway.
+    The result is empty if clipping the outliers to the range of the other sequences harms their
+    alpha. It is also empty if any activation has fewer than 8 bits, since such quantizers clip
+    outliers anyway.
     """
     names = {layer: name for name, layer in quantized_layers(walk.networks["quantized"]).items()}
     is_coarse = any(layer.activation_spec.bits < _BITS for layer in names)
@@ -45,7 +46,7 @@ def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
 
     loud: dict[str, list[int]] = {}
     narrow: dict[nn.Module, Tensor] = {}
-    # A sequence stays loud: later blocks would spend their weights on undoing the clipping.
+    # An outlier stays excluded in later blocks, or their weights would be fitted to undo clipping.
     is_outlier = torch.zeros(count, dtype=torch.bool)
     for block, quantized in walk.layers.items():
         layers = [floats[layer] for layer in quantized]
@@ -64,13 +65,13 @@ def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
 
 
 def _own(numbers: list[int]) -> list[int]:
-    """Return the places in this process's share of those sequences that belong to it."""
+    """Convert global sequence indices to local ones, dropping other ranks' sequences."""
     rank, count = distributed.rank(), distributed.world_size()
     return [number // count for number in numbers if number % count == rank]
 
 
 def _measure_reach(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Module, Tensor]:
-    """Return the highest and the negated lowest input of each layer, (sequences, 2), at least 0."""
+    """Return each layer's input maximum and negated minimum, (sequences, 2), both at least 0."""
     count = walk.store.num_sequences
     reach = {layer: torch.zeros(count, 2, device=walk.store.device) for layer in layers}
 
@@ -86,7 +87,7 @@ def _measure_reach(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Modu
 
 
 def _can_clip(walk: BlockWalk, reach: Mapping[nn.Module, Tensor], sequences: list[int]) -> bool:
-    """Return whether grids of this reach harm the sequences' alpha by rounding, not by clipping."""
+    """Return whether the alpha error with these ranges comes from rounding, not from clipping."""
 
     def clip(layer: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
         high, negated_low = reach[layer].tolist()

@@ -1,4 +1,4 @@
-"""Input scales by the error that is measured on some of the calibration frames."""
+"""Searches for input scales by measuring the output error on a subset of calibration frames."""
 
 import math
 from collections.abc import Callable
@@ -15,25 +15,25 @@ from ptq4vm.quantizers.observers import find_range
 
 EXPONENTS = (0.0, 0.25, 0.5, 0.75, 1.0)
 _VALUES, _LEAST_FRAMES, _MOST_FRAMES = 2**19, 4, 128
-"""Inputs of a layer that are kept to compare scales: of about so many values."""
+"""Approximate number of input values kept per layer for the search, and the frame count limits."""
 _OUTPUTS = 64
-"""Output channels of a layer that are compared, about: each costs a search for its range."""
+"""Approximate number of output channels to compare; each one costs a range search."""
 _LEAST_REACH = 1e-3
 _SOLVED_REACH, _SOLVED_POOLED_REACH = 1 / 32, 1 / 4
-"""Least reach before solving, which sees few frames: a channel that is quiet in them may not be."""
+"""Minimum relative channel range for the solver, whose few frames may understate a range."""
 _RANGE_EXPONENT = 0.9
 """With 4 bits, inputs of solved layers are scaled by this power of each channel's range."""
 _RANGE_SAMPLES, _LEAST_RANGE = 4096, 1 / 64
-"""Samples of a channel, about, and its least range relative to the largest."""
+"""Approximate samples per channel, and the minimum channel range relative to the largest."""
 _SOLVED_ERROR = 0.3
-"""Share of the error of nearest rounding that solved weights are taken to keep."""
+"""Assumed error of GPTQ weights, as a fraction of the round-to-nearest error."""
 _ABOVE_ZERO = torch.finfo(torch.float32).tiny
-"""Reach of an input that is constant."""
+"""Range assigned to a constant input, to avoid dividing by zero."""
 _LEAST_SCALE = 2.0**-10
 _ZEROS = 0.01
-"""Share of exact zeros from which on a channel is not shifted."""
+"""Channels with at least this fraction of exact zeros are not shifted."""
 GAIN = 0.95
-"""Largest error, relative to the layer's without it, that is worth a scale, or a shift too."""
+"""A scale or a shift is used only if it cuts the layer's error to less than this fraction."""
 
 
 class InputScale(NamedTuple):
@@ -44,20 +44,20 @@ class InputScale(NamedTuple):
 
 
 class ObservedInputs:
-    """Some inputs of a layer, and ranges and shares of zeros of their channels, (C, 1, 1)."""
+    """Sampled inputs of a layer, with per-channel ranges and fractions of zeros, (C, 1, 1)."""
 
     def __init__(self) -> None:
         self.low = torch.tensor(torch.inf)
         self.high = torch.tensor(-torch.inf)
         self.frames: list[Tensor] = []
-        """Some inputs, evenly spread over all calls, (1, C, h, w)."""
+        """Sampled inputs, evenly spread over all calls, (1, C, h, w) each."""
         self._zeros = torch.zeros(())
         self._calls = 0
         self._every = 1
 
     @property
     def zeros(self) -> Tensor:
-        """Share of exact zeros."""
+        """Fraction of exact zeros per channel."""
         return self._zeros / self._calls
 
     def add(self, x: Tensor) -> None:
@@ -78,7 +78,7 @@ class ObservedInputs:
             self._every *= 2
 
     def join_(self, gather: Callable[[Any], list[Any]], device: torch.device) -> None:
-        """Add what the other processes have observed, and keep as many frames as one would."""
+        """Merge the observations of all ranks, keeping only as many frames as one rank would."""
         parts = gather((self._calls, self.low, self.high, self._zeros, self.frames))
         if len(parts) == 1 or not any(part[0] for part in parts):
             return
@@ -97,14 +97,14 @@ def _most_frames(x: Tensor) -> int:
 
 
 def scale_by_range(observer: Observer) -> InputScale:
-    """Return what puts each channel's own best grid nearly onto a common one."""
-    # Without the exact extremes: among so few samples, they would widen every range.
+    """Return a scale and shift that roughly map each channel's best range to a common range."""
+    # Ignore the exact extremes: among so few samples, they would widen every range.
     samples, spec = torch.cat(observer.samples, 1), observer.spec
     low, high = find_range(samples[:, :: samples.shape[1] // _RANGE_SAMPLES | 1], spec)
     steps, zero_points = choose_qparams(low, high, spec.quant_min, spec.quant_max, spec.grid)
     scale = (steps / steps.max()).clamp(min=_LEAST_RANGE) ** _RANGE_EXPONENT
     common_steps = scale * steps.max()
-    # By whole steps, which keeps 0 close to the grid.
+    # Shift by whole steps, so that 0 stays close to a quantization level.
     shift = -(zero_points * steps / common_steps).round() * common_steps
     return InputScale(scale.view(-1, 1, 1), shift.view(-1, 1, 1))
 
@@ -112,17 +112,17 @@ def scale_by_range(observer: Observer) -> InputScale:
 def search_scale(
     layer: QuantizedLayer, weight: Tensor, inputs: ObservedInputs, *, solved: bool
 ) -> InputScale | None:
-    """Return the scale and shift with the least error on the kept frames, if that gains enough.
+    """Return the best scale and shift on the sampled frames; None if they gain too little.
 
     Args:
-        layer: whose input is scaled.
-        weight: its weight, with those of other layers that get the same scale.
-        inputs: what it has read.
+        layer: the layer whose input is scaled.
+        weight: concatenated weights of all layers that share the scale.
+        inputs: the layer's observed inputs.
         solved: the weights will be solved, not rounded to nearest.
     """
     x = torch.cat(inputs.frames)
     low, high = inputs.low, inputs.high
-    if any(layer.input_padding):  # what is padded is shifted too
+    if any(layer.input_padding):  # the zero padding is shifted too
         low = low.clamp(max=0)
         high = high.clamp(min=0)
     weight = some_outputs(weight, x.shape[1])
@@ -158,9 +158,10 @@ def search_scale(
             errors.append(float(F.mse_loss(output, float_output(candidate.shift))))
         return errors
 
-    # Each output of a depthwise convolution has a weight scale of its own, and loses nothing.
+    # Depthwise outputs each have their own weight scale, so full scaling adds no weight error.
     exponents = (1.0,) if layer.weight.shape[1] == 1 else EXPONENTS
-    # The shift first, at one exponent: all pairs take twice as long and choose nearly the same.
+    # Choose the shift first, at one exponent. A full grid search takes twice as long and gives
+    # nearly the same result.
     first_exponent = exponents[len(exponents) // 2]
     no_shift = torch.zeros_like(low)
     shifts = [no_shift]
@@ -184,22 +185,22 @@ def search_scale(
 
 
 def some_outputs(weight: Tensor, channels: int) -> Tensor:
-    """Return the weights of evenly spread outputs; all of them, unless each reads all channels."""
+    """Subsample a weight's output channels evenly; a grouped convolution keeps them all."""
     return weight[:: max(1, len(weight) // _OUTPUTS)] if weight.shape[1] == channels else weight
 
 
 def may_shift(layer: QuantizedLayer) -> bool:
-    """Return False for a padded input of 8 bits: runtimes would lose time by padding it first."""
+    """Return False for a padded 8-bit input, where a shift needs slow, explicit padding."""
     return not any(layer.input_padding) or layer.activation_spec.bits < 8
 
 
 def centres(low: Tensor, high: Tensor, mean: Tensor, zeros: Tensor) -> list[Tensor]:
-    """Return the shifts to try: middle and mean of the channels that are seldom exactly 0."""
+    """Return the candidate shifts, midrange and mean; channels with many zeros get no shift."""
     return [torch.where(zeros < _ZEROS, centre, 0.0) for centre in ((low + high) / 2, mean)]
 
 
 def relative_reach(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
-    """Return r, the largest magnitude of each channel after the shift, relative to the largest."""
+    """Return r, each channel's absolute maximum after the shift, relative to the largest."""
     reach = torch.maximum(high - shift, shift - low)
     least_reach = float(reach.max()) * _LEAST_REACH
     reach = reach.clamp(min=max(least_reach, _ABOVE_ZERO))
@@ -207,7 +208,7 @@ def relative_reach(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
 
 
 def _round_weights(weights: list[Tensor], spec: QuantSpec) -> list[Tensor]:
-    """Round weights of the same shape to nearest, each on its own grid."""
+    """Round weights of the same shape to nearest, each with its own qparams."""
     if spec.granularity != "per_channel" or spec.range_method != "mse":
         return [WeightQuantizer(weight, spec)(weight) for weight in weights]
     # This search treats each channel separately. One search for all weights saves kernel launches.
@@ -216,7 +217,7 @@ def _round_weights(weights: list[Tensor], spec: QuantSpec) -> list[Tensor]:
 
 
 def _round_input(x: Tensor, input_scale: InputScale, spec: QuantSpec) -> Tensor:
-    """Shift and scale an input, and round it to the grid that suits the result."""
+    """Shift and scale an input, then fake-quantize it with freshly calibrated qparams."""
     x = (x - input_scale.shift) / input_scale.scale
     observer = Observer(spec)
     observer.observe(x)

@@ -1,7 +1,8 @@
-"""Input scales of solved layers with 8-bit grids, by the error that is expected in new scenes.
+"""Input scales for solved 8-bit layers, chosen by the expected error in unseen scenes.
 
-Such a grid spans all values, so its error follows from the extremes of the channels. Measured on
-the calibration frames instead, the strongest scales would always win, and clip every other scene.
+An 8-bit range covers all observed values, so its error follows from the channel extremes. If the
+error were measured on the calibration frames, the most aggressive scales would always win, and
+would clip in other scenes.
 """
 
 from collections.abc import Sequence
@@ -25,21 +26,24 @@ from ptq4vm.phases.solver.scale_search import (
 from ptq4vm.quantizers import QuantizedLayer, WeightQuantizer
 
 _CAUTIOUS_REACH, _BOLD_REACH, _BOLD_GAIN = 1 / 8, 1 / 64, 1 / 4
-"""A channel that is quiet in all sequences may not be in others, and nothing shows by how much. So
-it counts as reaching an eighth of the loudest, unless less would quarter the squared error."""
+"""Lower bounds on a channel's range, relative to the largest channel.
+
+A channel that is small in all calibration sequences may be larger elsewhere, by an unknown amount.
+The bound is therefore 1/8, unless a bound of 1/64 cuts the squared error to a quarter.
+"""
 _MOST_MARGIN = 2.0
-"""A few sequences may all be alike. A channel then counts as reaching further, by a margin."""
+"""Maximum safety factor on channel ranges, for small calibration sets that may lack variety."""
 _SOLVED_ERROR = 0.4
-"""Share of the error of nearest rounding that solved weights are taken to keep."""
+"""Assumed error of GPTQ weights, as a fraction of the round-to-nearest error."""
 
 
 def estimate_scale(layer: QuantizedLayer, weight: Tensor, channels: Channels) -> InputScale | None:
     """Return the scale and shift with the least expected error; None if they gain too little.
 
     Args:
-        layer: whose input is scaled.
-        weight: its weight, with those of other layers that get the same scale.
-        channels: of its input.
+        layer: the layer whose input is scaled.
+        weight: concatenated weights of all layers that share the scale.
+        channels: statistics of the layer's input.
     """
     high, negated_low = channels.reach.amax(0)
     weight = some_outputs(weight, len(high)).cpu()
@@ -49,7 +53,7 @@ def estimate_scale(layer: QuantizedLayer, weight: Tensor, channels: Channels) ->
         shifts += centres(-negated_low, high, channels.mean, channels.zeros)
     exponents: Sequence[float] = EXPONENTS
     gains = {_CAUTIOUS_REACH: GAIN, _BOLD_REACH: _BOLD_GAIN}
-    if weight.shape[1] == 1:  # depthwise: each output has its own weight scale, and loses nothing
+    if weight.shape[1] == 1:  # depthwise: the per-output weight scales absorb the input scale
         exponents, gains = (1.0,), {_BOLD_REACH: GAIN}
     margin = min(max(layer.enough_sequences / len(channels.reach), 1.0), _MOST_MARGIN)
     best, least_error = None, _error(layer, weight, channels, unchanged)
@@ -82,6 +86,6 @@ def _error(
     spec = replace(layer.weight_quantizer.spec, range_method="minmax")
     scaled_weight = weight * scale.view(-1, *[1] * (weight.dim() - 2))
     weight_steps = WeightQuantizer(scaled_weight, spec).scale
-    variance = (channels.variance / scale.square()).sum()  # the bias takes the error of the mean
+    variance = (channels.variance / scale.square()).sum()  # the bias absorbs the mean error
     noise = weight_steps.square().sum() / 12 * weight[0, 0].numel() * variance
     return float(error + _SOLVED_ERROR**2 * noise)
