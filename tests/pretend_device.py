@@ -86,7 +86,7 @@ def _answers(count, free, old, asked):
         *((torch.cuda, name, lambda *_, a=answer, **__: a) for name, answer in cuda.items()),
         *((torch.cuda, name, answer_of_one_gpu(answer)) for name, answer in of_one_gpu.items()),
         (F, "interpolate", _interpolate),
-        (workers, "_USUAL", 0),  # the thread that pins batches has no modes
+        (workers, "_GPU_WORKERS", 0),  # the thread that pins batches has no modes
         (torch.version, "cuda", "13.0" if old else torch.version.cuda),
         (torch.cuda, "get_device_capability", lambda gpu=0: (6, 1) if gpu in old else (9, 0)),
         (torch.cuda, "current_device", lambda: _state["current"]),

@@ -1,8 +1,8 @@
 """Translation of what earlier versions stored and called to today's names.
 
-``import ptq4vm`` puts a finder before Python's own, which answers for moved modules and names, each
-with one ``DeprecationWarning``; a command prints the line instead. Whatever is renamed gets its
-line in a table here.
+``import ptq4vm`` puts a finder before Python's own, which answers for moved modules and names. An
+old name gives one ``DeprecationWarning``, or a printed line in a command. A module that moved as a
+whole gives none. Whatever is renamed gets its line in ``renamed.py`` or ``names.py``.
 
 Stored files have the number of their format, ``FORMAT_VERSION`` in the module that writes them. To
 change a format, raise the number, add the translation from the last format at the end of the kind's

@@ -147,7 +147,7 @@ class DrawnSequences:
     def ahead(self, indices: list[int], num_workers: int) -> Any:
         """Return a loader of the tensors of these sequences."""
         settings = replace(self.settings, num_workers=num_workers)
-        return calibration.compose_ahead(self.places, settings, indices)
+        return calibration.prefetch_sequences(self.places, settings, indices)
 
 
 class CalibrationBuilder(DrawnSequences):

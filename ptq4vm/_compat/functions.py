@@ -36,7 +36,7 @@ def matte_video(
 
 
 def ask_for_exact_sums(path: Path) -> None:
-    """Deprecated: use nothing: ptq4vm.deploy.export asks ONNX Runtime for exact sums where it has to."""
+    """Deprecated: use nothing: ptq4vm.deploy.export asks ONNX Runtime for exact sums if needed."""
     import onnx
 
     model = onnx.load(path)
@@ -62,7 +62,7 @@ def choose_bits(
 
 
 def share_above(sensitivity: Any, base: str, bits: Mapping[str, str]) -> float:
-    """Deprecated: use nothing: budgets no longer count the share of operations in layers above the base."""
+    """Deprecated: use nothing: budgets no longer count the operations in layers above the base."""
 
     def operations(name: str) -> int:
         weight_bits, activation_bits = import_current("quantizers").parse_bits(name)
@@ -98,7 +98,7 @@ def equalize_(network: Any) -> Any:
 
 
 def cut_out_portrait(cutout: Callable[[Any], Any]) -> Any:
-    """Deprecated: use ptq4vm.data.sources.builtin.cut_out_person, for the portrait in the built-in test clips."""
+    """Deprecated: use ptq4vm.data.sources.builtin.cut_out_person, for the built-in portrait."""
     builtin = import_current("data.sources.builtin")
     (portrait,) = builtin.PORTRAITS["test"]
     return builtin.cut_out_person(builtin.read_bundled(portrait), cutout)
@@ -117,7 +117,7 @@ def files_fingerprint(root: Path, paths: Iterable[Path]) -> str:
 
 
 def numbered(kind: Kind, content: Mapping[str, Any]) -> dict[str, Any]:
-    """Deprecated: use {"format_version": ..., **content}, with the number in the writer's module."""
+    """Deprecated: use {"format_version": ..., **content}, with the writer's FORMAT_VERSION."""
     return {"format_version": latest(kind), **content}
 
 

@@ -4,6 +4,8 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from ptq4vm._compat.renamed import MEMBERS, MODULES
+
 _CAME_FROM = {
     # Replacements come first: they do what the functions and classes of today do otherwise.
     "_compat.clips": (
@@ -34,37 +36,16 @@ _CAME_FROM = {
         "matting.pytorch:state_shapes_by_network"
     ),
     "_compat.names": (
-        "deploy.encodings:ENCODINGS_VERSION deploy.layout:Matte deploy.options:BITS_OUTSIDE "
-        "_compat.names:todays=import_current _compat.names:todays_place=current_place "
-        "_compat.names:todays_path=current_path"
+        "deploy.encodings:ENCODINGS_VERSION deploy.layout:Matte deploy.options:BITS_OUTSIDE"
     ),
     # ---- today's modules ----
-    "_compat.settings": "_compat.settings:todays_qconfig=current_qconfig",
     "calibration": "phases:make_teacher phases.base:make_teacher,teacher_key",
     "calibration.sensitivity": (
         "calibration.layer_errors sensitivity "
         "calibration.sensitivity:list_layers=quantizable_layers"
     ),
-    "cli.__init__": "cli.__init__:by_todays_names=translate_legacy_options",
     "cli.commands.export": "cli.benchmark cli.web cli.weights",
-    "cli.fit.recipe": "cli.fit_options:recipe_words cli.fit.recipe:recipe_words=recipe_argv",
-    "data.prepared": "data.prepared:SharedResults=PreparedData",
-    "data.scan.alpha_folders": "data.scan.alpha_folders:split_words=split_argv",
-    "data.teacher_keys": "data.teacher_keys:identified=with_cache_key",
-    "deploy.dry_run": "deploy.dry_run:require_expressible=check_exportable",
-    "deploy.onnx.dead_channels": (
-        "deploy.onnx.dead_channels:drop_idle_channels_=drop_dead_channels_"
-    ),
-    "models.dead_channels": "models.dead_channels:fill_idle_channels_=fill_dead_channels_",
-    "phases.fitting.resume_checks": (
-        "phases.fitting.checkpoints:describe_resumption,require_contract,require_shapes "
-        "phases.fitting.checkpoints:has_earlier_framing=has_legacy_framing"
-    ),
-    "phases.solver.headroom": (
-        "phases.solver.headroom:ROOMS=HEADROOM_FACTORS "
-        "phases.solver.headroom:leave_room_=add_headroom_"
-    ),
-    "phases.solver.outliers": "phases.solver.outliers:find_loud_sequences=find_outlier_sequences",
+    "cli.fit.recipe": "cli.fit_options:recipe_words",
     "pipeline.fit.recipe": "settings.fit_recipe",
     "cli.fit.summary": "cli.fit:saved_checkpoints",
     "cli.commands.runs": "cli.adapt",
@@ -91,9 +72,7 @@ _CAME_FROM = {
     ),
     "deploy.checked_export": "deploy:MIN_FRAMES,export_checked=export",
     "deploy.parity": (
-        "inference.parity deploy.checked_export:INVISIBLE,TOLERANCE,WAVERING,ParityError "
-        "deploy.parity:WAVERING=NOISE_FLOOR_FACTOR "
-        "deploy.parity:measure_wavering=measure_noise_floor"
+        "inference.parity deploy.checked_export:INVISIBLE,TOLERANCE,WAVERING,ParityError"
     ),
     "deploy.onnx.compilers": "deploy.encodings deploy.quant_nodes",
     "deploy.backends": (
@@ -108,21 +87,12 @@ _CAME_FROM = {
         "deploy.packing export.packing export.simplify "
         "export.simplify:unshare_zero_points=unshare_constants"
     ),
-    "deploy.targets": "deploy.options export.targets deploy.targets:misfits=target_violations",
+    "deploy.targets": "deploy.options export.targets",
     "deploy.web": "deploy.web_runtime",
-    "pipeline.run.checkpoint_rows": "pipeline.run.checkpoint_rows:copy_whole=atomic_copy",
-    "pipeline.run.export": "pipeline.run.export:deliver=export_and_benchmark",
-    "pipeline.run.report": "pipeline.run.report:look_inside=analyze_layers",
-    "pipeline.scoring.exported": "pipeline.scoring.exported:judge_models=evaluate_exports",
-    "reporting.page": "reporting.page:Inside=LayerReport",
-    "reporting.verdict": "reporting.verdict:JudgedClip=ClipScore",
     "utils.digests": "data.files:content_digest data.storage:short_hash",
     "utils.distributed": (
         "processes:count,first_alone,gather,once=run_on_main,rank,share,together "
-        "distributed:leads=is_main_process,once=run_on_main utils.distributed:count=world_size "
-        "utils.distributed:share=shard utils.distributed:gather_shares=gather_shards "
-        "utils.distributed:ask_main=broadcast_from_main "
-        "utils.distributed:first_alone=main_process_first"
+        "distributed:leads=is_main_process,once=run_on_main"
     ),
     "utils.files": (
         "atomic_io cache ownership reading writing models.download:cache_folder "
@@ -161,32 +131,24 @@ _CAME_FROM = {
     "phases.base": "phases.settings",
     "phases.callbacks": "callbacks",
     "phases.edge_crops": "phases.slim.slimming:draw_crop",
-    "phases.fitting.checkpoints": ("phases.checkpoints"),
-    "phases.fitting.resume_fingerprint": (
-        "phases.contract phases.fitting.resume_fingerprint:plain=to_jsonable"
-    ),
-    "phases.fitting.folding": (
-        "phases.finishing phases.fitting.folding:FinishingModule=FoldingModule"
-    ),
+    "phases.fitting.checkpoints": "phases.checkpoints",
+    "phases.fitting.resume_fingerprint": "phases.contract",
+    "phases.fitting.folding": "phases.finishing",
     "phases.fitting.custom_loader": "phases.plain_clips",
     "phases.fitting.progress_lines": "phases.progress_lines",
     "phases.fitting.interruptions": "phases.fitting.interruptions:RecentState=LastGoodCheckpoint",
     "phases.fitting.requeue": "phases.fitting.interruptions:DeferredRequeue",
     "phases.fitting.matting_module": "phases.scoring phases.base:FloatMattes,MattingModule",
-    "phases.fitting.seeds": "phases.seeds phases.fitting.seeds:seeded_inside=isolated_seed",
+    "phases.fitting.resume_checks": (
+        "phases.fitting.checkpoints:describe_resumption,require_contract,require_shapes "
+        "phases.fitting.checkpoints:has_earlier_framing=has_legacy_framing"
+    ),
+    "phases.fitting.seeds": "phases.seeds",
     "phases.fitting.snapshot": "phases.snapshot",
-    "phases.fitting.initial_model": (
-        "phases.starts phases.gac:find_start "
-        "phases.fitting.initial_model:load_start=load_initial_model "
-        "phases.fitting.initial_model:bits_of_start=initial_bits"
-    ),
+    "phases.fitting.initial_model": "phases.starts phases.gac:find_start",
     "phases.fitting.stops": "phases.stops",
-    "phases.fitting.teacher_student": (
-        "phases.taught phases.fitting.teacher_student:TaughtModule=TeacherStudentModule"
-    ),
-    "phases.fitting.trainer_checks": (
-        "phases.trainer_checks phases.fitting.trainer_checks:is_trial=is_fast_dev_run"
-    ),
+    "phases.fitting.teacher_student": "phases.taught",
+    "phases.fitting.trainer_checks": "phases.trainer_checks",
     "phases.gac.method": "calibration.global_calibration calibration.windows",
     "phases.losses": "calibration.layerwise calibration.losses",
     "phases.optimizers": "calibration.block_steps calibration.optimizers phases.muon",
@@ -195,7 +157,7 @@ _CAME_FROM = {
     "phases.slim.slimming": "phases.slimming",
     "phases.solver.input_scales": "calibration.input_scales phases.input_scales",
     "phases.solver.layer_samples": "phases.layer_samples",
-    "phases.solver.gptq": "phases.least_squares phases.solver.gptq:round_with_feedback=gptq_round",
+    "phases.solver.gptq": "phases.least_squares",
     "pipeline": "pipeline:Row=Method pipeline.rows:Row=Method",
     "pipeline.fit.resume": "cli.fit:version_folder=claim_folder",
     "pipeline.run.steps": "pipeline.folder:ClaimedFolder=Run",
@@ -232,10 +194,7 @@ _CAME_FROM = {
     "settings.export": "export_options",
     "settings.qconfig": "quantizers.qconfig",
     "settings.quantize": "pipeline.rows pipeline.settings",
-    "settings.explicit": (
-        "settings.resolve:list_stated settings.explicit:list_stated=explicit_keys "
-        "settings.explicit:is_stated=is_explicit"
-    ),
+    "settings.explicit": "settings.resolve:list_stated",
     "settings.targets": "deploy.options export.targets deploy.targets:TARGETS,find_target",
     "utils.torch_files": "reading:load_safetensors",
     "video": "inference inference.video_io video:COLOURS=COLORS",
@@ -244,9 +203,7 @@ _CAME_FROM = {
         "inference.backgrounds video.backgrounds:COLOURS=COLORS,parse_colour=parse_color"
     ),
     "video.folders": "data.videos:VIDEO_SUFFIXES video.reader:VIDEO_SUFFIXES",
-    "reporting.camera_noise": (
-        "reporting.verdict:mean_ratio reporting.camera_noise:Curves=PerFrameScores"
-    ),
+    "reporting.camera_noise": "reporting.verdict:mean_ratio",
     "video.frames": "inference.frames",
     "video.images": "inference.image_io data.files:IMAGE_SUFFIXES,list_frames,natural_key",
     "video.reader": (
@@ -260,162 +217,7 @@ Where several modules have the names of one that is gone, the first one counts. 
 written ``module:name,earlier=today's``.
 """
 
-_RELOCATED: dict[str, str] = {
-    "calibration.walk": "calibration.activation_cache",
-    "phases.block_reconstruction": "phases.biq.module",
-    "phases.fitting.contract": "phases.fitting.resume_fingerprint",
-    "phases.fitting.finishing": "phases.fitting.folding",
-    "phases.fitting.plain_clips": "phases.fitting.custom_loader",
-    "phases.fitting.position": "phases.fitting.resume_position",
-    "phases.fitting.scoring": "phases.fitting.matting_module",
-    "phases.fitting.starts": "phases.fitting.initial_model",
-    "phases.fitting.taught": "phases.fitting.teacher_student",
-    "phases.gac": "phases.gac.module",
-    "phases.global_calibration": "phases.gac.method",
-    "phases.plan": "phases.biq.plan",
-    "phases.reconstruction": "phases.biq.method",
-    "phases.solver.channels": "phases.solver.channel_stats",
-    "phases.solver.fine_scales": "phases.solver.scales_8bit",
-    "phases.solver.least_squares": "phases.solver.gptq",
-    "phases.solver.loud_sequences": "phases.solver.outliers",
-    "phases.solver.room": "phases.solver.headroom",
-    "phases.varied_clips": "phases.augmentation",
-    "pipeline.checkpoint_rows": "pipeline.run.checkpoint_rows",
-    "pipeline.delivery": "pipeline.run.export",
-    "pipeline.fit_config": "pipeline.run.row_config",
-    "pipeline.fit_folder": "pipeline.fit.resume",
-    "pipeline.fit_recipe": "pipeline.fit.recipe",
-    "pipeline.fit_scores": "pipeline.scoring.summary",
-    "pipeline.fit_scoring": "pipeline.scoring.fit",
-    "pipeline.fits": "pipeline.fit.record",
-    "pipeline.folder": "pipeline.run.resume",
-    "pipeline.judging": "pipeline.scoring.exported",
-    "pipeline.progress": "pipeline.run.progress",
-    "pipeline.report": "pipeline.run.report",
-    "pipeline.result": "pipeline.run.result",
-    "pipeline.run": "pipeline.run.steps",
-    "pipeline.run_settings": "pipeline.run.settings",
-    "pipeline.scoring": "pipeline.scoring.cache",
-    "pipeline.tracking": "pipeline.run.tracking",
-    "pipeline.trainers": "pipeline.run.trainers",
-    "cli.common": "cli.parsing.options",
-    "cli.early_check": "cli.parsing.early_check",
-    "cli.evaluate": "cli.commands.evaluate",
-    "cli.evaluate_job": "cli.commands.evaluate_job",
-    "cli.export": "cli.commands.export",
-    "cli.fit": "cli.fit.lightning_cli",
-    "cli.fit_models": "cli.fit.checkpoints",
-    "cli.fit_options": "cli.fit.settings",
-    "cli.fit_recipe": "cli.fit.recipe",
-    "cli.fit_summary": "cli.fit.summary",
-    "cli.matte": "cli.commands.matte",
-    "cli.mistakes": "cli.parsing.errors",
-    "cli.network_option": "cli.parsing.network_option",
-    "cli.public_data": "cli.commands.public_data",
-    "cli.quantize": "cli.commands.quantize",
-    "cli.quantize_job": "cli.commands.quantize_job",
-    "cli.row_options": "cli.commands.row_options",
-    "cli.runs": "cli.commands.runs",
-    "cli.sensitivity": "cli.commands.sensitivity",
-    "cli.short_help": "cli.parsing.short_help",
-    "cli.sweeps": "cli.fit.sweeps",
-    "cli.words": "cli.parsing.argv",
-    "data.alpha_clips": "data.sources.alpha_clips",
-    "data.alpha_folders": "data.scan.alpha_folders",
-    "data.batches": "data.calibration.loader",
-    "data.builtin": "data.sources.builtin",
-    "data.calibration": "data.calibration.dataset",
-    "data.composites": "data.sources.composites",
-    "data.drawing": "data.calibration.sampling",
-    "data.files": "data.scan.files",
-    "data.inventory": "data.scan.inventory",
-    "data.listing": "data.scan.listing",
-    "data.mattes": "data.scan.matte_detection",
-    "data.motion": "data.scan.motion",
-    "data.own_code": "data.code_digest",
-    "data.people": "data.calibration.people",
-    "data.photographs": "data.scan.photographs",
-    "data.public": "data.sources.public",
-    "data.roles": "data.sources.roles",
-    "data.shared_results": "data.prepared",
-    "data.sources": "data.sources.base",
-    "data.teachers": "data.teacher_keys",
-    "data.transforms": "data.calibration.transforms",
-    "data.trees": "data.sources.image_folders",
-    "data.true_alpha": "data.sources.true_alpha",
-    "data.videos": "data.sources.videos",
-    "deploy.any_size": "deploy.onnx.any_size",
-    "deploy.byte_packing": "deploy.passes.byte_packing",
-    "deploy.compilers": "deploy.onnx.compilers",
-    "deploy.exact_sizes": "deploy.onnx.exact_sizes",
-    "deploy.exporters": "deploy.onnx.exporters",
-    "deploy.few_channels": "deploy.passes.few_channels",
-    "deploy.folded_scales": "deploy.passes.folded_scales",
-    "deploy.idle_channels": "deploy.onnx.dead_channels",
-    "deploy.integer": "deploy.onnx.qdq",
-    "deploy.layout": "deploy.onnx.layout",
-    "deploy.litert": "deploy.litert.translate",
-    "deploy.litert_layout": "deploy.litert.layout",
-    "deploy.missing_functions": "deploy.onnx.missing_functions",
-    "deploy.onnx": "deploy.onnx.export",
-    "deploy.operators": "deploy.onnx.operators",
-    "deploy.program": "deploy.executorch_export",
-    "deploy.rvm_tail": "deploy.onnx.rvm_tail",
-    "deploy.simplify": "deploy.passes.simplify",
-    "deploy.splitting": "deploy.passes.splitting",
-    "deploy.stateful": "deploy.onnx.stateful",
-    "deploy.static_graph": "deploy.litert.static_graph",
-    "deploy.tflite": "deploy.litert.flatbuffer",
-    "deploy.tiny_values": "deploy.passes.tiny_values",
-    "deploy.trial": "deploy.dry_run",
-    "models.cutting": "models.tracing.partition",
-    "models.frame_graph": "models.tracing.frame_graph",
-    "models.graph_passes": "models.tracing.graph_passes",
-    "models.idle_channels": "models.dead_channels",
-    "models.known_buffers": "models.tracing.known_buffers",
-    "models.lengths": "models.tracing.lengths",
-    "models.module_network": "models.tracing.network",
-    "models.own_network": "models.custom_network",
-    "models.plain_layers": "models.tracing.plain_layers",
-    "models.plain_operators": "models.tracing.plain_operators",
-    "models.states": "models.tracing.states",
-    "models.tracing": "models.tracing.export",
-    "digests": "utils.digests",
-    "distributed": "utils.distributed",
-    "downloads": "utils.downloads",
-    "files": "utils.files",
-    "machine": "utils.machine",
-    "processes": "utils.processes",
-    "progress": "utils.progress",
-    "quiet": "utils.quiet",
-    "settings.stated": "settings.explicit",
-    "terminal": "utils.terminal",
-    "torch_files": "utils.torch_files",
-    "values": "utils.values",
-    "yaml_files": "utils.yaml_files",
-    "earlier": "_compat",
-    "earlier.alias": "_compat.alias",
-    "earlier.arguments": "_compat.arguments",
-    "earlier.changes": "_compat.changes",
-    "earlier.clips": "_compat.clips",
-    "earlier.command_line": "_compat.command_line",
-    "earlier.finder": "_compat.finder",
-    "earlier.functions": "_compat.functions",
-    "earlier.names": "_compat.names",
-    "earlier.opening": "_compat.opening",
-    "earlier.retrained_fits": "_compat.retrained_fits",
-    "earlier.settings": "_compat.settings",
-    "earlier.stored": "_compat.stored",
-    "earlier.stored_runs": "_compat.stored_runs",
-    "earlier.warning": "_compat.warning",
-    "earlier.weight_rounding": "_compat.weight_rounding",
-}
-"""Current path of each module that moved as a whole, by its old path below ``ptq4vm``.
-
-These old paths give no warning, because stored configurations and checkpoints contain some of them.
-"""
-
-RELOCATED = {f"ptq4vm.{old}": f"ptq4vm.{new}" for old, new in _RELOCATED.items()}
+RELOCATED = {f"ptq4vm.{old}": f"ptq4vm.{new}" for old, new in MODULES.items()}
 NAMES: dict[str, dict[str, tuple[str, str]]] = {}
 """Today's module and name, by earlier module and name."""
 MOVED: dict[str, list[str]] = {}
@@ -426,8 +228,12 @@ for _place, _sources in _CAME_FROM.items():
         if not _names:
             MOVED.setdefault(f"ptq4vm.{_module}", []).append(f"ptq4vm.{_place}")
         for _earlier, _, _today in (name.partition("=") for name in _names.split(",") if name):
-            _current = NAMES.setdefault(f"ptq4vm.{_RELOCATED.get(_module, _module)}", {})
+            _current = NAMES.setdefault(f"ptq4vm.{MODULES.get(_module, _module)}", {})
             _current[_earlier] = f"ptq4vm.{_place}", _today or _earlier
+
+for _module, _names in MEMBERS.items():
+    for _old, _new in (name.split("=") for name in _names.split()):
+        NAMES.setdefault(f"ptq4vm.{_module}", {})[_old] = f"ptq4vm.{_module}", _new
 
 
 BITS_OUTSIDE = 8, 32
@@ -462,8 +268,10 @@ def current_place(module: str, name: str) -> tuple[str, str]:
     if module not in MOVED:
         return module, name
     *others, last = MOVED[module]
-    places = (place for place in others if name in public_names(import_module(place)))
-    return current_place(next(places, last), name)
+    for place in others:
+        if name in public_names(import_module(place)) or name in NAMES.get(place, {}):
+            return current_place(place, name)
+    return current_place(last, name)
 
 
 def relocated_path(path: str) -> str:

@@ -33,13 +33,13 @@ class ModalWeightQuantizer(_quantizers.WeightQuantizer):  # type: ignore[misc, n
         learned.hard = self._mode == "hard"
         return learned
 
-    def codes(self, weight: Tensor) -> Tensor:  # noqa: D102
+    def codes(self, weight: Tensor) -> Tensor:
         return self._chosen().codes(weight, self.grid)
 
-    def forward(self, weight: Tensor) -> Tensor:  # noqa: D102
+    def forward(self, weight: Tensor) -> Tensor:
         return self._chosen()(weight, self.grid)
 
-    def fix_(self, weight: Tensor) -> None:  # noqa: D102
+    def fix_(self, weight: Tensor) -> None:
         self.__class__ = _quantizers.WeightQuantizer
         self.fix_(weight)
 

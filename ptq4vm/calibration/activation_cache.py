@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from ptq4vm.graph import SequenceStore, run_block
 from ptq4vm.graph.blocks import restart_state
-from ptq4vm.graph.trace import layers_after_choice, without_values
+from ptq4vm.graph.trace import layers_after_choice, on_meta_device
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QuantizedLayer, cached_weights
 from ptq4vm.types import CalibrationClip
@@ -92,7 +92,7 @@ class BlockWalk:
     @cached_property
     def after_choice(self) -> set[nn.Module]:
         """Quantized layers that may see different pixels than the teacher, e.g. after ``topk``."""
-        names = without_values(layers_after_choice, self.networks["float"])
+        names = on_meta_device(layers_after_choice, self.networks["float"])
         return {self.networks["quantized"].get_submodule(name) for name in names}
 
     def read_clips(self, clips: Iterable[CalibrationClip], edges: bool = False) -> None:

@@ -14,7 +14,7 @@ from ptq4vm.utils import distributed
 
 _SEQUENCES = 24
 """Number of sequences across all ranks. The ranges are measured on the first frame of each."""
-_MARGIN = 1.25
+_HEADROOM = 1.25
 """Headroom factor: HD frames downscaled without antialiasing are sharper than calibration data."""
 
 
@@ -53,5 +53,5 @@ def measure_refiner(network: MattingModel, frames: Iterable[Tensor]) -> list[lis
     ranges = []
     for layer in layers:
         of_processes = distributed.gather(torch.stack(seen[layer]))
-        ranges.append((torch.cat(of_processes).amax(0) * _MARGIN).tolist())
+        ranges.append((torch.cat(of_processes).amax(0) * _HEADROOM).tolist())
     return ranges

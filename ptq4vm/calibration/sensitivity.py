@@ -156,7 +156,7 @@ def measure_sensitivity(
             f"Expected at least one sequence to measure on, got {sequences}. Raise it."
         )
     options = [canonical_bits(label) for label in bits]
-    if path is not None and _has_earlier_framing(path) and "framing" in data.settings():
+    if path is not None and _has_legacy_framing(path) and "framing" in data.settings():
         data.keep_earlier_framing()
         data.attach(make_teacher(network), create_flow("dis"))
     count = len(data.calibration_set)
@@ -176,7 +176,7 @@ def measure_sensitivity(
     sensitivity = quantizable_layers(network, qconfig, *data.size)
     if path is not None:
         read_errors(path, settings, sensitivity)
-        _keep_network(network, path)
+        _save_or_check_probe(network, path)
     todo: set[tuple[str, str]] = set()
     for layer in sensitivity.layers:
         todo.update((layer.name, option) for option in options if option not in layer.errors)
@@ -193,7 +193,7 @@ def measure_sensitivity(
     return sensitivity
 
 
-def _keep_network(network: MattingModel, path: Path) -> None:
+def _save_or_check_probe(network: MattingModel, path: Path) -> None:
     """Save a custom network's output fingerprint for a new file, or verify it when resuming."""
     stored = path.with_suffix(f".{PROBE}.json")
     if not path.is_file():
@@ -361,7 +361,7 @@ class SensitivityFile(TypedDict):
     layers: list[_FileLayer]
 
 
-def _has_earlier_framing(path: Path) -> bool:
+def _has_legacy_framing(path: Path) -> bool:
     """Return whether a sensitivity file uses the legacy clip framing of versions up to 0.2."""
     if not path.is_file():
         return False

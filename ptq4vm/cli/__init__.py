@@ -135,7 +135,7 @@ def _begin_program() -> list[str]:
         program.__spec__ = find_spec("ptq4vm.__main__")
         os.environ["PYTHONSAFEPATH"] = "1"  # otherwise -m prefers files in the working directory
     if "LOCAL_RANK" in os.environ:
-        import_module("ptq4vm.utils.distributed").follow_starter()
+        import_module("ptq4vm.utils.distributed").exit_with_parent()
     if sys.platform == "win32":
         # Files and pipes default to a Windows code page, which lacks Δ and other alphabets.
         for stream in (sys.stdout, sys.stderr):
@@ -233,7 +233,7 @@ def tell_notes(notes: list[str]) -> None:
 
 
 _ERROR = 2
-_RENEWED_AFTER = 0.05
+_RESEND_DELAY = 0.05
 """Delay in seconds before a signal lost in a finalizer is sent again."""
 
 
@@ -266,7 +266,7 @@ def _stopped_by_signals(is_program: bool) -> Iterator[Callable[[], None]]:
         # Python only prints exceptions raised in a finalizer, so the signal is sent again.
         if isinstance(lost.exc_value, KeyboardInterrupt | _Stopped):
             number = int(getattr(lost.exc_value, "code", 128 + signal.SIGINT)) - 128
-            timer = threading.Timer(_RENEWED_AFTER, os.kill, (os.getpid(), number))
+            timer = threading.Timer(_RESEND_DELAY, os.kill, (os.getpid(), number))
             timer.daemon = True
             timer.start()
         else:
@@ -308,7 +308,7 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
         return int(cause.code or 0), _stop_all(f"terminated; {stopped}")
     if isinstance(cause, KeyboardInterrupt):
         return 128 + signal.SIGINT, _stop_all(f"interrupted; {stopped}")
-    if isinstance(cause, BrokenPipeError) and (plain or _nobody_reads()):
+    if isinstance(cause, BrokenPipeError) and (plain or _is_stdout_closed()):
         # The interpreter flushes standard output again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 141, ""  # 128 + SIGPIPE, which Windows lacks
@@ -333,9 +333,9 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
     if distributed is None or lost is None:
         refusal = _refused_setting(end)
         return (None, "") if refusal is None else (_ERROR, refusal)
-    is_first_left = distributed.is_first_left()
+    is_lowest_live_rank = distributed.is_lowest_live_rank()
     distributed.end_others()
-    return _ERROR, f"{lost}; {stopped}" if is_first_left else ""
+    return _ERROR, f"{lost}; {stopped}" if is_lowest_live_rank else ""
 
 
 def _refused_setting(error: BaseException) -> str | None:
@@ -353,7 +353,7 @@ def _stop_all(message: str) -> str:
     return message if distributed.is_main_process() else ""
 
 
-def _nobody_reads() -> bool:
+def _is_stdout_closed() -> bool:
     if not hasattr(select, "poll"):  # on Windows
         return False
     poll = select.poll()

@@ -3,7 +3,7 @@
 import re
 
 _DATA = "--data.height and --data.width"
-_LOWER = {
+_OOM_ADVICE = {
     "quantize": f"Lower --block_batch_size, --gac_batch_size, --data.eval_chunk, or {_DATA}.",
     "adapt": "Choose --accelerator cpu.",
     "sensitivity": f"Lower {_DATA}, or choose --device cpu.",
@@ -15,18 +15,18 @@ _LOWER = {
     "export": "Choose a smaller --size.",
 }
 """Advice by command. A smaller batch helps most, and changes the result least."""
-_SIGNS = ("out of memory", "can't allocate memory", "not enough memory", "ALLOC_FAILED")
+_OOM_MARKERS = ("out of memory", "can't allocate memory", "not enough memory", "ALLOC_FAILED")
 """Substrings that identify an out-of-memory RuntimeError (CUDA, PyTorch on CPU, cuDNN, cuBLAS)."""
 
 
 def explain_memory(error: BaseException, command: str) -> str | None:
     """Return a one-line message for a PyTorch or NumPy out-of-memory error, else None."""
     text = str(error)
-    is_sign = isinstance(error, RuntimeError) and any(sign in text for sign in _SIGNS)
+    is_sign = isinstance(error, RuntimeError) and any(sign in text for sign in _OOM_MARKERS)
     if not is_sign and not isinstance(error, MemoryError):
         return None
     place = "GPU memory" if re.search("CUDA|CUDNN|CUBLAS|HIP|MPS", text) else "memory"
     size = re.search(r"allocate (\d[\d.]* \w+)", text)
     request = f" (it needed {size[1]} more)" if size else ""
-    advice = _LOWER.get(command, "Close other programs, or use smaller frames.")
+    advice = _OOM_ADVICE.get(command, "Close other programs, or use smaller frames.")
     return f"{command} ran out of {place}{request}. {advice}"

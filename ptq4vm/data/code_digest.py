@@ -18,7 +18,7 @@ def digest_code(source: object) -> str | None:
         16 hexadecimal digits, or None if the object has no custom class. The hash changes when a
         file is edited or a method is replaced at run time.
     """
-    classes = [kind for kind in type(source).__mro__ if _is_users(kind)]
+    classes = [kind for kind in type(source).__mro__ if _is_custom(kind)]
     if not classes:
         return None
     digest = hashlib.sha256()
@@ -34,7 +34,7 @@ def digest_code(source: object) -> str | None:
     return digest.hexdigest()[:16]
 
 
-def _is_users(kind: type) -> bool:
+def _is_custom(kind: type) -> bool:
     package = kind.__module__.partition(".")[0]
     return package != _OURS and package not in sys.stdlib_module_names
 

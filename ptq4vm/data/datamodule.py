@@ -35,7 +35,7 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.files import cache_folder
 from ptq4vm.utils.values import to_builtin
 
-_PASSED_ON = (
+_FORWARDED_ARGS = (
     "labels", "evaluation", "score_held_out", "num_sequences", "seq_length", "enlarge", "settle",
     "augment", "seed", "eval_chunk", "eval_clips", "eval_frames", "num_workers", "public_people",
     "colored_light",
@@ -160,7 +160,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             size=(arguments["height"], arguments["width"]),
             cache_dir=Path(cache_dir).expanduser() if cache_dir else cache_folder(),
             framing=framing or "whole",
-            **{name: arguments[name] for name in _PASSED_ON},
+            **{name: arguments[name] for name in _FORWARDED_ARGS},
         )
         require_choices(settings, framing=Framing)
         self.save_hyperparameters(plain_arguments(arguments, settings))
@@ -190,16 +190,16 @@ class VideoMattingDataModule(pl.LightningDataModule):
     @property
     def local_batch_size(self) -> int:
         """Sequences per training batch in this process."""
-        return self._share_of_batch(distributed.world_size())
+        return self._batch_size_per_rank(distributed.world_size())
 
-    def _share_of_batch(self, processes: int) -> int:
+    def _batch_size_per_rank(self, processes: int) -> int:
         # Round up. A step waits for the largest local batch, so smaller ones would save no time.
         total = self.global_batch_size
         return self.batch_size if total is None else math.ceil(total / processes)
 
     def describe_batch(self, processes: int) -> str:
         """Return a log line that shows how the batch is split across ``processes`` ranks."""
-        share, total = self._share_of_batch(processes), self.global_batch_size
+        share, total = self._batch_size_per_rank(processes), self.global_batch_size
         line = f"batch       {share * processes} per step, {share} in each of {processes} processes"
         if total is None:
             return f"{line}; to divide the work instead, set data.global_batch_size"
@@ -344,7 +344,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             made.skipped = made.chunks().find_people(teacher)
         if flow is not None:
             folder = self.cache_dir / "calibration"
-            made.share_places()
+            made.broadcast_places()
             distributed.together(lambda: made.build(teacher, flow, folder, progress))
             distributed.run_on_main(self.calibration_set.look_for_people)
 

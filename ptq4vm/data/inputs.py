@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 
 from ptq4vm.data.scan.alpha_folders import SCORED, has_word, is_alpha_file, is_layer
-from ptq4vm.data.scan.files import matching, one_form
+from ptq4vm.data.scan.files import matching, normalize_name
 from ptq4vm.data.scan.inventory import WITH_ALPHA, Entry, Inventory
 from ptq4vm.data.sources.base import (
     HELD_OUT_FOLDER,
@@ -33,7 +33,7 @@ HELD_OUT_PEOPLE = 100
 """Maximum number of people with alpha that are held out."""
 SCORED_VIDEOS = 8
 """Default number of held-out videos that are scored."""
-_MOST_SCORED = 16
+_MAX_SCORED = 16
 """Default limit on scored clips for large held-out folders. Videos in ``held_out`` don't count."""
 
 
@@ -213,7 +213,7 @@ def _choose_scored(settings: DataSettings, folders: DataFolders) -> DataSettings
     scored = replace(settings, eval_frames=settings.eval_frames or HELD_OUT_VIDEO_FRAMES)
     if not settings.held_out and (clips := in_held_out_folders(settings)):
         others = len(clips) - len(settings.entries(HELD_OUT_FOLDER, "video"))
-        limit = _MOST_SCORED if others > _MOST_SCORED else None
+        limit = _MAX_SCORED if others > _MAX_SCORED else None
         return replace(scored, evaluation=HELD_OUT_FOLDER, eval_clips=settings.eval_clips or limit)
     if not settings.held_out and settings.entries(HELD_OUT_FOLDER, *WITH_ALPHA):
         return replace(scored, evaluation=HELD_OUT_FOLDER)
@@ -275,7 +275,7 @@ def in_held_out_folders(settings: DataSettings) -> list[Entry]:
     for folder in (HELD_OUT_FOLDER, *settings.folders("videos")):
         for clip in list_videos(settings, folder):
             if clip.held_out or folder == HELD_OUT_FOLDER:
-                name = one_form(PurePath(folder, clip.name).as_posix())
+                name = normalize_name(PurePath(folder, clip.name).as_posix())
                 clips.setdefault(clip.path, clip._replace(name=name))
     return list(clips.values())
 

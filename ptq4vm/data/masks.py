@@ -54,6 +54,6 @@ def frames_for(network: Any, clip: MattingClip) -> Tensor:
     )
 
 
-def with_any_mask(network: Any, src: Tensor) -> Tensor:
+def with_dummy_mask(network: Any, src: Tensor) -> Tensor:
     """Return the model input for checks where any mask will do. The mask marks bright pixels."""
     return frames_for(network, MattingClip(src, mask=src[:, :1]))

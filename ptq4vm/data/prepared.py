@@ -89,7 +89,7 @@ class PreparedData:
             self.sources, settings.num_sequences, settings.seq_length, settings.seed, progress
         )
 
-    def share_places(self) -> None:
+    def broadcast_places(self) -> None:
         """Broadcast the sequence locations that rank 0 sampled. All ranks must call this."""
         numbers = {id(source): number for number, source in enumerate(self.sources)}
         own = [(numbers[id(source)], clip, start) for source, clip, start in self.places]
@@ -150,8 +150,9 @@ class PreparedData:
         settings = replace(self.settings, num_workers=workers)
         if settings.num_sequences < distributed.world_size():
             raise PTQ4VMError(
-                f"Expected a calibration sequence for each of {distributed.world_size()} processes, got "
-                f"num_sequences = {settings.num_sequences}. Raise it, or lower devices."
+                f"Expected a calibration sequence for each of {distributed.world_size()} "
+                f"processes, got num_sequences = {settings.num_sequences}. Raise it, or lower "
+                "devices."
             )
         self.calibration_set = dataset.build_sequences(
             self.places,

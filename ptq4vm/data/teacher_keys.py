@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ptq4vm.data.storage import make_folder
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph.probe import are_alike
+from ptq4vm.graph.probe import probes_match
 from ptq4vm.types import Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
@@ -32,7 +32,7 @@ def _find_key(teacher: Teacher, cache: Path) -> str:
     folder = make_folder(cache / "probes" / short_hash({"teacher": teacher.key}))
     for path in sorted(folder.glob("[!.]*.json")):
         with suppress(PTQ4VMError):  # skip a damaged file
-            if are_alike(read_json(path), probe):
+            if probes_match(read_json(path), probe):
                 return f"{teacher.key}{PROBED}{path.stem}"
     write_json(folder / f"{short_hash(probe)}.json", probe)
     return f"{teacher.key}{PROBED}{short_hash(probe)}"

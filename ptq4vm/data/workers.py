@@ -17,7 +17,7 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.machine import available_cores, available_memory
 
 _SHARED_MEMORY = Path("/dev/shm")
-_USUAL = 4
+_GPU_WORKERS = 4
 """Default worker count for a GPU. Composing a sequence takes 0.3 s, longer than its GPU passes."""
 
 if hasattr(os, "register_at_fork"):
@@ -37,7 +37,9 @@ def choose_workers(count: int | None, on_gpu: bool) -> int:
     if count is not None or not on_gpu:
         return count or 0
     cores = available_cores() // distributed.world_size()
-    return max(0, min(_USUAL, cores - 2))  # reserve two cores to launch kernels and pin batches
+    return max(
+        0, min(_GPU_WORKERS, cores - 2)
+    )  # reserve two cores to launch kernels and pin batches
 
 
 def worker_options(

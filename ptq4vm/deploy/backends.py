@@ -225,7 +225,7 @@ class PyTorchBackend:
         @torch.inference_mode()
         def matte(frame: Frame, state: State | None) -> tuple[Frame, Frame, State]:
             src = to_tensor(frame, network.runs_on, dtype)[None]
-            if state:  # of an interrupted video, it comes as arrays
+            if state:  # a state restored from disk consists of NumPy arrays
                 state = tuple(torch.as_tensor(part, device=network.runs_on) for part in state)
             evaluating = network.evaluating() if is_training else nullcontext()
             with self._lock, evaluating:

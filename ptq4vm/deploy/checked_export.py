@@ -14,7 +14,7 @@ from torch.nn.functional import interpolate
 
 from ptq4vm.data import Builtin
 from ptq4vm.data.evaluation import working_size
-from ptq4vm.data.masks import with_any_mask
+from ptq4vm.data.masks import with_dummy_mask
 from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.deploy.dry_run import without_output
 from ptq4vm.deploy.executorch_export import export_program
@@ -127,7 +127,7 @@ def export(
         if options.stateful:
             checked = StatefulModel(temporary, layout)
             layout = replace(layout, states=0)
-        src = with_any_mask(network, _frames(network, clip, (height, width), frames))
+        src = with_dummy_mask(network, _frames(network, clip, (height, width), frames))
 
         def report(done: int) -> None:
             if progress is not None:

@@ -209,7 +209,7 @@ def _frames(x: Tensor) -> Tensor:
     return x.contiguous(memory_format=types.IMAGE_FORMAT)
 
 
-_TRAINING = 6e9
+_TRAINING_BYTES = 6e9
 """Bytes kept free for training on small GPUs. Larger GPUs keep half of their memory free."""
 
 
@@ -263,7 +263,7 @@ class SequenceStore:
             # Unused memory in torch's caching allocator counts as free.
             free += torch.cuda.memory_reserved(self.device)
             free -= torch.cuda.memory_allocated(self.device)
-            if free - size > max(total / 2, min(_TRAINING, 3 / 4 * total)):
+            if free - size > max(total / 2, min(_TRAINING_BYTES, 3 / 4 * total)):
                 return torch.empty(self.num_sequences, *value.shape, device=self.device)
         try:
             self.folder.mkdir(parents=True, exist_ok=True)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph.trace import TracedLayer, example_frame, is_constant_norm, trace, without_values
+from ptq4vm.graph.trace import TracedLayer, example_frame, is_constant_norm, on_meta_device, trace
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.models.tracing.frame_graph import LAYERS
@@ -58,7 +58,7 @@ def quantize_network(
     layers = _layers_to_quantize(network, qconfig)
     if outputs is None:  # Otherwise a checkpoint is being loaded, and the user was already warned.
         _warn_of_float_layers(network, qconfig)
-        layers = _without_lenders(layers)
+        layers = _without_shared_weights(layers)
     # Use execution order: RVM defines project_seg after project_mat, but never runs it.
     edges = {layers[0].name, layers[-1].name}
     inner = [layer.name for layer in layers if layer.name not in edges]
@@ -195,7 +195,7 @@ def _require_convertible(network: MattingModel, qconfig: QConfig) -> None:
             )
 
 
-def _without_lenders(layers: Sequence[TracedLayer]) -> list[TracedLayer]:
+def _without_shared_weights(layers: Sequence[TracedLayer]) -> list[TracedLayer]:
     """Exclude layers whose weights other operations read, because calibration rescales weights."""
     names = ", ".join(layer.name for layer in layers if layer.lends_weights)
     others = [layer for layer in layers if not layer.lends_weights]
@@ -327,7 +327,7 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
     """
     size = 0  # in bits
     layers = []
-    traced = without_values(
+    traced = on_meta_device(
         lambda shapes: trace(shapes, example_frame(shapes, height, width)), network
     )
     for layer in traced:

@@ -39,7 +39,7 @@ _KEY = "ptq4vm_network"
 """Key of the network's description in a Lightning checkpoint."""
 _ROUNDING = "rounding"
 """Key of a custom rounding class in the network's description."""
-OwnRounding = tuple[type[Rounding], dict[str, Any]]
+CustomRounding = tuple[type[Rounding], dict[str, Any]]
 _PREFIX = "network."
 """Prefix of the network's tensors in the state of a LightningModule."""
 
@@ -140,7 +140,7 @@ def load_fit(path: Path) -> MattingModel | None:
     if SLIM_HEADER in checkpoint:
         return build_slim(checkpoint[SLIM_HEADER], tensors, path)
     description = dict(checkpoint[_KEY])
-    own_rounding = _find_rounding(description.pop(_ROUNDING, None), path)
+    custom_rounding = _find_rounding(description.pop(_ROUNDING, None), path)
     scale_bias = bool(description.pop("scale_bias", False))
     header = checked_header(description, path)
     plain = create_described(header["network"], header["arguments"], path)
@@ -149,7 +149,7 @@ def load_fit(path: Path) -> MattingModel | None:
     network.qconfig = qconfig
     layers = quantized_layers(network)
     for name, layer in layers.items():
-        _add_learned(layer, f"{name}.", tensors, own_rounding, scale_bias=scale_bias)
+        _add_learned(layer, f"{name}.", tensors, custom_rounding, scale_bias=scale_bias)
     try:
         network.load_state_dict(tensors)
     except RuntimeError as error:
@@ -197,7 +197,7 @@ def snap_weights_(network: MattingModel) -> None:
         layer.weight.data = (codes - quantizer.zero_point) * quantizer.scale
 
 
-def _find_rounding(choice: Any, path: Path) -> OwnRounding | None:
+def _find_rounding(choice: Any, path: Path) -> CustomRounding | None:
     """Return a checkpoint's custom rounding class and its arguments, or None if it has none.
 
     Raises:
@@ -219,14 +219,14 @@ def _add_learned(
     layer: QuantizedLayer,
     prefix: str,
     tensors: Mapping[str, Tensor],
-    own_rounding: OwnRounding | None,
+    custom_rounding: CustomRounding | None,
     *,
     scale_bias: bool,
 ) -> None:
     """Recreate the rounding, γ and β that a fit was learning, so their tensors can be loaded."""
     quantizer = layer.weight_quantizer
-    if own_rounding is not None:
-        rounding_class, arguments = own_rounding
+    if custom_rounding is not None:
+        rounding_class, arguments = custom_rounding
         quantizer.rounding = rounding_class.from_float(layer.weight, quantizer.grid, **arguments)
     elif f"{prefix}weight_quantizer.rounding" in tensors:
         quantizer.rounding = AdaRound.from_float(layer.weight, quantizer.grid)

@@ -8,7 +8,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode, conv_flop_count, sdpa_flop_count
 
 from ptq4vm.graph.convert import quantized_layers
-from ptq4vm.graph.trace import example_frame, without_values
+from ptq4vm.graph.trace import example_frame, on_meta_device
 from ptq4vm.models.base import MattingModel
 
 _OPERATIONS = {
@@ -30,7 +30,7 @@ def float_multiplications(network: MattingModel, height: int, width: int) -> dic
         >>> float_multiplications(create_model("rvm_mobilenetv3"), 64, 64)
         {'convolutions': 1.0}
     """
-    counts = without_values(partial(_count, height, width), network)
+    counts = on_meta_device(partial(_count, height, width), network)
     total = sum(counts["Global"].values())
     in_float = Counter(counts["Global"])
     for layer in quantized_layers(network):

@@ -39,7 +39,7 @@ def take_probe(network: MattingModel) -> Probe | None:
     return _measure(network, network.example_size, network.downsample_ratio)
 
 
-def are_alike(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+def probes_match(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Return whether two probes match within the tolerance."""
     one, other = first.get("means", ()), second.get("means", ())
     return len(one) == len(other) and np.allclose(one, other, 0, _TOLERANCE, equal_nan=True)
@@ -63,7 +63,7 @@ def require_same_network(network: MattingModel, stored: Any, what: object) -> No
                 stacklevel=1,
             )
             return
-        is_same = are_alike(stored, _measure(network, stored["size"], stored["ratio"]))
+        is_same = probes_match(stored, _measure(network, stored["size"], stored["ratio"]))
     except (LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):  # e.g. wrong size
         is_same = False
     if not is_same:

@@ -126,7 +126,7 @@ def trace(network: MattingModel, src: Tensor) -> list[TracedLayer]:
             hooks.enter_context(module.register_forward_pre_hook(recorder.readers.enter))
             hooks.enter_context(module.register_forward_hook(recorder.readers.leave))
         network.forward_frame(src, network.initial_state(src))
-    recorder.find_lenders(network)
+    recorder.find_shared_weights(network)
     recorder.assign_norms()
     return list(recorder.layers.values())
 
@@ -205,7 +205,7 @@ class _Recorder:
         layer, _ = self._produced.get(id(inputs[0]), (None, None))
         return layer
 
-    def find_lenders(self, network: MattingModel) -> None:
+    def find_shared_weights(self, network: MattingModel) -> None:
         """Mark layers and norms whose tensors other operations read. They must not be modified."""
         for name, module in network.named_modules():
             tensors = (*module.parameters(recurse=False), *module.buffers(recurse=False))
@@ -263,7 +263,7 @@ def _is_plain(layer: Any, inputs: Tensor) -> bool:
     return torch.equal(layer.forward(x), plain_class.forward(layer, x))
 
 
-def without_values(function: Callable[[MattingModel], Result], network: MattingModel) -> Result:
+def on_meta_device(function: Callable[[MattingModel], Result], network: MattingModel) -> Result:
     """Call a function that needs only shapes on a meta-device copy of the network.
 
     A real forward pass is slow and needs much memory at large frame sizes, so it is only a

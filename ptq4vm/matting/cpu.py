@@ -11,7 +11,7 @@ from ptq4vm.utils.machine import available_cores
 
 
 def count_threads(threads: int | None) -> int:
-    """Return a number of threads, which is at least 1, or that of all cores for None."""
+    """Return ``threads``, which must be at least 1, or the number of cores if it is None."""
     if threads is None:
         return available_cores()
     if threads < 1:

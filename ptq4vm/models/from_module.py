@@ -47,8 +47,8 @@ def from_module(
     a tuple ``(pha, *states)`` or ``(fgr, pha, *states)``, or a dictionary with ``pha`` and, if it
     has them, ``fgr`` and ``state``, a tuple. Without ``fgr`` the frame stands in for it. Each
     recurrent state, squeeze-and-excitation and residual unit is within one block, see
-    :func:`ptq4vm.models.tracing.partition.cut`. The network is copied, and its name is registered, so that
-    checkpoints of this name can be loaded wherever ``from_module`` was called before.
+    :func:`ptq4vm.models.tracing.partition.cut`. The network is copied, and its name is registered,
+    so that checkpoints of this name can be loaded wherever ``from_module`` was called before.
 
     Args:
         net: Network. Its copy is in float32, and weight norm, pruning and other parametrisations

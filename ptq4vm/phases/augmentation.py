@@ -40,7 +40,7 @@ def vary_clips(clips: CalibrationClip, teacher: MattingModel, random: Random) ->
     True alpha and optical flow are transformed with the frames. The teacher mattes the augmented
     frames from an empty state.
     """
-    camera, light = _Camera(clips.src, random), _draw_light(clips.src, random)
+    camera, light = _RandomCropFlip(clips.src, random), _sample_color_jitter(clips.src, random)
     src, pha = light(camera.move(clips.src)), camera.move(clips.pha)
     if teacher.mask == "first":  # the state that held the mask is emptied below
         src = add_mask(src[:, :, :3], pha, "first")
@@ -63,11 +63,11 @@ def vary_clips(clips: CalibrationClip, teacher: MattingModel, random: Random) ->
 
 def vary_frames(src: Tensor, random: Random) -> Tensor:
     """Apply the augmentations of :func:`vary_clips` to frames, (B, T, C, H, W)."""
-    camera, light = _Camera(src, random), _draw_light(src, random)
+    camera, light = _RandomCropFlip(src, random), _sample_color_jitter(src, random)
     return light(camera.move(src))
 
 
-class _Camera:
+class _RandomCropFlip:
     """Random resized crop with a random horizontal flip."""
 
     def __init__(self, src: Tensor, random: Random) -> None:
@@ -92,7 +92,7 @@ class _Camera:
         return flow
 
 
-def _draw_light(src: Tensor, random: Random) -> Callable[[Tensor], Tensor]:
+def _sample_color_jitter(src: Tensor, random: Random) -> Callable[[Tensor], Tensor]:
     """Sample a color jitter with noise for frames shaped like ``src``; masks pass through."""
     saturation = random.uniform(*_SATURATION)
     gamma = _GAMMA ** random.uniform(-1, 1)

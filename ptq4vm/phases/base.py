@@ -50,7 +50,7 @@ from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_ta
 from ptq4vm.phases.fitting.teacher_student import TeacherStudentModule
 from ptq4vm.phases.fitting.trainer_checks import check_callbacks, check_trainer, max_epochs
 from ptq4vm.quantizers import QConfig
-from ptq4vm.settings.choices import own_parameters
+from ptq4vm.settings.choices import custom_parameters
 from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, Teacher
 from ptq4vm.utils import distributed
@@ -130,7 +130,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         """Resume position: the epoch and the number of batches finished in it."""
         self._retrained: list[str] | bool = []
         """Result of :func:`retrained_blocks`; checkpoints pass it on to later phases."""
-        self._draws_by_data = False
+        self._uses_data_seed = False
         """True when resuming a legacy fit, which uses the data seed for all sampling."""
         self._as_written: dict[str, MattingModel] = {}
         """The folded network that replaces ``network`` during the last validation."""
@@ -161,7 +161,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         distributed.introduce(jointly=stage != "predict")  # in predict, ranks finish independently
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
         self.reached = (0, 0)
-        self._draws_by_data = False
+        self._uses_data_seed = False
         if self.matting_data is None and (self.takes_loader or stage != "fit"):
             return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
@@ -287,13 +287,13 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
                 contract["max_epochs"] = self.epochs
             contract["flow_method"] = self.flow.key
             contract["data"] = {} if data is None else data.contract()
-            if not self._draws_by_data:
+            if not self._uses_data_seed:
                 contract["seed"] = _global_seed(0 if data is None else data.seed)
         return to_jsonable(contract)  # type: ignore[no-any-return]
 
     def _own_settings(self) -> dict[str, Any]:
         """Return the arguments that subclasses outside of ptq4vm have added."""
-        names = sorted(own_parameters(type(self)))
+        names = sorted(custom_parameters(type(self)))
         return {name: self.arguments.get(name, getattr(self, name, None)) for name in names}
 
     def check(
@@ -341,7 +341,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         stage: str,
     ) -> None:
         self._upgrade_(checkpoint)
-        self._draws_by_data = "seed" not in (checkpoint.get(CONTRACT) or {})
+        self._uses_data_seed = "seed" not in (checkpoint.get(CONTRACT) or {})
         contract = self.contract(trainer, data, stage)
         require_same_fit(checkpoint, path, self, self._teacher[0], contract, fitting=stage == "fit")
 
@@ -375,7 +375,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         The choice of clips always depends on the datamodule's seed.
         """
         data_seed = 0 if self.matting_data is None else self.matting_data.seed
-        return data_seed if self._draws_by_data else _global_seed(data_seed)
+        return data_seed if self._uses_data_seed else _global_seed(data_seed)
 
     @property
     def matting_data(self) -> VideoMattingDataModule | None:
@@ -421,7 +421,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             return None
         reference = self._make_teacher(scoring_copy(teacher))
         clips = self.calibration._fit_clips(reference, stage, limit)
-        self.hooks_change_frames = _has_own_transfer(self.calibration, self)
+        self.hooks_change_frames = _has_custom_transfer(self.calibration, self)
         self.protocol = choose_protocol(*self.calibration.evaluation_set[0].src.shape[-2:])
         self.use_protocol(self.protocol)
         return clips
@@ -463,7 +463,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self._finish(save_quantized, self.network, self.qconfig, self.output, origin)
 
 
-def _has_own_transfer(data: VideoMattingDataModule, phase: PTQPhase) -> bool:
+def _has_custom_transfer(data: VideoMattingDataModule, phase: PTQPhase) -> bool:
     """Return whether a subclass overrides a hook through which Lightning passes each batch."""
     hooks = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
     pairs = ((type(data), VideoMattingDataModule), (type(phase), PTQPhase))

@@ -59,7 +59,7 @@ def has_moved_weights(layers: Iterable[QuantizedLayer]) -> bool:
     return bool(torch.stack(moved).any())
 
 
-def tell_of_unmoved_weights(trainer: L.Trainer, name: str, rate: float) -> None:
+def report_unchanged_weights(trainer: L.Trainer, name: str, rate: float) -> None:
     """Say that a learning rate has had no effect, so that nobody tunes it in vain."""
     if not trainer.fast_dev_run and rate > 0:  # type: ignore[attr-defined]
         effect = f"{name} {rate:g} had no effect; that takes a higher rate or more steps"
@@ -120,7 +120,7 @@ def scale_groups(
             if not parameter.requires_grad:
                 continue
             if absolute and parameter is quantizer.log_scale:
-                scale_lr = lr * _steepness(parameter)
+                scale_lr = lr * _inverse_scale(parameter)
                 name = f"scale/{len(groups)}"  # LearningRateMonitor needs unique names
                 groups.append({"params": [parameter], "lr": scale_lr, "name": name})
             else:
@@ -128,7 +128,7 @@ def scale_groups(
     return groups
 
 
-def _steepness(log_scale: Tensor) -> float:
+def _inverse_scale(log_scale: Tensor) -> float:
     """Return 1 / scale, the factor that converts a scale's learning rate to log space.
 
     Published rates assume per-tensor quantization, so the largest scale is used. The tiny scale of
@@ -161,7 +161,7 @@ def set_learning_rates(
             group["lr"] = rates[name] * cosine(progress)
         # Reading a scale syncs the device, so skip other blocks' scales, which have no gradient.
         if name == "scale" and id(group["params"][0]) in log_scale_ids:
-            group["lr"] *= _steepness(group["params"][0])
+            group["lr"] *= _inverse_scale(group["params"][0])
 
 
 class Muon(torch.optim.Optimizer):

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ptq4vm.quantizers.functional import GAMMA, ZETA, quantize_tensor, rectified_sigmoid, round_ste
 
-_PART = 2**17
+_CHUNK_SIZE = 2**17
 """Values per chunk of a large tensor on CPU; a few such chunks fit into the cache."""
 
 
@@ -94,7 +94,7 @@ class _FakeQuantize(torch.autograd.Function):
             inside = x_hat == code
             x_hat.sub_(zero_point).mul_(scale)
         else:
-            for x_part, x_hat_part, keep_part in _parts(scale, x, x_hat, keep):
+            for x_part, x_hat_part, keep_part in _chunks(scale, x, x_hat, keep):
                 quantize_tensor(x_part, scale, zero_point, quant_min, quant_max, out=x_hat_part)
                 x_hat_part.sub_(zero_point).mul_(scale)
                 if keep_part is not None:
@@ -110,7 +110,7 @@ class _FakeQuantize(torch.autograd.Function):
         quant_min, quant_max = ctx.bounds
         grad_x = torch.empty_like(x)
         error_sums, outside_sums = [], []
-        parts = _parts(scale, x, x_hat, grad, grad_x, keep)
+        parts = _chunks(scale, x, x_hat, grad, grad_x, keep)
         for x_part, x_hat_part, grad_part, grad_x_part, keep_part in parts:
             # grad_x equals grad where quant_min <= code <= quant_max, and zero elsewhere.
             code = None
@@ -160,7 +160,7 @@ def centred_codes(
 ) -> Tensor:
     """Return the integer codes minus the zero point. Multiply by ``scale`` to dequantize."""
     codes = torch.empty_like(x)
-    for x_part, codes_part in _parts(scale, x, codes):
+    for x_part, codes_part in _chunks(scale, x, codes):
         quantize_tensor(x_part, scale, zero_point, quant_min, quant_max, out=codes_part)
         codes_part.sub_(zero_point)
     return codes
@@ -185,7 +185,7 @@ def random_mask(like: Tensor, share: float) -> Tensor:
     return torch.lt(values, threshold, out=mask)
 
 
-def _parts(scale: Tensor, *tensors: Tensor | None) -> Iterable[tuple[Any, ...]]:
+def _chunks(scale: Tensor, *tensors: Tensor | None) -> Iterable[tuple[Any, ...]]:
     """Split large tensors on CPU into chunks.
 
     A chunk stays in the cache between successive operations.
@@ -199,17 +199,17 @@ def _parts(scale: Tensor, *tensors: Tensor | None) -> Iterable[tuple[Any, ...]]:
         first.device.type != "cpu"
         # Flat chunks lose the channel axis, which per-channel scales need.
         or scale.numel() > 1
-        or size <= 8 * _PART
+        or size <= 8 * _CHUNK_SIZE
         or not (dense and same_layout)
     ):
         return [tensors]
-    count = math.ceil(size / _PART)
+    count = math.ceil(size / _CHUNK_SIZE)
     chunks: list[Sequence[Tensor | None]] = []
     for tensor in tensors:
         if tensor is None:
             chunks.append([None] * count)
         else:
-            chunks.append(tensor.as_strided((size,), (1,)).split(_PART))
+            chunks.append(tensor.as_strided((size,), (1,)).split(_CHUNK_SIZE))
     return zip(*chunks, strict=True)
 
 

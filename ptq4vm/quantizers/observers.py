@@ -14,14 +14,14 @@ from ptq4vm.quantizers.functional import choose_qparams, quantize_tensor
 from ptq4vm.settings.choices import find_class
 from ptq4vm.settings.qconfig import QuantSpec
 
-_SAMPLES_A_CALL, _SAMPLES_A_ROW = 4096, 64
-_SEARCH_SAMPLES, _SEARCH_SAMPLES_A_ROW = 32768, 2048
+_SAMPLES_PER_CALL, _SAMPLES_PER_ROW = 4096, 64
+_SEARCH_SAMPLES, _SEARCH_SAMPLES_PER_ROW = 32768, 2048
 _SEARCH_ROWS, _STEPS = 64, 40
 _SEARCHED_AT_ONCE = 2**16
 _SEARCHED_AT_ONCE_ON_GPU = 2**24
 """Values per chunk on a GPU (64 MB). With CPU-sized chunks, kernel launches would dominate."""
 
-_LOUDEST_TO_QUIETEST = 64
+_MAX_SCALE_RATIO = 64
 
 
 class Observer:
@@ -50,7 +50,7 @@ class Observer:
         self.low = low if self.low is None else torch.minimum(self.low, low)
         self.high = high if self.high is None else torch.maximum(self.high, high)
 
-        samples_a_row = max(_SAMPLES_A_CALL // len(rows), _SAMPLES_A_ROW)
+        samples_a_row = max(_SAMPLES_PER_CALL // len(rows), _SAMPLES_PER_ROW)
         stride = max(1, rows.shape[1] // samples_a_row)
         # An odd stride shares no factor with power-of-two widths, so it visits all columns.
         stride |= 1
@@ -81,7 +81,7 @@ class Observer:
         )
         # Limit how small a scale can be: a channel with a narrow range may exceed it in other
         # scenes.
-        least_scale = float(scale.max()) / _LOUDEST_TO_QUIETEST
+        least_scale = float(scale.max()) / _MAX_SCALE_RATIO
         return scale.clamp(min=least_scale), zero_point
 
     def thinned(self, counts: Sequence[Sequence[int]], place: int) -> Self:
@@ -109,7 +109,7 @@ class Observer:
 
 def _search_stride(rows: int, samples: int) -> int:
     """Return the stride at which the range search subsamples each row."""
-    searched = max(_SEARCH_SAMPLES, rows * _SEARCH_SAMPLES_A_ROW)
+    searched = max(_SEARCH_SAMPLES, rows * _SEARCH_SAMPLES_PER_ROW)
     return max(1, rows * samples // searched)
 
 

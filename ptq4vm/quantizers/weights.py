@@ -23,7 +23,7 @@ from ptq4vm.settings.choices import Choice, find_class, require_choice
 from ptq4vm.settings.phases import RoundingName
 from ptq4vm.settings.qconfig import QuantSpec
 
-_NEAR = 0.49
+_MAX_LATENT_OFFSET = 0.49
 """Largest initial distance of a latent weight from its code, in quantization steps."""
 _NAMES = {"rounding.v": "rounding", "rounding.latent": "latent", "rounding.home": "home"}
 """Maps the name of each rounding tensor to its key in Lightning checkpoints."""
@@ -179,7 +179,7 @@ class LearnedCodes(Rounding):
         with torch.no_grad():
             codes = quantize_tensor(weight, *grid)
             distance = reference / grid.scale + grid.zero_point - codes
-            home = codes + distance.clamp(-_NEAR, _NEAR)
+            home = codes + distance.clamp(-_MAX_LATENT_OFFSET, _MAX_LATENT_OFFSET)
             self.latent = nn.Parameter(home)
             self.register_buffer("home", home.clone())
 

@@ -89,7 +89,7 @@ def find_imported(choice: Choice, base: type) -> tuple[type, dict[str, Any]] | N
     return None
 
 
-def own_parameters(created: type) -> set[str]:
+def custom_parameters(created: type) -> set[str]:
     """Return the constructor arguments that custom subclasses add to their ptq4vm base class."""
     names: set[str] = set()
     for kind in created.__mro__:

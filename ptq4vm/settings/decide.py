@@ -78,7 +78,7 @@ def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
     values = deepcopy(given)
     reasons: dict[str, str] = {}
     first = before = flat_settings(given)
-    for rule in (_follow_batch, _follow_rounding, _follow_network, _follow_target, _follow_stopped):
+    for rule in (_follow_batch, _follow_rounding, _follow_network, _follow_target, _follow_resumed):
         reason = rule(values, job)
         after = flat_settings(values)
         reasons |= {path: reason for path in before | after if before.get(path) != after.get(path)}
@@ -207,9 +207,9 @@ def _follow_target(values: Values, job: Job) -> str:
     return f"the target is {target}"
 
 
-def _follow_stopped(values: Values, job: Job) -> str:
-    place, begun = job.resumed_settings(values) or (None, {})
-    values |= begun
+def _follow_resumed(values: Values, job: Job) -> str:
+    place, resumed = job.resumed_settings(values) or (None, {})
+    values |= resumed
     return f"{place} was started with it"
 
 

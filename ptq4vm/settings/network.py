@@ -55,8 +55,8 @@ def _parse(
     parser.add_argument("--config", action="config")
     try:
         parser.add_argument("--value", type=kind)
-        words = [f"--config={json.dumps({'value': value})}" for value in values]
-        return parser, parser.parse_args(words)
+        argv = [f"--config={json.dumps({'value': value})}" for value in values]
+        return parser, parser.parse_args(argv)
     except (ArgumentError, TypeError, ValueError):  # annotations are often inexact
         warnings.warn(f"The network's {name} is no {kind}, and is passed as it is.", stacklevel=1)
         return None

@@ -100,7 +100,7 @@ class ReconstructionSettings:
                 raise PTQ4VMError(
                     f"Expected {name} within [0, 1], got {getattr(self, name)}. Correct it."
                 )
-        self._warn_of_idle()
+        self._warn_of_unused()
 
     @property
     def learns(self) -> bool:
@@ -112,7 +112,7 @@ class ReconstructionSettings:
         """True if each block starts from the weights of the GPTQ solver."""
         return self.learn_rounding and self.rounding == "solved"
 
-    def _warn_of_idle(self) -> None:
+    def _warn_of_unused(self) -> None:
         """Warn about settings that have no effect in this combination."""
         if not self.learns:
             return  # The round-to-nearest baseline inherits settings meant for other methods.

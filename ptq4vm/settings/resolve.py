@@ -45,17 +45,17 @@ def resolve(
     """
     files = [file for configuration in configurations for file in with_bases(configuration)]
     find_classes_beside(files)
-    words = []
+    argv = []
     for file in files:
         run = _read_run(file, own_clips=clips is not None)
-        words.append(f"--config={file if run is None else json.dumps(run)}")
-    words.append("--base=null")  # The base files are already included above.
+        argv.append(f"--config={file if run is None else json.dumps(run)}")
+    argv.append("--base=null")  # The base files are already included above.
     if clips == _BUILTIN and not Path(_BUILTIN).exists():
-        words += ["--data.source=Builtin", "--data.evaluation=null"]
+        argv += ["--data.source=Builtin", "--data.evaluation=null"]
     elif clips is not None:
-        words += [] if names_sources(files) else ["--data.source=Auto"]
-        words.append(f"--data.root={clips}")
-    return translate("quantize", [*words, *options])
+        argv += [] if names_sources(files) else ["--data.source=Auto"]
+        argv.append(f"--data.root={clips}")
+    return translate("quantize", [*argv, *options])
 
 
 def add_job_settings(parser: ArgumentParser) -> None:

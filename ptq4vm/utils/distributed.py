@@ -86,14 +86,14 @@ def together(work: Callable[[], Result]) -> Result:
         PTQ4VMError: another process failed.
         Exception: whatever ``work`` raised on this rank.
     """
-    result, mistake = None, None
+    result, failure = None, None
     try:
         result = work()
     except Exception as error:
-        mistake = error
-    failed = gather(None if mistake is None else f"{type(mistake).__name__}: {mistake}")
-    if mistake is not None:
-        raise mistake
+        failure = error
+    failed = gather(None if failure is None else f"{type(failure).__name__}: {failure}")
+    if failure is not None:
+        raise failure
     for number, message in enumerate(failed):
         if message is not None:
             raise PTQ4VMError(f"Process {number} failed: {message}")
@@ -147,7 +147,7 @@ def introduce(jointly: bool = True) -> None:
         atexit.unregister(_end_joint_run)
         atexit.register(_end_joint_run)
     if rank() > 0:
-        _begin_to_watch(_known[0])
+        _start_watchdog(_known[0])
 
 
 def end_joint_work() -> None:
@@ -189,17 +189,17 @@ def _end_joint_run() -> None:
         end_run()
 
 
-def follow_starter() -> None:
+def exit_with_parent() -> None:
     """Make a rank that Lightning launched exit when its parent, rank 0, dies.
 
     After :func:`introduce`, this applies only during joint work.
     """
     # Skip torchrun, which also sets RANK and terminates its workers itself.
     if int(os.environ.get("LOCAL_RANK", 0)) > 0 and "RANK" not in os.environ:
-        _begin_to_watch(parent_process())
+        _start_watchdog(parent_process())
 
 
-def _begin_to_watch(first: str) -> None:
+def _start_watchdog(first: str) -> None:
     is_watched = any(thread.name == _watch.__name__ for thread in threading.enumerate())
     if is_running(first) and not is_watched:
         threading.Thread(target=_watch, args=(first,), name=_watch.__name__, daemon=True).start()
@@ -230,7 +230,7 @@ def lost(error: BaseException) -> str | None:
         return None
     # Connections close shortly before the process ends.
     end = time.monotonic() + _PATIENCE
-    while not (gone := _gone()) and time.monotonic() < end:
+    while not (gone := _dead_ranks()) and time.monotonic() < end:
         time.sleep(0.05)
     if not gone:  # NCCL couldn't start, or the lost process is on another machine
         return f"the processes of this run can't communicate: {str(error).strip().rstrip('.')}"
@@ -255,10 +255,10 @@ def is_main_process() -> bool:
     return True
 
 
-def is_first_left() -> bool:
+def is_lowest_live_rank() -> bool:
     """Return whether all processes of lower rank have ended."""
     before = _known.index(this_process()) if this_process() in _known else 0
-    return len([number for number in _gone() if number < before]) == before
+    return len([number for number in _dead_ranks() if number < before]) == before
 
 
 def end_others() -> None:
@@ -290,5 +290,5 @@ def _wait_for_end(processes: Sequence[str], seconds: float) -> None:
         time.sleep(0.05)
 
 
-def _gone() -> list[int]:
+def _dead_ranks() -> list[int]:
     return [number for number, process in enumerate(_known) if is_running(process) is False]

@@ -17,7 +17,7 @@ from ptq4vm import load_model
 from ptq4vm.data import Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.graph import probe
-from ptq4vm.graph.probe import are_alike, take_probe
+from ptq4vm.graph.probe import probes_match, take_probe
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network, registry
 from ptq4vm.models.custom_network import open_network
@@ -170,7 +170,7 @@ def test_other_kernels_give_the_same_probe(monkeypatch):
     network = load_model("rvm_mobilenetv3")
     with torch.backends.mkldnn.flags(enabled=False):
         other = take_probe(network)
-    assert are_alike(take_probe(network), other)
+    assert probes_match(take_probe(network), other)
     assert other["range"] == [0, 1]
 
 

@@ -305,7 +305,7 @@ def test_a_rank_that_fails_ends_the_run_though_its_exit_waits_for_the_others(
 
 def fail_before_the_others_are_known(folder):
     distributed._GRACE = 1.0
-    distributed.follow_starter()
+    distributed.exit_with_parent()
     if os.environ["LOCAL_RANK"] == "1":
         (folder / "rank1").write_text(str(os.getpid()))
         time.sleep(300)

@@ -80,12 +80,12 @@ def run_job(
     argv, printing = split_print_config(args)
     numbered = not any(arg.partition("=")[0] == "--output" for arg in argv)
     job, interrupted = _decide(parser, argv, numbered)
-    earlier_output = Recipe.output if numbered else job.output
-    if without_recipe and interrupted is None and (earlier_output / SETTINGS).is_file():
-        earlier_words, _ = split_print_config(without_recipe)
-        earlier, folder = _decide(parser, earlier_words, numbered)
+    legacy_output = Recipe.output if numbered else job.output
+    if without_recipe and interrupted is None and (legacy_output / SETTINGS).is_file():
+        legacy_argv, _ = split_print_config(without_recipe)
+        earlier, folder = _decide(parser, legacy_argv, numbered)
         if folder is not None and not (numbered and read_record(folder).get("finished")):
-            argv, job, interrupted = earlier_words, earlier, folder
+            argv, job, interrupted = legacy_argv, earlier, folder
     print_notes(job.notes)
     if printing:
         parser.parse_args([*join_row_options(parser, argv), *_as_options(job), *printing])
@@ -103,7 +103,7 @@ def run_job(
             fork_ranks(trainer["devices"])
     elif trainer["devices"] is None:
         trainer["devices"] = _devices(interrupted)
-        _tell_of_more_gpus(device, trainer["devices"])
+        _note_unused_gpus(device, trainer["devices"])
 
     options: dict[str, Any] = {"output": job.output, "numbered": numbered, "trainer": trainer}
     result = quantize(str(job.network), job.data, job.settings, recipe=job, **options)
@@ -154,7 +154,7 @@ def _devices(folder: Path | None) -> Any:
     return 1
 
 
-def _tell_of_more_gpus(device: torch.device, devices: Any) -> None:
+def _note_unused_gpus(device: torch.device, devices: Any) -> None:
     count = torch.cuda.device_count() if device.type == "cuda" else 0
     if devices == 1 and count > 1 and distributed.is_main_process():
         console.print(f"GPUs        1 of {count}; --trainer.devices N takes more")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from ptq4vm.cli.parsing.errors import ArgumentParser
 
-_LATER = ("config", "print_config", "help", "data", "trainer", "rows")
+_DEFERRED_OPTIONS = ("config", "print_config", "help", "data", "trainer", "rows")
 """Options to check later, since they need Lightning or the values in a config file."""
 
 
@@ -28,7 +28,7 @@ def check_options(parser: ArgumentParser, argv: Iterable[str]) -> None:
         name, has_value, _ = arg.partition("=")
         group, *below = name.removeprefix("--").split(".")
         is_option = arg.startswith("--")
-        is_later = is_option and group in _LATER
+        is_later = is_option and group in _DEFERRED_OPTIONS
         if is_later and group == "data" and below:
             checked.append(f"--data.{below[0].removesuffix('+')}=")
         elif not is_later and (is_option or not awaits_value):

@@ -10,7 +10,7 @@ from ptq4vm.cli.parsing.argv import did_you_mean
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import import_class
 
-_UNKNOWN_WORDS = "unrecognized arguments: "
+_UNKNOWN_ARGS = "unrecognized arguments: "
 _UNKNOWN_SETTING = re.compile(r"Group '([^']+)' does not accept option '([^']+)'")
 _UNKNOWN_IN_CLASS = re.compile(r"class_path '([\w.]+)':\s+Option '([^']+)' is not accepted")
 _NAME = re.compile(r'Parser key "([^"]+)":\s*')
@@ -48,8 +48,8 @@ def explain(message: str, options: list[str]) -> str:
         message: The message.
         options: All options, such as ``--data.height``.
     """
-    if message.startswith(_UNKNOWN_WORDS):
-        arg = message.removeprefix(_UNKNOWN_WORDS).split()[0].partition("=")[0]
+    if message.startswith(_UNKNOWN_ARGS):
+        arg = message.removeprefix(_UNKNOWN_ARGS).split()[0].partition("=")[0]
         kind = "option" if arg.startswith("-") else "argument"
         return f"Unknown {kind} {arg}.{did_you_mean(arg, options)}"
     if match := _UNKNOWN_SETTING.search(message):

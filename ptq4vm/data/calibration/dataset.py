@@ -19,7 +19,7 @@ from ptq4vm.data.calibration.transforms import (
     CameraAugmentation,
     ClipAugmentation,
     color_light,
-    cut_or_shrink,
+    crop_or_downscale,
 )
 from ptq4vm.data.masks import add_mask
 from ptq4vm.data.scan.files import cover_crop_clip, fitted_size, ping_pong
@@ -33,7 +33,7 @@ from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 
-_NEEDED = ("src", "teacher_pha", "flow", "visible")
+_REQUIRED_TENSORS = ("src", "teacher_pha", "flow", "visible")
 """Tensors that every file must contain. pha and fgr are optional; like src, they are uint8."""
 
 
@@ -71,7 +71,7 @@ def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) 
     stop = start + settings.seq_length
     seed = derive_seed(settings.seed, number)
     is_whole = settings.framing == "whole"
-    augmentation = _usual_augmentation(is_whole) if settings.augment is True else settings.augment
+    augmentation = _default_augmentation(is_whole) if settings.augment is True else settings.augment
     if not augmentation:
         sequence = source.read(clip, start, stop)
     elif isinstance(source, LayeredSource):
@@ -80,7 +80,7 @@ def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) 
     else:
         sequence = augmentation.clip(source.read(clip, start, stop), seed)
     if settings.enlarge > 1 and settings.size is not None:
-        sequence = cut_or_shrink(sequence, settings.size, seed, keeps_heads=is_whole)
+        sequence = crop_or_downscale(sequence, settings.size, seed, keeps_heads=is_whole)
     if augmentation:
         sequence = color_light(sequence, settings.colored_light, derive_seed(seed + 1, 0))
     if not settings.labels:
@@ -89,7 +89,7 @@ def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) 
 
 
 @cache
-def _usual_augmentation(is_whole: bool) -> ClipAugmentation:
+def _default_augmentation(is_whole: bool) -> ClipAugmentation:
     return CameraAugmentation() if is_whole else ClipAugmentation()
 
 
@@ -120,7 +120,7 @@ def compose_tensors(
     return stored | _stored_flow(clip.flow, visible)
 
 
-def compose_ahead(
+def prefetch_sequences(
     places: list[SequencePlace], settings: DataSettings, numbers: list[int], on_gpu: bool = False
 ) -> Iterator[dict[str, Tensor]]:
     """Yield the tensors of the given sequences in order, prefetched by ``num_workers`` workers.
@@ -188,9 +188,9 @@ def build_sequences(
     for done, number in enumerate(share):
         if progress is not None:
             progress(done, len(share), f"looking for {what}")
-        if not sequences.files.is_whole(sequences.folder / file_name(number), _NEEDED):
+        if not sequences.files.is_whole(sequences.folder / file_name(number), _REQUIRED_TENSORS):
             missing.append(number)
-    drawn = compose_ahead(places, settings, missing, on_gpu=bool(teacher.cache_folder))
+    drawn = prefetch_sequences(places, settings, missing, on_gpu=bool(teacher.cache_folder))
     order = torch.randperm(len(places), generator=Generator().manual_seed(settings.seed)).tolist()
     settled = set(order[: len(places) // 2])
     for done, number in enumerate(share):

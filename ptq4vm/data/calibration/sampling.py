@@ -46,7 +46,7 @@ def draw_sequences(
         for clip in source.draw_order(generator):
             if len(drawn) == count:
                 break
-            start, shots[clip] = _draw_start(source, clip, length, generator)
+            start, shots[clip] = _sample_start(source, clip, length, generator)
             if start is not None:
                 drawn.append(SequencePlace(source, clip, start))
                 if progress is not None:
@@ -57,7 +57,7 @@ def draw_sequences(
     return drawn
 
 
-def _draw_start(
+def _sample_start(
     source: ClipSource, clip: int, length: int, generator: Generator
 ) -> tuple[int | None, int]:
     """Find a sequence without a cut by rejection sampling; only candidates are checked for cuts.
@@ -120,7 +120,7 @@ def draw_from_all(
     """Sample from several sources; see :func:`draw_sequences` for arguments and errors."""
     for source in sources:
         require_long_enough(source, length)
-    turns = _take_turns(sources, count)
+    turns = _interleave_sources(sources, count)
     drawn = []
     for i, source in enumerate(sources):
         places = draw_sequences(source, turns.count(i), length, derive_seed(seed, i), progress)
@@ -128,7 +128,7 @@ def draw_from_all(
     return [next(drawn[i]) for i in turns]
 
 
-def _take_turns(sources: list[ClipSource], count: int) -> list[int]:
+def _interleave_sources(sources: list[ClipSource], count: int) -> list[int]:
     """Return the source index of each sequence.
 
     Every source gets one sequence first. After that, sources are weighted by the square root of

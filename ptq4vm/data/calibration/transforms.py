@@ -174,7 +174,7 @@ def color_light(clip: MattingClip, share: float, seed: int) -> MattingClip:
     return clip._replace(src=(clip.src * gains).clamp(0, 1), fgr=fgr)
 
 
-def cut_or_shrink(
+def crop_or_downscale(
     clip: MattingClip, size: tuple[int, int], seed: int, keeps_heads: bool = False
 ) -> MattingClip:
     """Crop or downscale a clip to a size, with equal probability.

@@ -6,7 +6,7 @@ from itertools import product
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from ptq4vm.data.scan.files import list_folders, one_form
+from ptq4vm.data.scan.files import list_folders, normalize_name
 from ptq4vm.data.scan.listing import Folder
 from ptq4vm.data.scan.photographs import find_frames
 from ptq4vm.video.folders import is_image, is_video
@@ -27,7 +27,7 @@ _ALPHA = {
 _ALPHA_FILE = re.compile(rf"(?i)[_\-. ]({'|'.join(_ALPHA)})\.")
 _NOT_ALPHA = {"human", "instances", "object", "objects", "trimap", "trimaps", "visualization"}
 """Keywords of folders that hold visualizations, partial masks or trimaps instead of alpha."""
-_MOST_WORDS = 3
+_MAX_WORDS = 3
 """Maximum number of words in a layer's folder name. Longer names are taken as free text."""
 SCORED = {"test", "testing", "testval", "val", "valid", "validation", "eval", "evaluation"}
 """Names of the dataset splits that aren't for training."""
@@ -76,20 +76,20 @@ def is_alpha_file(path: Path) -> bool:
     return path.is_file() and has_word(folder.name, _ALPHA) and is_layer(folder)
 
 
-def split_argv(name: str) -> list[str]:
+def split_words(name: str) -> list[str]:
     """Return the words of a name such as JPEGImages or blurred_image, in lower case."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
 
 
 def has_word(name: str, words: Collection[str]) -> bool:
     """Return whether a short name has one of these words."""
-    parts = split_argv(name)
-    return len(parts) <= _MOST_WORDS and any(part in words for part in parts)
+    parts = split_words(name)
+    return len(parts) <= _MAX_WORDS and any(part in words for part in parts)
 
 
 def is_named_alpha(path: Path) -> bool:
     """Return whether the name of a file has a word such as ``alpha`` or ``mask``."""
-    return not _ALPHA.isdisjoint(split_argv(path.stem))
+    return not _ALPHA.isdisjoint(split_words(path.stem))
 
 
 def _layer_names(names: Collection[str]) -> list[tuple[str, str]]:
@@ -136,7 +136,7 @@ def _pair_clips(people: Folder, alpha: Folder, are_videos: bool) -> list[Pair]:
 
 def _stem(path: Path) -> str:
     """Strip all image and video suffixes from a name. Supervisely masks have two: 1.jpg.png."""
-    name = one_form(path.name)
+    name = normalize_name(path.name)
     while is_image(Path(name)) or is_video(Path(name)):
         name = Path(name).stem
     return name

@@ -19,9 +19,9 @@ from ptq4vm.video.folders import is_system_name
 from ptq4vm.video.frames import Frame
 from ptq4vm.video.image_headers import read_opacity
 
-_NAMED = 50
+_MAX_LISTED_NAMES = 50
 """Maximum number of names that a message lists."""
-_MOST_PIXELS = 4096 * 2160
+_MAX_PIXELS = 4096 * 2160
 """Pixel limit for frames without true alpha. Larger ones shrink before conversion to float."""
 _THIN_BAR = 0.04
 """Frames are cropped instead of letterboxed if the bars cover at most this fraction of a side."""
@@ -42,18 +42,18 @@ def matching(names: Iterable[str], patterns: Iterable[str]) -> dict[str, list[st
     A pattern may leave out the suffix and the folders.
     """
     # Use a set lookup for patterns without wildcards: there may be one for every fifth name.
-    plain = {one_form(pattern) for pattern in patterns}
+    plain = {normalize_name(pattern) for pattern in patterns}
     wild = [text for text in plain if glob.has_magic(re.sub(r"\[[*?[]]", "", text))]
     found = {}
     for name in names:
-        path = PurePath(one_form(name))
+        path = PurePath(normalize_name(name))
         forms = (path.as_posix(), path.name, path.stem)
         found[name] = [text for text in map(glob.escape, forms) if text in plain]
         found[name] += [text for text in wild if any(fnmatchcase(form, text) for form in forms)]
     return {name: matched for name, matched in found.items() if matched}
 
 
-def one_form(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Normalize a name to Unicode NFC, as typed. macOS disks and zip files use another form."""
     return unicodedata.normalize("NFC", name)
 
@@ -82,7 +82,7 @@ def require_matches(patterns: Sequence[str], names: Sequence[str]) -> None:
     """Raise a PTQ4VMError if one of the patterns of ``held_out`` matches none of these names."""
     matched = set[str]().union(*matching(names, patterns).values())
     for pattern in patterns:
-        if one_form(pattern) not in matched:
+        if normalize_name(pattern) not in matched:
             raise PTQ4VMError(
                 f"held_out names {pattern}, but no clip has this name. Available: "
                 f"{join_names(names)}. Correct held_out."
@@ -91,8 +91,8 @@ def require_matches(patterns: Sequence[str], names: Sequence[str]) -> None:
 
 def join_names(names: Sequence[str]) -> str:
     """Join names for a message, truncating a long list."""
-    more = [f"{len(names) - _NAMED} more"] if len(names) > _NAMED else []
-    return ", ".join([*names[:_NAMED], *more])
+    more = [f"{len(names) - _MAX_LISTED_NAMES} more"] if len(names) > _MAX_LISTED_NAMES else []
+    return ", ".join([*names[:_MAX_LISTED_NAMES], *more])
 
 
 def named_below(root: Path, paths: Iterable[Path]) -> list[tuple[str, Path]]:
@@ -100,7 +100,7 @@ def named_below(root: Path, paths: Iterable[Path]) -> list[tuple[str, Path]]:
 
     def name(path: Path) -> str:
         below = path.relative_to(root) if path.is_relative_to(root) else Path(path.name)
-        return one_form(below.as_posix())
+        return normalize_name(below.as_posix())
 
     return [(name(path), path) for path in paths]
 
@@ -135,7 +135,7 @@ def read_opaque(path: Path) -> Frame:
 
 def to_floats(frame: Frame) -> Tensor:
     """Convert an (H, W, 3) uint8 frame to (1, 3, H, W) in [0, 1], downscaled to at most 4K."""
-    scale = (_MOST_PIXELS / frame.shape[0] / frame.shape[1]) ** 0.5
+    scale = (_MAX_PIXELS / frame.shape[0] / frame.shape[1]) ** 0.5
     if scale < 1:
         frame = np.asarray(cv2.resize(frame, None, None, scale, scale, cv2.INTER_AREA))
     return torch.from_numpy(frame[None].astype(np.float32)).permute(0, 3, 1, 2).div_(255)
@@ -208,7 +208,7 @@ def fitted_size(frames: Tensor, size: tuple[int, int] | None) -> tuple[int, int]
     return max(1, round(height * scale)), max(1, round(width * scale))
 
 
-def fit_whole_clip(frames: Tensor, size: tuple[int, int] | None) -> Tensor:
+def letterbox_clip(frames: Tensor, size: tuple[int, int] | None) -> Tensor:
     """Letterbox frames to ``size``, with black bars at the sides or the top.
 
     The bottom gets no bar, since people stand on the lower edge. See :func:`cover_crop_clip` for

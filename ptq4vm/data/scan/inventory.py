@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from ptq4vm.data.scan.alpha_folders import SCORED, AlphaFolder, find_alpha, has_word, split_argv
-from ptq4vm.data.scan.files import one_form
+from ptq4vm.data.scan.alpha_folders import SCORED, AlphaFolder, find_alpha, has_word, split_words
+from ptq4vm.data.scan.files import normalize_name
 from ptq4vm.data.scan.listing import Folder
 from ptq4vm.data.scan.matte_detection import find_mattes, has_color, is_matte, is_matte_image
 from ptq4vm.data.scan.photographs import SHORTEST_SIDE, find_frames, is_intact, is_sticker
@@ -110,13 +110,13 @@ def _held_out_folders(folder: Folder) -> set[Path]:
 
 
 def _is_held_out(name: str) -> bool:
-    return "".join(split_argv(name)) == "heldout"
+    return "".join(split_words(name)) == "heldout"
 
 
 def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
     """Yield the entries in and below a folder. The first matching rule wins."""
     below = folder.folders
-    words = set(split_argv(folder.path.name)) - _MEDIA
+    words = set(split_words(folder.path.name)) - _MEDIA
     if "com" in below and (below["com"].images or "pha" in below):
         truth = [below[name] for name in ("pha", "annotated", "fgr") if name in below]
         alpha = [image for layer in truth for image in layer.images]
@@ -184,7 +184,7 @@ def _people_with_alpha(people: AlphaFolder, folder: Path, top: Path) -> Iterator
     for path, frames, alpha in people.clips:
         inside = path.relative_to(folder).parts
         clip = Path(*(inside[1:] or inside))  # drop the layer folder, such as fgr
-        name = one_form(f"{part}/{(clip if frames else clip.with_suffix('')).as_posix()}")
+        name = normalize_name(f"{part}/{(clip if frames else clip.with_suffix('')).as_posix()}")
         yield Entry(people.kind, path, frames, name, folder, alpha)
 
 

@@ -17,9 +17,9 @@ from ptq4vm.video.reader import VideoReader
 _TINT = 8
 """Largest difference between the channels of a grey pixel, after compression."""
 _BLACK, _WHITE = 24, 231
-_LEAST_WHITE = 0.4
+_MIN_WHITE_FRACTION = 0.4
 """Minimum fraction of a matte's non-black pixels that are white. The rest are soft edges."""
-_LEAST_SURE = 0.75
+_MIN_BINARY_FRACTION = 0.75
 """Minimum fraction of a matte's pixels that are black or white."""
 
 
@@ -38,7 +38,7 @@ def find_mattes(videos: Sequence[Path], *, is_below: bool) -> set[Path]:
 def is_matte(files: Sequence[Path]) -> bool:
     """Return whether a video or an image sequence shows only white shapes on black."""
     with suppress(PTQ4VMError):  # the error recurs if the clip is used
-        return _are_mattes(_some_frames(files))
+        return _are_mattes(_sample_frames(files))
     return False
 
 
@@ -52,11 +52,11 @@ def is_matte_image(path: Path) -> bool:
 def has_color(files: Sequence[Path]) -> bool:
     """Return whether any sampled frame of a video or an image sequence has color."""
     with suppress(PTQ4VMError):
-        return not all(_is_grey(_shrink(frame)) for frame in _some_frames(files))
+        return not all(_is_grey(_shrink(frame)) for frame in _sample_frames(files))
     return False
 
 
-def _some_frames(files: Sequence[Path]) -> Iterator[Frame]:
+def _sample_frames(files: Sequence[Path]) -> Iterator[Frame]:
     """Yield the first frame, then three later frames. The first is enough for most clips."""
     if not is_video(files[0]):
         for number in dict.fromkeys(len(files) * quarter // 4 for quarter in range(4)):
@@ -73,7 +73,9 @@ def _are_mattes(frames: Iterable[Frame]) -> bool:
     has_shape = False
     for frame in map(_shrink, frames):
         black, white = (frame <= _BLACK).mean(), (frame >= _WHITE).mean()
-        is_sharp = black + white >= _LEAST_SURE and white >= _LEAST_WHITE * (1 - black)
+        is_sharp = black + white >= _MIN_BINARY_FRACTION and white >= _MIN_WHITE_FRACTION * (
+            1 - black
+        )
         if not _is_grey(frame) or not (is_sharp or black > 0.99):
             return False
         has_shape |= black > 0 and white > 0

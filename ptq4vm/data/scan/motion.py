@@ -45,7 +45,7 @@ def similarity(
     return matrix
 
 
-def pixel_places(matrix: Tensor, size: tuple[int, int]) -> Tensor:
+def pixel_coordinates(matrix: Tensor, size: tuple[int, int]) -> Tensor:
     """Transform the pixel coordinates of an image of ``size``. Returns (H, W, 2), as (x, y)."""
     height, width = size
     rows = torch.arange(height, dtype=torch.float64)
@@ -60,7 +60,7 @@ def sample(picture: Tensor, matrix: Tensor, size: tuple[int, int], padding: str)
     The 3×3 ``matrix`` maps picture pixels to frame pixels. ``padding`` is the padding mode of
     :func:`torch.nn.functional.grid_sample`.
     """
-    places = pixel_places(torch.linalg.inv(matrix), size)
+    places = pixel_coordinates(torch.linalg.inv(matrix), size)
     extent = torch.tensor([picture.shape[-1], picture.shape[-2]])
     grid = ((2 * places + 1) / extent - 1).float()[None]
     frame = functional.grid_sample(picture[None], grid, padding_mode=padding, align_corners=False)
@@ -69,9 +69,9 @@ def sample(picture: Tensor, matrix: Tensor, size: tuple[int, int], padding: str)
 
 def flow_between(matrices: list[Tensor], size: tuple[int, int]) -> Tensor:
     """Compute the backward flow, (T-1, 2, H, W) in pixels, of an object with a matrix per frame."""
-    places = pixel_places(torch.eye(3, dtype=torch.float64), size)
+    places = pixel_coordinates(torch.eye(3, dtype=torch.float64), size)
     flows = []
     for before, after in pairwise(matrices):
-        places_before = pixel_places(before @ torch.linalg.inv(after), size)
+        places_before = pixel_coordinates(before @ torch.linalg.inv(after), size)
         flows.append((places_before - places).permute(2, 0, 1).float())
     return torch.stack(flows) if flows else torch.zeros(0, 2, *size)

@@ -83,7 +83,7 @@ def is_sticker(video: Path) -> bool:
     return False
 
 
-def film_photograph(
+def animate_photograph(
     path: Path, frames: range, size: tuple[int, int] | None, seed: int, longest: int
 ) -> Iterator[Tensor]:
     """Yield frames, (1, 3, h, w) in [0, 1], that simulate filming a photograph by hand.

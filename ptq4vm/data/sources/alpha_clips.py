@@ -111,7 +111,7 @@ class Portraits(ClipSource):
                 layers, scale_factor=shrink, mode="bilinear", antialias=True
             )
             src, pha = layers.clamp(0, 1).split([3, 1], 1)
-        rows, columns = _extent(pha[0, 0])
+        rows, columns = _bounding_box(pha[0, 0])
         return spread_colors(src[0], pha[0])[:, rows, columns], pha[0, :, rows, columns]
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
@@ -119,7 +119,7 @@ class Portraits(ClipSource):
         return named_below(self.root, self._clips[index])
 
 
-def _extent(pha: Tensor) -> tuple[slice, slice]:
+def _bounding_box(pha: Tensor) -> tuple[slice, slice]:
     """Return the bounding box of alpha, (H, W), as slices; the full frame if alpha is empty."""
     extent = []
     for dim in (1, 0):

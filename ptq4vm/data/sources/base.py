@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple, Self
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm.data.scan.files import cover_crop_clip, fit_whole_clip
+from ptq4vm.data.scan.files import cover_crop_clip, letterbox_clip
 from ptq4vm.data.scan.inventory import Entry, Inventory
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingClip, Teacher
@@ -228,7 +228,7 @@ class ClipSource(SourceSettings):
 
     def fit(self, frames: Tensor) -> Tensor:
         """Resize frames, (T, C, h, w), according to the source's ``size`` and ``framing``."""
-        fit = fit_whole_clip if self.framing == "whole" else cover_crop_clip
+        fit = letterbox_clip if self.framing == "whole" else cover_crop_clip
         return fit(frames, self.size)
 
     def contents(self) -> dict[object, str]:

@@ -14,13 +14,13 @@ from ptq4vm.data.scan.files import (
     choose,
     cover_crop_clip,
     named_below,
-    one_form,
+    normalize_name,
     read_opaque,
     require_folder,
     to_floats,
 )
 from ptq4vm.data.scan.inventory import Entry
-from ptq4vm.data.scan.photographs import MOVED_FRAMES, film_photograph
+from ptq4vm.data.scan.photographs import MOVED_FRAMES, animate_photograph
 from ptq4vm.data.sources.base import ClipSource, DataSettings
 from ptq4vm.data.sources.roles import explain_unused, for_calibration
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
@@ -146,7 +146,7 @@ class Videos(ClipSource):
         patterns, held_out = settings.names if self.names is None else (self.names or ("*",), ())
         names = choose(clips, patterns, held_out, "videos", f"{self.root}, laid out as {LAYOUT}")
         folder = self.root.resolve().name
-        chosen = [clips[name]._replace(name=one_form(f"{folder}/{name}")) for name in names]
+        chosen = [clips[name]._replace(name=normalize_name(f"{folder}/{name}")) for name in names]
         if not settings.scored and self.names is None:
             chosen = for_calibration(chosen, settings)
         elif settings.scored and list(patterns) == ["*"]:  # prefer videos, for their real motion
@@ -247,7 +247,7 @@ class Videos(ClipSource):
         if self.used_entries[index].kind != "photograph":
             return (to_floats(frame).contiguous() for frame in self._frames(index, start, stop))
         longest = _WORKING_SIDE if self.own_sizes and not self.kept_size else _PHOTOGRAPH_SIDE
-        return film_photograph(clip[0], range(start, stop), self.size, index, longest)
+        return animate_photograph(clip[0], range(start, stop), self.size, index, longest)
 
     def _resize(self, src: Tensor) -> Tensor:
         size = src.shape[-2], src.shape[-1]

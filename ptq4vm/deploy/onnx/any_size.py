@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
-from ptq4vm.data.masks import with_any_mask
+from ptq4vm.data.masks import with_dummy_mask
 from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
 from ptq4vm.deploy.exported import ExportedNetwork, add_checksum, weights_may_saturate
 from ptq4vm.deploy.onnx.export import (
@@ -202,7 +202,7 @@ def _compare(
             network.downsample_ratio = exported.downsample_ratio = ratio
             calibrated.downsample_ratio = ratio
         size = exported.size or (height, width)
-        frames = with_any_mask(network, _moving_portrait(*size))
+        frames = with_dummy_mask(network, _moving_portrait(*size))
         if network is not calibrated:
             with calibrated.evaluating():
                 require_calibrated_alpha(calibrated, exported, frames, tolerance)

@@ -59,9 +59,9 @@ def export_onnx(
     Inputs are ``src`` (B, 3, height, width), RGB in [0, 1], with the mask as fourth channel of a
     network that takes one, and the recurrent states ``r1i``, ``r2i``, ... with the shapes of
     :meth:`MattingModel.initial_state`. Outputs are ``fgr`` (B, 3, height, width), ``pha`` (B, 1,
-    height, width) and the new states ``r1o``, ``r2o``, ... :class:`~ptq4vm.deploy.onnx.layout.Layout`
-    has what the options change about them. A per-frame network has no states. The downsample ratio
-    is constant and BatchNorm is folded.
+    height, width) and the new states ``r1o``, ``r2o``, ... The options can change them, see
+    :class:`~ptq4vm.deploy.onnx.layout.Layout`. A per-frame network has no states. The downsample
+    ratio is constant and BatchNorm is folded.
     Layers of a quantized network are exported in QDQ format: QuantizeLinear and DequantizeLinear
     around the activations and DequantizeLinear behind the integer weights; γ, β and learned
     rounding are folded into the codes. For OpenVINO and ONNX Runtime, codes of up to 4 bits are

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from ptq4vm.graph.trace import example_frame, without_values
+from ptq4vm.graph.trace import example_frame, on_meta_device
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedLinear
 
@@ -20,7 +20,7 @@ def fold_input_scales_(network: MattingModel) -> None:
     """Let modules scale their output, where only linear layers with one scale read it."""
     if not any(_is_scaled(module) for module in network.modules()):
         return
-    for name, (names, is_rectified) in without_values(_find_readers, network).items():
+    for name, (names, is_rectified) in on_meta_device(_find_readers, network).items():
         readers: list[Any] = [network.get_submodule(reader) for reader in names]
         scale, shift = readers[0].input_scale, readers[0].input_shift
         is_common = all(x.input_scale.equal(scale) and x.input_shift.equal(shift) for x in readers)

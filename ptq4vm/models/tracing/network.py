@@ -149,7 +149,7 @@ def _refuse_sending(network: ModuleNetwork) -> NoReturn:
     )
 
 
-# Not by __reduce__, which copies use too.
+# Overriding __reduce__ would also affect deepcopy.
 ForkingPickler.register(ModuleNetwork, _refuse_sending)
 
 

@@ -101,9 +101,9 @@ class BlockReconstruction:
             sequences = self.walk.store.num_sequences if solver is None else solver.count
             self._scale_inputs(run_each, sequences)
         if solver is None:
-            find_ranges(self.layers, run_each, self._choose_together)
+            find_ranges(self.layers, run_each, self._synced_qparams)
         else:
-            find_ranges(self.layers, solver.run_and_measure, self._choose_together)
+            find_ranges(self.layers, solver.run_and_measure, self._synced_qparams)
             solver.add_headroom()
         # The baseline that learning has to beat.
         with temporary_rounding(self.layers, NearestRounding):
@@ -166,7 +166,7 @@ class BlockReconstruction:
         self.terms = self.compare(outputs, targets)
         return sum_terms(self.terms)
 
-    def _choose_together(self, observer: Observer) -> tuple[Tensor, Tensor]:
+    def _synced_qparams(self, observer: Observer) -> tuple[Tensor, Tensor]:
         """Merge the observers of all ranks; return the scale and zero point from rank 0."""
         counts = self.gather([sample.shape[1] for sample in observer.samples])
         if len(counts) > 1:

@@ -48,8 +48,8 @@ from ptq4vm.phases.optimizers import (
     has_moved_weights,
     make_optimizer,
     range_quantizers,
+    report_unchanged_weights,
     set_learning_rates,
-    tell_of_unmoved_weights,
 )
 from ptq4vm.phases.retraining.stage import Retraining
 from ptq4vm.phases.solver.outliers import find_outlier_sequences
@@ -442,7 +442,7 @@ class BlockReconstructionModule(PTQPhase):
     def on_fit_end(self) -> None:
         """Fold the learned parameters into the weights and write the quantized checkpoint."""
         if self.settings.learn_rounding and not (self._moved_weights or self._retrained):
-            tell_of_unmoved_weights(self.trainer, "rounding_lr", self.settings.rounding_lr)
+            report_unchanged_weights(self.trainer, "rounding_lr", self.settings.rounding_lr)
         solved = {"solved": True} if self.settings.solves else {}
         self._save({"phase": "block_reconstruction", **solved})
 

@@ -47,7 +47,7 @@ def _choose(models: Sequence[Path], seed: Seed | None) -> Path:
         seed = Seed(int(os.environ["PL_GLOBAL_SEED"]), is_given=True)
     trial, job, task = sweep_trial(), slurm_job(), os.environ.get("SLURM_ARRAY_TASK_ID")
 
-    def kinship(model: Path) -> tuple[bool, ...]:
+    def match_score(model: Path) -> tuple[bool, ...]:
         record = record_of(model)
         has_seed = seed is not None and record.get("seed") == seed.value
         return (
@@ -58,7 +58,7 @@ def _choose(models: Sequence[Path], seed: Seed | None) -> Path:
             has_seed or "seed" not in record,
         )
 
-    return max(models, key=kinship)  # on a tie, max returns the first, which is the newest
+    return max(models, key=match_score)  # on a tie, max returns the first, which is the newest
 
 
 def latest_checkpoint(path: Places, seed: Seed | None = None) -> Path:

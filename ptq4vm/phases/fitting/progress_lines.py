@@ -52,7 +52,7 @@ class ProgressLines(L.Callback):
 
     def on_train_batch_start(self, trainer: L.Trainer, phase: Any, batch: Any, index: int) -> None:  # noqa: D102
         if self._start is None:
-            self._start = (monotonic(), _share_done(trainer, index))
+            self._start = (monotonic(), _fraction_done(trainer, index))
 
     def on_train_batch_end(  # noqa: D102
         self, trainer: L.Trainer, phase: Any, outputs: Any, batch: Any, index: int
@@ -66,7 +66,7 @@ class ProgressLines(L.Callback):
         if self._loss is not None and trainer.accumulate_grad_batches > 1:
             self._loss = self._loss * trainer.accumulate_grad_batches  # Lightning has divided it
         start_time, start_share = self._start
-        share = _share_done(trainer, index + 1)
+        share = _fraction_done(trainer, index + 1)
         if share > start_share:
             seconds = (monotonic() - start_time) * (1 - share) / (share - start_share)
             self._left = timedelta(seconds=round(seconds))
@@ -114,7 +114,7 @@ def _count(number: int, total: float) -> str:
     return f"{number}/{total}" if 0 < total < math.inf else str(number)
 
 
-def _share_done(trainer: L.Trainer, batches: int) -> float:
+def _fraction_done(trainer: L.Trainer, batches: int) -> float:
     """Return the fraction of the fit done after this many batches of the current epoch."""
     epochs = trainer.current_epoch + batches / trainer.num_training_batches
     # A limit that isn't set is -1, so the other one decides.

@@ -25,7 +25,7 @@ from ptq4vm.utils.processes import run_program
 
 REQUEUED = "hpc_ckpt_*[0-9].ckpt"
 """Glob for Lightning's requeue checkpoints."""
-_AGREE_EVERY = 20
+_SIGNAL_SYNC_STEPS = 20
 """Interval in steps at which ranks check together for the signal; each check stalls the GPUs."""
 
 
@@ -115,7 +115,7 @@ class DeferredRequeue(L.Callback):
     def on_train_batch_end(  # noqa: D102
         self, trainer: L.Trainer, phase: Any, outputs: Any, batch: Any, index: int
     ) -> None:
-        is_due = trainer.world_size == 1 or (index + 1) % _AGREE_EVERY == 0
+        is_due = trainer.world_size == 1 or (index + 1) % _SIGNAL_SYNC_STEPS == 0
         # A fit that resumed after the last batch would skip the epoch's end.
         if is_due and not trainer.is_last_batch:
             self._requeue_if_requested(trainer, phase)

@@ -31,7 +31,7 @@ from ptq4vm.utils.progress import print_notes
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
 
-_NOT_GIVEN = 1000
+_DEFAULT_MAX_EPOCHS = 1000
 """Lightning's default ``max_epochs`` for a Trainer without any limit."""
 _REFUSED = {
     BaseFinetuning: "the phase decides which parameters learn",
@@ -155,7 +155,7 @@ def max_epochs(trainer: L.Trainer) -> int:
         return trainer.max_epochs
     callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
     has_timer = any(isinstance(callback, Timer) for callback in callbacks)
-    return -1 if has_timer or trainer.max_steps != -1 else _NOT_GIVEN
+    return -1 if has_timer or trainer.max_steps != -1 else _DEFAULT_MAX_EPOCHS
 
 
 def _require_end(trainer: L.Trainer) -> None:
@@ -173,8 +173,8 @@ def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.check_val_every_n_epoch = epochs
         trainer.fit_loop.max_epochs = epochs
-    elif max_epochs(trainer) in (-1, _NOT_GIVEN, *phase.accepted_epochs):
-        if max_epochs(trainer) not in (-1, _NOT_GIVEN, epochs):
+    elif max_epochs(trainer) in (-1, _DEFAULT_MAX_EPOCHS, *phase.accepted_epochs):
+        if max_epochs(trainer) not in (-1, _DEFAULT_MAX_EPOCHS, epochs):
             _note(f"max_epochs is {epochs}, not {trainer.max_epochs}: retrained parts take several")
         trainer.fit_loop.max_epochs = epochs
     else:

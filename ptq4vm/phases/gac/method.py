@@ -215,8 +215,8 @@ def loss_terms(
     if settings.feature_weight > 0:
         terms["feature"] = settings.feature_weight * feature_loss(values, targets)
 
-    # Average the temporal terms over all T frames like the other terms, although there are only T -
-    # 1 frame pairs.
+    # Average the temporal terms over all T frames like the other terms, although there are only
+    # T - 1 frame pairs.
     time = pha.shape[1]
     share = (time - 1) / time
     if settings.flow_weight > 0 and time > 1:

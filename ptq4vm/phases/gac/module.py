@@ -46,8 +46,8 @@ from ptq4vm.phases.optimizers import (
     learned_affine,
     learned_roundings,
     range_quantizers,
+    report_unchanged_weights,
     scale_groups,
-    tell_of_unmoved_weights,
 )
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.phases import GACSettings, require_truth, warn_of_window
@@ -296,7 +296,7 @@ class GACModule(PTQPhase):
                     callback.on_train_end(self.trainer, self)
         layers = quantized_layers(self.network).values()
         if self.settings.weight_lr > 0 and not has_moved_weights(layers):
-            tell_of_unmoved_weights(self.trainer, "weight_lr", self.settings.weight_lr)
+            report_unchanged_weights(self.trainer, "weight_lr", self.settings.weight_lr)
         origin = {"flow": self.settings.flow_weight, "start": self._start}
         solved = {"solved": True} if self._is_solved else {}
         self._save({"phase": "gac", **origin, **solved})

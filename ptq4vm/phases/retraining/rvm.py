@@ -25,7 +25,7 @@ from ptq4vm.phases.retraining.part import Batch, FeatureDistance, Maps, Part, Ra
 from ptq4vm.quantizers import QConfig, clamp_ste
 from ptq4vm.utils import distributed
 
-_CROPS_A_STEP, _MEASURED_CROPS = 4, 128
+_CROPS_PER_STEP, _MEASURED_CROPS = 4, 128
 """Number of crops per step at batch size 1, and in a part's ``sample`` batch."""
 _MOST_FRAMES = 128
 """Maximum number of frames for retraining the encoder, summed over all ranks."""
@@ -80,7 +80,7 @@ class FirstPart(_RVMPart):
 
     def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
         random = Random(derive_seed(self.seed, number))
-        return self._crops.draw(batch_size * _CROPS_A_STEP, random)
+        return self._crops.draw(batch_size * _CROPS_PER_STEP, random)
 
     def run(self, network: Any, batch: Batch) -> Maps:
         """Return the outputs of the next encoder block and of three decoder steps on the skips."""
@@ -212,7 +212,7 @@ class LastPart(_RVMPart):
         return {name: x.to(store.device) for name, x in all_crops.items()}
 
     def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
-        return self._choose(batch_size * _CROPS_A_STEP, Random(derive_seed(self.seed, number)))
+        return self._choose(batch_size * _CROPS_PER_STEP, Random(derive_seed(self.seed, number)))
 
     def _choose(self, count: int, random: Random) -> Batch:
         src = self._crops["src"]
@@ -267,7 +267,7 @@ class CropSampler:
     def draw(self, count: int, random: Random) -> Batch:
         """Return crops ``src``, (B, 3, h, w), and the matching float decoder ``context``."""
         crops, contexts = zip(*(self._cut(random) for _ in range(count)), strict=True)
-        batch = {"src": self._change_light(crops, random), "context": torch.stack(contexts)}
+        batch = {"src": self._jitter_colors(crops, random), "context": torch.stack(contexts)}
         return {name: x.contiguous(memory_format=types.IMAGE_FORMAT) for name, x in batch.items()}
 
     def _cut(self, random: Random) -> tuple[Tensor, Tensor]:
@@ -284,7 +284,7 @@ class CropSampler:
                 context = context.narrow(dim, start, cells)
         return src, context
 
-    def _change_light(self, crops: Sequence[Tensor], random: Random) -> Tensor:
+    def _jitter_colors(self, crops: Sequence[Tensor], random: Random) -> Tensor:
         """Stack crops and add per-crop color jitter and noise, batched to save kernel launches."""
         channels = []
         for crop in crops:

@@ -11,7 +11,7 @@ from ptq4vm.phases.retraining.layer import RetrainedConv2d
 from ptq4vm.phases.retraining.part import Maps, Part, Rates, frozen_copy, record_inputs
 from ptq4vm.phases.solver.blocks import solve_layer_
 from ptq4vm.phases.solver.gptq import measure_moments
-from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs
+from ptq4vm.phases.solver.layer_samples import sample_inputs, sample_positions
 from ptq4vm.quantizers import QuantizedLayer
 from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.utils import distributed
@@ -181,7 +181,7 @@ class Retraining(nn.Module):
 def _round_weight(layer: QuantizedLayer, x: Tensor) -> None:
     """Round a weight with GPTQ. It was trained on quantized inputs and needs no correction."""
     count = min(_SAMPLES, _MOST_VALUES // (x.shape[1] * layer.weight[0, 0].numel()))
-    places = draw_places(layer, layer(x), count, None, Generator().manual_seed(0))
+    places = sample_positions(layer, layer(x), count, None, Generator().manual_seed(0))
     inputs = sample_inputs(layer, x, places)
     groups, samples, _ = inputs.shape
     errors = inputs.new_zeros(groups, samples, len(layer.weight) // groups)

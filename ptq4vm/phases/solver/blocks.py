@@ -28,8 +28,8 @@ from ptq4vm.phases.solver.gptq import (
     measure_moments,
     search_scales,
 )
-from ptq4vm.phases.solver.headroom import add_headroom_, fine_grids
-from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
+from ptq4vm.phases.solver.headroom import add_headroom_, quantizers_8bit
+from ptq4vm.phases.solver.layer_samples import sample_inputs, sample_outputs, sample_positions
 from ptq4vm.quantizers import QuantizedLayer, disable_quantization, temporary_rounding
 from ptq4vm.quantizers.functional import quantize_tensor
 from ptq4vm.quantizers.saturation import fit_pairs
@@ -41,9 +41,9 @@ _FEW_INPUTS = 1024
 """Above this fan-in, layers with fewer samples than inputs skip GPTQ as not worth its time."""
 _MOST_PRODUCTS = 2**35
 """Limit on samples × fan-in², the cost of computing a wide layer's Hessian."""
-_SAMPLES_AN_INPUT, _FEWEST_SAMPLES, _MOST_SAMPLES = 100, 4000, 16000
+_SAMPLES_PER_INPUT, _FEWEST_SAMPLES, _MOST_SAMPLES = 100, 4000, 16000
 """Samples per layer over all ranks: per input, minimum, maximum. Each frame gives at least one."""
-_SAMPLES_A_SEQUENCE, _SAMPLE_LIMIT = 100, 32000
+_SAMPLES_PER_SEQUENCE, _SAMPLE_LIMIT = 100, 32000
 """Samples per sequence, which raise the count for large calibration sets, and a memory cap."""
 _BATCH_VALUES, _BATCH_SEQUENCES = 2**19, 16
 """Maximum number of input values and of sequences in one batch."""
@@ -55,7 +55,7 @@ _RELATED_PIXELS = 48
 """Pixels of a feature map that count as one observation in the regression."""
 _RIDGE, _DAMPING = 1e-3, 1e-4
 """Minimum damping for the regression and for GPTQ, as fractions of the mean variance."""
-_ROOM_FOR_PAIRS = 1.02
+_PAIR_HEADROOM = 1.02
 """Headroom for a saturation-safe weight range, since GPTQ moves weights by a few steps."""
 
 
@@ -85,8 +85,10 @@ class BlockSolver:
         self.block, self.walk, self.gather = block, walk, gather
         self.layers = walk.layers[block.name]
         inputs = walk.inputs(block, "quantized", slice(1))
-        loud = walk.outlier_sequences.get(block.name, ())
-        self.numbers = [number for number in range(walk.store.num_sequences) if number not in loud]
+        outlier_indices = walk.outlier_sequences.get(block.name, ())
+        self.numbers = [
+            number for number in range(walk.store.num_sequences) if number not in outlier_indices
+        ]
         """Indices of the sequences that aren't outliers. A batch is a slice of this list."""
         stored = sum(gather(len(self.numbers)))
         reads_one_frame = block.state is None and stored >= _MANY_SEQUENCES
@@ -126,7 +128,7 @@ class BlockSolver:
 
     def run_and_measure(self) -> None:
         """Call :meth:`run_each`, and record each sequence's range at the 8-bit quantizers."""
-        grids = fine_grids(self.layers)
+        grids = quantizers_8bit(self.layers)
         self._channels = measure_channels(grids, self.run_each, self.count, self.gather)
 
     @torch.no_grad()
@@ -158,13 +160,13 @@ class BlockSolver:
         edges = self._edges(batch, length)
 
         def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...], output: Tensor) -> None:
-            samples = _SAMPLES_AN_INPUT * layer.weight[0].numel()
+            samples = _SAMPLES_PER_INPUT * layer.weight[0].numel()
             samples = min(max(samples, _FEWEST_SAMPLES), _MOST_SAMPLES)
-            samples = min(max(samples, _SAMPLES_A_SEQUENCE * self.sequences), _SAMPLE_LIMIT)
+            samples = min(max(samples, _SAMPLES_PER_SEQUENCE * self.sequences), _SAMPLE_LIMIT)
             inputs = layer.weight[0].numel()
             samples = min(samples, max(_MOST_PRODUCTS // inputs**2, 2 * inputs))
             count = math.ceil(samples / self.frames) * frames
-            places = draw_places(layer, output, count, edges, generator)
+            places = sample_positions(layer, output, count, edges, generator)
             targets = sample_outputs(layer, sample_inputs(layer, arguments[0], places))
             calls = self.calls.setdefault(layer, defaultdict(list))
             pixels = output.numel() // len(layer.weight) // frames
@@ -224,7 +226,7 @@ class BlockSolver:
         exact: list[Tensor] = []
 
         def keep(layer: QuantizedLayer, arguments: tuple[Tensor, ...], output: Tensor) -> None:
-            places = draw_places(layer, output, count, None, generator)
+            places = sample_positions(layer, output, count, None, generator)
             rounded.append(sample_inputs(layer, arguments[0], places))
             with disable_quantization([layer]):
                 exact.append(sample_inputs(layer, arguments[0], places))
@@ -250,18 +252,18 @@ def solve_layer_(
     # GPTQ runs tiny operations for each input, so a GPU helps only with many candidate scales.
     # Apple's GPUs have no float64.
     device = layer.weight.device
-    workplace = device if scales > 1 and device.type == "cuda" else torch.device("cpu")
-    moments = tree_map_only(Tensor, lambda x: x.to(workplace), moments)
+    compute_device = device if scales > 1 and device.type == "cuda" else torch.device("cpu")
+    moments = tree_map_only(Tensor, lambda x: x.to(compute_device), moments)
     groups, inputs, _ = moments.hessian.shape
     scarcity = inputs / moments.samples
-    floats = layer.weight.reshape(groups, -1, inputs).to(workplace, copy=True)
+    floats = layer.weight.reshape(groups, -1, inputs).to(compute_device, copy=True)
     weight = floats + fit_correction(moments, _RIDGE + max(scarcity, inputs / observations))
 
     quantizer = layer.weight_quantizer
     quantizer.restart_(weight.reshape(layer.weight.shape).to(device))
     if quantizer.spec.fits_pairs:
-        quantizer.scale *= _ROOM_FOR_PAIRS
-    grid = tree_map_only(Tensor, lambda x: x.to(workplace), quantizer.grid)
+        quantizer.scale *= _PAIR_HEADROOM
+    grid = tree_map_only(Tensor, lambda x: x.to(compute_device), quantizer.grid)
     hessian = damped(moments.hessian, _DAMPING + scarcity / 10)
     if scales > 1 and quantizer.spec.granularity == "per_channel" and not quantizer.spec.fits_pairs:
         grid = grid._replace(scale=search_scales(weight, hessian, grid, scales))
@@ -269,7 +271,7 @@ def solve_layer_(
     codes = gptq_round(weight, hessian, grid)
     _set_codes(layer, codes.reshape(layer.weight.shape))
 
-    change = layer.weight.reshape(groups, -1, inputs).to(workplace) - floats
+    change = layer.weight.reshape(groups, -1, inputs).to(compute_device) - floats
     layer.bias.add_((moments.mean_e - moments.mean_x @ change.mT).flatten().to(device))
 
 

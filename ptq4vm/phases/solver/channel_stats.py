@@ -93,8 +93,8 @@ def expected_errors(channels: Channels, ends: Tensor, steps: Tensor, gains: Tens
         gains: squared error of the output for an error of 1 in each channel, (C,).
     """
     sequences = len(channels.reach)
-    loudest = channels.reach.topk(min(2, sequences), dim=0).values
-    excess = (2 * loudest[0] - loudest[-1] - ends).clamp(min=0)
+    largest_two = channels.reach.topk(min(2, sequences), dim=0).values
+    excess = (2 * largest_two[0] - largest_two[-1] - ends).clamp(min=0)
     clipped_share = min(channels.pixels, _CLIPPED_PIXELS) / (channels.pixels * sequences)
     return ((clipped_share * excess.square().sum(1) + steps.square() / 12) * gains).sum(1)
 

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from ptq4vm.quantizers.weights import WeightGrid
 
-_AT_ONCE = 32
+_BLOCK_SIZE = 32
 """GPTQ block size: one matrix product applies all previous errors to this many columns."""
 _WHOLE_GRAM, _FLOAT32_CONDITION = 400, 2e5
 _SCALE_FACTORS = (0.8, 1.2)
@@ -73,8 +73,8 @@ def damped(hessian: Tensor, damping: float) -> Tensor:
 
     The result is float64, unless the damping keeps the condition number low enough for float32.
     """
-    is_tame = hessian.shape[1] <= _FLOAT32_CONDITION * damping
-    hessian = hessian.to(torch.float32 if is_tame else torch.float64, copy=True)
+    is_well_conditioned = hessian.shape[1] <= _FLOAT32_CONDITION * damping
+    hessian = hessian.to(torch.float32 if is_well_conditioned else torch.float64, copy=True)
     variances = hessian.diagonal(dim1=1, dim2=2)
     mean = variances.mean(1, keepdim=True)
     variances += torch.where(mean > 0, damping * mean, 1.0)
@@ -125,8 +125,8 @@ def gptq_round(weight: Tensor, hessian: Tensor, grid: WeightGrid) -> Tensor:
     feedback = (factor / factor.diagonal(dim1=1, dim2=2)[:, None]).float().mT.contiguous()
     exact = exact.mT[:, order].contiguous()  # (groups, inputs, outputs)
     errors = torch.zeros_like(exact)
-    for stop in range(inputs, 0, -_AT_ONCE):
-        start = max(0, stop - _AT_ONCE)
+    for stop in range(inputs, 0, -_BLOCK_SIZE):
+        start = max(0, stop - _BLOCK_SIZE)
         wanted = exact[:, start:stop] + feedback[:, start:stop, stop:] @ errors[:, stop:]
         for i in reversed(range(start, stop)):
             codes = wanted[:, i - start].round().clamp_(grid.quant_min, grid.quant_max)

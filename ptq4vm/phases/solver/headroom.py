@@ -12,7 +12,7 @@ HEADROOM_FACTORS = torch.logspace(0, 1, 17, base=2)
 """Candidate factors for widening a range, from 1 to 2."""
 
 
-def fine_grids(layers: Sequence[QuantizedLayer]) -> dict[nn.Module, QuantizedLayer]:
+def quantizers_8bit(layers: Sequence[QuantizedLayer]) -> dict[nn.Module, QuantizedLayer]:
     """Map each activation quantizer with at least 8 bits to its layer.
 
     Quantizers with fewer bits benefit from clipping, so they get no headroom.

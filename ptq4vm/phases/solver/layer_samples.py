@@ -10,7 +10,7 @@ _EDGE_WEIGHT = 30
 """Extra sampling weight of a pixel on the matte edge; every pixel has a base weight of 1."""
 
 
-def draw_places(
+def sample_positions(
     layer: QuantizedLayer, output: Tensor, count: int, edges: Tensor | None, generator: Generator
 ) -> Tensor:
     """Sample output pixels of a convolution, or output rows of a linear layer.

@@ -16,7 +16,7 @@ from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.utils import distributed
 
-_LOUD, _QUIET_SHARE = 4, 0.25
+_OUTLIER_FACTOR, _TYPICAL_QUANTILE = 4, 0.25
 """A sequence is an outlier if its range exceeds this factor times this quantile of all ranges."""
 _FEWEST_SEQUENCES, _MOST_TRIED = 4, 8
 _BITS = 8
@@ -42,9 +42,9 @@ def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
     if is_coarse or count < _FEWEST_SEQUENCES:
         return {}
     floats = {layer: walk.networks["float"].get_submodule(name) for layer, name in names.items()}
-    reach = _measure_reach(walk, [*floats.values()])
+    reach = _measure_ranges(walk, [*floats.values()])
 
-    loud: dict[str, list[int]] = {}
+    outlier_indices: dict[str, list[int]] = {}
     narrow: dict[nn.Module, Tensor] = {}
     # An outlier stays excluded in later blocks, or their weights would be fitted to undo clipping.
     is_outlier = torch.zeros(count, dtype=torch.bool)
@@ -52,25 +52,27 @@ def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
         layers = [floats[layer] for layer in quantized]
         for layer in layers:
             spans = reach[layer].sum(1)
-            more = is_outlier | (spans > _LOUD * spans.quantile(_QUIET_SHARE))
-            if (~more).float().mean() >= _QUIET_SHARE:
+            more = is_outlier | (spans > _OUTLIER_FACTOR * spans.quantile(_TYPICAL_QUANTILE))
+            if (~more).float().mean() >= _TYPICAL_QUANTILE:
                 is_outlier = more
         if is_outlier.any():
-            loud[block] = is_outlier.nonzero().flatten().tolist()
+            outlier_indices[block] = is_outlier.nonzero().flatten().tolist()
             narrow |= {layer: reach[layer][~is_outlier].amax(0) for layer in layers}
-    earliest_first = [*dict.fromkeys(number for numbers in loud.values() for number in numbers)]
-    if not _can_clip(walk, narrow, _own(earliest_first[:_MOST_TRIED])):
+    earliest_first = [
+        *dict.fromkeys(number for numbers in outlier_indices.values() for number in numbers)
+    ]
+    if not _can_clip(walk, narrow, _local_indices(earliest_first[:_MOST_TRIED])):
         return {}
-    return {block: _own(numbers) for block, numbers in loud.items()}
+    return {block: _local_indices(numbers) for block, numbers in outlier_indices.items()}
 
 
-def _own(numbers: list[int]) -> list[int]:
+def _local_indices(numbers: list[int]) -> list[int]:
     """Convert global sequence indices to local ones, dropping other ranks' sequences."""
     rank, count = distributed.rank(), distributed.world_size()
     return [number // count for number in numbers if number % count == rank]
 
 
-def _measure_reach(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Module, Tensor]:
+def _measure_ranges(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Module, Tensor]:
     """Return each layer's input maximum and negated minimum, (sequences, 2), both at least 0."""
     count = walk.store.num_sequences
     reach = {layer: torch.zeros(count, 2, device=walk.store.device) for layer in layers}

@@ -125,7 +125,7 @@ def search_scale(
     if any(layer.input_padding):  # the zero padding is shifted too
         low = low.clamp(max=0)
         high = high.clamp(min=0)
-    weight = some_outputs(weight, x.shape[1])
+    weight = subsample_outputs(weight, x.shape[1])
     multiply: Callable[..., Tensor] = layer.multiply
     if isinstance(layer, QuantizedLinear):  # its inputs are kept as maps
         weight, multiply = weight[..., None, None], F.conv2d
@@ -137,7 +137,7 @@ def search_scale(
 
     @cache
     def reach(shift: Tensor) -> Tensor:
-        reaches = relative_reach(low, high, shift)
+        reaches = relative_absmax(low, high, shift)
         if not solved:
             return reaches
         return reaches.clamp(min=_SOLVED_POOLED_REACH if x[0, 0].numel() == 1 else _SOLVED_REACH)
@@ -184,7 +184,7 @@ def search_scale(
     return best if least_error < GAIN * unchanged_error else None
 
 
-def some_outputs(weight: Tensor, channels: int) -> Tensor:
+def subsample_outputs(weight: Tensor, channels: int) -> Tensor:
     """Subsample a weight's output channels evenly; a grouped convolution keeps them all."""
     return weight[:: max(1, len(weight) // _OUTPUTS)] if weight.shape[1] == channels else weight
 
@@ -199,7 +199,7 @@ def centres(low: Tensor, high: Tensor, mean: Tensor, zeros: Tensor) -> list[Tens
     return [torch.where(zeros < _ZEROS, centre, 0.0) for centre in ((low + high) / 2, mean)]
 
 
-def relative_reach(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
+def relative_absmax(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
     """Return r, each channel's absolute maximum after the shift, relative to the largest."""
     reach = torch.maximum(high - shift, shift - low)
     least_reach = float(reach.max()) * _LEAST_REACH

@@ -20,12 +20,12 @@ from ptq4vm.phases.solver.scale_search import (
     InputScale,
     centres,
     may_shift,
-    relative_reach,
-    some_outputs,
+    relative_absmax,
+    subsample_outputs,
 )
 from ptq4vm.quantizers import QuantizedLayer, WeightQuantizer
 
-_CAUTIOUS_REACH, _BOLD_REACH, _BOLD_GAIN = 1 / 8, 1 / 64, 1 / 4
+_SAFE_MIN_RANGE, _AGGRESSIVE_MIN_RANGE, _AGGRESSIVE_GAIN = 1 / 8, 1 / 64, 1 / 4
 """Lower bounds on a channel's range, relative to the largest channel.
 
 A channel that is small in all calibration sequences may be larger elsewhere, by an unknown amount.
@@ -46,21 +46,21 @@ def estimate_scale(layer: QuantizedLayer, weight: Tensor, channels: Channels) ->
         channels: statistics of the layer's input.
     """
     high, negated_low = channels.reach.amax(0)
-    weight = some_outputs(weight, len(high)).cpu()
+    weight = subsample_outputs(weight, len(high)).cpu()
     unchanged = InputScale(torch.ones_like(high), torch.zeros_like(high))
     shifts = [unchanged.shift]
     if may_shift(layer):
         shifts += centres(-negated_low, high, channels.mean, channels.zeros)
     exponents: Sequence[float] = EXPONENTS
-    gains = {_CAUTIOUS_REACH: GAIN, _BOLD_REACH: _BOLD_GAIN}
+    gains = {_SAFE_MIN_RANGE: GAIN, _AGGRESSIVE_MIN_RANGE: _AGGRESSIVE_GAIN}
     if weight.shape[1] == 1:  # depthwise: the per-output weight scales absorb the input scale
-        exponents, gains = (1.0,), {_BOLD_REACH: GAIN}
+        exponents, gains = (1.0,), {_AGGRESSIVE_MIN_RANGE: GAIN}
     margin = min(max(layer.enough_sequences / len(channels.reach), 1.0), _MOST_MARGIN)
     best, least_error = None, _error(layer, weight, channels, unchanged)
     for least_reach, gain in gains.items():
         limit = gain * least_error
         for shift, exponent in product(shifts, exponents):
-            reach = (margin * relative_reach(-negated_low, high, shift)).clamp(least_reach, 1)
+            reach = (margin * relative_absmax(-negated_low, high, shift)).clamp(least_reach, 1)
             candidate = InputScale(reach**exponent, shift)
             error = _error(layer, weight, channels, candidate)
             if error < limit:

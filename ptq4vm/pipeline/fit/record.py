@@ -45,7 +45,13 @@ from ptq4vm.utils.files import parsed
 
 _ROW = "fit"
 """Method name of a fit's row in the results table."""
-_OWN_CLIPS = {"root": "", "size": (0, 0), "evaluation": None, "eval_clips": 0, "eval_frames": 0}
+_CUSTOM_LOADER_SETTINGS = {
+    "root": "",
+    "size": (0, 0),
+    "evaluation": None,
+    "eval_clips": 0,
+    "eval_frames": 0,
+}
 """Placeholder data settings for a custom DataLoader, whose real settings are unknown."""
 
 
@@ -142,7 +148,7 @@ def describe_fit(
         contract["scoring"] = phase.scoring
     if not isinstance(trainer.limit_val_batches, float) or trainer.limit_val_batches != 1:
         contract["limit_val_batches"] = trainer.limit_val_batches
-    clips = _OWN_CLIPS if data is None else data.settings()
+    clips = _CUSTOM_LOADER_SETTINGS if data is None else data.settings()
     settings = {
         "format_version": FORMAT_VERSION,
         "network": phase.network.name,

@@ -21,7 +21,7 @@ from ptq4vm.reporting.run_folder import RECORD, Record, read_record
 from ptq4vm.settings.explicit import Source
 from ptq4vm.utils.digests import short_hash
 
-_NAMED = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
+_CHECKPOINT_GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Glob pattern under ``default_root_dir`` for each of Lightning's special checkpoint names."""
 _GROUPS = ("model", "data", "network", "recipe", "seed_everything", "optimizer", "lr_scheduler")
 _TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
@@ -128,7 +128,7 @@ class Experiment(NamedTuple):
         shipped = (record.get("options") or self.options)[_SHIPPED]
         return record.get("experiment") == self.key and shipped == self.options[_SHIPPED]
 
-    def is_that_of(self, record: Record) -> bool:
+    def matches_record(self, record: Record) -> bool:
         """Return whether a fit began with the same settings."""
         options = record.get("options") or self.options
         return record.get("experiment") == self.key and options == self.options
@@ -166,7 +166,7 @@ def find_resumed(
     """
     if name == "best":
         raise PTQ4VMError("A new command has no best checkpoint. Give --ckpt_path a file, or last.")
-    if name not in _NAMED:
+    if name not in _CHECKPOINT_GLOBS:
         return None if name is None else str(name)
     experiment = experiment or Experiment.of([])
     saved = _list_saved(root, str(name))
@@ -177,7 +177,9 @@ def find_resumed(
     else:
         of_task = list(saved)
     same = [path for path in saved if experiment.has_model_of(saved[path])]
-    twins = [] if saved_fit is None else _list_twins(saved, saved_fit, own_first=not fitting)
+    twins = (
+        [] if saved_fit is None else _list_same_settings(saved, saved_fit, own_first=not fitting)
+    )
     candidates = [path for path in same if path in of_task] or same or twins or of_task
     if not candidates:
         whose = " of this task" if saved else ""
@@ -191,14 +193,14 @@ def find_resumed(
         newest = of_task[0]
         if not saved[newest].get("finished") and experiment.can_resume(saved[newest]):
             chosen = newest
-    return str(_past_false_starts(chosen, saved))
+    return str(_skip_step_zero(chosen, saved))
 
 
 def _task_of(record: Record) -> str:
     return (record.get("slurm_job") or "").partition("_")[2]
 
 
-def _list_twins(saved: Saved, fit: Path, own_first: bool) -> list[Path]:
+def _list_same_settings(saved: Saved, fit: Path, own_first: bool) -> list[Path]:
     """Return the checkpoints of a fit, and of the fits that have resumed or repeated it."""
     record = read_record(fit)
     twins = [path for path in saved if saved[path].get("settings") == record["settings"]]
@@ -207,7 +209,7 @@ def _list_twins(saved: Saved, fit: Path, own_first: bool) -> list[Path]:
     return twins
 
 
-def _past_false_starts(newest: Path, saved: Saved) -> Path:
+def _skip_step_zero(newest: Path, saved: Saved) -> Path:
     """Return the newest checkpoint of the same unfinished fit, passing over any at step 0."""
     settings = saved[newest].get("settings")
     unfinished = [path for path in saved if path == newest or not saved[path].get("finished")]
@@ -221,7 +223,7 @@ def _past_false_starts(newest: Path, saved: Saved) -> Path:
 def find_stopped(root: str | Path, experiment: Experiment) -> Path | None:
     """Return the checkpoint of the newest fit with these options, if that fit is unfinished."""
     for path, record in _list_saved(root, "last").items():
-        if experiment.is_that_of(record):
+        if experiment.matches_record(record):
             return None if record.get("finished") else path
     return None
 
@@ -233,7 +235,7 @@ def find_resumable(folder: Path) -> str | None:
 
 def _list_saved(root: str | Path, *names: str) -> Saved:
     """Return the checkpoints under ``root`` that match ``names`` (``last``, ``hpc``)."""
-    paths = [path for name in names for path in Path(root).glob(_NAMED[name])]
+    paths = [path for name in names for path in Path(root).glob(_CHECKPOINT_GLOBS[name])]
     return {path: _read_if_intact(path.parent.parent) for path in newest_first(paths)}
 
 
@@ -261,7 +263,7 @@ def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -
     """
     if slurm_job() is None:
         return None
-    own = _list_own(root, experiment, "hpc", *["last"] * is_restarted())
+    own = _list_job_checkpoints(root, experiment, "hpc", *["last"] * is_restarted())
     if not own and is_restarted():  # version 0.5 saved requeue checkpoints in the root
         return next(map(str, newest_first(Path(root).glob(REQUEUED))), None)
     # Prefer the same data folder, since a script may run one command on several datasets. Don't
@@ -285,18 +287,18 @@ def find_finished(root: str | Path, settings: Mapping[str, Any]) -> Path | None:
     return None
 
 
-def _list_own(root: str | Path, experiment: Experiment, *names: str) -> Saved:
+def _list_job_checkpoints(root: str | Path, experiment: Experiment, *names: str) -> Saved:
     """Return the checkpoints that this command has written in this SLURM job."""
     return {
         path: record
         for path, record in _list_saved(root, *names).items()
-        if record.get("slurm_job") == slurm_job() and experiment.is_that_of(record)
+        if record.get("slurm_job") == slurm_job() and experiment.matches_record(record)
     }
 
 
 def remove_requeued(root: str | Path, resumed: str | Path | None, experiment: Experiment) -> None:
     """Remove the requeue checkpoints of a finished fit, without touching other jobs."""
-    for path in _list_own(root, experiment, "hpc") if slurm_job() else ():
+    for path in _list_job_checkpoints(root, experiment, "hpc") if slurm_job() else ():
         path.unlink(missing_ok=True)
     if resumed is not None and Path(resumed).match(REQUEUED):
         remove_hpc_checkpoints(Path(resumed).parent)

@@ -121,7 +121,7 @@ def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
     settings = run.settings["data"]
     height, width = settings["size"]
     options = {name: settings[name] for name in ("evaluation", "eval_clips", "eval_frames")}
-    if sources := _sources_of_people(settings["sources"]):
+    if sources := _held_out_sources(settings["sources"]):
         options |= {name: settings.get(name) for name in ("held_out", "score_held_out")}
         options["source"] = sources
     options = {"source": Builtin(), "framing": settings.get("framing", "center"), **options}
@@ -130,7 +130,7 @@ def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
     )
 
 
-def _sources_of_people(sources: Sequence[Any]) -> list[Videos | Composites]:
+def _held_out_sources(sources: Sequence[Any]) -> list[Videos | Composites]:
     """Rebuild the data sources that contain a run's held-out clips."""
     described = [source for source in sources if isinstance(source, Mapping)]
     videos = [Videos(source["videos"]) for source in described if "videos" in source]
@@ -149,7 +149,7 @@ def analyze_layers(
             measurement is skipped without clips or a teacher.
     """
     size = clips[0].src.shape[-2:] if clips else (64, 64)
-    insides = {}
+    layer_reports = {}
     for bits, network in networks.items():
         qconfig = network.qconfig
         if qconfig is None:  # a slim model
@@ -158,7 +158,7 @@ def analyze_layers(
         if teacher is not None and clips:
             first = MattingClip(clips[0].src[:_MEASURED], mask=clips[0].float_alpha[:_MEASURED])
             signals = measure_signal(teacher, network, frames_for(network, first))
-        insides[bits] = LayerReport(
+        layer_reports[bits] = LayerReport(
             describe_layers(network, *size),
             learned_blocks(network),
             qconfig.placement,
@@ -166,7 +166,7 @@ def analyze_layers(
             _find_runtimes(network),
             signals,
         )
-    return insides
+    return layer_reports
 
 
 def _find_runtimes(network: MattingModel) -> dict[str, str | None]:

@@ -18,7 +18,7 @@ from ptq4vm.data.sources.base import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
 from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.graph import load_quantized, read_header
-from ptq4vm.graph.probe import Probe, are_alike
+from ptq4vm.graph.probe import Probe, probes_match
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.resume_fingerprint import describe_callbacks
 from ptq4vm.pipeline.run.progress import RunProgress
@@ -40,7 +40,7 @@ _KINDS = {
     "format": "ways of reading clips",
 }
 """Wording in messages for each key of ``content`` in ``settings.json``."""
-_CHOSEN = ("sources", "held_out", "score_held_out", "eval_clips", "eval_frames")
+_AUTO_DATA_KEYS = ("sources", "held_out", "score_held_out", "eval_clips", "eval_frames")
 """Data settings that `Auto` derives from the clips it finds."""
 _TRAINER_DEFAULTS = {
     "accumulate_grad_batches": 1,
@@ -92,12 +92,12 @@ def list_runs(output: Path, numbered: bool) -> Iterator[tuple[Path, dict[str, An
 
 def is_alike(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
     """Return True if two runs have the same settings, ignoring their clips."""
-    return not _compare(stored, now, _CHOSEN)
+    return not _compare(stored, now, _AUTO_DATA_KEYS)
 
 
 def _compare(stored: Mapping[str, Any], now: Mapping[str, Any], ignored: Sequence[str]) -> str:
     stored = with_later_rates(stored, now)
-    return differences(_without_places(stored, ignored), _without_places(now, ignored))
+    return differences(_without_paths(stored, ignored), _without_paths(now, ignored))
 
 
 def has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
@@ -138,7 +138,11 @@ def choose_folder(
         PTQ4VMError: ``output`` has another run, and ``numbered`` is False.
     """
     folder = find_same_run(output, numbered, settings)
-    if folder is not None and _is_unchanged(folder, weights) and not _other_network(folder, probe):
+    if (
+        folder is not None
+        and _is_unchanged(folder, weights)
+        and not _network_mismatch(folder, probe)
+    ):
         return folder, _read_settings(folder)
     # Sample the calibration sequences now, since only the sampled frames are compared.
     with progress.show():
@@ -214,7 +218,7 @@ def _find_folder(
     Their paths are ignored, since the files may have moved.
     """
     for folder in _candidates(output, numbered):
-        changed = _find_changes(folder, settings) or _other_network(folder, probe)
+        changed = _find_changes(folder, settings) or _network_mismatch(folder, probe)
         if not changed:
             break
         if not numbered:
@@ -225,9 +229,9 @@ def _find_folder(
     return folder
 
 
-def _other_network(folder: Path, probe: Probe | None) -> str:
+def _network_mismatch(folder: Path, probe: Probe | None) -> str:
     path = folder / _PROBE
-    if probe is None or not path.is_file() or are_alike(read_json(path), probe):
+    if probe is None or not path.is_file() or probes_match(read_json(path), probe):
         return ""
     return "since then, the arguments or the code of the network have changed"
 
@@ -275,12 +279,12 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
     has_moved = root_before != root_now
 
     # If the clips differ, don't report the settings derived from them: the user never set these.
-    ignored = _CHOSEN if has_moved and content else ()
+    ignored = _AUTO_DATA_KEYS if has_moved and content else ()
     changed = _compare(before, now, ignored)
     if changed:
         return changed
     if content is None:
-        return _find_other_places(folder, before, now)
+        return _compare_legacy_run(folder, before, now)
 
     kinds = [kind for key, kind in _KINDS.items() if content.get(key) != now["content"].get(key)]
     if not kinds:
@@ -290,7 +294,7 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
     return f"since then, the {' and the '.join(kinds)} have changed"
 
 
-def _find_other_places(folder: Path, before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+def _compare_legacy_run(folder: Path, before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Compare the weights and data paths of a first-release run, which has no clip fingerprint."""
     weights = read_record(folder).get("weights_checksum")
     changed = differences(
@@ -305,7 +309,7 @@ def _find_other_places(folder: Path, before: Mapping[str, Any], now: Mapping[str
     return changed
 
 
-def _without_places(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict[str, Any]:
+def _without_paths(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict[str, Any]:
     """Return the settings without paths, ``content`` and the ``ignored`` data keys.
 
     Weights and clips are compared separately, by content.

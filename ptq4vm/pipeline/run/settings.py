@@ -75,16 +75,16 @@ def _resumed_settings(
     """
     for folder, stored in list_runs(recipe.output, numbered):
         record = read_record(folder)
-        stated_then = record["stated"] if "stated" in record else stated_in_command(record)
-        is_other_recipe = chosen_recipe(stated_then) not in (None, chosen_recipe(recipe.stated))
+        stored_explicit = record["stated"] if "stated" in record else stated_in_command(record)
+        is_other_recipe = chosen_recipe(stored_explicit) not in (None, chosen_recipe(recipe.stated))
         files = [source.file for source in recipe.sources]
         is_other_network = stored.get("network") != network
         if is_other_recipe or is_other_network or is_from_other_files(record, files):
             continue
-        kept = {*recipe.stated, *stated_then}
+        kept = {*recipe.stated, *stored_explicit}
         # A published method is stored as its options, so these count as explicit too.
         kept |= {path.replace(".method", ".options") for path in kept if path.endswith(".method")}
-        if chosen_recipe(stated_then) is None:
+        if chosen_recipe(stored_explicit) is None:
             kept |= {"bits", "target"}  # these two distinguish most recipes
         try:
             begun = keep_stored(values, _stored_values(stored, recipe, values), kept)

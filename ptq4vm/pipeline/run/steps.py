@@ -282,7 +282,7 @@ class Run:
         if distributed.world_size() > 1 and global_batch_size is not None:
             self.progress.announce(data.describe_batch(distributed.world_size()))
         # save_last with save_top_k=0 writes nothing since Lightning 2.6.
-        keep = _SpacedCheckpoint(
+        keep = _ThrottledCheckpoint(
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True
         )
         resume = distributed.broadcast_from_main(find_resumable, folder)
@@ -419,7 +419,7 @@ class Run:
         return module.gather_per_frame()
 
 
-class _SpacedCheckpoint(ModelCheckpoint):
+class _ThrottledCheckpoint(ModelCheckpoint):
     """Save after an epoch, at most once every ``seconds``, to limit the time spent writing."""
 
     seconds = 20.0

@@ -43,9 +43,9 @@ class Trainers:
         for name in ("accelerator", "devices", "num_nodes", "strategy"):
             if self.options.get(name) is not None:
                 self._devices[name] = self.options[name]
-        self._require_whole_processes()
+        self._reject_fork_and_spawn()
 
-    def _require_whole_processes(self) -> None:
+    def _reject_fork_and_spawn(self) -> None:
         """Reject fork and spawn strategies: their workers last for one fit, not the whole run."""
         with trainer_settings((ValueError, TypeError)):
             launcher = Fabric(**self._devices).strategy.launcher

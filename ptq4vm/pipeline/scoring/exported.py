@@ -58,12 +58,12 @@ def evaluate_exports(
     def opened(file: Path, size: tuple[int, int]) -> MatteFunction:
         return open_model(file).open(size, "auto", "alpha")
 
-    judged: dict[str, list[ClipScore]] = {name: [] for name in files}
+    clip_scores: dict[str, list[ClipScore]] = {name: [] for name in files}
     worst: list[tuple[float, PlayedClip]] = []
     for done, frames in enumerate(clips, 1):
         scores, played = _score_clip(chunks.parts(frames), files, float_file, teacher, opened)
         for name, clip in scores.items():
-            judged[name].append(clip)
+            clip_scores[name].append(clip)
         if played is not None:
             *_, last_score = scores.values()
             worst.append((last_score.difference or 0.0, played))
@@ -71,7 +71,7 @@ def evaluate_exports(
         if progress is not None:
             progress(done, len(clips), "scoring the exported models")
     for name, file in files.items():
-        write_verdict(file.parent, judged[name])
+        write_verdict(file.parent, clip_scores[name])
     opened.cache_clear()
     return [tree_map_only(Tensor, lambda codes: codes / 255, played) for _, played in worst]
 
@@ -101,10 +101,10 @@ def _score_clip(
                 images.append(errors.update(opened(files[name], size), frame, target))
             if part.pha is None and len(pictures) < PLAYED_FRAMES:
                 pictures.append([_shrink(image) for image in images])
-    judged = {}
+    clip_scores = {}
     for name, errors in models.items():
         curves = {part.name: errors.curves}, {part.name: noise.curves}
-        judged[name] = ClipScore(
+        clip_scores[name] = ClipScore(
             name=part.name,
             frames=len(errors.curves[FLOAT_ALPHA]),
             size=size,
@@ -113,10 +113,10 @@ def _score_clip(
             fog=fog_without_people(*curves).get(part.name),
         )
     if not pictures:
-        return judged, None
+        return clip_scores, None
     src, float_alpha, *alphas = map(torch.stack, zip(*pictures, strict=True))
     quantized = dict(zip(files, alphas, strict=True))
-    return judged, PlayedClip(part.name, src, None, float_alpha, quantized)
+    return clip_scores, PlayedClip(part.name, src, None, float_alpha, quantized)
 
 
 def _shrink(image: Frame) -> Tensor:

@@ -41,7 +41,7 @@ def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
         scorer = _Scorer(trainer, phase, bar)
         clips, held_out = phase.fit_clips, {}
         if clips is None:
-            per_frame = scorer.score_own_loader()
+            per_frame = scorer.score_custom_loader()
         else:
             per_frame = scorer.score(clips.evaluation)
             if clips.held_out is not None:
@@ -119,7 +119,7 @@ class _Scorer:
         count = ClipCounter(self.progress, f"scoring {_TITLES[model]}", len(rest.clips()))
         return {**known, **self._run([model], self._on_device(loader, count))[model]}
 
-    def score_own_loader(self) -> dict[str, PerFrameScores]:
+    def score_custom_loader(self) -> dict[str, PerFrameScores]:
         """Return per-frame scores on a subclass's custom validation loader, without caching."""
         loader, limit = self.phase.calibration.val_dataloader(), self.trainer.limit_val_batches
         chunks = islice(loader, limit if isinstance(limit, int) else int(limit * len(loader)))

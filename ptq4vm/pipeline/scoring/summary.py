@@ -31,18 +31,20 @@ class FitScores(NamedTuple):
         """Return the error of ``result`` or ``start`` as a multiple of the noise floor."""
         return noise_ratio(self.per_frame.get(model, {}), self.per_frame.get("noise", {}))
 
-    def _of_people(self, model: str) -> tuple[PerFrameScores, PerFrameScores]:
+    def _held_out_scores(self, model: str) -> tuple[PerFrameScores, PerFrameScores]:
         """Return per-frame scores of a model and of the noise floor; prefer held-out videos."""
         per_frame = self.held_out or self.per_frame
         return per_frame.get(model, {}), per_frame.get("noise", {})
 
     def worst_first(self) -> list[str]:
         """Return the held-out clip names, sorted by the result's error, largest first."""
-        return list(worst_first(*self._of_people("result")))
+        return list(worst_first(*self._held_out_scores("result")))
 
     def change(self) -> float | None:
         """Return the result's error divided by the initial model's error; None if unknown."""
-        after, before = (noise_ratio(*self._of_people(model)) for model in ("result", "start"))
+        after, before = (
+            noise_ratio(*self._held_out_scores(model)) for model in ("result", "start")
+        )
         return ratio(after, before) or self._mad_change()  # use MAD if noise has no effect
 
     def _mad_change(self) -> float | None:
@@ -72,14 +74,14 @@ class FitScores(NamedTuple):
                 values[f"{group}/times_noise"] = times
             if (times := self.noise_ratio(group)) is not None:
                 values[f"{group}/noise_ratio"] = times
-            if self.held_out and (times := noise_ratio(*self._of_people(group))) is not None:
+            if self.held_out and (times := noise_ratio(*self._held_out_scores(group))) is not None:
                 values[f"{group}/held_out_noise_ratio"] = times
         return values
 
     def lines(self) -> list[str]:
         """Return summary lines: the error against the float model, and how the fit changed it."""
         lines = [f"MAD to float     {self._difference('result')}"]
-        ratios = worst_first(*self._of_people("result"))
+        ratios = worst_first(*self._held_out_scores("result"))
         if sum(times > 0 for times in ratios.values()) > 1:
             name, times = next(iter(ratios.items()))
             lines.append(f"worst clip       {format_number(times)} times camera noise, in {name}")
@@ -101,7 +103,7 @@ class FitScores(NamedTuple):
     def _difference(self, model: str) -> str:
         scores, times = getattr(self, model), self.noise_ratio(model)
         compared = "" if times is None else f", {format_number(times)} times camera noise"
-        if self.held_out and (times := noise_ratio(*self._of_people(model))) is not None:
+        if self.held_out and (times := noise_ratio(*self._held_out_scores(model))) is not None:
             compared += f"; on held-out people {format_number(times)} times"
         return f"{_mad(scores):.2f} ×10⁻³{compared}"
 

@@ -150,7 +150,7 @@ def test_another_broken_pipe_is_an_error(monkeypatch, capsys):
         raise BrokenPipeError(errno.EPIPE, "Broken pipe")
 
     monkeypatch.setattr(cli, "_run", broken)
-    monkeypatch.setattr(cli, "_nobody_reads", lambda: False)
+    monkeypatch.setattr(cli, "_is_stdout_closed", lambda: False)
     assert cli.main(["runs"]) == 2
     assert "Broken pipe. Fix the problem" in capsys.readouterr().err
 

@@ -23,6 +23,23 @@ def test_a_module_that_moved_is_gone_and_leads_to_those_that_are_there():
             assert [import_module(place).__name__ for place in places] == places
 
 
+@pytest.mark.filterwarnings("error:ptq4vm:DeprecationWarning")
+def test_a_relocated_module_has_its_names_under_the_old_path_without_a_warning():
+    for old, new in names.RELOCATED.items():
+        parent, _, child = old.rpartition(".")
+        assert getattr(import_module(parent), child, None) or new.startswith(old)
+        for name, value in vars(import_module(new)).items():
+            if getattr(value, "__module__", None) == new and not name.startswith("__"):
+                assert getattr(import_module(old), name) is value
+
+
+def test_every_alias_leads_to_a_name_that_exists():
+    for module, aliases in names.NAMES.items():
+        for alias in aliases:
+            place, name = names.current_place(module, alias)
+            assert name in dir(import_module(place)), (module, alias)
+
+
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_every_public_name_is_found():
     """The file has those of both earlier versions."""

@@ -293,7 +293,7 @@ def test_a_file_of_0_5_opens_that_has_folded_a_norm_into_a_shared_kernel(tmp_pat
     monkeypatch.setitem(registry._FACTORIES, "two_dilations", TwoDilations)
     with monkeypatch.context() as as_in_0_5:
         recorder = sys.modules["ptq4vm.graph.trace"]._Recorder
-        as_in_0_5.setattr(recorder, "find_lenders", lambda *_: None)
+        as_in_0_5.setattr(recorder, "find_shared_weights", lambda *_: None)
         network = quantize_network(TwoDilations().eval(), QConfig())
     src = torch.rand(1, 1, 3, 32, 48)
     with observing(activation_quantizers(network)):

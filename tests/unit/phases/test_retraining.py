@@ -96,7 +96,7 @@ POOLING = SimpleNamespace(
 
 @pytest.mark.parametrize("size", [(100, 150), (30, 70)])
 def test_the_context_of_a_crop_is_from_its_place(size, monkeypatch):
-    monkeypatch.setattr(CropSampler, "_change_light", lambda self, crops, _: torch.stack(crops))
+    monkeypatch.setattr(CropSampler, "_jitter_colors", lambda self, crops, _: torch.stack(crops))
     crops = CropSampler(POOLING, torch.rand(2, 3, *size)).draw(40, Random(0))
     assert crops["src"].shape == (40, 3, min(size[0], 64), 64)
     torch.testing.assert_close(crops["context"], pool(crops["src"]))

@@ -42,7 +42,7 @@ GEOMETRIES = {
 @pytest.fixture(params=[None, 16], ids=["whole", "in pieces"])
 def _piece(request, monkeypatch):
     if request.param is not None:
-        monkeypatch.setattr("ptq4vm.quantizers.fast._PART", request.param)
+        monkeypatch.setattr("ptq4vm.quantizers.fast._CHUNK_SIZE", request.param)
 
 
 def assert_alike(ours, plain, inputs, layout=torch.preserve_format):

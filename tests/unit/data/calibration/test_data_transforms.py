@@ -3,7 +3,7 @@ import torch
 from layouts import alpha, picture, to_unit
 
 from ptq4vm.data import ClipAugmentation, Layers
-from ptq4vm.data.calibration.transforms import color_light, cut_or_shrink
+from ptq4vm.data.calibration.transforms import color_light, crop_or_downscale
 from ptq4vm.types import MattingClip
 
 FRAMES = 4
@@ -95,7 +95,7 @@ def test_a_larger_clip_is_cut_or_shrunk_alike_in_all_layers(layers):
     outcomes = set()
     corners = [(top, left) for top in range(height + 1) for left in range(width + 1)]
     for seed in range(12):
-        small = cut_or_shrink(clip, (height, width), seed)
+        small = crop_or_downscale(clip, (height, width), seed)
         assert small.pha.shape == (FRAMES, 1, height, width)
         assert torch.equal(small.src, small.fgr)
         assert (small.name, small.start, small.flow) == ("set/clip", 5, None)
@@ -110,8 +110,8 @@ def test_a_larger_clip_is_cut_or_shrunk_alike_in_all_layers(layers):
         assert torch.equal(clip.pha[..., top : top + height, left : left + width], small.pha)
         outcomes.add("cut")
     assert outcomes == {"shrunk", "cut"}
-    assert cut_or_shrink(clip, tuple(clip.src.shape[-2:]), 0) is clip
-    assert cut_or_shrink(MattingClip(layers.fgr), (height, width), 0).pha is None
+    assert crop_or_downscale(clip, tuple(clip.src.shape[-2:]), 0) is clip
+    assert crop_or_downscale(MattingClip(layers.fgr), (height, width), 0).pha is None
 
 
 def test_few_backgrounds_give_many(layers):

@@ -17,7 +17,7 @@ from layouts import (
 
 from ptq4vm.data import Auto, Builtin, DataSettings, Layers, VideoMattingDataModule, Videos
 from ptq4vm.data.calibration.sampling import draw_from_all
-from ptq4vm.data.calibration.transforms import CameraAugmentation, cut_or_shrink
+from ptq4vm.data.calibration.transforms import CameraAugmentation, crop_or_downscale
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingClip
 
@@ -105,7 +105,7 @@ def test_a_close_up_shows_the_top_of_the_head():
     pha[..., 60:, 200:220] = 1
     clip = MattingClip(pha.expand(-1, 3, -1, -1), pha)
     for seed in range(12):
-        small = cut_or_shrink(clip, (72, 128), seed, keeps_heads=True).pha[0, 0]
+        small = crop_or_downscale(clip, (72, 128), seed, keeps_heads=True).pha[0, 0]
         assert small[-1].max() > 0.9
 
 

@@ -266,7 +266,7 @@ def test_large_frames_are_read_one_at_a_time_and_within_limits(root, monkeypatch
     assert next(chunks.parts(photograph)).src.shape == (1, 3, 100, 1920)
     converted = []
     monkeypatch.setattr(videos, "to_floats", lambda x: converted.append(x) or files.to_floats(x))
-    monkeypatch.setattr(files, "_MOST_PIXELS", 16 * 24)
+    monkeypatch.setattr(files, "_MAX_PIXELS", 16 * 24)
     assert next(chunks.parts(video)).src.shape == (1, 3, 16, 24)
     assert len(converted) == 1
 

@@ -16,7 +16,7 @@ from ptq4vm.phases.solver.gptq import (
     gptq_round,
     measure_moments,
 )
-from ptq4vm.phases.solver.layer_samples import draw_places, sample_inputs, sample_outputs
+from ptq4vm.phases.solver.layer_samples import sample_inputs, sample_outputs, sample_positions
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, observing, temporary_rounding
 from ptq4vm.quantizers.layers import QuantizedLinear
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair
@@ -93,7 +93,9 @@ def test_samples_give_the_layers_own_output_and_solving_finds_a_changed_one(name
     layer = calibrated(name, x)
     with temporary_rounding([layer], NoRounding):
         output = layer(x)
-    inputs = sample_inputs(layer, x, draw_places(layer, output, 10**6, None, torch.Generator()))
+    inputs = sample_inputs(
+        layer, x, sample_positions(layer, output, 10**6, None, torch.Generator())
+    )
     sampled = sample_outputs(layer, inputs)
     expected = output if name == "linear" else output.movedim(1, -1)
     torch.testing.assert_close(sampled.transpose(0, 1).reshape(expected.shape), expected)
@@ -115,7 +117,9 @@ def test_edges_are_drawn_more_often():
     layer = calibrated("grouped", torch.randn(1, 4, 5, 5))
     edges = torch.zeros(2, 1, 80, 80)
     edges[1, :, 10] = 1
-    frame, row, _ = draw_places(layer, torch.zeros(2, 6, 40, 40), 3000, edges, torch.Generator())
+    frame, row, _ = sample_positions(
+        layer, torch.zeros(2, 6, 40, 40), 3000, edges, torch.Generator()
+    )
     assert ((frame == 1) & (row == 5)).float().mean() == pytest.approx(31 / (31 + 79), abs=0.03)
 
 
