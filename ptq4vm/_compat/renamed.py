@@ -158,7 +158,7 @@ These old paths give no warning, because stored configurations and checkpoints c
 MEMBERS = {
     "_compat.names": "todays=import_current todays_path=current_path todays_place=current_place",
     "_compat.settings": "todays_qconfig=current_qconfig",
-    "cli.__init__": "by_todays_names=translate_legacy_options",
+    "cli": "by_todays_names=translate_legacy_options",
     "cli.fit.recipe": "recipe_words=recipe_argv",
     "data.calibration.dataset": "compose_ahead=prefetch_sequences",
     "data.calibration.transforms": "cut_or_shrink=crop_or_downscale",

@@ -21,7 +21,8 @@ from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.augmentation import VariedClip
-from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms, temporal_loss
+from ptq4vm.phases.gac.ofa import ofa_loss
+from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
@@ -221,13 +222,7 @@ def loss_terms(
     share = (time - 1) / time
     if settings.flow_weight > 0 and time > 1:
         tracked = pha - targets["pha"] if settings.flow_of == "error" else pha
-        error = temporal_loss(
-            pha=tracked[:, 1:].flatten(0, 1),
-            previous=tracked[:, :-1].flatten(0, 1),
-            flow=batch.flow.flatten(0, 1),
-            visible=batch.visible.flatten(0, 1),
-        )
-        terms["flow"] = share * settings.flow_weight * error
+        terms["flow"] = share * settings.flow_weight * ofa_loss(tracked, batch.flow, batch.visible)
     if settings.coherence_weight > 0 and time > 1:
         error = (pha.diff(dim=1) - targets["pha"].diff(dim=1)).square().mean()
         terms["coherence"] = share * settings.coherence_weight * error
