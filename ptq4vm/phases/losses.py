@@ -12,6 +12,7 @@ from ptq4vm.models.devices import send
 from ptq4vm.quantizers import QuantizedLinear
 
 _MATTE_CHANNELS = 4
+_SMALL_ERROR = 0.1
 _LEAST_VARIANCE = 1e-6
 
 
@@ -76,10 +77,21 @@ def _recording(layers: Sequence[nn.Module], *, detach: bool) -> Iterator[list[Te
         yield outputs
 
 
-def alpha_loss(pha: Tensor, target: Tensor, l1_weight: float, mse_weight: float) -> Tensor:
-    """Compute the weighted sum of mean absolute and mean squared error of alpha."""
+def alpha_loss(
+    pha: Tensor, target: Tensor, l1_weight: float, mse_weight: float, log_weight: float = 0.0
+) -> Tensor:
+    """Compute the weighted sum of the absolute, squared and logarithmic mean errors of alpha."""
     error = pha - target
-    return l1_weight * error.abs().mean() + mse_weight * error.square().mean()
+    loss = l1_weight * error.abs().mean() + mse_weight * error.square().mean()
+    return loss + log_weight * log_error(error).mean() if log_weight else loss
+
+
+def log_error(error: Tensor) -> Tensor:
+    """Return a robust absolute error: linear for small errors, logarithmic for large ones.
+
+    A wrong object then can't outweigh the many small errors along the edges.
+    """
+    return _SMALL_ERROR * (error.abs() / _SMALL_ERROR).log1p()
 
 
 def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> Tensor:

@@ -191,6 +191,8 @@ class GlobalLossSettings:
         l1_weight: weight of the mean absolute error within an alpha loss.
         mse_weight: weight of the mean squared error within an alpha loss. The paper uses only this
             term.
+        log_weight: weight of a robust error within an alpha loss; by default 0. It grows only
+            logarithmically above 0.1, so wrong objects don't outweigh the edges.
         fgr_weight: weight of the mean absolute foreground error against the teacher.
         state_weight: weight of the mean absolute error of the recurrent states against the teacher.
         feature_weight: weight of the blocks' feature error against the teacher, relative to the
@@ -212,6 +214,7 @@ class GlobalLossSettings:
     teacher_weight: float = 0.5
     l1_weight: float = 1.0
     mse_weight: float = 5.0
+    log_weight: float | None = field(default=None, kw_only=True)
     fgr_weight: float = 0.1
     state_weight: float = 0.02
     feature_weight: float = 0.0
@@ -228,7 +231,7 @@ class GlobalLossSettings:
             )
         for term in fields(GlobalLossSettings):
             weight = getattr(self, term.name)
-            if term.name.endswith("_weight") and weight < 0:
+            if term.name.endswith("_weight") and (weight or 0) < 0:
                 raise PTQ4VMError(f"Expected {term.name} of at least 0, got {weight}. Raise it.")
 
 

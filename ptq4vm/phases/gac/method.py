@@ -198,12 +198,11 @@ def loss_terms(
     pha = clamp_ste(unclamped, 0.0, 1.0)
 
     terms = {}
+    norms = (settings.l1_weight, settings.mse_weight, settings.log_weight or 0.0)
     if settings.truth_weight > 0:
-        error = alpha_loss(pha, batch.pha, settings.l1_weight, settings.mse_weight)
-        terms["truth"] = settings.truth_weight * error
+        terms["truth"] = settings.truth_weight * alpha_loss(pha, batch.pha, *norms)
     if settings.teacher_weight > 0:
-        error = alpha_loss(pha, targets["pha"], settings.l1_weight, settings.mse_weight)
-        terms["teacher"] = settings.teacher_weight * error
+        terms["teacher"] = settings.teacher_weight * alpha_loss(pha, targets["pha"], *norms)
     if settings.fgr_weight > 0:
         error = (values["fgr"] - targets["fgr"]).abs().mean()
         terms["fgr"] = settings.fgr_weight * error

@@ -21,6 +21,7 @@ from ptq4vm.models.devices import send
 from ptq4vm.models.rvm_layers import MobileNetFeatures
 from ptq4vm.phases.augmentation import vary_frames
 from ptq4vm.phases.edge_crops import draw_crop
+from ptq4vm.phases.losses import log_error
 from ptq4vm.phases.retraining.part import Batch, FeatureDistance, Maps, Part, Rates, record_inputs
 from ptq4vm.quantizers import QConfig, clamp_ste
 from ptq4vm.utils import distributed
@@ -181,8 +182,6 @@ class LastPart(_RVMPart):
     _WEIGHTS = (1.0, 0.5)
     """Loss weights that preserve hidden0 for the refiner, and hidden1 as the recurrent state."""
     _ALPHA_WEIGHT, _COLOR_WEIGHT = 10.0, 3.0
-    _SMALL_ERROR = 0.1
-    """Alpha errors above this count logarithmically, since a better edge wouldn't fix them."""
     _CROPS, _SIDE, _FRAMES = 2048, 32, 2
     """Number of crops over all ranks, crop side in pixels, and crop length in frames."""
 
@@ -227,8 +226,7 @@ class LastPart(_RVMPart):
     def compare(self, outputs: Maps, targets: Maps) -> dict[str, Tensor]:  # noqa: D102
         pha, residual = outputs[:2]
         target_pha, target_residual = targets[0].clamp(0, 1), targets[1]
-        error = (clamp_ste(pha, 0.0, 1.0) - target_pha).abs()
-        alpha = self._SMALL_ERROR * (error / self._SMALL_ERROR).log1p()
+        alpha = log_error(clamp_ste(pha, 0.0, 1.0) - target_pha)
         # The foreground is arbitrary where alpha is 0.
         color = (residual - target_residual).abs() * (target_pha > 0)
         return {

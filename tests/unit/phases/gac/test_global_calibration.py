@@ -64,11 +64,12 @@ def test_each_term_is_that_of_its_formula(flow_of):
     assert 0 < pha.min() < pha.max() < 1  # nothing is clamped
     settings = GlobalLossSettings(
         truth_weight=0.3, teacher_weight=0.7, l1_weight=1.5, mse_weight=5.0, fgr_weight=0.1,
-        state_weight=0.2, coherence_weight=2.0, flow_weight=0.4, flow_of=flow_of,
+        state_weight=0.2, coherence_weight=2.0, flow_weight=0.4, flow_of=flow_of, log_weight=3.0,
     )  # fmt: skip
 
     def alpha_error(target):
-        return 1.5 * np.abs(pha - target).mean() + 5.0 * np.square(pha - target).mean()
+        error = np.abs(pha - target)
+        return (1.5 * error + 5.0 * error**2 + 0.3 * np.log(1 + 10 * error)).mean()
 
     change = np.diff(pha, axis=1)
     teacher_change = np.diff(teacher_pha, axis=1)
