@@ -51,7 +51,7 @@ rvm_mobilenetv3:
     window: 2
     average: 0.9
     vary: auto
-    fixed_blocks: auto
+    fixed_blocks: retrained
     epochs: 10
     batch_size: 1
 stateless: {}

@@ -38,11 +38,13 @@ GACSettings:
   teacher_weight: 0.5
   l1_weight: 1.0
   mse_weight: 5.0
+  log_weight: null
   fgr_weight: 0.1
   state_weight: 0.02
   feature_weight: 0.0
   coherence_weight: 0.0
   flow_weight: 0.05
+  flow_of: null
   affine: per_channel
   scale_bias: false
   lr: 0.001
@@ -53,6 +55,8 @@ GACSettings:
   average: 0.0
   vary: null
   fixed_blocks: null
+  scale_lr: null
+  warmup_steps: null
 SlimSettings:
   flow: dis
   flow_weights: null

@@ -10,7 +10,7 @@ rvm_mobilenetv3:
     window: 2
     average: 0.9
     vary: auto
-    fixed_blocks: auto
+    fixed_blocks: retrained
   qconfig:
     bits: W4A8
     weight_grid: affine

@@ -40,7 +40,7 @@ rvm_mobilenetv3:
     window: 2
     average: 0.9
     vary: auto
-    fixed_blocks: auto
+    fixed_blocks: retrained
     epochs: 18
     batch_size: 2
 stateless: {}

@@ -33,7 +33,7 @@ rvm_mobilenetv3:
     window: 2
     average: 0.9
     vary: auto
-    fixed_blocks: auto
+    fixed_blocks: retrained
     epochs: 2
     batch_size: 1
 stateless: {}
