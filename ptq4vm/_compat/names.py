@@ -280,6 +280,12 @@ def relocated_path(path: str) -> str:
     return f"{RELOCATED.get(module, module)}{dot}{name}"
 
 
+def stored_path(kind: type) -> str:
+    """Return the class path to write into files. It stays the same when the module moves."""
+    original = {new: old for old, new in RELOCATED.items()}
+    return f"{original.get(kind.__module__, kind.__module__)}.{kind.__qualname__}"
+
+
 def current_path(path: str) -> str:
     """Return a class path such as ``ptq4vm.callbacks.AlphaStrips`` by today's names."""
     module, dot, name = path.rpartition(".")

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from inspect import signature
 from typing import Any
 
+from ptq4vm._compat.names import stored_path
 from ptq4vm.data.sources.base import DataSettings, SourceSettings
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import find_imported
@@ -29,7 +30,7 @@ def _describe(source: SourceSettings) -> dict[str, Any]:
     kind = type(source)
     names = signature(kind).parameters
     arguments = {name: value for name, value in vars(source).items() if name in names}
-    return {"class_path": f"{kind.__module__}.{kind.__qualname__}", "init_args": arguments}
+    return {"class_path": stored_path(kind), "init_args": arguments}
 
 
 def open_sources(source: Any) -> Any:
