@@ -46,5 +46,7 @@ def _parts(code: CodeType) -> Iterator[Any]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _parts(constant)
+        elif isinstance(constant, frozenset) and sum(isinstance(x, str) for x in constant) > 1:
+            yield sorted(map(repr, constant))  # the order of strings differs between processes
         else:
             yield repr(constant)

@@ -1,6 +1,8 @@
 """The code of users' data sources is a part of what calibration clips are cached by."""
 
 import importlib
+import os
+import subprocess
 import sys
 
 import pytest
@@ -19,6 +21,23 @@ class Mine(Videos):
     def read(self, index, start, stop):
         return change(super().read(index, start, stop))
 """
+
+
+def test_a_set_of_strings_has_the_same_digest_in_every_process():
+    code = (
+        "from ptq4vm.data.code_digest import digest_code\n"
+        "class Mine:\n"
+        "    def keeps(self, name): return name in {'a', 'b', 'c', 'd', 'e'}\n"
+        "print(digest_code(Mine()))"
+    )
+    first, second = (
+        subprocess.check_output(
+            [sys.executable, "-c", code], env=os.environ | {"PYTHONHASHSEED": seed}
+        )
+        for seed in "12"
+    )
+    assert first == second
+    assert len(first.strip()) == 16
 
 
 def test_an_edit_of_a_source_is_noticed(tmp_path, monkeypatch):
