@@ -46,7 +46,7 @@ _PROBES = 32
 _CLEAR_ALPHA = 10 * LEAST_ALPHA
 """Mean alpha above which a single frame counts as showing a person."""
 _LEVELS = 65535
-"""Alpha is stored in 16 bits; the step is about 1 % of the smallest differences of interest."""
+"""Alpha is stored in 16 bits; the step is about 1 % of the smallest errors that are scored."""
 
 
 def open_evaluation(settings: DataSettings) -> ClipSource:

@@ -281,7 +281,7 @@ def in_held_out_folders(settings: DataSettings) -> list[Entry]:
 
 
 def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:
-    """Return `Auto`, or `Builtin` if there is no root or the root holds only ``evaluation``."""
+    """Return the default source: `Auto` if the root has more than scored clips, else `Builtin`."""
     if root is None:
         return Builtin()
     if evaluation is not None:

@@ -223,7 +223,7 @@ def _add_learned(
     *,
     scale_bias: bool,
 ) -> None:
-    """Recreate the rounding, γ and β that a fit was learning, so their tensors can be loaded."""
+    """Give a layer the trainable modules that it had in a fit, so their tensors can be loaded."""
     quantizer = layer.weight_quantizer
     if custom_rounding is not None:
         rounding_class, arguments = custom_rounding

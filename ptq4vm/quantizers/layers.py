@@ -68,7 +68,7 @@ class QuantizedLayer(nn.Module, ABC):
     input_shift: Tensor | None
     """Per-channel shift that is subtracted from the input, (C, 1, 1) or (C,).
 
-    None if the input can't be scaled, e.g. because it is already quantized per channel.
+    None if the layer has no ``input_scale``, e.g. because its input is quantized per channel.
     """
     input_scale: Tensor | None
     """Per-channel divisor of the shifted input, shaped like ``input_shift``."""

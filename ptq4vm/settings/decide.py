@@ -20,7 +20,7 @@ from ptq4vm.settings.targets import TARGETS, find_target
 Values = dict[str, Any]
 """Nested, JSON-serializable settings, without the ``init_args`` level."""
 _UNSOLVED_STEPS, _UNSOLVED_AFFINE_LR = 300, 1e-3
-"""Steps and affine_lr for a rounding that starts from float weights. ``solved`` needs neither."""
+"""Steps and affine_lr for a learned rounding. GPTQ (``rounding: solved``) needs neither."""
 _MOST_PIXELS = 2**23
 """Limit on frame pixels times the number of sequences or scored frames, to bound time and disk."""
 _BATCH_PIXELS = 2**20

@@ -1,4 +1,4 @@
-"""Command `ptq4vm quantize`: short form, options and help, without slow imports."""
+"""Argument parsing and help of `ptq4vm quantize`, without slow imports."""
 
 import argparse
 import sys

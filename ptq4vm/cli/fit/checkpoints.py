@@ -35,7 +35,7 @@ def choose_start(
     """Return the model that GAC starts from, and a message about it to print.
 
     Args:
-        places: the phase's ``checkpoint`` argument.
+        places: the file or folders given as ``--model.checkpoint``.
         seed: seed of the command.
         stopped: content of the Lightning checkpoint that the command opens, if any.
         scored: the checkpoint or the result that the command scores; None for a fit.

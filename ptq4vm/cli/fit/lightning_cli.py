@@ -241,7 +241,7 @@ class _CLI(LightningCLI):
         return not is_copy
 
     def _describe_weights(self) -> str | None:
-        """Without a checkpoint, say which weights are scored or which fit could be resumed."""
+        """If no ``--ckpt_path`` is given, name the scored weights or a fit that could resume."""
         if self.command == "fit":
             stopped = find_stopped(self.trainer.default_root_dir, self.experiment)
             advice = "To resume that fit instead, add --ckpt_path last"

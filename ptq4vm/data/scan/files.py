@@ -54,7 +54,7 @@ def matching(names: Iterable[str], patterns: Iterable[str]) -> dict[str, list[st
 
 
 def normalize_name(name: str) -> str:
-    """Normalize a name to Unicode NFC, as typed. macOS disks and zip files use another form."""
+    """Normalize a name to Unicode NFC. macOS disks and zip files use another form."""
     return unicodedata.normalize("NFC", name)
 
 

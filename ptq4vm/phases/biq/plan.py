@@ -25,7 +25,7 @@ class Stage(NamedTuple):
 def choose_parts(
     network: MattingModel, qconfig: QConfig, settings: BlockReconstructionSettings
 ) -> list[type[Part]]:
-    """Return the parts to retrain. The caller drops parts that keep float layers."""
+    """Return the groups of blocks to retrain. The caller skips any group with a float layer."""
     is_allowed = settings.solves and settings.scale_inputs and settings.learn_scales
     if not settings.retrain_factor or not is_allowed:
         return []

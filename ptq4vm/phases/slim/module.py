@@ -1,4 +1,4 @@
-"""The slim decoder as a Lightning fit; ``slimming.py`` has the method."""
+"""The LightningModule that trains the slim decoder; ``slimming.py`` has the method."""
 
 import copy
 from collections.abc import Mapping

@@ -60,7 +60,7 @@ def sample_inputs(layer: QuantizedLayer, x: Tensor, places: Tensor) -> Tensor:
 
 
 def sample_outputs(layer: QuantizedLayer, inputs: Tensor) -> Tensor:
-    """Apply the unrounded weight to sampled inputs; return (groups, places, outputs)."""
+    """Return the outputs of the unrounded weight, with shape (groups, samples, outputs)."""
     groups, _, width = inputs.shape
     weight = layer.weight.reshape(groups, -1, width)
     return torch.baddbmm(layer.bias.view(groups, 1, -1), inputs, weight.mT)

@@ -1,4 +1,4 @@
-"""Write the config file with which `ptq4vm fit` reproduces one row of a `quantize` run."""
+"""Write the config file with which `ptq4vm fit` reproduces one method of a `quantize` run."""
 
 from collections.abc import Mapping
 from pathlib import Path

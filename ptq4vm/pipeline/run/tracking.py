@@ -17,6 +17,8 @@ from ptq4vm.reporting.run_folder import SHEET
 class Tracking:
     """Log the metrics of a run under two kinds of names.
 
+    A row is one method in the result table, such as ``brecq``.
+
     * ``BITS/ROW/NAME``: a row's training curves, plotted against its steps, and its scores
     * ``result/NAME``: the scores of the latest row, plotted against the row number
 
