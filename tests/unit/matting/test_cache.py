@@ -8,7 +8,7 @@ from ptq4vm.matting import cache
 def test_only_code_that_exports_cannot_import_is_left_out_of_their_key():
     package, setup = Path(ptq4vm.__file__).parent, configparser.ConfigParser()
     setup.read(package.parent / "setup.cfg")
-    layers = setup["importlinter:contract:rooms"]["layers"].split("deploy\n")[0]
+    layers = setup["importlinter:contract:packages"]["layers"].split("deploy\n")[0]
     above = {name for name in layers.replace("|", " ").split() if (package / name).is_dir()}
     assert set(cache._ABOVE_EXPORTS) == above
 
