@@ -40,7 +40,8 @@ Post-training quantization for video matting models.
 
 Quantize a model to 8 or 4 bits:
   ptq4vm fit --config fit/biq_w4a4.yaml       block reconstruction (BIQ), as a PyTorch Lightning fit
-  ptq4vm fit --config fit/gac_w4a4.yaml       global calibration (GAC) of that model, the second fit
+  ptq4vm fit --config fit/qdrop_w4a4.yaml     QDrop instead: the first fit of the paper's pipeline
+  ptq4vm fit --config fit/gac_ofa_w4a4.yaml   global calibration (GAC) of that model, the second fit
   ptq4vm quantize MODEL --data CLIPS          quantize, then report speed, size and difference
   ptq4vm adapt RUN CLIP                       fine-tune a quantized model on the clip to matte
   ptq4vm sensitivity MODEL                    measure how much each layer loses

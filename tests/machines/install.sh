@@ -18,7 +18,7 @@ run_jobs() (
   mkdir "$1" && cd "$1"
   pip freeze | grep -iE "^($(IFS="|"; echo "${main[*]}"))=="
   data=(--data.num_sequences 2 --data.height 64 --data.width 96 --data.eval_clips 1 --data.eval_frames 2 --data.cache_dir cache)
-  for fit in biq_w8a8 biq_w4a4 gac_w4a4; do
+  for fit in biq_w8a8 biq_w4a4 qdrop_w4a4 gac_ofa_w4a4; do
     lightning fit --config "fit/$fit.yaml" --config logger/wandb.yaml "${data[@]}" --data.steps_per_epoch 4
   done
   ptq4vm quantize --recipe quick --data builtin "${data[@]}"
