@@ -32,7 +32,8 @@ def install() -> None:
     """Let this package's modules answer for their earlier names."""
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
-        _complete(sys.modules["ptq4vm"])  # it was imported without the finder
+        for name in sys.modules.keys() & {*NAMES, *_PARENTS}:  # imported before the finder
+            _complete(sys.modules[name])
 
 
 class _Finder(MetaPathFinder):
