@@ -24,6 +24,5 @@ def test_links_lead_to_files(page):
 def test_the_results_have_the_tables_of_their_benchmarks():
     text = (ROOT / "docs" / "results.md").read_text()
     methods = {f"methods-{width}" for width in ("w8a8", "w4a8")}
-    claims = {"published_gac", "published_grids", "ablation"}
-    names = {"recipes", "gpu", "live", "speed_and_error", *methods, *claims}
+    names = {"recipes", "gpu", "live", "speed_and_error", "claims", *methods}
     assert names <= set(re.findall(r"<!-- table (\S+) -->", text))
