@@ -114,7 +114,7 @@ def _find(module: str, get_attribute: Callable[[str], Any] | None, name: str) ->
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     value = getattr(import_module(place), today)
     advice = f"{place}.{today}"
-    if place.startswith("ptq4vm._compat.") and callable(value):
+    if place.startswith("ptq4vm._compat.") and place != module and callable(value):
         advice = (
             str(value.__doc__).splitlines()[0].removeprefix("Deprecated: use ").removesuffix(".")
         )
