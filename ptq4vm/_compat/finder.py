@@ -23,7 +23,7 @@ from ptq4vm._compat.names import (
 from ptq4vm._compat.warning import warn
 
 _NEW_PACKAGES = {old for old, new in RELOCATED.items() if new.startswith(f"{old}.")}
-"""Modules that became packages, such as ``ptq4vm.phases.gac.module``."""
+"""Modules that became packages, such as ``ptq4vm.phases.gac``."""
 _PARENTS = {old.rpartition(".")[0] for old in RELOCATED}
 """Packages whose attributes include relocated modules."""
 
@@ -115,8 +115,7 @@ def _find(module: str, get_attribute: Callable[[str], Any] | None, name: str) ->
     value = getattr(import_module(place), today)
     advice = f"{place}.{today}"
     if place.startswith("ptq4vm._compat.") and place != module and callable(value):
-        advice = (
-            str(value.__doc__).splitlines()[0].removeprefix("Deprecated: use ").removesuffix(".")
-        )
+        summary = str(value.__doc__).splitlines()[0]
+        advice = summary.removeprefix("Deprecated: use ").removesuffix(".")
     warn(f"{module}.{name}", advice)
     return value
