@@ -74,19 +74,24 @@ def add_rule_keys(parser: ArgumentParser) -> None:
 
 
 def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
-    """Apply the rules. Return the final settings and one message per changed value."""
+    """Apply the rules. Return the final settings and one message per changed value.
+
+    Defaults that the target fills in get no message: that is what choosing a target means.
+    """
     values = deepcopy(given)
-    reasons: dict[str, str] = {}
+    causes = {}
     first = before = flat_settings(given)
     for rule in (_follow_batch, _follow_rounding, _follow_network, _follow_target, _follow_resumed):
         reason = rule(values, job)
         after = flat_settings(values)
-        reasons |= {path: reason for path in before | after if before.get(path) != after.get(path)}
+        for path in before | after:
+            if before.get(path) != after.get(path):
+                causes[path] = rule, reason
         before = after
     lines = []
-    for path, reason in reasons.items():
-        if first.get(path) != after.get(path):
-            files = [each.file for each in job.sources if is_explicit(path, each.paths)]
+    for path, (rule, reason) in causes.items():
+        files = [each.file for each in job.sources if is_explicit(path, each.paths)]
+        if first.get(path) != after.get(path) and (files or rule is not _follow_target):
             origin = "default" if not files else files[-1].name if files[-1] else "given"
             change = f"{path} is {after.get(path)}, not {first.get(path)} ({origin})"
             lines.append(f"changed     {change}: {reason}")

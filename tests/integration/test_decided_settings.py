@@ -72,6 +72,11 @@ def test_a_fit_prints_and_saves_what_runs_and_names_each_change(printed):
     assert "changed" not in printed(f"fit --config {path}")[1]
 
 
+@pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a4", "gac_ofa_w4a4"])
+def test_a_full_fit_starts_without_notes(name, printed):
+    assert printed(f"fit --config fit/{name}.yaml")[1] == ""
+
+
 @pytest.mark.parametrize(
     ("command", "name", "rounding"),
     [

@@ -130,7 +130,7 @@ class _CLI(LightningCLI):
         scored = None if self.command == "fit" else self.resumed or self.result
         # Open the network first, since loading a checkpoint needs it.
         self.network = open_given_network(given, sources)
-        recipe, defaults, of_recipe = recipe_argv(given, self.resumed, scored)
+        recipe_notes, defaults, of_recipe = recipe_argv(given, self.resumed, scored)
         sources = [*of_recipe, *sources]
         self.stated = explicit_keys(sources)
         super().parse_arguments(parser, [self.command, *defaults, *argv[1:]])
@@ -141,7 +141,7 @@ class _CLI(LightningCLI):
         go_online_(settings, argv)
         seed = given_seed(given)
         notes = decide_fit(settings, sources, self.network, self.resumed, seed, scored)
-        print_notes([f"recipe      {recipe}", *notes])
+        print_notes([*recipe_notes, *notes])
         if printing:
             parser.parse_args([self.command, *printing], self.config, defaults=False)
         # Otherwise Lightning would silently override these settings with the checkpoint's values.

@@ -26,13 +26,15 @@ _PHASES: dict[type, Phase] = {
     BlockReconstructionModule: "block_reconstruction",
     SlimModule: "slim",
 }
-_NONE: tuple[str, list[str], list[Source]] = ("none: the given settings, and the defaults", [], [])
+_NONE: tuple[list[str], list[str], list[Source]] = ([], [], [])
 
 
 def recipe_argv(
     given: Namespace, resumed: str | None, scored: str | Path | None = None
-) -> tuple[str, list[str], list[Source]]:
-    """Return the recipe's name, a ``--config`` argument to put first, and the recipe's sources.
+) -> tuple[list[str], list[str], list[Source]]:
+    """Return a message that names the recipe, a ``--config`` to put first, and its sources.
+
+    All three lists are empty for a fit without a recipe.
 
     Args:
         given: the user's settings, without defaults.
@@ -69,7 +71,8 @@ def recipe_argv(
         arguments = _named_recipe(recipe, name, phase, stated, bits)
     model = {"class_path": given.model.class_path, "init_args": to_jsonable(arguments)}
     sources = [_as_fit(source, phase) for source in recipe.sources]
-    return f"{name}, for the method alone", [f"--config={json.dumps({'model': model})}"], sources
+    note = f"recipe      {name}, for the method alone"
+    return [note], [f"--config={json.dumps({'model': model})}"], sources
 
 
 def _as_fit(source: Source, phase: Phase) -> Source:
