@@ -71,7 +71,7 @@ def print_notes(notes: Sequence[str]) -> None:
     """Print lines on the settings; to standard error, since ``--print_config`` has them too."""
     from ptq4vm.utils import distributed
 
-    if distributed.is_main_process():
+    if notes and distributed.is_main_process():
         plain_console(stderr=True).print("\n".join(notes), soft_wrap=True)
 
 
