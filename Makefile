@@ -18,8 +18,16 @@ PYTEST := $(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal
 
 demo: $(VENV)/installed
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(BIN)/ptq4vm quantize --config lightning_configs/quantize/demo.yaml
-	$(BIN)/ptq4vm quantize --config lightning_configs/compare/demo.yaml
+	$(BIN)/ptq4vm quantize --config quantize/demo.yaml
+	$(BIN)/lightning fit --config demo/biq.yaml --config logger/wandb.yaml
+	$(BIN)/lightning fit --config demo/gac.yaml --config logger/wandb.yaml
+	$(BIN)/ptq4vm report runs/demo_w4a4/gac --out runs/demo_w4a4/report.html
+	@echo
+	@echo "What to open next:"
+	@echo "  runs/demo_w4a4/report.html  the 4-bit model of the two short fits"
+	@echo "  runs/demo/report.html       the exported 8-bit model, with its speed"
+	@echo "  runs/wandb                  curves and pictures of the fits; upload: $(BIN)/wandb sync runs/wandb"
+	@echo "  docs/experiments.md         the full fits, on real people"
 
 test: $(VENV)/installed-test
 	$(PYTEST) -m "not slow and not stress" tests/unit tests/smoke

@@ -4,12 +4,13 @@ rvm_mobilenetv3:
   - W8A8
   target: openvino
   data:
+    num_sequences: 8
     seq_length: 2
     height: 144
     width: 256
     settle: 3
-    eval_clips: 4
-    eval_frames: 8
+    eval_clips: 3
+    eval_frames: 4
     colored_light: 0.3
   row biq:
     scale_inputs: true
@@ -28,4 +29,3 @@ own_size:
   data.height: 512
   data.width: default
   data.settle: 1
-  data.eval_frames: 4
