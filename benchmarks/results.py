@@ -158,7 +158,8 @@ def compare_methods(args: Namespace) -> dict[str, str]:
 def run_methods(width: str, seed: int, args: Namespace) -> dict[str, list[float]]:
     """Run all methods; return their distances by title, as multiples of those by camera noise."""
     config = configuration(width, args, num_sequences=SEQUENCES, seed=seed)
-    config |= {"block_steps": STEPS, "rows": {**METHODS, **config["rows"]}}
+    config |= {"block_steps": STEPS, "block_global_batch_size": None}
+    config["rows"] = {**METHODS, **config["rows"]}
     output = args.output / f"methods-{width}-{seed}"
     quantize(config, output, CORES)
     ours = own_row(config, output)

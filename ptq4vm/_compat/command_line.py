@@ -9,6 +9,7 @@ from typing import Any
 
 import yaml
 
+from ptq4vm._compat.retrained_fits import missing_rates
 from ptq4vm._compat.settings import BESIDE_SOURCE, has_earlier_source, renamed, source_settings
 from ptq4vm._compat.warning import message, other_budget, other_ratio
 from ptq4vm.recipes import is_plain, read_settings
@@ -48,7 +49,6 @@ _SIDE = 512
 """Longer side, in pixels, from which ``auto`` chooses a ratio below 1."""
 _ALWAYS_SAVED = {"eval_chunk", "num_workers", "cache_dir", "augment", "labels"}
 """Settings of ``data`` that every saved configuration has, and hardly any written by hand."""
-_RATES_OF_0_4 = {"rounding_lr": 0.015, "scale_lr": 1e-2, "affine_lr": 5e-3}
 _SUFFIXES = (".yaml", ".yml", ".json")
 
 
@@ -209,9 +209,9 @@ def _keep_retraining_rates(settings: Any, notes: dict[str, str]) -> None:
     for name in ("model", "init_args", "block_reconstruction"):
         _keep_retraining_rates(settings.get(name), notes)
     is_saved = {"warmup", "granularity", "flow"} <= settings.keys()
-    lacks_rates = settings.get("retrain_factor") and "retrain_scale_lr" not in settings
-    if is_saved and lacks_rates and not _RATES_OF_0_4.items() <= settings.items():
-        settings |= {f"retrain_{name}": rate for name, rate in _RATES_OF_0_4.items()}
+    rates = missing_rates(settings) if is_saved else {}
+    settings |= rates
+    if any(rates.values()):
         notes["rates"] = "This configuration was saved by version 0.4, and retrains at its rates."
 
 

@@ -7,6 +7,15 @@ from ptq4vm._compat.names import import_current
 
 ENCODER_SHARE = 0.75
 """Share of the blocks that GAC keeps in a model that is marked as retrained, without any names."""
+_RATES = {"rounding_lr": 0.015, "scale_lr": 1e-2, "affine_lr": 5e-3}
+
+
+def missing_rates(settings: Mapping[str, Any]) -> dict[str, float | None]:
+    """Return the ``retrain_..._lr`` that settings of version 0.4 lack; they were constants then."""
+    if not settings.get("retrain_factor") or "retrain_scale_lr" in settings:
+        return {}
+    can_follow = _RATES.items() <= settings.items()
+    return {f"retrain_{name}": None if can_follow else rate for name, rate in _RATES.items()}
 
 
 def place_in_plan(checkpoint: dict[str, Any], stages: Sequence[Any]) -> None:

@@ -135,22 +135,32 @@ def _follow_rounding(values: Values, job: Job) -> str:
             options.get("affine_lr") == 0 and job.permits("follow_rounding", f"{group}.affine_lr"),
         )
 
+    def shrink_batch(path: str) -> None:
+        """Give each of the many steps one sequence, or the job would take hours."""
+        if flat_settings(values).get(path) and job.permits("follow_rounding", path):
+            _set(values, path, 1)
+
     if "model" in values:
         model, data = values["model"], values["data"]
         steps, rate = needs(model, data["steps_per_epoch"], "model", "data.steps_per_epoch")
         if steps:
             data["steps_per_epoch"] = _UNSOLVED_STEPS
+            shrink_batch("data.global_batch_size")
         if rate:
             model["affine_lr"] = _UNSOLVED_AFFINE_LR
+    raised = []
     for row in values.get("rows", {}).values():
         if row["start"] or row["checkpoint"]:
             continue
         options = values["block_reconstruction"] | row["options"]
         steps, rate = needs(options, values["block_steps"], "block_reconstruction", "block_steps")
+        raised.append(steps and "steps" not in row)
         if steps:
             row.setdefault("steps", _UNSOLVED_STEPS)
         if rate:
             row["options"].setdefault("affine_lr", _UNSOLVED_AFFINE_LR)
+    if raised and all(raised):  # the rows share their batch size
+        shrink_batch("block_global_batch_size")
     return "this rounding is learned, not solved (follow_rounding)"
 
 

@@ -80,7 +80,7 @@ def test_a_stopped_run_keeps_its_recipe_and_a_new_one_gets_the_present(cache, ca
     stop(line, cache)
     change_recipe()
     run(line, cache)
-    assert "block_steps is 8, not 3 (w4a8.yaml): runs/w4a8 " in capsys.readouterr().err
+    assert "block_steps is 4, not 3 (w4a8.yaml): runs/w4a8 " in capsys.readouterr().err
     assert model("runs/w4a8") == model("whole")
     run(line, cache, "--data.seed=1")
     assert json.loads(Path("runs/w4a8_2/settings.json").read_text())["block_steps"] == 3
@@ -89,7 +89,7 @@ def test_a_stopped_run_keeps_its_recipe_and_a_new_one_gets_the_present(cache, ca
 def test_a_run_is_not_taken_for_one_without_its_options(cache, capsys):
     line = f"{QUANTIZE} --recipe w4a8 --output run"
     stop(line, cache, "--block_steps=3")
-    assert "block_steps: 3 there, 8 now" in refused(capsys, line, *flags("data.", **SIZE))
+    assert "block_steps: 3 there, 4 now" in refused(capsys, line, *flags("data.", **SIZE))
 
 
 @pytest.mark.parametrize("recipe", ["auto", stress("mine.yaml")])
@@ -150,7 +150,7 @@ def test_rows_of_one_run_take_the_steps_of_their_rounding(cache):
     rows = "{solved: {title: S}, codes: {title: C, options: {rounding: codes}}}"
     Path("mine.yaml").write_text(f"base: w4a8\nscale: 1/4\nrows: {rows}")
     run(f"{QUANTIZE} --config mine.yaml --output run", cache)
-    for row, steps, rate in (("solved", 2, 0), ("codes", 75, 1e-3)):
+    for row, steps, rate in (("solved", 1, 0), ("codes", 75, 1e-3)):
         fit = yaml.safe_load(Path(f"run/w4a8/{row}/config.yaml").read_text())
         assert fit["data"]["steps_per_epoch"] == steps
         assert fit["model"]["init_args"]["affine_lr"] == rate

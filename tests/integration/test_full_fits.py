@@ -93,6 +93,8 @@ def test_a_full_fit_has_the_settings_of_its_recipe(name):
     full, recipe = full["rvm_mobilenetv3"], recipe["rvm_mobilenetv3"]
     del full["data"]["val_clips"]
     row = full["model"] | {"batch_size": full["data"].pop("batch_size", 1)}
+    if "global_batch_size" in full["data"]:
+        row["global_batch_size"] = full["data"].pop("global_batch_size")
     if name.startswith("biq"):
         row |= {"steps": full["data"].pop("steps_per_epoch"), "qconfig": full["qconfig"]}
         assert row == recipe["row biq"]

@@ -125,6 +125,13 @@ def test_the_batch_size_that_is_given_last_counts(capsys):
         assert make_data(None, batch_size=2, global_batch_size=8).local_batch_size == 2
 
 
+def test_a_learned_rounding_takes_its_many_steps_on_single_sequences(capsys):
+    assert printed(capsys, f"{BIQ} --model.rounding codes") == (1, 1)
+    assert printed(capsys, f"{BIQ} --model.rounding codes --data.global_batch_size 4") == (1, 4)
+    Path("recipe.yaml").write_text("base: w4a4\nblock_reconstruction: {rounding: codes}")
+    assert decided("recipe.yaml").settings.batch("block") == (1, 1)
+
+
 @pytest.mark.usefixtures("_coarse_ranges")
 def test_a_stopped_fit_keeps_its_kind_of_batch_size(capsys):
     assert execute(f"{BIQ} --data.batch_size 1 --trainer.max_steps 1", *DATA) == 2

@@ -148,6 +148,13 @@ def test_a_subclass_can_replace_the_optimizer_step(cache):
     assert weights_checksum(own.network) == weights_checksum(fit(cache).network)
 
 
+def test_a_rate_that_the_shipped_file_overrides_in_retrained_blocks_is_named(cache):
+    line = "fit --config fit/biq_w4a4.yaml --model.network tiny --model.weights tiny.pth"
+    words = ["--model.scale_lr=0.1", "--trainer.fast_dev_run=1"]
+    with pytest.warns(UserWarning, match="set retrain_scale_lr"):
+        assert execute(line, *words, *flags("data.", **SMALL, cache_dir=cache)) == 0
+
+
 def test_an_own_reconstruction_class_is_named(cache):
     class Own(BlockReconstructionModule):
         reconstruction_class = type("Mine", (BlockReconstruction,), {})

@@ -9,6 +9,7 @@ from typing import Any
 
 from jsonargparse import ArgumentParser, Namespace
 
+from ptq4vm._compat.retrained_fits import missing_rates
 from ptq4vm.cli.fit.checkpoints import choose_start, describe_start
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
@@ -127,13 +128,12 @@ def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
 
     The overrides cover every setting that recipes and shipped config files provide.
     """
-    contract = checkpoint[CONTRACT]
+    contract = checkpoint[CONTRACT] | missing_rates(checkpoint[CONTRACT])
     model = {"qconfig": today["model"].get("qconfig", {}) | contract["qconfig"]}
     for kind in (BlockReconstructionSettings, GACSettings, SlimSettings):
         for field in fields(kind):
-            # An optional setting that is newer than the checkpoint becomes None. Retraining
-            # learning rates are exempt, since they may be chosen later.
-            is_later = field.default is None and not field.name.endswith("_lr")
+            # An optional setting that is newer than the checkpoint becomes None.
+            is_later = field.default is None
             if field.name not in ("flow", "flow_weights") and (field.name in contract or is_later):
                 model[field.name] = contract.get(field.name)
     if "target" in checkpoint.get("hyper_parameters", {}):

@@ -90,8 +90,13 @@ def warn_of_settings(
                 "blocks, set retrain_factor to 0."
             )
     for name, tuned in RETRAINING_RATES.items():
-        is_chosen = name in stated or getattr(settings, f"retrain_{name}") is not None
-        if not is_chosen and getattr(settings, name) != tuned:
+        is_overridden = getattr(settings, f"retrain_{name}") is not None
+        if is_overridden and name in stated and f"retrain_{name}" not in stated:
+            _warn(
+                f"{name} has no effect in the {retrained} retrained blocks. For these, set "
+                f"retrain_{name}."
+            )
+        if not is_overridden and name not in stated and getattr(settings, name) != tuned:
             _warn(
                 f"Retrained blocks follow {name}, which is {getattr(settings, name):g}, but are "
                 f"tuned for {tuned:g}. Set {name} or retrain_{name}."

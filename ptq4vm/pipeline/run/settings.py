@@ -5,7 +5,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from ptq4vm._compat.stored_runs import is_from_other_files, stated_in_command, with_later_rates
+from ptq4vm._compat.retrained_fits import missing_rates
+from ptq4vm._compat.stored_runs import is_from_other_files, stated_in_command
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.recipe import Recipe
@@ -108,7 +109,9 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
     """Convert ``settings.json``, which includes `Auto`'s choices, to the format of ``values``."""
     today = data_arguments(values["data"] | _with_values(recipe, values).data.settings())
     data = values["data"] | changed(today, data_arguments(stored["data"]))
-    stored = {**dict.fromkeys(GLOBAL_BATCHES), **with_later_rates(stored, values)}
+    stored = {**dict.fromkeys(GLOBAL_BATCHES), **stored}
+    if group := stored.get("block_reconstruction"):
+        stored["block_reconstruction"] = group | missing_rates(group)
     return {name: stored[name] for name in vars(recipe.settings) if name in stored} | {"data": data}
 
 

@@ -7,7 +7,7 @@ rvm_mobilenetv3:
     rounding_lr: 0.015
     scale_lr: 0.01
     affine_lr: 0.005
-    retrain_factor: 40
+    retrain_factor: 31
   qconfig:
     bits: W4A4
     weight_grid: affine

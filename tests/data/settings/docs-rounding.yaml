@@ -22,6 +22,7 @@ rvm_mobilenetv3:
     qconfig:
       weight_range: safe
       depthwise_granularity: per_channel
+    global_batch_size: 1
 stateless:
   data.seq_length: 1
   data.settle: 1

@@ -18,10 +18,11 @@ rvm_mobilenetv3:
     width: 256
     enlarge: 2.0
     settle: 3
-    steps_per_epoch: 8
+    steps_per_epoch: 4
     eval_frames: 8
     colored_light: 0.3
     val_clips: 3
+    global_batch_size: 2
   epochs: one for each block
 stateless:
   data.seq_length: 1

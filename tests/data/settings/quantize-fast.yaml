@@ -16,8 +16,9 @@ rvm_mobilenetv3:
     scale_inputs: true
     rounding: solved
     drop_prob: 0.0
-    steps: 8
+    steps: 4
     batch_size: 1
     qconfig:
       weight_range: safe
       depthwise_granularity: per_channel
+    global_batch_size: 2

@@ -18,14 +18,18 @@ rvm_mobilenetv3:
     rounding_lr: 0.015
     scale_lr: 0.01
     affine_lr: 0.005
-    retrain_factor: 40
-    steps: 100
+    retrain_factor: 31
+    retrain_rounding_lr: 0.0375
+    retrain_scale_lr: 0.025
+    retrain_affine_lr: 0.01
+    steps: 20
     batch_size: 1
     qconfig:
       bits: W4A4
       weight_grid: affine
       weight_range: safe
       depthwise_granularity: per_channel
+    global_batch_size: 8
   row ofa:
     truth_weight: 0.0
     teacher_weight: 1.0
@@ -45,4 +49,6 @@ own_size:
   data.width: default
   data.enlarge: default
   data.eval_frames: 4
+  row biq.steps: 40
+  row biq.global_batch_size: 4
   data.height: 512

@@ -17,7 +17,7 @@ rvm_mobilenetv3:
     rounding: solved
     drop_prob: 0.0
     rounding_lr: 0.015
-    steps: 8
+    steps: 4
     batch_size: 1
     qconfig:
       bits: W4A8
@@ -25,6 +25,7 @@ rvm_mobilenetv3:
       weight_range: safe
       depthwise_granularity: per_channel
       small_layers: 0.12
+    global_batch_size: 2
 stateless:
   data.seq_length: 1
   data.settle: 1

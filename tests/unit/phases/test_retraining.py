@@ -142,10 +142,10 @@ def test_parts_take_whole_epochs(factor, lengths):
     assert [name for stage in stages for name in stage.blocks] == blocks
 
 
-@pytest.mark.parametrize("recipe", ["w4a4", "full"])
-def test_the_recipes_retrain_at_the_tuned_rates(recipe):
+@pytest.mark.parametrize(("recipe", "speeds"), [("w4a4", [2.5, 2.5, 2]), ("full", [1, 1, 1])])
+def test_the_recipes_retrain_at_the_tuned_rates(recipe, speeds):
     settings = open_settings(recipe).block_reconstruction
-    assert [settings.retraining_speed(name) for name in RETRAINING_RATES] == [1, 1, 1]
+    assert [settings.retraining_speed(name) for name in RETRAINING_RATES] == speeds
 
 
 @pytest.mark.parametrize("name", ["retrain_factor", "retrain_scale_lr"])

@@ -238,3 +238,13 @@ def test_a_run_of_version_0_4_keeps_its_rates_of_retraining(tmp_path, options):
     repeated = decided(tmp_path / "settings.json").settings
     assert repeated.block_reconstruction == today.settings.block_reconstruction
     claim(tmp_path, now)  # raises for another run
+
+
+def test_a_run_of_version_0_4_does_not_get_the_rates_for_larger_batches(tmp_path):
+    today = decided("w4a4")
+    now = begin(tmp_path, "0.4.0", "base: w4a4\nblock_batch_size: 1")
+    group = {k: x for k, x in now["block_reconstruction"].items() if not re.match("retr.*_lr", k)}
+    (tmp_path / "settings.json").write_text(json.dumps(now | {"block_reconstruction": group}))
+    settings, _ = resumed_settings(tmp_path, False, today.settings, today.data)
+    assert settings.batch("block") == (1, None)
+    assert settings.block_reconstruction.retraining_speed("scale_lr") == 1
