@@ -89,6 +89,10 @@ def test_a_full_fit_has_the_settings_of_its_recipe(name):
         for record in (f"fit-{name}", f"quantize-{name[4:]}")
     )
     for network in ("stateless", "own_size"):
+        for of_row, of_data in (("steps", "steps_per_epoch"), ("global_batch_size",) * 2):
+            value = recipe[network].pop(f"row biq.{of_row}", None)
+            if name.startswith("biq"):
+                assert full[network].pop(f"data.{of_data}", None) == value
         assert full[network] == recipe[network]
     full, recipe = full["rvm_mobilenetv3"], recipe["rvm_mobilenetv3"]
     del full["data"]["val_clips"]

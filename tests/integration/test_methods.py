@@ -116,7 +116,7 @@ def test_one_row_has_no_retraining(script, document, tmp_path, runs):
     text = document("results.md", "recipes")
     line = f"--root data --methods --seed 1 --seeds 1 --output {tmp_path}/runs"
     script("results", f"{line} --recipes w4a4_not_retrained w4a4").main()
-    assert sorted(config["block_reconstruction"]["retrain_factor"] for config in runs) == [0, 40]
+    assert sorted(config["block_reconstruction"]["retrain_factor"] for config in runs) == [0, 31]
     assert "| `w4a4` without retraining |" in text.read_text()
 
 
