@@ -59,8 +59,9 @@ def watched(line, gpus=0):
     prepared.draw_from_all = note_draw
     PTQPhase.on_before_batch_transfer = note_batch
     Retraining.run = note_retraining
+    command, *options = line.split()
     with pretend_gpus(gpus) if gpus else torch.enable_grad():
-        status = program(tiny.__file__, *line.split(), *DATA)
+        status = program(tiny.__file__, command, *DATA, *options)
     Path(f"seen{distributed.rank()}.json").write_text(json.dumps(seen))
     return status
 

@@ -69,7 +69,7 @@ def test_a_recipe_of_the_first_release_gives_the_same_job(tmp_path, settings_of)
     expected, notes = settings_of("quantize", "--config", tmp_path / "new.yaml")
     assert settings == expected
     assert list(settings["rows"]) == ["rtn", "biq", "all"]
-    assert {line.split()[0] for line in notes.splitlines()} == {"recipe", "changed"}
+    assert {line.split()[0] for line in notes.splitlines()} == {"recipe"}
     assert "edge_bits" in messages
     assert "Write first_last_bits" in messages
     assert "equalize does nothing" in messages
