@@ -1,7 +1,7 @@
 """The pictures of the docs: mattes for the README, and the curves of its two fits.
 
     python benchmarks/pictures.py --runs runs/w8a8 runs/w4a4
-    python benchmarks/pictures.py --fits runs/biq_w4a4 runs/gac_w4a4
+    python benchmarks/pictures.py --fits runs/biq_w4a4 runs/gac_ofa_w4a4
 
 The mattes are of the built-in test person, a photograph in the public domain. The fits need
 Lightning's default logger, or logger/csv.yaml.
@@ -31,7 +31,7 @@ PANELS = {
     "BIQ: difference and flicker": ("biq", TO_FLOAT),
     "GAC: difference and flicker": ("gac", TO_FLOAT),
     "BIQ: loss": ("biq", ("retrain/first/loss", "retrain/deep/loss", "retrain/last/loss")),
-    "GAC: loss": ("gac", ("gac/loss", "gac/teacher")),
+    "GAC: loss": ("gac", ("gac/loss", "gac/teacher", "gac/feature")),
 }
 """The fit and the logged names of each panel, by its title."""
 _SMOOTHED = 16

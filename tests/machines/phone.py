@@ -1,6 +1,6 @@
 """Run .tflite files on a software GPU, and compile them for an NPU. phone.sh starts it.
 
-The loop on the GPU is that of the Kotlin in docs/runtimes.md.
+The loop on the GPU swaps the buffers of the states, as docs/runtimes.md describes.
 """
 
 # ruff: noqa: T201
