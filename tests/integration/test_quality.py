@@ -78,18 +78,21 @@ def test_quantized_mattes_are_as_good_as_ever(measured, model):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.usefixtures("official_weights")
-def test_gac_lowers_the_error_of_qdrop_in_the_demo(cache, tmp_path, monkeypatch):
+@pytest.mark.usefixtures("official_weights", "_coarse_ranges")
+def test_gac_lowers_the_error_of_rounding_to_nearest(cache, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    short = flags("data.", cache_dir=cache)
+    short = flags("data.", height=96, width=128, num_sequences=8, source="Builtin")
+    short += flags("data.", eval_clips=3, eval_frames=2, seq_length=2, settle=3, cache_dir=cache)
     short += flags("trainer.", accelerator="cpu", check_val_every_n_epoch=100)
     short += flags("trainer.", val_check_interval=1.0, enable_checkpointing=False, callbacks="[]")
-    errors = {}
-    for name in ("biq", "gac"):
-        assert execute(f"fit --config demo/{name}.yaml", *short) == 0
-        run = read_run(Path("runs/demo_w4a4", name, "lightning_logs/version_0"))
-        errors[name] = run.rows[-1].fidelity.mad
-    assert errors["gac"] < 0.85 * errors["biq"]
+    assert execute("fit --config fit/rtn.yaml --model.qconfig.bits W4A4", *short) == 0
+    line = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/rtn"
+    assert execute(line, "--data.steps_per_epoch=16", *short) == 0
+    nearest, gac = (
+        read_run(Path("runs", name, "lightning_logs/version_0")).rows[-1].noise_ratio
+        for name in ("rtn", "gac_ofa_w4a4")
+    )
+    assert gac < 0.5 * nearest  # usually a quarter
 
 
 def run_briefly(recipe, cache, folder, **changes):
