@@ -59,7 +59,7 @@ def execute(path, weights):
     for name in ("rtn", "gac"):
         del DEFAULT_ROWS[name]
     changes = {
-        r"\b(96|160)\b": lambda size: str(int(size[0]) // 2),
+        r"\b(96|144|160|192)\b": lambda size: str(int(size[0]) // 2),
         r"(block_steps|gac_epochs|eval_clips|steps_per_epoch|max_epochs)=\d+": r"\1=1",
         "num_sequences=(16|48)": "num_sequences=2",
         r"(steps, .*) = \d+": r"\1 = 20",
