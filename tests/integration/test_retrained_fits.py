@@ -168,7 +168,7 @@ def test_a_step_of_the_first_part_takes_few_kernels_and_never_waits(tmp_path, ca
     step = SecondStep()
     with pretend_gpus(), pytest.raises(StopFit):
         fit(tmp_path, cache, {"accelerator": "gpu", "callbacks": [step]}, retrain_factor=2)
-    assert 1600 < step.work.launches <= 2100
+    assert 1600 < step.work.launches <= 1900
     assert (step.work.waits, step.work.blocking_copies) == (0, 0)
 
 

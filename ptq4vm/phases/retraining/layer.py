@@ -81,21 +81,23 @@ class RetrainedConv2d(nn.Module):
         self.offset.zero_()
 
     def forward(self, x: Tensor) -> Tensor:  # noqa: D102
-        step, zero_point = self._grid()
+        step, inverse_step = self._steps()
+        zero_point, mean_code = self._codes_of_zero_and_mean(inverse_step)
         if self.padding:
             x = functional.pad(x, [self.padding] * 4)
-        codes = _Round.apply(torch.addcmul(zero_point, x, step.reciprocal()), self.highest_code)
-        weight = self.weight * self.weight_unit
-        bias = self._output_for(weight, -zero_point * step)
-        weight = (weight * self._for_weight(step)).contiguous(memory_format=types.IMAGE_FORMAT)
+        codes = _Round.apply(torch.addcmul(zero_point, x, inverse_step), self.highest_code)
+        weight = self.weight * self.weight_unit * self._for_weight(step)
+        bias = self._bias_for(weight, mean_code)
+        weight = weight.contiguous(memory_format=types.IMAGE_FORMAT)
         return functional.conv2d(codes, weight, bias, self.stride, 0, self.dilation, self.groups)
 
     @torch.no_grad()
     def copy_to(self, layer: QuantizedLayer) -> None:
         """Copy the learned weight, bias and input qparams to an uncalibrated quantized layer."""
-        step, zero_point = self._grid()
+        step, inverse_step = self._steps()
+        zero_point, _ = self._codes_of_zero_and_mean(inverse_step)
         layer.weight.copy_(self.weight * self.weight_unit)
-        layer.bias.copy_(self._output_for(layer.weight, torch.zeros_like(step)))
+        layer.bias.copy_(self._bias_for(layer.weight, self.mean_input))
         (quantizer,) = layer.activation_quantizers
         if layer.input_scale is None:
             quantizer.set_qparams(step, zero_point)
@@ -103,18 +105,23 @@ class RetrainedConv2d(nn.Module):
             layer.scale_input_(step / step.max(), -zero_point * step)
             quantizer.set_qparams(step.max(), step.new_zeros(()))
 
-    def _grid(self) -> tuple[Tensor, Tensor]:
-        """Return step and zero point, (C, 1, 1) each."""
+    def _steps(self) -> tuple[Tensor, Tensor]:
+        """Return the quantization step and its reciprocal, (C, 1, 1) each."""
         step = self.first_step * self.log_stretch.exp()
-        if self.padding:  # zero padding must stay exactly representable
-            return step, self.zero_point
-        mean_code = self.mean_input / self.first_step + self.zero_point
-        return step, mean_code + self.offset * (self.highest_code / 4) - self.mean_input / step
+        return step, step.reciprocal()
 
-    def _output_for(self, weight: Tensor, constant: Tensor) -> Tensor:
-        """Return the output for a spatially constant input of shape (C, 1, 1)."""
-        change = self._response(weight, constant - self.mean_input)
-        return self.mean_output + self.bias * self.bias_unit + change
+    def _codes_of_zero_and_mean(self, inverse_step: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the unrounded codes of the input 0 and of the mean input, (C, 1, 1) each."""
+        distance = self.mean_input * inverse_step
+        if self.padding:  # zero padding must stay exactly representable
+            return self.zero_point, self.zero_point + distance
+        first_code = torch.addcdiv(self.zero_point, self.mean_input, self.first_step)
+        mean_code = first_code.add(self.offset, alpha=self.highest_code / 4)
+        return mean_code - distance, mean_code
+
+    def _bias_for(self, weight: Tensor, mean: Tensor) -> Tensor:
+        """Return the bias with which ``weight`` maps its mean input to the learned mean output."""
+        return self.mean_output + self.bias * self.bias_unit - self._response(weight, mean)
 
     def _response(self, weight: Tensor, constant: Tensor) -> Tensor:
         return (weight * self._for_weight(constant)).sum((1, 2, 3))
