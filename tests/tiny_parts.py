@@ -18,6 +18,7 @@ class Encoder(Part):
     def __init__(self, walk, seed):
         super().__init__(walk, seed)
         block = walk.blocks["quantized"][self.blocks[0]]
+        walk.run_up_to(block)
         self.sample = {
             name: torch.cat(distributed.gather(x.clone())).to(x.device)
             for name, x in zip(

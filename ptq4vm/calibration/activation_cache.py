@@ -123,7 +123,7 @@ class BlockWalk:
             for side in self.networks:
                 self._run_over_all(names[position], side)
             self._drop_after(position)
-        self._position = end
+            self._position = position + 1
 
     def inputs(self, block: Block, side: Side, index: Tensor | slice) -> list[Tensor]:
         """Return the block's inputs for the sequences of this index, (B, T, C, h, w) each."""

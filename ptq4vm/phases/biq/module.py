@@ -329,7 +329,7 @@ class BlockReconstructionModule(PTQPhase):
         self._set_learning_rates(*self.reached)
 
     def on_train_epoch_start(self) -> None:
-        """Run the networks up to the stage's first block, and begin the stage."""
+        """Begin the epoch's stage, unless it is under way."""
         self._has_ended = False
         is_first_epoch = self.current_epoch == self.reached[0]
         batches = self.reached[1] if is_first_epoch else 0
@@ -340,7 +340,6 @@ class BlockReconstructionModule(PTQPhase):
             if not has_ranges and batches == 0:  # a resumed block must not scale its inputs twice
                 self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
         elif is_first_epoch or self.current_epoch == self.current_stage.epochs[0]:
-            self.walk.run_up_to(self.block)
             retraining.begin(self.walk, self.seed)
         self._set_learning_rates(self.current_epoch, batches)
 

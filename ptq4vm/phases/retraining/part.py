@@ -39,7 +39,7 @@ class Part(ABC):
     """Blocks that learn together. The class describes them, and an instance holds their data.
 
     Args:
-        walk: activation cache, advanced to the part's first block.
+        walk: activation cache. A part advances it only as far as its data needs, to save memory.
         seed: seed for all sampling; identical on all ranks.
     """
 

@@ -131,7 +131,9 @@ class DeepPart(_RVMPart):
         self._frames = _gather_frames(walk)
         fitting = math.ceil(self._MEASURED_PIXELS / self._frames[0, 0].numel())
         self._measured = min(self._MEASURED_VIEWS, fitting)
-        self.sample = _join([self._views(number, 1) for number in range(self._measured)])
+        own = [self._views(number, 1) for number in distributed.shard(range(self._measured))]
+        views = _join(distributed.gather_shards(own))
+        self.sample = {name: x.to(self._frames.device) for name, x in views.items()}
         features = self.run(self.teacher, self.sample)
         self._distance = FeatureDistance(list(self._WEIGHTS.values()), features)
 
@@ -196,6 +198,7 @@ class LastPart(_RVMPart):
     def _gather_crops(self, walk: BlockWalk, generator: Generator) -> Batch:
         """Crop the blocks' inputs and initial state, mostly at matte edges; (N, T, C, h, w)."""
         store, block = walk.store, walk.blocks["quantized"][self.blocks[0]]
+        walk.run_up_to(block)
         count = math.ceil(self._CROPS / sum(distributed.gather(store.num_sequences)))
         crops = []
         for number in range(store.num_sequences):
@@ -244,7 +247,7 @@ class CropSampler:
 
     Args:
         teacher: float RVM, at ``downsample_ratio`` 1.
-        frames: (N, 3, H, W); their mirror images are used too.
+        frames: (N, 3, H, W); their mirror images are used too. All ranks pass the same frames.
     """
 
     _STRIDE, _CELLS = 8, 8
@@ -255,12 +258,17 @@ class CropSampler:
     """Ranges of the color jitter factors, and maximum standard deviation of the noise."""
 
     def __init__(self, teacher: MattingModel, frames: Tensor) -> None:
+        views = (*frames.split(1), *frames.flip(3).split(1))
+        own = [self._find_context_and_edges(teacher, src) for src in distributed.shard(views)]
         self._views: list[tuple[Tensor, Tensor, Tensor]] = []
-        for src in (*frames.split(1), *frames.flip(3).split(1)):
-            values, _ = teacher.forward_values(src, teacher.initial_state(src))
-            is_soft = (values["pha"][0, 0] - 0.5).abs() < 0.4
-            edge_cells = is_soft.cpu().nonzero() // self._STRIDE
-            self._views.append((src[0], values["hidden3"][0], edge_cells))
+        for src, (context, edge_cells) in zip(views, distributed.gather_shards(own), strict=True):
+            self._views.append((src[0], context.to(src.device), edge_cells))
+
+    def _find_context_and_edges(self, teacher: MattingModel, src: Tensor) -> tuple[Tensor, Tensor]:
+        """Return a frame's decoder context, (C, h, w), and the cell of each soft pixel, (N, 2)."""
+        values, _ = teacher.forward_values(src, teacher.initial_state(src))
+        is_soft = (values["pha"][0, 0] - 0.5).abs() < 0.4
+        return values["hidden3"][0], is_soft.cpu().nonzero() // self._STRIDE
 
     def draw(self, count: int, random: Random) -> Batch:
         """Return crops ``src``, (B, 3, h, w), and the matching float decoder ``context``."""
@@ -302,7 +310,9 @@ class CropSampler:
 def _gather_frames(walk: BlockWalk) -> Tensor:
     """Gather one encoder input frame per sequence from all ranks, (N, 3, H, W)."""
     sequences = slice(math.ceil(_MOST_FRAMES / distributed.world_size()))
-    (clips,) = walk.inputs(walk.blocks["quantized"][FirstPart.blocks[0]], "quantized", sequences)
+    first_block = walk.blocks["quantized"][FirstPart.blocks[0]]
+    walk.run_up_to(first_block)
+    (clips,) = walk.inputs(first_block, "quantized", sequences)
     return torch.cat(distributed.gather(clips[:, 0].clone())).to(clips.device)
 
 

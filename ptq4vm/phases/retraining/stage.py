@@ -1,6 +1,6 @@
 """Retrains one part within the training steps of a fit."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -112,7 +112,7 @@ class Retraining(nn.Module):
         """Gather the data, and initialize from the float weights unless resuming this part.
 
         Args:
-            walk: activation cache, advanced to the part's first block.
+            walk: activation cache, not beyond the part's first block.
             seed: seed for all sampling.
         """
         self.part = self.kind(walk, seed)
@@ -120,15 +120,21 @@ class Retraining(nn.Module):
         self._student = (student,)  # in a tuple, to hide its float layers from Lightning
         if not self.is_learning:
             self.part.prepare_(student)
-            convolutions = {name: student.get_submodule(name) for name in self.names}
-            inputs = self._record_inputs(convolutions)
-            for name, learner in self.named_learners().items():
-                learner.start_(convolutions[name], inputs.pop(name))  # type: ignore[arg-type]
-            # Floating-point results differ between devices, so all ranks copy rank 0.
-            self.learners.load_state_dict(distributed.gather(self.learners.state_dict())[0])
+            # The ranks' layers must fit together, but `prepare_` can differ between devices.
+            student.load_state_dict(distributed.broadcast_from_main(student.state_dict))
+            self._start_learners(student)
             self.is_learning = True
         for name, learner in self.named_learners().items():
             student.set_submodule(name, learner)
+
+    def _start_learners(self, student: nn.Module) -> None:
+        learners = self.named_learners()
+        own_names = distributed.shard(self.names)
+        convolutions = {name: student.get_submodule(name) for name in own_names}
+        inputs = self._record_inputs(convolutions)
+        for name in own_names:
+            learners[name].start_(convolutions[name], inputs.pop(name))  # type: ignore[arg-type]
+        _exchange_(learners, own_names)
 
     def run(self, step: int, batch_size: int) -> tuple[Maps, Maps]:
         """Return the outputs and the targets of a step; each rank samples its own batch."""
@@ -145,9 +151,7 @@ class Retraining(nn.Module):
         for name in own_names:
             learners[name].copy_to(layers[name])
             _round_weight(layers[name], inputs.pop(name))
-        for states in distributed.gather({name: layers[name].state_dict() for name in own_names}):
-            for name, state in states.items():
-                layers[name].load_state_dict(state)
+        _exchange_(layers, own_names)
         self.is_learning = False
         self.drop_data()
 
@@ -176,6 +180,13 @@ class Retraining(nn.Module):
         if not self.is_learning:  # fill in the keys, so that strict loading succeeds
             state_dict.update(self.learners.state_dict(prefix=f"{prefix}learners."))
         super()._load_from_state_dict(state_dict, prefix, *args)
+
+
+def _exchange_(layers: Mapping[str, nn.Module], own_names: Sequence[str]) -> None:
+    """Send this rank's layers to the other ranks, and load theirs; a collective call."""
+    states = distributed.merge({name: layers[name].state_dict() for name in own_names})
+    for name, state in states.items():
+        layers[name].load_state_dict(state)
 
 
 def _round_weight(layer: QuantizedLayer, x: Tensor) -> None:
