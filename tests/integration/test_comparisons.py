@@ -62,6 +62,12 @@ def test_a_method_that_does_not_exist_is_told(go, capsys):
     assert "The run has rtn." in capsys.readouterr().err
 
 
+def test_a_row_option_needs_a_setting(go, capsys):
+    with pytest.raises(AssertionError):
+        go("run", "--rows.rtn=0.25")
+    assert "--rows.rtn names no setting" in capsys.readouterr().err
+
+
 def test_a_fit_with_other_quantizers_is_refused_before_any_work(go, tmp_path, capsys):
     fit = go("fit", "--export=false").folder / "w8a8"
     mine = f'--rows={{"mine": {{"title": "mine", "checkpoint": "{fit}"}}}}'

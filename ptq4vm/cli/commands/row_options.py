@@ -24,7 +24,7 @@ def join_row_options(parser: ArgumentParser, argv: list[str]) -> list[str]:
         argv: options, without the command.
 
     Raises:
-        PTQ4VMError: An option names an unknown row.
+        PTQ4VMError: An option names an unknown row, or no setting.
     """
     options, others = split_options(argv, "--rows")
     others += [arg for arg in options if not arg.startswith(_PREFIX)]
@@ -38,6 +38,10 @@ def join_row_options(parser: ArgumentParser, argv: list[str]) -> list[str]:
         if method not in rows:
             raise PTQ4VMError(
                 f"Unknown method {method} in --rows.{name}. The run has {', '.join(rows)}."
+            )
+        if not levels:
+            raise PTQ4VMError(
+                f"--rows.{name} names no setting. Add one, as in --rows.{name}.title."
             )
         _set(rows[method], levels, get_loader("yaml")(text))
     return [*others, f"--rows={json.dumps(rows, default=str)}"]
