@@ -172,7 +172,7 @@ def is_from_other_files(record: Mapping[str, Any], files: Iterable[Path | None])
 
 
 def with_later_rates(stored: Mapping[str, Any], today: Mapping[str, Any]) -> dict[str, Any]:
-    """Give a run of version 0.4 today's rates of retraining, which were constants then."""
+    """Let a run of version 0.4 match any rates of retraining, since it stored none."""
     group = stored.get("block_reconstruction")
     if not isinstance(group, dict) or not group.get("retrain_factor"):
         return dict(stored)

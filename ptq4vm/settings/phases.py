@@ -140,10 +140,11 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
             blocks a quarter, rounded up. Off by default. It needs ``rounding: solved``,
             ``scale_inputs``, ``learn_scales``, and affine input grids of fewer than 8 bits.
         retrain_rounding_lr: replaces ``rounding_lr`` in retrained blocks, and scales the learning
-            rate of their weights; tuned for 0.015.
-        retrain_scale_lr: replaces ``scale_lr`` for the qparams of retrained blocks; tuned for 0.01.
-        retrain_affine_lr: replaces ``affine_lr`` for the biases of retrained blocks; tuned for
-            0.005.
+            rate of their weights; 0.015 suits a batch of 1.
+        retrain_scale_lr: replaces ``scale_lr`` for the qparams of retrained blocks; 0.01 suits a
+            batch of 1.
+        retrain_affine_lr: replaces ``affine_lr`` for the biases of retrained blocks; 0.005 suits a
+            batch of 1.
     """
 
     granularity: Literal["block", "layer"] = "block"

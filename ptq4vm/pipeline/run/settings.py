@@ -110,7 +110,8 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
     today = data_arguments(values["data"] | _with_values(recipe, values).data.settings())
     data = values["data"] | changed(today, data_arguments(stored["data"]))
     stored = {**dict.fromkeys(GLOBAL_BATCHES), **stored}
-    if group := stored.get("block_reconstruction"):
+    group = stored.get("block_reconstruction")
+    if isinstance(group, dict):
         stored["block_reconstruction"] = group | missing_rates(group)
     return {name: stored[name] for name in vars(recipe.settings) if name in stored} | {"data": data}
 

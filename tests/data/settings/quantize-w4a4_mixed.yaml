@@ -18,9 +18,6 @@ rvm_mobilenetv3:
     rounding_lr: 0.015
     scale_lr: 0.01
     affine_lr: 0.005
-    retrain_rounding_lr: 0.0375
-    retrain_scale_lr: 0.025
-    retrain_affine_lr: 0.01
     steps: 100
     batch_size: 1
     qconfig:

@@ -17,9 +17,6 @@ rvm_mobilenetv3:
     drop_prob: 0.0
     rounding_lr: 0.015
     affine_lr: 0.001
-    retrain_rounding_lr: 0.0375
-    retrain_scale_lr: 0.025
-    retrain_affine_lr: 0.01
     steps: 100
     batch_size: 1
     qconfig:
