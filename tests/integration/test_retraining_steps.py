@@ -81,14 +81,21 @@ def test_every_step_learns_and_only_in_its_stage(cache):
     assert learning == [modules for modules in stages for _ in range(STEPS)]
 
 
-def test_each_part_logs_a_falling_loss_and_the_rates_in_use(cache):
+def test_each_part_logs_a_falling_loss_and_the_rates_in_use(cache, monkeypatch):
+    def detune_(part, student):
+        # The tiny network starts so close to its best loss that noise would decide the test.
+        for layer in (student.encoder[0], student.head):
+            layer.weight *= 1.1
+
+    monkeypatch.setattr(Encoder, "prepare_", detune_)
     logging = {"logger": CSVLogger("logs"), "log_every_n_steps": 1}
     fit(cache, data={"steps_per_epoch": 20}, callbacks=[LearningRateMonitor()], **logging)
     logged = curves()
     for part, steps in (("first", range(60)), ("last", range(80, 120))):
         loss = logged[f"retrain/{part}/loss"]
         assert list(loss) == list(steps)
-        assert sum(loss[step] for step in steps[-10:]) < sum(loss[step] for step in steps[:10])
+        values = list(loss.values())
+        assert sum(values[-10:]) < 0.8 * sum(values[:10])
         # It rises for 20 steps, and falls to 0 at the end.
         expected = [5e-3 * min((n + 1) / 20, 1 - n / len(steps)) for n in range(len(steps))]
         assert list(logged[f"retrain/{part}/lr_grids"].values()) == pytest.approx(expected)
