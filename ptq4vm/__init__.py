@@ -17,6 +17,6 @@ os.environ.setdefault("OPENVINO_TELEMETRY_OPTOUT", "1")
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 install()
