@@ -138,11 +138,13 @@ def test_global_calibration_keeps_the_deep_blocks_only_if_retrained(tmp_path, ca
     trainer = {"enable_checkpointing": True, "callbacks": [saving]}
     output, qconfig = tmp_path / "biq.safetensors", QConfig("W4A4", weight_grid="affine")
     fit(tmp_path, cache, trainer, qconfig=qconfig, retrain_factor=factor, output=output)
+    is_solved = not factor
     for start in (output, tmp_path / "biq.ckpt"):
-        rvm = GACModule(start, fixed_blocks="retrained").network
-        blocks = (*rvm.backbone.features[6:8], rvm.aspp, rvm.decoder.decode4)
-        learns = [any(each.requires_grad for each in block.parameters()) for block in blocks]
-        assert learns == [False, not factor, not factor, True]
+        for fixed_blocks, first_block_learns in (("retrained", is_solved), ("auto", False)):
+            rvm = GACModule(start, fixed_blocks=fixed_blocks).network
+            blocks = (*rvm.backbone.features[6:8], rvm.aspp, rvm.decoder.decode4)
+            learns = [any(each.requires_grad for each in block.parameters()) for block in blocks]
+            assert learns == [first_block_learns, is_solved, is_solved, True]
 
 
 @pytest.mark.stress
