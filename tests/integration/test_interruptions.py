@@ -139,9 +139,13 @@ def test_both_fits_survive_signals(name, seed, unbroken, monkeypatch):
                 break
             assert status == STATUS[name], (call, errors)
             if name != "SIGUSR1":  # a requeued job finds its checkpoint
-                assert name == "SIGKILL" or "resume with --ckpt_path last" in errors, call
-                resume = ["--ckpt_path", "last"]
+                # The signal can arrive while the first checkpoint is being written.
+                has_checkpoint = any(Path(f"stopped_{phase}").rglob("*.ckpt"))
+                advice = "resume with --ckpt_path last" if has_checkpoint else "start again"
+                assert name == "SIGKILL" or advice in errors, call
+                resume = ["--ckpt_path", "last"] if has_checkpoint else []
         assert stops > 0
+        assert name == "SIGUSR1" or has_checkpoint
         assert model(f"stopped_{phase}") == expected
 
 
