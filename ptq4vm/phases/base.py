@@ -86,6 +86,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     settings: FlowSettings
     arguments: Mapping[str, Any] = {}
     """Constructor arguments by name, if the phase was created from a configuration."""
+    stated: Collection[str] = ()
+    """Names of the settings that the user set explicitly, not through a recipe."""
     optimizer_settings: Mapping[str, Any] = {}
     """The configuration's ``optimizer`` and ``lr_scheduler``, which override the defaults."""
     averaging: L.Callback | None = None

@@ -34,7 +34,7 @@ from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase
+from ptq4vm.phases import GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
     AlphaStrips,
     CalibrationHistograms,
@@ -198,9 +198,8 @@ class PhaseCLI(LightningCLI):
         settings = self.config[self.command]
         self.model.arguments = settings.model.init_args.as_dict()
         self.model.optimizer_settings = optimizer_settings(settings)
-        if isinstance(self.model, BlockReconstructionModule | GACModule):
-            paths = [path for path in self.stated if path.startswith("model.")]
-            self.model.stated = {path.split(".")[1] for path in paths}
+        paths = [path for path in self.stated if path.startswith("model.")]
+        self.model.stated = {path.split(".")[1] for path in paths}
         if self.result is not None:
             load_result_(self.model, self.result)
         if settings.network is not None and self.network != self.model.network.name:

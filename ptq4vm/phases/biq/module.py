@@ -165,8 +165,7 @@ class BlockReconstructionModule(PTQPhase):
         self._has_ended = False
         self._moved_weights: bool = False
         """Whether the steps have changed any integer weight so far."""
-        self.stated: Collection[str] = stated
-        """Names of the settings that the user set explicitly, not through a recipe."""
+        self.stated = stated
         self._make_plan(qconfig)
 
     def _make_plan(self, qconfig: QConfig) -> None:
@@ -401,7 +400,7 @@ class BlockReconstructionModule(PTQPhase):
     def _log_losses(self, prefix: str, terms: dict[str, Tensor], total: Tensor) -> None:
         """Log the terms, and show the total in the progress bar, as means over the ranks."""
         named = {f"{prefix}/{name}": term for name, term in terms.items()}
-        means = mean_over_ranks({**named, "loss": total}, self.trainer.strategy)
+        means = mean_over_ranks({**named, "loss": total})
         for name in named:
             self.log(name, means[name])
         if self.trainer.progress_bar_callback is not None:  # reading the loss syncs the GPU

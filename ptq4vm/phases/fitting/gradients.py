@@ -7,6 +7,8 @@ import torch
 from lightning.pytorch.strategies import Strategy
 from torch import Tensor
 
+from ptq4vm.utils import distributed
+
 
 def average_gradients_(optimizer: torch.optim.Optimizer, strategy: Strategy) -> None:
     """Replace each existing gradient by its mean over all ranks, with a single all-reduce."""
@@ -24,10 +26,10 @@ def average_gradients_(optimizer: torch.optim.Optimizer, strategy: Strategy) -> 
     torch._foreach_copy_(gradients, means)
 
 
-def mean_over_ranks(values: dict[str, Tensor], strategy: Strategy) -> dict[str, Tensor]:
+def mean_over_ranks(values: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return the means of scalars for logging. ``sync_dist`` would take an all-reduce for each."""
     joined = torch.stack(list(values.values())).detach()
-    ranks = getattr(strategy, "world_size", 1)
+    ranks = distributed.world_size()
     if ranks > 1:
         torch.distributed.all_reduce(joined)  # strategy.reduce would add a barrier
         joined = joined / ranks

@@ -1,7 +1,7 @@
 """GAC and OFA as a Lightning fit; ``method.py`` has the method."""
 
 import warnings
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
@@ -148,8 +148,7 @@ class GACModule(PTQPhase):
         """The file that the fit starts from."""
         terms = [name for name in TERMS if getattr(options, f"{name}_weight")]
         self.logged = ("gac/loss", *(f"gac/{name}" for name in terms))
-        self.stated: Collection[str] = set(settings)
-        """Names of the settings that the user set explicitly, not through a recipe."""
+        self.stated = set(settings)
         self._trains = False
         self._retrained = retrained_blocks(checkpoint)
         self._encoder_share = retrained_encoder(network, self._retrained)
@@ -263,7 +262,7 @@ class GACModule(PTQPhase):
             )
             terms = self.losses(values, states, window)
         loss = sum_terms(terms)
-        means = mean_over_ranks(terms, self.trainer.strategy)
+        means = mean_over_ranks(terms)
         self.log("gac/loss", sum_terms(means), prog_bar=True)
         self.log_dict({f"gac/{name}": term for name, term in means.items()})
         return loss
