@@ -190,13 +190,15 @@ def quantize(
             for key, method in settings.methods.items():
                 path, qconfig = folder / f"{key}.safetensors", row_plan(plan, method)
                 start = None if method.start is None else folder / f"{method.start}.safetensors"
+                names = stated_options(chosen_keys(given.sources), key, settings)
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
                 elif start is None:
-                    names = stated_options(chosen_keys(given.sources), key, settings)
                     _reconstruct_blocks(run, start_model, settings, method, qconfig, path, names)
                 else:
-                    _calibrate_globally(run, origin or teacher, settings, method, start, path)
+                    _calibrate_globally(
+                        run, origin or teacher, settings, method, start, path, names
+                    )
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
             distributed.run_on_main(atomic_copy, path, folder / FINAL_CHECKPOINT)
@@ -343,9 +345,15 @@ def _calibrate_globally(
     method: Method,
     start: Path,
     output: Path,
+    stated: Collection[str],
 ) -> None:
     """GAC: calibrate the whole quantized model in ``start``, and write the checkpoint."""
     options = settings.options(method)
-    gac = partial(GACModule, start, teacher, output=output, **vars(options))
+
+    def gac() -> GACModule:
+        phase = GACModule(start, teacher, output=output, **vars(options))
+        phase.stated = stated
+        return phase
+
     epochs = settings.scaled(settings.gac_epochs)
     run.fit(output, method.title, gac, settings.batch("gac"), epochs=epochs)

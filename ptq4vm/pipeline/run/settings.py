@@ -16,7 +16,6 @@ from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
 from ptq4vm.settings.explicit import chosen_recipe, is_explicit
-from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import Method, QuantizeSettings
 
 
@@ -117,13 +116,15 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
 
 
 def stated_options(stated: Collection[str], row: str, settings: QuantizeSettings) -> set[str]:
-    """Return the names of the options that were set explicitly for a block reconstruction row."""
+    """Return the names of the options that were set explicitly for a row."""
     method = settings.methods[row]
     names = {name for name in method.options if is_explicit(f"rows.{row}.options.{name}", stated)}
-    for name, value in vars(settings.options(method)).items():
+    options = settings.options(method)
+    group = "block_reconstruction" if method.start is None else "gac"
+    for name, value in vars(options).items():
         # If the user passed a whole settings object, only its non-default fields are explicit.
-        is_changed = value != getattr(BlockReconstructionSettings, name)
-        path = f"block_reconstruction.{name}"
+        is_changed = value != getattr(type(options), name)
+        path = f"{group}.{name}"
         if path in stated or (is_changed and is_explicit(path, stated)):
             names.add(name)
     return names

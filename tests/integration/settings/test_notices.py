@@ -101,6 +101,14 @@ def test_a_run_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
     assert "0.002 had no effect" in told(line, "--block_reconstruction.rounding_lr=0.002")
 
 
+def test_a_run_says_only_of_the_users_weight_lr_that_it_had_no_effect(told):
+    rows = "{biq: {title: BIQ}, gac: {title: GAC, start: biq}}"
+    Path("gac.yaml").write_text(f"base: w8a8\ngac_epochs: 1\nrows: {rows}\n")
+    line = "quantize tiny --weights tiny.pth --config gac.yaml --data builtin --trainer.devices 1"
+    assert "no effect" not in told(line)
+    assert "weight_lr 1e-09 had no effect" in told(line, "--gac.weight_lr=1e-9")
+
+
 def test_a_rate_that_misses_the_retrained_blocks_is_named_on_copied_files(told, monkeypatch):
     use_tiny_parts(monkeypatch.setattr)
     short = ["--model.retrain_factor=1", "--data.steps_per_epoch=1", UNSCORED]
