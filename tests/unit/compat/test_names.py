@@ -27,6 +27,8 @@ def test_a_module_that_moved_is_gone_and_leads_to_those_that_are_there():
 def test_a_relocated_module_has_its_names_under_the_old_path_without_a_warning():
     for old, new in names.RELOCATED.items():
         parent, _, child = old.rpartition(".")
+        if parent == "ptq4vm.earlier":  # it moved as a whole, and never imported all its modules
+            import_module(old)
         assert getattr(import_module(parent), child, None) or new.startswith(old)
         for name, value in vars(import_module(new)).items():
             if getattr(value, "__module__", None) == new and not name.startswith("__"):
