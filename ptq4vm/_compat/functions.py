@@ -196,3 +196,10 @@ def published_qconfig(bits: str) -> Any:
     return import_current("quantizers").QConfig(
         bits, **import_current("settings.published")._PAPER["qconfig"]
     )
+
+
+def vary_clips(clips: Any, teacher: Any, random: Any) -> Any:
+    """Deprecated: use augment_clips, then with_teacher_outputs, of ptq4vm.phases.augmentation."""
+    augmentation = import_current("phases.augmentation")
+    augmented = augmentation.augment_clips(clips, teacher, random)
+    return augmentation.with_teacher_outputs(augmented, teacher)

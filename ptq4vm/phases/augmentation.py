@@ -33,11 +33,6 @@ class VariedClip(CalibrationClip):
     """Block outputs by name, (B, T, C, h, w). None in a modified copy, where they may be stale."""
 
 
-def vary_clips(clips: CalibrationClip, teacher: MattingModel, random: Random) -> VariedClip:
-    """Augment clips, (B, T, C, H, W), all alike, and let the teacher matte them."""
-    return with_teacher_outputs(augment_clips(clips, teacher, random), teacher)
-
-
 def augment_clips(clips: CalibrationClip, teacher: MattingModel, random: Random) -> CalibrationClip:
     """Augment clips, (B, T, C, H, W), with a slight zoom, a random flip and color jitter.
 
