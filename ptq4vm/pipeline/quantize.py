@@ -185,12 +185,13 @@ def quantize(
         start_model = _float_arguments(teacher, origin)
         if settings.slim_steps:
             start_model["slim"] = _learn_slim_decoder(run, start_model, settings)
+        chosen = chosen_keys(given.sources)
         for bits, plan in plans.items():
             folder = run.folder / bits.lower()
             for key, method in settings.methods.items():
                 path, qconfig = folder / f"{key}.safetensors", row_plan(plan, method)
                 start = None if method.start is None else folder / f"{method.start}.safetensors"
-                names = stated_options(chosen_keys(given.sources), key, settings)
+                names = stated_options(chosen, key, settings)
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
                 elif start is None:
