@@ -223,7 +223,8 @@ def count_scored(run: RunFolder, row: ResultRow, suffix: str = FRAMES) -> str:
 
 
 def _count(frames: int, clips: int) -> str:
-    return f"{frames} frames of {clips} {'clip' if clips == 1 else 'clips'}"
+    of_clips = "of 1 clip" if clips == 1 else f"of {clips} clips"
+    return f"1 frame {of_clips}" if frames == 1 else f"{frames} frames {of_clips}"
 
 
 def summary_lines(run: RunFolder) -> list[str]:

@@ -174,6 +174,12 @@ def test_each_clip_has_a_video_of_all_models_side_by_side(tmp_path):
     assert max(first.max(), second.max()) < 15
 
 
+def test_a_single_photograph_counts_as_one_frame(tmp_path):
+    run = write_run(tmp_path / "run", bits=("W8A8",))
+    write_verdict(run / "w8a8", [ClipScore("anna.jpg", 1, (4, 4), 1.35, None)])
+    assert "1 frame of 1 clip" in page(run, bits=["W8A8"])
+
+
 def test_fog_in_a_clip_without_people_is_reported_and_does_not_count(tmp_path):
     run = write_run(tmp_path / "run", bits=("W8A8",))
     room = ClipScore("room.mp4", 9, (4, 4), None, None, fog=25.0)
