@@ -1,10 +1,10 @@
 """The pictures of the docs: mattes for the README, and the curves of its two fits.
 
     python benchmarks/pictures.py --runs runs/w8a8 runs/w4a4
-    python benchmarks/pictures.py --fits runs/biq_w4a4 runs/gac_ofa_w4a4
+    python benchmarks/pictures.py --fits runs/csv/version_0 runs/csv/version_1
 
-The mattes are of the built-in test person, a photograph in the public domain. The fits need
-Lightning's default logger, or logger/csv.yaml.
+The mattes are of the built-in test person, a photograph in the public domain. The curves are of
+fit/biq_w4a4.yaml and fit/gac_ofa_w4a4.yaml, run with logger/csv.yaml.
 """
 
 import csv
@@ -42,7 +42,7 @@ def main() -> None:
     """Draw the pictures for which the command line has the sources."""
     parser = make_parser(__doc__)
     parser.add_argument("--runs", type=Path, nargs="*", default=[], help="run folders of RVM")
-    parser.add_argument("--fits", type=Path, nargs=2, help="folders of the fits of BIQ and GAC")
+    parser.add_argument("--fits", type=Path, nargs=2, help="log folders of BIQ and GAC")
     args = parser.parse_args()
     if not (args.runs or args.fits):
         parser.error("Give --runs or --fits.")
