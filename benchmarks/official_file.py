@@ -65,7 +65,8 @@ def _matte(
     run: Callable[[dict[str, Any]], list[Any]], first_state: list[Any], frame: Frame, state: Any
 ) -> tuple[Frame, Frame, Any]:
     alpha, *state = run(_feed(frame, state or first_state))
-    return frame, (255 * alpha[0, 0] + 0.5).astype(np.uint8), state
+    # With OpenVINO's integer kernels, alpha can leave [0, 1], and would wrap around as a byte.
+    return frame, (255 * alpha[0, 0].clip(0, 1) + 0.5).astype(np.uint8), state
 
 
 def _feed(frame: Frame, state: list[Any]) -> dict[str, Any]:

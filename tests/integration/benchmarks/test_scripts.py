@@ -278,3 +278,10 @@ def test_parts_are_compared_with_the_whole_film(script, tmp_path, capsys, monkey
     at_once, later, hard, faded = (float(cell) for cell in largest.split("|")[2:-1])
     assert at_once > later >= 0
     assert hard >= faded >= 0
+
+
+def test_alpha_of_the_official_file_does_not_wrap_around(script):
+    outputs = [np.array([[[[-0.03, 0.5, 1.03]]]], np.float32)]
+    frame = np.zeros((1, 3, 3), np.uint8)
+    _, alpha, _ = script("official_file")._matte(lambda feed: outputs, [None] * 4, frame, None)
+    assert alpha.tolist() == [[0, 128, 255]]
