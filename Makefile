@@ -4,7 +4,7 @@
 # `make test-windows` and `make test-arm` run a short check under Wine and QEMU, before a release.
 # `make test-phone` runs .tflite files on a software GPU and compiles them for an NPU, before a release.
 # `make test-install` runs short fits from a wheel, and from git with pre-releases of dependencies, before a release.
-# `make results` measures the tables of docs/results.md on public data that it fetches, or on a folder of yours, with
+# `make results` compares the recipes and other methods on public data that it fetches, or on a folder of yours, with
 # DATA=folder [VIDEOS=subfolder]. That takes hours; SCALE=1/50 is a trial. `make bench` measures speed.
 # `make study [DATA=folder]` tests the paper's claims and scores the full fits. It takes many hours; rerun it to resume.
 # `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.

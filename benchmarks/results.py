@@ -1,4 +1,4 @@
-"""Benchmark behind the quality tables of docs/results.md: methods on equal terms, and recipes.
+"""Print the quality of the recipes, and of published methods and other tools with equal effort.
 
 Scored are videos of people held out from calibration, by the distance of alpha, and of its flicker,
 to the float network's: the geometric mean over the videos, as a multiple of that by camera noise.
@@ -29,7 +29,7 @@ from common import (
     make_parser,
     markdown,
     measured,
-    publish,
+    print_table,
     quantize,
     quantize_all,
     runs_at_a_time,
@@ -122,18 +122,17 @@ def main() -> None:
         "--scale",
         type=Fraction,
         default=Fraction(1),
-        help="share of the steps and clips, such as 1/50 for a trial, whose table is only printed",
+        help="share of the steps and clips, such as 1/50 for a trial",
     )
     parser.add_argument("--output", type=Path, default=Path("runs/results"), help="folder of runs")
     args = parser.parse_args()
-    trial = "" if args.scale == 1 else " (trial)"
-    if trial:
+    if args.scale != 1:
         args.output /= str(args.scale).replace("/", "-")
     if args.methods:
-        tables = compare_methods(args)
-        publish("results.md", {f"methods-{width}{trial}": tables[width] for width in tables})
+        for width, table in compare_methods(args).items():
+            print_table(f"{width.upper()}:\n\n{table}")
     if args.recipes:
-        publish("results.md", {f"recipes{trial}": compare_recipes(args)})
+        print_table(compare_recipes(args))
 
 
 def compare_methods(args: Namespace) -> dict[str, str]:

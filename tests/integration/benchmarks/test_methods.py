@@ -91,37 +91,31 @@ def runs(monkeypatch):
     return configs
 
 
-def test_recipes_replace_the_table_of_the_document(script, document, tmp_path, runs):
-    text = document("results.md", "recipes")
+def test_the_table_of_recipes_has_all_seeds_that_ran(script, tmp_path, runs, capsys):
     line = f"--root data --methods --seeds 1 --output {tmp_path}/runs --recipes"
     for more in ("w8a8 w4a4 --seed 2", "w4a4 --seed 3"):
         script("results", f"{line} {more}").main()
     assert [config["data"]["seed"] for config in runs] == [2, 2, 3]
     assert all(config["data"]["held_out"] for config in runs)
-    published = text.read_text()
-    assert published == (
-        "Before.\n\n<!-- table recipes -->\n\n"
+    assert capsys.readouterr().out.endswith(
         "| recipe | first frame | settled frames | flicker | MB | settled, by seed |\n"
         "| --- | ---: | ---: | ---: | ---: | ---: |\n"
         "| `w8a8` | 1.41 | 1.41 | 1.00 | 4.00 |  |\n"
         "| `w4a4` | 1.57 | 1.57 | 1.00 | 4.00 | 1.41–1.73 |\n\n"
-        "<!-- end recipes -->\n\nAfter.\n"
     ), "√(2 · 2 seed / 4)"
     script("results", f"{line} w4a4 --seed 2 --scale 1/50").main()
     assert (runs[-1]["scale"], runs[-1]["data"]["num_sequences"]) == ("1/50", 2)
-    assert text.read_text() == published, "a trial is only printed"
+    assert "`w8a8`" not in capsys.readouterr().out, "a trial has its own table"
 
 
-def test_one_row_has_no_retraining(script, document, tmp_path, runs):
-    text = document("results.md", "recipes")
+def test_one_row_has_no_retraining(script, tmp_path, runs, capsys):
     line = f"--root data --methods --seed 1 --seeds 1 --output {tmp_path}/runs"
     script("results", f"{line} --recipes w4a4_not_retrained w4a4").main()
     assert sorted(config["block_reconstruction"]["retrain_factor"] for config in runs) == [0, 31]
-    assert "| `w4a4` without retraining |" in text.read_text()
+    assert "| `w4a4` without retraining |" in capsys.readouterr().out
 
 
-def test_recipes_are_scored_on_the_folder_held_out(script, document, tmp_path, runs):
-    document("results.md", "recipes")
+def test_recipes_are_scored_on_the_folder_held_out(script, tmp_path, runs):
     (tmp_path / "held_out").mkdir()
     line = f"--root {tmp_path} --methods --recipes w4a4 --seed 1 --output {tmp_path}/runs"
     script("results", line).main()
@@ -131,8 +125,7 @@ def test_recipes_are_scored_on_the_folder_held_out(script, document, tmp_path, r
         assert "held_out" not in config["data"], "all other clips are calibrated on"
 
 
-def test_methods_are_compared_on_equal_terms(script, document, tmp_path, runs):
-    text = document("results.md", "methods-w8a8")
+def test_methods_are_compared_on_equal_terms(script, tmp_path, runs, capsys):
     line = "--root data --recipes --methods w8a8 w4a8 --seed 2 --seeds 2 --output"
     script("results", f"{line} {tmp_path}/runs").main()
     tools = [config for config in runs if "peers" in config]
@@ -143,18 +136,19 @@ def test_methods_are_compared_on_equal_terms(script, document, tmp_path, runs):
     assert sorted(config["data"]["seed"] for config in tools) == [2, 3], "at 8 bits alone"
     method_data = [config["data"] for config in methods]
     assert all(config["data"] in method_data for config in tools)
-    table = text.read_text()
+    table, _ = capsys.readouterr().out.split("W4A8:")
     assert "| method | first frame | settled frames | flicker | settled, by seed |\n" in table
     for title in ("round to nearest", "QDrop", "NNCF"):
         assert f"| {title} | 2.00 | 2.00 | 1.00 |" in table
     assert "| ours | 1.57 | 1.57 | 1.00 | 1.41–1.73 |" in table
 
 
-def test_a_table_that_no_document_has_is_printed_only(results, document, capsys):
-    text = document("results.md", "recipes")
-    before = text.read_text()
-    results.publish("results.md", {"speed": "| 1 |"})
-    assert text.read_text() == before
+def test_publish_replaces_marked_tables_and_only_prints_others(script, document, capsys):
+    page = document("results.md", "quality")
+    script("common").publish("results.md", {"speed": "| 1 |", "quality": "| 2 |"})
+    assert page.read_text() == (
+        "Before.\n\n<!-- table quality -->\n\n| 2 |\n\n<!-- end quality -->\n\nAfter.\n"
+    )
     assert "| 1 |" in capsys.readouterr().out
 
 
