@@ -15,6 +15,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import load_weights
 from ptq4vm.utils.torch_files import load_plain
 
+# Later versions refuse a file that isn't zipped, without looking into it.
+READS_OLD_FORMAT = torch.__version__ < "2.16"
+
 
 @pytest.fixture
 def tiny():
@@ -71,8 +74,8 @@ def test_pickled_code_is_not_run(tiny, tmp_path, zipped):
         torch.save({"weight": harmful}, path)
     else:
         path.write_bytes(pickle.dumps(harmful, protocol=2))
-    # PyTorch 2.16 refuses what isn't zipped without looking into it.
-    with pytest.raises(PTQ4VMError, match=r"more than tensors|an older PyTorch"):
+    is_read = zipped or READS_OLD_FORMAT
+    with pytest.raises(PTQ4VMError, match="more than tensors" if is_read else "is damaged"):
         load_weights(tiny, path)
     assert not (tmp_path / "ran").exists()
 
@@ -117,7 +120,7 @@ def test_a_legacy_file_that_claims_more_than_it_holds(tiny, tmp_path):
     assert content.count(b"K\x03") == 2  # sizes of the storage and of the tensor
     path.write_bytes(content.replace(b"K\x03", b"J" + (1 << 29).to_bytes(4, "little")))
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with pytest.raises(PTQ4VMError, match="is damaged"):
+    with pytest.raises(PTQ4VMError, match="is damaged" if READS_OLD_FORMAT else "Convert it"):
         load_weights(tiny, path)
     # In KiB; the file claims 8 times as much.
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 1 << 18
