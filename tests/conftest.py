@@ -68,6 +68,7 @@ def _fork_server():
     gc.freeze()  # or each full collection, here and in the forks, visits all imported modules
     with fork_server():
         yield
+    gc.unfreeze()  # or Triton reports leaks at exit
 
 
 @pytest.fixture(autouse=True)

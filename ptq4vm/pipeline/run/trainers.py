@@ -1,5 +1,7 @@
 """Lightning trainers of a run, made with the user's options and loggers."""
 
+import atexit
+import gc
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -137,6 +139,10 @@ def fork_ranks(count: int) -> None:
         return
     port = str(find_free_network_port())
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port, WORLD_SIZE=str(count))
+    # Forks freeze the objects that they inherit (see `data.workers`), and Triton reports frozen
+    # objects as leaks at exit. Unfreezing them is safe if the parent has left no garbage.
+    gc.collect()
+    atexit.register(gc.unfreeze)
     rank = next((number for number in range(1, count) if os.fork() == 0), 0)
     os.environ.update(NODE_RANK="0", LOCAL_RANK=str(rank))
     rank_zero_only.rank = rank  # type: ignore[attr-defined]
