@@ -49,7 +49,7 @@ class Trainers:
 
     def _reject_fork_and_spawn(self) -> None:
         """Reject fork and spawn strategies: their workers last for one fit, not the whole run."""
-        with trainer_settings((ValueError, TypeError)):
+        with trainer_settings():
             launcher = Fabric(**self._devices).strategy.launcher
         is_forked = launcher is not None and launcher.is_interactive_compatible
         if is_forked or "spawn" in str(self._devices.get("strategy")):

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+import torch
 from lightning.pytorch.loggers import CSVLogger
 from torch import nn
 
@@ -45,6 +46,12 @@ def test_processes_are_not_forked_once_a_network_has_run(monkeypatch):
 def test_a_forked_rank_frees_its_objects_at_exit_but_not_its_parents_garbage():
     output = subprocess.check_output([sys.executable, "-c", TWO_CYCLES], text=True, timeout=120)
     assert output.split() == ["garbage", "alive", "alive"]
+
+
+@pytest.mark.skipif(torch.accelerator.is_available(), reason="needs a machine without a GPU")
+def test_a_missing_gpu_is_an_error_for_the_user():
+    with pytest.raises(PTQ4VMError, match="gpu"):
+        Trainers({"accelerator": "gpu"})
 
 
 def test_half_precision_is_refused_before_the_data_are_prepared():
