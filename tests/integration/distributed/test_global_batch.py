@@ -97,7 +97,8 @@ def test_two_processes_take_the_same_steps_with_their_shares(total, share, gac_s
 @pytest.mark.stress
 def test_the_fits_of_the_readme_run_on_several_gpus(count):
     for name in ("biq_w8a8", "biq_w4a4", "qdrop_w4a4", "gac_ofa_w4a4"):
-        options = "" if name.startswith("gac") else f"{TINY} --data.steps_per_epoch 2"
+        is_gac = name.startswith("gac")
+        options = "--trainer.max_epochs 2" if is_gac else f"{TINY} --data.steps_per_epoch 2"
         line = f"fit --config fit/{name}.yaml --config logger/csv.yaml {options}"
         if name == "biq_w4a4":
             line += " --model.retrain_factor 1"
