@@ -2,8 +2,16 @@ from .clip import ClipResult
 from .frames import matte
 from .jobs import MatteSettings, matte_clips, matte_video, name_outputs
 from .live import Screen, matte_live
-from .model import Backend, ExportedModel, MatteFunction, OutputNames, Ratio, auto_downsample_ratio
-from .opening import Precision, RuntimeName, open_model
+from .model import (
+    Backend,
+    ExportedModel,
+    MatteFunction,
+    OutputNames,
+    Precision,
+    Ratio,
+    auto_downsample_ratio,
+)
+from .opening import RuntimeName, open_model
 from .outputs import MatteOutputs
 from .runner import MatteReport
 from .runtimes import RUNTIMES, Runtime

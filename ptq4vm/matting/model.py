@@ -28,7 +28,9 @@ from ptq4vm.matting.runtimes import (
     naming_model,
     open_session,
 )
-from ptq4vm.settings.frames import MaskUse, OutputNames, auto_downsample_ratio
+from ptq4vm.settings.frames import MaskUse
+from ptq4vm.settings.frames import OutputNames as OutputNames
+from ptq4vm.settings.frames import auto_downsample_ratio as auto_downsample_ratio
 from ptq4vm.utils.digests import content_digest
 from ptq4vm.video.frames import Frame
 
