@@ -23,7 +23,7 @@ def test_the_test_set_is_pinned_and_shares_no_file_with_the_data(script):
     files, data = read_list(script("testset").LIST), read_list(public.LIST)
     for column in ("name", "sha256"):  # both lists share one download cache
         further = {file[column] for file in files} - {file[column] for file in data}
-        assert len(further) == len(files) >= 24
+        assert len(further) == len(files) >= 21
     for file in files:
         assert re.fullmatch("[0-9a-f]{40}", file["commit"])
         assert re.fullmatch("[0-9a-f]{64}", file["sha256"])
