@@ -53,8 +53,9 @@ def find_alpha(folder: Folder) -> AlphaFolder | None:
             stems = {_stem(path) for path, _, _ in clips}
             layers = [people, alpha, *(name for name in below if _repeats(below[name], stems))]
             return AlphaFolder("foreground" if is_cut_out else "portrait", clips, layers)
-    alphas = {_plain_stem(x, _ALPHA): x for x in folder.images if _ALPHA_FILE.search(x.name)}
-    pictures = [image for image in folder.images if alphas and _stem(image) in alphas]
+    named = [folder.path / name for name in folder.images.names if _ALPHA_FILE.search(name)]
+    alphas = {_plain_stem(alpha, _ALPHA): alpha for alpha in named}
+    pictures = [image for image in folder.images if _stem(image) in alphas] if alphas else []
     if 4 * len(pictures) <= len(folder.images):  # most images must be in pairs
         return None
     return AlphaFolder("portrait", [(x, (), [alphas[_stem(x)]]) for x in pictures])
@@ -120,7 +121,7 @@ def _pair_clips(people: Folder, alpha: Folder, are_videos: bool) -> list[Pair]:
     pairs: list[Pair]
     folders = [folder for folder in people.walk() if folder.images and folder is not people]
     if folders and (are_videos or find_frames(folders[0], folders[0].images)):
-        mattes = {place(folder.path): folder.images for folder in alpha.walk()}
+        mattes: dict[Path, Sequence[Path]] = {place(x.path): x.images for x in alpha.walk()}
         pairs = [(clip.path, clip.images, mattes.get(place(clip.path), [])) for clip in folders]
         if any(files for _, _, files in pairs):  # a clip without alpha raises an error later
             return pairs

@@ -2,19 +2,27 @@
 
 import re
 import warnings
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from ptq4vm.data.scan.alpha_folders import SCORED, AlphaFolder, find_alpha, has_word, split_words
 from ptq4vm.data.scan.files import normalize_name
-from ptq4vm.data.scan.listing import Folder
+from ptq4vm.data.scan.listing import Folder, names_by_folder
 from ptq4vm.data.scan.matte_detection import find_mattes, has_color, is_matte, is_matte_image
 from ptq4vm.data.scan.photographs import SHORTEST_SIDE, find_frames, is_intact, is_sticker
 from ptq4vm.errors import PTQ4VMError, reason, remedy
+from ptq4vm.utils.progress import print_notes
 
 _BACKGROUNDS = {"background", "backgrounds", "bg", "bgr"}
 _MEDIA = {"image", "images", "photos", "pictures", "video", "videos"}
+_HELD_OUT = {"heldout", "evaluation"}
+"""Names of the folders below which nothing is calibrated on."""
+_REPORTED_FILES = 100_000
+"""Number of listed files after which a line of progress is printed."""
+COMPOSITE_LAYERS = ("com", "har")
+"""Names of the folder with a test clip's frames. YouTubeMatte calls it ``har``."""
 _DAMAGED = "damaged, animated or too large"
 _MATTE = "a matte without its people"
 WITHOUT_ALPHA = ("video", "photograph")
@@ -47,6 +55,11 @@ class Entry(NamedTuple):
         """The frames, or the only file."""
         return self.frames or [self.path]
 
+    @property
+    def folder(self) -> Path:
+        """The folder that holds :attr:`files`."""
+        return self.files[0].parent
+
 
 class Inventory:
     """Cache of the folder listings and entries of one job. No folder is read twice."""
@@ -67,9 +80,17 @@ class Inventory:
 
     def folder(self, path: Path) -> Folder:
         """Return the tree of a folder; raise a PTQ4VMError if it can't be read."""
+        listed = 0
+
+        def report(count: int) -> None:
+            nonlocal listed
+            listed += count
+            if listed % _REPORTED_FILES < count:
+                print_notes([f"listing     {path}: {listed:,} files so far"])
+
         if path not in self._folders:
             try:
-                self._folders |= {folder.path: folder for folder in Folder(path).walk()}
+                self._folders |= {folder.path: folder for folder in Folder(path, report).walk()}
             except OSError as error:
                 raise PTQ4VMError(f"Can't read {path}: {reason(error)}. {remedy(error)}") from error
         return self._folders[path]
@@ -84,11 +105,16 @@ def _list_entries(top: Folder) -> list[Entry]:
     entries = []
     for entry in found:
         name = entry.name or entry.path.relative_to(top.path).as_posix()
-        is_held_out = entry.files[0].parent in held_out or entry.data_set in held_out
+        is_held_out = entry.held_out or not held_out.isdisjoint([entry.folder, entry.data_set])
         entries.append(entry._replace(name=name, held_out=is_held_out))
-    taken = {file for entry in entries for file in (*entry.files, *entry.alpha)}
+    taken: dict[Path, list[str]] = defaultdict(list)
+    for entry in entries:
+        for path, names in names_by_folder(entry.files) + names_by_folder(entry.alpha):
+            taken[path] += names
     for folder in top.walk():
-        unused = [file for file in folder.videos + folder.images if file not in taken]
+        used = set(taken[folder.path])
+        unused = [video for video in folder.videos if video.name not in used]
+        unused += [folder.path / name for name in folder.images.names if name not in used]
         skipped = dict.fromkeys(unused, "unused part of a data set") | folder.skipped
         entries += [Entry("skipped", path, note=why) for path, why in skipped.items()]
     return entries
@@ -110,28 +136,31 @@ def _held_out_folders(folder: Folder) -> set[Path]:
 
 
 def _is_held_out(name: str) -> bool:
-    return "".join(split_words(name)) == "heldout"
+    return "".join(split_words(name)) in _HELD_OUT
 
 
 def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
     """Yield the entries in and below a folder. The first matching rule wins."""
     below = folder.folders
-    words = set(split_words(folder.path.name)) - _MEDIA
-    if "com" in below and (below["com"].images or "pha" in below):
+    if (frames := _find_composites(folder)) is not None:
         truth = [below[name] for name in ("pha", "annotated", "fgr") if name in below]
         alpha = [image for layer in truth for image in layer.images]
-        clip = Entry("composite", below["com"].path, below["com"].images, alpha=alpha)
+        clip = Entry("composite", frames.path, frames.images, alpha=alpha)
         yield clip._replace(kind="video", alpha=()) if folder.path == top else clip
         return
-    if folder.path != top and words and words <= _BACKGROUNDS:
-        yield from list_backgrounds(folder)
+    words = set(split_words(folder.path.name)) - _MEDIA
+    kind = words - {"train", "test"}  # RVM's archives are BackgroundVideosTrain and ...Test
+    if folder.path != top and kind and kind <= _BACKGROUNDS:
+        for entry in list_backgrounds(folder):
+            yield entry._replace(held_out="test" in words)
         return
     layers = {name for name in below.keys() & {"pha", "alpha"} if not _shows_people(below[name])}
     paired = set()
     if people := find_alpha(folder):
         layers |= {name for name in people.layers if not _is_held_out(name)}
         for entry in _people_with_alpha(people, folder.path, top):
-            paired |= {entry.path, *entry.alpha}
+            if not entry.frames:  # folders of frames have none of this folder's own images
+                paired |= {entry.path, *entry.alpha}
             yield entry
     elif "train" in below and _has_clips_of_images(below["train"]):
         layers |= {"train", *SCORED}
@@ -144,16 +173,25 @@ def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
             yield from _classify(below[name], top)
 
 
+def _find_composites(clip: Folder) -> Folder | None:
+    """Return the folder of a test clip's frames; None if ``clip`` is no test clip."""
+    for name in COMPOSITE_LAYERS:
+        if name in clip.folders and (clip.folders[name].images or "pha" in clip.folders):
+            return clip.folders[name]
+    return None
+
+
 def _shows_people(alpha: Folder) -> bool:
     """Return whether a folder named like an alpha folder actually holds color footage."""
-    footage = alpha.footage()
+    footage = next(filter(None, map(Folder.own_footage, alpha.walk())), [])
     return bool(footage) and has_color(footage[:1])
 
 
 def _has_clips_of_images(folder: Folder) -> bool:
     """Return whether most of a folder is ``<clip>/<frame>``, without alpha."""
     frames = sum(len(clip.images) for clip in folder.folders.values())
-    return 2 * frames > len(folder.footage()) and not any(map(find_alpha, folder.walk()))
+    footage = sum(len(part.videos) + len(part.images) for part in folder.walk())
+    return 2 * frames > footage and not any(map(find_alpha, folder.walk()))
 
 
 def list_backgrounds(data_set: Folder) -> Iterator[Entry]:
@@ -161,14 +199,15 @@ def list_backgrounds(data_set: Folder) -> Iterator[Entry]:
     top = data_set.folders.get("train", data_set)
     held_out = _held_out_folders(top)
     names = set()
+    has_clips = top is not data_set or has_word(top.path.name, {"train", "test"})
     for folder in top.walk():
         for video in folder.videos:
             yield Entry("skipped", video, note="backgrounds must be images; extract its frames")
         found = Entry("background", folder.path, data_set=data_set.path)
         found = found._replace(held_out=folder.path in held_out)
         place = folder.path.relative_to(top.path)
-        is_clip = folder is not top and len(set(folder.sizes.values())) == 1
-        if is_clip and (top is not data_set or find_frames(folder, folder.images)):
+        is_clip = folder is not top and folder.has_one_size
+        if is_clip and (has_clips or find_frames(folder, folder.images)):
             yield found._replace(frames=folder.images, name=place.as_posix())
             continue
         for image in folder.images:

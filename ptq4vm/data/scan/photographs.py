@@ -4,7 +4,7 @@ import math
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,7 +26,7 @@ _ZOOM = 1.08
 """Zoom factor that keeps the edges of a moving photograph outside the frame."""
 
 
-def find_frames(folder: Folder, images: list[Path]) -> list[Path]:
+def find_frames(folder: Folder, images: Sequence[Path]) -> list[Path]:
     """Return the images of a folder that form a video, or an empty list for a photo album.
 
     Video frames must be numbered, have the same size and make up most of the images. Most of the
@@ -51,7 +51,7 @@ def find_frames(folder: Folder, images: list[Path]) -> list[Path]:
     return frames if votes > 0 else []
 
 
-def _numbered(folder: Folder, images: list[Path]) -> list[Path]:
+def _numbered(folder: Folder, images: Sequence[Path]) -> list[Path]:
     """Return the largest group of same-size images that are numbered like a sequence.
 
     Their names differ only in numbers, or share the prefix before the first number.

@@ -30,7 +30,7 @@ class AlphaFrames(ImageClips):
     def __init__(self, root: Path, clips: Sequence[Entry], settings: DataSettings) -> None:
         self.names = [clip.name for clip in clips]
         self.root, self.size, self.framing = root, settings.drawn_size, settings.framing
-        self.layers = [{"com": list(clip.files), "pha": list(clip.alpha)} for clip in clips]
+        self.layers = [{"com": clip.files, "pha": clip.alpha} for clip in clips]
         for clip, layers in zip(clips, self.layers, strict=True):
             if clip.frames:
                 check_layers(clip, layers)

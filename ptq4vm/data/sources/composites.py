@@ -54,7 +54,7 @@ class BackgroundClips:
         settings: DataSettings | None = None,
     ) -> None:
         found = [] if root is None else _list_backgrounds(root, settings or DataSettings(root))
-        clips = {clip.name: list(clip.files) for clip in found}
+        clips = {clip.name: clip.files for clip in found}
         if clips or root is None:  # a folder without images must fail even with photographs
             clips |= {photograph.name: [photograph] for photograph in photographs}
         place = "the photographs" if root is None else f"{root}, laid out as {LAYOUT}"
@@ -78,12 +78,13 @@ class BackgroundClips:
         """Return the paths of frames [start, stop), or of the still."""
         paths = self._clips[self.names[index]]
         if len(paths) == 1:
-            return paths
+            return list(paths)
         return [paths[ping_pong(t, len(paths))] for t in range(start, stop)]
 
 
 def _list_backgrounds(root: Path, settings: DataSettings) -> list[Entry]:
-    require_folder(root, "backgrounds", f"{LAYOUT}, or set backgrounds to null")
+    layout = f"{LAYOUT}, in --data.source.backgrounds, or set that to null"
+    require_folder(root, "backgrounds", layout)
     entries = list_backgrounds(settings.inventory.folder(root))
     backgrounds = [entry for entry in entries if entry.kind == "background"]
     return backgrounds and for_calibration(backgrounds, settings)
@@ -214,7 +215,8 @@ class Foregrounds(ClipSource):
 
     def look(self, settings: DataSettings) -> None:  # noqa: D102
         self.root = settings.path("foregrounds", self.folder)
-        require_folder(self.root, "foregrounds", FOREGROUND_LAYOUT)
+        layout = f"{FOREGROUND_LAYOUT}, in --data.source.foregrounds"
+        require_folder(self.root, "foregrounds", layout)
         people = settings.entries(self.folder, *WITH_ALPHA)
         self.listed = [clip.name for clip in people]
         if settings.scored:
@@ -265,7 +267,8 @@ class Composites(PeopleSource):
 
     Args:
         foregrounds: Folder of people and their alpha, laid out like VideoMatte240K or a portrait
-            dataset. Folders such as `test` and `validation` are left out.
+            dataset. Folders such as `test` and `validation` are left out. If this is the only
+            source, a default folder that doesn't exist is searched for, as `Auto` does.
         backgrounds: Folder of stills and folders of frames, directly or in `train`. None uses the
             photographs only.
         photographs: Add photographs shipped with scikit-image to the backgrounds. To use only

@@ -1,20 +1,41 @@
 """The role of each file in a job, and what calibration must leave out."""
 
+import os
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
 from ptq4vm.data.scan.files import matching
 from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Entry
-from ptq4vm.data.scan.listing import NO_FOOTAGE
+from ptq4vm.data.scan.listing import NO_FOOTAGE, names_by_folder
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER, ClipSource, DataSettings
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.digests import content_digest, short_hash
 
 ROLES = ("calibration", "held out", "background", "true alpha", "skipped")
-Roles = dict[Path, tuple[str, str]]
-"""Mapping from a file to its (role, remark)."""
+
+
+class Roles(Mapping[Path, tuple[str, str]]):
+    """Mapping from a file to its (role, remark), stored by folder to suit large data sets."""
+
+    def __init__(self) -> None:
+        self.by_folder: dict[Path, dict[str, tuple[str, str]]] = {}
+
+    def assign(self, files: Sequence[Path], role: str, remark: str = "") -> None:
+        """Set the role of these files."""
+        for folder, names in names_by_folder(files):
+            self.by_folder.setdefault(folder, {}).update(dict.fromkeys(names, (role, remark)))
+
+    def __getitem__(self, file: Path) -> tuple[str, str]:
+        return self.by_folder[file.parent][file.name]
+
+    def __iter__(self) -> Iterator[Path]:
+        for folder, names in self.by_folder.items():
+            yield from (folder / name for name in names)
+
+    def __len__(self) -> int:
+        return sum(map(len, self.by_folder.values()))
 
 
 def list_held_out(settings: DataSettings) -> list[Entry]:
@@ -67,11 +88,11 @@ def assign_roles(
     settings: DataSettings, folders: Iterable[str], sources: Sequence[ClipSource]
 ) -> Roles:
     """Return the role of each file in these folders, as the opened sources use it."""
-    roles: Roles = {}
+    roles = Roles()
 
     def assign(clip: Entry, role: str, remark: str = "") -> None:
-        roles.update(dict.fromkeys(clip.files, (role, remark)))
-        roles.update(dict.fromkeys(clip.alpha, (role if remark else "true alpha", remark)))
+        roles.assign(clip.files, role, remark)
+        roles.assign(clip.alpha, role if remark else "true alpha", remark)
 
     held_out = list_held_out(settings)
     entries = [entry for folder in folders for entry in settings.entries(folder)]
@@ -92,27 +113,33 @@ def assign_roles(
 def fingerprint_calibration(roles: Roles, root: Path) -> str:
     """Hash names and sizes of the files available for calibration, regardless of seed and root."""
     sizes = {}
-    for path, (role, _) in roles.items():
-        if role in ("calibration", "background"):
-            name = path.relative_to(root) if root in path.parents else Path(path.name)
-            sizes[name.as_posix()] = path.stat().st_size
-    return short_hash(dict(sorted(sizes.items())))
+    for folder, files in roles.by_folder.items():
+        prefix = f"{folder.relative_to(root).as_posix()}/" if root in folder.parents else ""
+        for name, (role, _) in files.items():
+            if role in ("calibration", "background"):
+                sizes[prefix + name] = os.stat(f"{folder}/{name}").st_size  # noqa: PTH116  # faster
+    return short_hash(sizes)
 
 
 def explain_unused(problem: str, entries: Iterable[Entry]) -> PTQ4VMError:
     """Return an error for a folder without usable clips, listing why its files were skipped."""
-    roles = {entry.path: ("skipped", entry.note) for entry in entries if entry.note}
+    roles = Roles()
+    for entry in entries:
+        if entry.note:
+            roles.assign([entry.path], "skipped", entry.note)
     return PTQ4VMError("\n".join([problem, *describe_roles(roles)[1:]]))
 
 
 def describe_roles(roles: Roles) -> list[str]:
     """Return log lines: the file count per role, then one line per reason for skipping files."""
-    counts = Counter(role for role, _ in roles.values())
-    lines = [f"files       {', '.join(f'{counts[role]} {role}' for role in ROLES)}"]
+    counts = Counter[str]()
     skipped = defaultdict(list)
-    for path, (role, why) in roles.items():
-        if role == "skipped" and why != NO_FOOTAGE:
-            skipped[why].append(path)
+    for folder, files in roles.by_folder.items():
+        for name, (role, why) in files.items():
+            counts[role] += 1
+            if role == "skipped" and why != NO_FOOTAGE:
+                skipped[why].append(folder / name)
+    lines = [f"files       {', '.join(f'{counts[role]} {role}' for role in ROLES)}"]
     for why, (first, *others) in skipped.items():
         more = f" and {len(others)} more" if others else ""
         lines.append(f"skipped     {first}{more}: {why}")
