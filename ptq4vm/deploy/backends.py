@@ -319,7 +319,8 @@ def _with_rounded_weights(network: Any) -> FrameModel:
     network = copy.deepcopy(network)
     with torch.no_grad():
         for layer in quantized_layers(network).values():
-            layer.cached_weight = layer.rounded_weight()
+            # Assigning a Parameter would register it, and then no tensor could replace it.
+            layer.cached_weight = layer.rounded_weight().detach()
     return network
 
 
