@@ -138,7 +138,8 @@ def _options(args: Sequence[str]) -> Iterator[_Option]:
             yield _Option(words)
             continue
         names = () if name == "--config" else tuple(name[2:].split("."))
-        file = _file(value, any_suffix=not names)
+        is_output = name in ("--json", "--output")  # a file of an earlier result holds no settings
+        file = None if is_output else _file(value, any_suffix=not names)
         settings = _parse(value) if file is None else read_settings(file)
         for key in reversed(names):
             settings = {key: settings}
