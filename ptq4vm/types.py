@@ -5,6 +5,7 @@ Data are NamedTuples because Lightning cannot move frozen dataclasses inside bat
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -68,6 +69,8 @@ class MattingClip(NamedTuple):
     """Alpha of the float network, if requested."""
     mask: Tensor | None = None
     """Alpha from which the masks of networks that take one are made; None: ``pha``."""
+    downsample_ratio: float | None = None
+    """Ratio at which an evaluation clip is scored, unless the network has a ratio of its own."""
 
 
 class CalibrationClip(NamedTuple):
@@ -112,6 +115,14 @@ class Teacher(NamedTuple):
     """Network that finds the people to mask, if this one takes a mask."""
     probe: Callable[[], dict[str, Any] | None] | None = None
     """Returns what tells it from other networks of the same key; see ``graph/probe.py``."""
+    takes_ratio: bool = False
+    """True if ``forward`` takes a clip's ``downsample_ratio`` as a keyword."""
+
+    def at_ratio(self, ratio: float | None) -> "Teacher":
+        """Return the teacher for an evaluation clip with this ``downsample_ratio``."""
+        if not self.takes_ratio or ratio in (None, 1):
+            return self
+        return self._replace(forward=partial(self.forward, downsample_ratio=ratio))
 
 
 class FlowEstimator(NamedTuple):

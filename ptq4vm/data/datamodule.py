@@ -106,6 +106,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
             always scored on all clips.
         global_batch_size: Sequences per step across all processes; replaces ``batch_size``. More
             processes then run the same steps faster. The size per process is rounded up.
+        val_frames: Maximum number of frames per clip for validation during a fit. By default
+            ``eval_frames``, on which the final result is always scored.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -146,6 +148,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         colored_light: float = 0.0,
         val_clips: int | None = None,
         global_batch_size: int | None = None,
+        val_frames: int | None = None,
     ) -> None:
         if str(root) == "builtin" and not Path("builtin").exists():
             root, source = None, _without_auto(source)
@@ -174,6 +177,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         )
         self.steps_per_epoch: int | None = arguments["steps_per_epoch"]
         self._val_clips: int | None = arguments["val_clips"]
+        self._val_frames: int | None = arguments["val_frames"]
         self.progress: Progress | None = None
         """Default progress callback of long operations; an argument takes precedence."""
 
@@ -479,9 +483,15 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def val_dataloader(self) -> DataLoader[MattingClip]:
         """Return a loader like :meth:`test_dataloader`, limited to ``val_clips`` in a phase."""
         clips = self._clips_of_phase()
-        if clips is not None and self._val_clips is not None:
-            return clips.few_clips(self._val_clips, self.num_workers)
+        count, frames = self._val_limits()
+        if clips is not None and (count or frames):
+            return clips.few_clips(count, self.num_workers, frames)
         return VideoMattingDataModule.test_dataloader(self)
+
+    def _val_limits(self) -> tuple[int | None, int | None]:
+        """Return the number of clips of the running validation, and of frames per clip."""
+        is_fit = self.trainer is not None and self.trainer.state.fn == "fit"
+        return self._val_clips, self._val_frames if is_fit else None
 
     def test_dataloader(self) -> DataLoader[MattingClip]:
         """Return a loader of evaluation chunks in order, (1, T, C, H, W), clip by clip."""

@@ -1,6 +1,10 @@
-"""Evaluation datasets: clips split into chunks, and held-out people."""
+"""What gets scored: the clips, their frames, their downsample ratio and the protocol.
+
+Fits, ``validate``, ``test``, ``quantize`` and ``evaluate`` all score :class:`EvaluationChunks`.
+"""
 
 import copy
+import math
 import warnings
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -29,7 +33,9 @@ from ptq4vm.data.sources.videos import Videos, working_size
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.data.workers import worker_options
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.settings.scoring import LEAST_ALPHA, has_person
+from ptq4vm.metrics import choose_protocol
+from ptq4vm.settings.frames import auto_downsample_ratio
+from ptq4vm.settings.scoring import LEAST_ALPHA, Protocol, has_person
 from ptq4vm.types import FlowEstimator, MattingClip, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
@@ -117,7 +123,7 @@ def _open_composites(folder: str, settings: DataSettings) -> ClipSource:
     Portraits keep their original backgrounds. Foregrounds are composited over photographs.
     """
     people = settings.entries(folder, *WITH_ALPHA)
-    if not people:
+    if not people or settings.entries(folder, "composite"):
         return EvaluationTree(folder).open(replace(settings, size=None, labels=True))
     if all(clip.kind == "portrait" for clip in people):
         return Foregrounds(folder, as_taken=True).open(replace(settings, size=None))
@@ -151,7 +157,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         self, source: ClipSource, chunk: int, clips: int | None = None, frames: int | None = None
     ) -> None:
         self.source = source
-        self._mattes: dict[Chunk, tuple[Path, CheckedFiles]] = {}
+        self._mattes: dict[tuple[int, int], tuple[Path, CheckedFiles]] = {}
         self.chunks: list[Chunk] = []
         self.skipped: dict[int, int] = {}
         """Number of leading frames to skip, by clip index; see :meth:`find_people`."""
@@ -161,6 +167,7 @@ class EvaluationChunks(Dataset[MattingClip]):
             end = source._count_up_to(clip, frames) if frames else source.num_frames(clip)
             for start in range(0, end, chunk):
                 self.chunks.append(Chunk(clip, start, min(start + chunk, end)))
+        self._sizes: dict[int, tuple[int, int]] = {}
         self._file_names = {chunk[:2]: file_name(index) for index, chunk in enumerate(self.chunks)}
         self._is_cut = CutDetector()
         self._next = (-1, 0)
@@ -177,12 +184,38 @@ class EvaluationChunks(Dataset[MattingClip]):
     def __getitem__(self, index: int) -> MattingClip:
         """Return one chunk, (T, C, H, W); warn once about each cut in it."""
         clip = self.source.read(*self._in_source(self.chunks[index]))
-        clip = clip._replace(start=self.chunks[index].start)
+        ratio = self.downsample_ratio(*clip.src.shape[-2:])
+        clip = clip._replace(start=self.chunks[index].start, downsample_ratio=ratio)
         self._look_for_cuts(self.chunks[index], clip)
-        if self.chunks[index] not in self._mattes:
+        if self.chunks[index][:2] not in self._mattes:
             return clip
         stored = self._stored(index)
         return clip._replace(float_pha=stored["pha"], mask=stored.get("mask"))
+
+    def downsample_ratio(self, height: int, width: int) -> float:
+        """Return the ratio for a clip of this size; see ``MattingClip.downsample_ratio``."""
+        return self.source.downsample_ratio or auto_downsample_ratio(height, width)
+
+    @property
+    def sizes(self) -> list[tuple[int, int]]:
+        """Height and width of each clip. This may read the first frame of each."""
+        if self.source.size is not None and self.has_true_alpha:
+            return [self.source.size for _ in self.clips()]
+        for clip, _, _ in self.clips():
+            if clip not in self._sizes:
+                height, width = self.source.read(clip, 0, 1).src.shape[-2:]
+                self._sizes[clip] = height, width
+        return [self._sizes[chunk.clip] for chunk in self.clips()]
+
+    @property
+    def largest_size(self) -> tuple[int, int]:
+        """Height and width of the clip with the most pixels, for which tables count operations."""
+        return max(self.sizes, key=math.prod)
+
+    @property
+    def protocol(self) -> Protocol:
+        """Protocol of the metrics. All clips share it, so that their scores can be averaged."""
+        return choose_protocol(*max(self.sizes, key=max))
 
     @property
     def has_true_alpha(self) -> bool:
@@ -203,6 +236,17 @@ class EvaluationChunks(Dataset[MattingClip]):
         view = copy.copy(self)
         view.chunks = list(chunks)
         return view
+
+    def without_mattes(self) -> Self:
+        """Return a view of all chunks that can get its own mattes."""
+        view = copy.copy(self)
+        view._mattes = {}
+        return view
+
+    def first_frames(self, count: int) -> Self:
+        """Return a view of the first ``count`` frames of each clip."""
+        kept = [chunk for chunk in self.chunks if chunk.start < count]
+        return self.select(chunk._replace(stop=min(chunk.stop, count)) for chunk in kept)
 
     def spread(self, count: int) -> Self:
         """Return a view of up to ``count`` clips, spread evenly."""
@@ -263,9 +307,10 @@ class EvaluationChunks(Dataset[MattingClip]):
 
     def _stored(self, index: int) -> dict[str, Tensor]:
         """Return the cached float model alpha of a chunk, and its predicted mask if it has one."""
-        path, files = self._mattes[self.chunks[index]]
+        clip, start, stop = self.chunks[index]
+        path, files = self._mattes[clip, start]
         stored = files.read(path)
-        return {name: codes.float() / _LEVELS for name, codes in stored.items()}
+        return {name: codes[: stop - start].float() / _LEVELS for name, codes in stored.items()}
 
     @torch.no_grad()
     def add_mattes(
@@ -288,7 +333,7 @@ class EvaluationChunks(Dataset[MattingClip]):
             if progress is not None:
                 progress(done + 1, len(share), "matting evaluation clips with the float model")
         for chunk in self.chunks:
-            self._mattes[chunk] = folder / self._file_names[chunk[:2]], files
+            self._mattes[chunk[:2]] = folder / self._file_names[chunk[:2]], files
 
     def _matte_clip(self, teacher: Teacher, paths: dict[int, Path], files: CheckedFiles) -> None:
         """Write the mattes of a clip's chunks to ``paths``, with a predicted mask if needed."""
@@ -302,7 +347,8 @@ class EvaluationChunks(Dataset[MattingClip]):
                 finder_state = tuple(steps[:, -1] for steps in found.state)
                 mattes["mask"] = found.pha[0].cpu()
                 chunk = chunk._replace(mask=mattes["mask"])
-            output = teacher.forward(frames_for(teacher, chunk)[None], state)
+            frames = frames_for(teacher, chunk)[None]
+            output = teacher.at_ratio(chunk.downsample_ratio).forward(frames, state)
             state = tuple(steps[:, -1] for steps in output.state)
             mattes["pha"] = output.pha[0].cpu()
             files.write(path, {name: _codes(pha) for name, pha in mattes.items()})
@@ -394,8 +440,10 @@ def evaluation_loader(
 class HeldOutClips(Dataset[MattingClip]):
     """Cached sequences of people excluded from calibration, as clips without true alpha."""
 
-    def __init__(self, sequences: CalibrationSet, names: list[str]) -> None:
-        self.sequences, self.names = sequences, names
+    def __init__(
+        self, sequences: CalibrationSet, names: list[str], downsample_ratio: float | None = None
+    ) -> None:
+        self.sequences, self.names, self.downsample_ratio = sequences, names, downsample_ratio
 
     def __len__(self) -> int:
         return len(self.sequences)
@@ -419,6 +467,7 @@ class HeldOutClips(Dataset[MattingClip]):
             name=self.names[index],
             float_pha=sequence.teacher_pha,
             mask=mask if mask.shape[1] else None,
+            downsample_ratio=self.downsample_ratio,
         )
 
 
@@ -478,6 +527,8 @@ def build_held_out(
     fingerprint of the frames. See :func:`build_sequences` for the other arguments.
     """
     source, places, length = scenes
+    ratio = auto_downsample_ratio(*source.size) if source.size else 1.0
+    teacher = teacher.at_ratio(ratio)
     source.use(teacher.finder or teacher)
     plain = replace(
         settings, seq_length=length, labels=False, augment=False, enlarge=1.0, settle=0, seed=0
@@ -485,7 +536,7 @@ def build_held_out(
     sequences = build_sequences(
         places,
         plain,
-        key={"clips": content, "size": source.people.size, **settings.framing_key()},
+        key={"clips": content, "size": source.size, "ratio": ratio, **settings.framing_key()},
         teacher=teacher,
         flow=flow,
         folder=folder,
@@ -493,4 +544,4 @@ def build_held_out(
         files=files,
         what="held-out people",
     )
-    return HeldOutClips(sequences, [source.names[place.clip] for place in places])
+    return HeldOutClips(sequences, [source.names[place.clip] for place in places], ratio)

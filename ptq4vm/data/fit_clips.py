@@ -20,12 +20,25 @@ class FitClips(NamedTuple):
     held_out: EvaluationChunks | None
     """Held-out videos; None if they aren't scored separately from the evaluation clips."""
 
-    def few_clips(self, count: int, num_workers: int) -> DataLoader[MattingClip]:
-        """Return a loader of a few held-out videos, plus one evaluation clip with true alpha."""
-        parts = [self.evaluation.spread(count)]
-        if self.held_out is not None:
+    def few(self, count: int | None, frames: int | None) -> list[EvaluationChunks]:
+        """Return the clips for validation, by set.
+
+        Args:
+            count: Number of clips: held-out videos, plus one clip with true alpha. None gives all
+                evaluation clips.
+            frames: Maximum number of frames of each clip; None for all.
+        """
+        parts = [self.unlimited if count is None else self.evaluation.spread(count)]
+        if self.held_out is not None and count is not None:
             people = self.held_out.spread(max(1, count - 1))
             parts = [people, self.evaluation.spread(count - len(people.clips()))]
+        return [part.first_frames(frames) if frames else part for part in parts]
+
+    def few_clips(
+        self, count: int | None, num_workers: int, frames: int | None = None
+    ) -> DataLoader[MattingClip]:
+        """Return a loader of :meth:`few`."""
+        parts = self.few(count, frames)
         by_clip, offset = [], 0
         for part in parts:
             for indices in part.by_clip():

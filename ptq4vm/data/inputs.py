@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
+from typing import Any
 
 from ptq4vm.data.scan.alpha_folders import SCORED, has_word, is_alpha_file, is_layer
 from ptq4vm.data.scan.files import matching, normalize_name
-from ptq4vm.data.scan.inventory import WITH_ALPHA, Entry, Inventory
+from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Entry, Inventory
 from ptq4vm.data.sources.base import (
+    EVALUATION_FOLDER,
     HELD_OUT_FOLDER,
     ClipSource,
     DataSettings,
@@ -143,7 +145,28 @@ def _find_evaluation(settings: DataSettings) -> str | None:
     paths = [PurePath(clip.name).parts for clip in settings.entries(".", "composite")]
     # Match <set>/<clip>/com, in the root or up to two folders below it.
     tops = {"." if len(parts) == 3 else parts[0] for parts in paths if 3 <= len(parts) <= 5}
+    if not tops and any(parts[0] == EVALUATION_FOLDER for parts in paths):
+        return EVALUATION_FOLDER
     return _only_one(sorted(tops), settings.root, "evaluation")
+
+
+def find_default_folders(settings: DataSettings) -> DataSettings:
+    """Replace missing default folders of `Composites` by those that `Auto` finds in the root."""
+    first, *others = settings.sources
+    if others or type(first) is not Composites:
+        return settings
+    default = Composites()
+
+    def is_missing(folder: str | None, name: str | None) -> bool:
+        return folder == name and not (settings.root / str(name)).exists()
+
+    if is_missing(first.foregrounds, default.foregrounds):
+        first = replace(first, foregrounds=_find_foregrounds(settings) or first.foregrounds)
+    if is_missing(first.backgrounds, default.backgrounds):
+        first = replace(first, backgrounds=_find_backgrounds(settings, None) or first.backgrounds)
+    if is_missing(settings.evaluation, EVALUATION_FOLDER):
+        settings = replace(settings, evaluation=_find_evaluation(settings) or EVALUATION_FOLDER)
+    return replace(settings, sources=[first])
 
 
 def _only_one(folders: Sequence[str], root: Path, setting: str) -> str | None:
@@ -217,6 +240,9 @@ def _choose_scored(settings: DataSettings, folders: DataFolders) -> DataSettings
         return replace(scored, evaluation=HELD_OUT_FOLDER, eval_clips=settings.eval_clips or limit)
     if not settings.held_out and settings.entries(HELD_OUT_FOLDER, *WITH_ALPHA):
         return replace(scored, evaluation=HELD_OUT_FOLDER)
+    is_split = (settings.root / "train").is_dir()  # then `evaluation` is scored like `test`
+    if not settings.held_out and not is_split and settings.entries(EVALUATION_FOLDER, *WITH_ALPHA):
+        return replace(settings, evaluation=EVALUATION_FOLDER)
     clips = [] if folders.videos is None else list_videos(settings, folders.videos)
     are_stray = len(clips) < HELD_OUT_SHARE and sum(clip.kind == "video" for clip in clips) < 2
     if folders.foregrounds is None or not are_stray:
@@ -278,6 +304,27 @@ def in_held_out_folders(settings: DataSettings) -> list[Entry]:
                 name = normalize_name(PurePath(folder, clip.name).as_posix())
                 clips.setdefault(clip.path, clip._replace(name=name))
     return list(clips.values())
+
+
+def scored_part(place: Path) -> dict[str, Any]:
+    """Return the datamodule arguments that score a folder or a video, without calibration.
+
+    If the folder has a test set or held-out clips, these are scored, as in a fit on that folder.
+    Otherwise, all of its clips are scored.
+    """
+    inventory = Inventory()
+    videos = inventory.entries(place, *WITHOUT_ALPHA)
+    people = inventory.entries(place, *WITH_ALPHA)
+    if inventory.entries(place, "composite"):
+        return {"evaluation": str(place)}
+    held_out = [clip for clip in videos if clip.held_out]
+    for folder in (HELD_OUT_FOLDER, EVALUATION_FOLDER):
+        held_out += inventory.entries(place / folder, *WITH_ALPHA)
+    if held_out and not all(clip.held_out for clip in videos + people):
+        return {"root": place, "source": Auto()}
+    if people or not (videos or place.is_file()):  # the latter gets an error that shows the layout
+        return {"evaluation": str(place)}
+    return {"root": place, "source": Videos("."), "held_out": ["*"], "score_held_out": True}
 
 
 def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:

@@ -10,7 +10,7 @@ from ptq4vm.data.calibration import dataset
 from ptq4vm.data.calibration.sampling import SequencePlace, draw_from_all, fingerprint_sequences
 from ptq4vm.data.code_digest import digest_code, digest_other_code
 from ptq4vm.data.fit_clips import FitClips, within_limit
-from ptq4vm.data.inputs import Auto
+from ptq4vm.data.inputs import Auto, find_default_folders
 from ptq4vm.data.scan.files import require_matches
 from ptq4vm.data.sources.base import FOLDERS, ClipSource, DataSettings, Progress
 from ptq4vm.data.sources.public import open_public_people, warn_if_incomplete
@@ -50,7 +50,7 @@ class PreparedData:
         if not any(map(digest_code, given.sources)):  # a custom source may read archives
             for name in (".", *given.folders(*FOLDERS), given.evaluation or "."):
                 refuse_archive(given.root / name)
-        return given.resolved()
+        return find_default_folders(given.resolved())
 
     @cached_property
     def evaluation_source(self) -> ClipSource:
@@ -101,10 +101,14 @@ class PreparedData:
         drawn = distributed.gather(own)[0]
         self.places = [SequencePlace(self.sources[number], *place) for number, *place in drawn]
 
+    @cached_property
+    def _all_chunks(self) -> scored.EvaluationChunks:
+        limits = self.settings.eval_chunk, self.settings.eval_clips, self.settings.eval_frames
+        return scored.EvaluationChunks(self.evaluation_source, *limits)
+
     def chunks(self) -> scored.EvaluationChunks:
         """Split the evaluation clips into chunks, within ``eval_clips`` and ``eval_frames``."""
-        limits = self.settings.eval_chunk, self.settings.eval_clips, self.settings.eval_frames
-        chunks = scored.EvaluationChunks(self.evaluation_source, *limits)
+        chunks = self._all_chunks.without_mattes()
         chunks.skip(self.skipped or {})
         return chunks
 
@@ -229,6 +233,7 @@ class PreparedData:
         distributed.main_process_first(chunks.source.prepare)
         key: dict[str, Any] = {"teacher": teacher.key, "clips": content, "chunks": chunks.chunks}
         key["composed"] = chunks.source.size
+        key["ratio"] = chunks.source.downsample_ratio or "auto"
         if isinstance(chunks.source, Videos):
             key |= {"size": chunks.source.kept_size, "skipped": chunks.skipped}
         name = short_hash(key | {"format": FORMAT_VERSION} | self.settings.framing_key())

@@ -118,6 +118,7 @@ class ExportedNetwork:
         self.frame_bits = self.layout.frame_bits
         self._ratio = float(description["downsample_ratio"])
         self._opened: OpenedModel | None = None
+        self._opened_ratio = self._ratio
         if self.size is not None:
             self._opened = self._open(self.size)  # tells at once if the runtime can't load it
 
@@ -140,7 +141,6 @@ class ExportedNetwork:
     def downsample_ratio(self, ratio: float) -> None:
         if self.model.choose_ratio(ratio) != self._ratio:
             self._ratio = ratio
-            self._opened = None
 
     @cached_property
     def layers(self) -> dict[str, int]:
@@ -231,6 +231,6 @@ class ExportedNetwork:
                 f"{len(src)}. Export with --batch {len(src)}."
             )
         size = (int(src.shape[2]), int(src.shape[3]))
-        if self._opened is None or self._opened.size != size:
-            self._opened = self._open(size)
+        if self._opened is None or (self._opened.size, self._opened_ratio) != (size, self._ratio):
+            self._opened, self._opened_ratio = self._open(size), self._ratio
         return self._opened

@@ -11,7 +11,7 @@ from ptq4vm import types
 from ptq4vm.graph.convert import fold_batch_norm_
 from ptq4vm.graph.probe import take_probe
 from ptq4vm.models import create_model, weights_checksum
-from ptq4vm.models.base import MattingModel
+from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.devices import full_float32
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import MattingOutput, RecurrentState, Teacher
@@ -69,19 +69,22 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
 
     @full_float32()
     @torch.no_grad()
-    def forward(src: Tensor, state: RecurrentState | None = None) -> MattingOutput:
+    def forward(
+        src: Tensor, state: RecurrentState | None = None, downsample_ratio: float | None = None
+    ) -> MattingOutput:
         # DataLoader workers are forked processes, in which CUDA can't be used.
         network = folded if get_worker_info() is None else folded_on_cpu
         src = src.to(next(network.parameters()).device)
-        if state is None:
-            state = network.initial_state(src[:, 0])
         fgr, pha, states = [], [], []
-        for frame in src.unbind(1):
-            output = network.forward_frame(frame, state)
-            state = output.state
-            fgr.append(output.fgr)
-            pha.append(output.pha.clamp(0, 1))  # Alpha may overshoot slightly.
-            states.append(state)
+        with at_scoring_ratio(network, downsample_ratio):
+            if state is None:
+                state = network.initial_state(src[:, 0])
+            for frame in src.unbind(1):
+                output = network.forward_frame(frame, state)
+                state = output.state
+                fgr.append(output.fgr)
+                pha.append(output.pha.clamp(0, 1))  # Alpha may overshoot slightly.
+                states.append(state)
         # Unlike unroll, return the state after every frame. The losses and GAC's windows need it.
         all_states = tuple(torch.stack(steps, 1) for steps in zip(*states, strict=True))
         return MattingOutput(torch.stack(fgr, 1), torch.stack(pha, 1), all_states)
@@ -90,9 +93,8 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
     finder = None
     if network.mask is not None:
         finder = Teacher(partial(find_people, network.runs_on), _FINDER, folder)
-    return Teacher(
-        forward, key, folder, network.mask, finder, cache(partial(take_probe, folded_on_cpu))
-    )
+    probe = cache(partial(take_probe, folded_on_cpu))
+    return Teacher(forward, key, folder, network.mask, finder, probe, takes_ratio=True)
 
 
 def find_people(

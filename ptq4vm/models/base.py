@@ -78,6 +78,30 @@ def frame_channels(network: FrameModel) -> int:
     return 3 if getattr(network, "mask", None) is None else 4
 
 
+def scoring_ratio(network: FrameModel, of_clip: float | None) -> float:
+    """Return the downsample ratio at which a network is scored on a clip.
+
+    This is the clip's ratio, unless the network has a fixed ratio, or was given one below 1.
+    """
+    if of_clip is None or network.fixed_ratio is not None or network.downsample_ratio < 1:
+        return network.downsample_ratio
+    return of_clip
+
+
+@contextmanager
+def at_scoring_ratio(network: FrameModel, of_clip: float | None) -> Iterator[None]:
+    """Run a network at its :func:`scoring_ratio` inside the context."""
+    if of_clip in (None, 1):  # so that any module with `unroll` can be scored on small frames
+        yield
+        return
+    own = network.downsample_ratio
+    network.downsample_ratio = scoring_ratio(network, of_clip)
+    try:
+        yield
+    finally:
+        network.downsample_ratio = own
+
+
 def never_in_place(module: nn.Module) -> None:
     """Make all activations of a module allocate their output.
 

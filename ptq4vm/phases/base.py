@@ -22,7 +22,7 @@ from ptq4vm.graph import add_description, save_quantized
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
-from ptq4vm.metrics import Protocol, Scoring, choose_protocol
+from ptq4vm.metrics import Protocol, Scoring
 from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights, weights_checksum
 from ptq4vm.models.base import MattingModel
@@ -465,7 +465,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         reference = self._make_teacher(scoring_copy(teacher))
         clips = self.calibration._fit_clips(reference, stage, limit)
         self.hooks_change_frames = _has_custom_transfer(self.calibration, self)
-        self.protocol = choose_protocol(*self.calibration.evaluation_set[0].src.shape[-2:])
+        self.protocol = self.calibration.evaluation_set.protocol
         self.use_protocol(self.protocol)
         return clips
 

@@ -22,6 +22,7 @@ from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
+from ptq4vm.models.base import at_scoring_ratio
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.pictures import PANELS, last_step, log_picture, side_by_side
@@ -32,6 +33,12 @@ from ptq4vm.video import open_writer
 
 _RUNS_OF_JOBS: set[str] = set()
 """IDs of the W&B runs that jobs of this process have started."""
+
+
+def frame_names(chunk: MattingClip) -> Sequence[str]:
+    """Return the file names of a chunk's mattes, without suffix. The chunk is (1, T, C, H, W)."""
+    start = int(chunk.start)
+    return chunk.frames or [f"{start + index:04d}" for index in range(chunk.src.shape[1])]
 
 
 class AlphaWriter(L.Callback):
@@ -57,11 +64,9 @@ class AlphaWriter(L.Callback):
         if outputs is None:
             return
         alphas = outputs.pha[0, :, 0].cpu().numpy()
-        start = int(batch.start)
-        names = batch.frames or [f"{start + index:04d}" for index in range(len(alphas))]
         folder = self.folder / batch.name / "pha"
         folder.mkdir(parents=True, exist_ok=True)
-        for name, alpha in zip(names, alphas, strict=True):
+        for name, alpha in zip(frame_names(batch), alphas, strict=True):
             levels = np.rint(alpha * 255).astype(np.uint8)
             png = cv2.imencode(".png", levels)[1]
             (folder / f"{name}.png").write_bytes(png.tobytes())
@@ -211,7 +216,8 @@ class AlphaStrips(L.Callback):
             return
         teacher, float_pha = pl_module.teacher, batch.float_pha
         if float_pha is None or pl_module.hooks_change_frames:  # custom clips have no cached alpha
-            float_pha = teacher.unroll(frames_for(teacher, batch)).pha
+            with at_scoring_ratio(teacher, batch.downsample_ratio):
+                float_pha = teacher.unroll(frames_for(teacher, batch)).pha
         self._strips[batch.name] = side_by_side(batch.src[0], float_pha[0], outputs.pha[0])
 
     def on_validation_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:

@@ -8,7 +8,7 @@ import lightning.pytorch as L
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
-from ptq4vm.metrics import Protocol, Scoring, choose_protocol
+from ptq4vm.metrics import Protocol, Scoring
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
@@ -33,14 +33,15 @@ def evaluate(
     """Score a network on the evaluation clips of a datamodule.
 
     Args:
-        network: Float, quantized or exported network.
+        network: Float, quantized or exported network. If its ``downsample_ratio`` is 1 and can be
+            changed, frames above 512 pixels are downsampled, as in fits and ``ptq4vm evaluate``.
         data: Evaluation clips, with true alpha or with the float network's alpha from
             :meth:`VideoMattingDataModule.add_references`.
         scoring: ``float``, or ``png8`` for mattes truncated to 8 bits.
         accelerator: Lightning's accelerator.
         callbacks: Lightning callbacks, e.g. :class:`ptq4vm.phases.callbacks.AlphaWriter`.
         protocol: ``lr``, or ``hr`` without ``conn``; by default
-            :func:`~ptq4vm.metrics.choose_protocol` for the size of the clips.
+            :func:`~ptq4vm.metrics.choose_protocol` for the largest clip.
 
     Returns:
         Metrics by name: ``mad``, ``mse``, ``grad``, ``conn`` and ``dtssd``, scaled as in the RVM
@@ -64,8 +65,20 @@ def evaluate(
         require_alpha(take_probe(network), network.name)
     if protocol is None:
         data.setup("test")
-        protocol = choose_protocol(*data.evaluation_set[0].src.shape[-2:])
+        protocol = data.evaluation_set.protocol
     return _test(MattingModule(network, scoring, protocol), data, _trainer(accelerator, callbacks))
+
+
+@quiet_lightning()
+def score_frames(
+    module: MattingModule,
+    data: VideoMattingDataModule,
+    accelerator: str,
+    callbacks: Sequence[L.Callback] = (),
+) -> PerFrameScores:
+    """Test a module on the evaluation clips of a datamodule; return the scores of each frame."""
+    _trainer(accelerator, callbacks).test(module, datamodule=data, verbose=False)
+    return module.per_frame
 
 
 @quiet_lightning()

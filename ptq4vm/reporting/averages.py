@@ -8,6 +8,7 @@ import json
 import math
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import mean, stdev
@@ -41,7 +42,8 @@ _LATEX = {
     ">": r"\textgreater{}",
     "×10³": r"$\times 10^3$",
     "×10²": r"$\times 10^2$",
-    "×": r"$\times$ ",
+    "×noise": r"$\times$ noise",
+    "×": r"$\times$",
     "–": "--",
 }
 
@@ -62,6 +64,8 @@ class AverageRow(NamedTuple):
     """The settings that tell these runs from the others in the table."""
     clips: str = ""
     """Name of the set of scored clips; empty if the whole table has one set."""
+    coverage: tuple[str, ...] = ()
+    """What the scores cover: a line for each set of clips; empty if unknown."""
 
 
 def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
@@ -72,6 +76,7 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
     names = _name_groups(groups)
     for group, name, telling, label in zip(groups, names, settings, clips, strict=True):
         tables = [_numbers_of(run) for run in group]
+        coverage = tuple(map(str, group[0].coverage.values()))
         for index, row in enumerate(group[0].rows):
             same_row = [table[index] for table in tables]
             numbers = {
@@ -90,7 +95,9 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
             bits = row.bits if len(group) == 1 else row.bits.partition(" (")[0]
             title = name if group[0].is_fit and row.method != FLOAT else row.name
             own = {} if row.method == FLOAT else telling
-            rows.append(AverageRow(name, title, bits, len(group), means, deviations, own, label))
+            rows.append(
+                AverageRow(name, title, bits, len(group), means, deviations, own, label, coverage)
+            )
     return rows
 
 
@@ -158,6 +165,20 @@ def average_cells(
     return list(columns), [list(cells) for cells in zip(*columns.values(), strict=True)]
 
 
+def captions(rows: Sequence[AverageRow]) -> list[str]:
+    """Return a sentence for each set of scored clips. It names its rows, unless it covers all."""
+    covered = defaultdict(list)
+    for row in rows:
+        for line in row.coverage:
+            covered[line].append(row)
+    sentences = []
+    for line, own in covered.items():
+        names = dict.fromkeys(f"{row.runs} ({row.clips})" if row.clips else row.runs for row in own)
+        start = "Scored" if len(own) == len(rows) else f"{', '.join(names)}: scored"
+        sentences.append(f"{start} on {line}.")
+    return sentences
+
+
 def _setting_names(rows: Sequence[AverageRow]) -> list[str]:
     return list(dict.fromkeys(key for row in rows for key in row.settings))
 
@@ -206,6 +227,9 @@ def write_csv(path: Path, rows: Sequence[AverageRow]) -> None:
                 line[f"{key}_std"] = row.deviations[key]
         lines.append(line)
     names = dict.fromkeys(name for line in lines for name in line)  # each once, in order
+    names["scored"] = None
+    for line, row in zip(lines, rows, strict=True):
+        line["scored"] = "; ".join(row.coverage)
     text = io.StringIO()
     writer = csv.DictWriter(text, list(names), lineterminator="\n")
     writer.writeheader()
@@ -234,7 +258,12 @@ def write_latex(path: Path, rows: Sequence[AverageRow]) -> None:
             bits = row.bits
         texts = [f"${cell}$" if r" \pm " in cell else _escape(cell) for cell in cells]
         lines.append(" & ".join(texts) + r" \\")
-    lines += [r"\bottomrule", r"\end{tabular}", ""]
+    lines.append(r"\bottomrule")
+    for caption in captions(rows):  # as notes: the user's table environment has the \caption
+        lines.append(
+            rf"\multicolumn{{{len(headings)}}}{{l}}{{\footnotesize {_escape(caption)}}} \\"
+        )
+    lines += [r"\end{tabular}", ""]
     _write(path, "\n".join(lines))
 
 

@@ -16,9 +16,11 @@ from ptq4vm.reporting.averages import (
     MAIN_COLUMNS,
     average_cells,
     average_runs,
+    captions,
     write_csv,
     write_latex,
 )
+from ptq4vm.reporting.coverage import coverage_values
 from ptq4vm.reporting.paired import paired_cells
 from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
 from ptq4vm.reporting.results import ResultRow, row_values
@@ -117,7 +119,7 @@ def compare_runs(
     console = console or plain_console()
     groups = group_by_settings(runs)
     averages = average_runs(groups)
-    if len(groups) == len(runs) <= _SIDE_BY_SIDE:
+    if len(groups) == len(runs) <= _SIDE_BY_SIDE and not any(run.is_evaluation for run in runs):
         _print_side_by_side(runs, console)
     else:
         seeds = sorted({len(group) for group in groups})
@@ -128,6 +130,8 @@ def compare_runs(
         for paired in filter(None, map(paired_cells, groups)):
             title = "Change in %, paired by seed, with its 95 % confidence interval"
             render_cells(paired, console, title, names=3)
+    for line in captions(averages):
+        console.print(line, highlight=False, markup=False, soft_wrap=True)
     for caveat in list_caveats(groups):
         console.print(caveat, style="yellow", highlight=False, markup=False, soft_wrap=True)
 
@@ -202,6 +206,7 @@ def _run_values(run: RunFolder) -> dict[str, Any]:
         "folder": str(run.folder),
         "settings": run.settings,
         "record": run.record,
+        **coverage_values(run.coverage),
         "final": {bits: row_values(row) for bits, row in run.final.items()},
         "rows": [row_values(row) for row in run.rows],
     }

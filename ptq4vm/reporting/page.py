@@ -23,12 +23,13 @@ from ptq4vm.reporting.charts import (
     loss_chart,
     retraining_charts,
 )
+from ptq4vm.reporting.coverage import caption
 from ptq4vm.reporting.layers import Layer, Signal
 from ptq4vm.reporting.pictures import ERROR_MAX, Strip
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_losses, read_timings, row_files, values_by_frame
 from ptq4vm.reporting.run_folder import NOISE, SHEET, RunFolder
-from ptq4vm.reporting.summary import count_scored, next_command, summarise_run
+from ptq4vm.reporting.summary import next_command, summarise_run
 from ptq4vm.reporting.tables import format_number, ratio, speed_cells, table_cells
 from ptq4vm.reporting.verdict import read_verdict
 from ptq4vm.types import CAMERA_NOISE
@@ -130,7 +131,7 @@ def write_page(
         run=run,
         name=run.name,
         summaries=summarise_run(run),
-        scored={bits: count_scored(run, row) for bits, row in run.final.items()},
+        caption=caption(run.coverage),
         next_command=next_command(run),
         noise_details={bits: _compare_with_noise(run, row) for bits, row in run.final.items()},
         headings=headings,

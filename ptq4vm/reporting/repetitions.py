@@ -10,6 +10,7 @@ from typing import Any
 
 from ptq4vm.errors import differences, flat_settings
 from ptq4vm.model_files import record_of
+from ptq4vm.reporting.coverage import SCORED
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder
 from ptq4vm.utils.digests import short_hash
 
@@ -75,7 +76,15 @@ def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
         if key.startswith(("code.", "fit.code.")):  # versions up to 0.7 have no digest of the code
             first[key] = second[key] = None
     # Older records lack the optional settings of later versions, which counts as None.
-    return not differences(first, second) and have_same_clips(run, other)
+    if differences(first, second):
+        return False
+    return have_same_clips(run, other) and _ratios(run) == _ratios(other)
+
+
+def _ratios(run: RunFolder) -> tuple[float, ...]:
+    """Return the downsample ratios of a run's scores. Version 0.8 always used the network's."""
+    scored = run.coverage.get(SCORED)
+    return (run.settings["downsample_ratio"],) if scored is None else scored.ratios
 
 
 def _repeats_legacy_start(run: RunFolder, legacy: RunFolder) -> bool:
@@ -194,7 +203,8 @@ def list_caveats(groups: Sequence[Group]) -> list[str]:
     if any(label_clips(groups)):
         caveats.append(
             "These scores are of different clips, and only rows of the same set are comparable. "
-            "Score the models on the same clips with `ptq4vm evaluate MODEL --data CLIPS`."
+            "Score the models on the same clips with `ptq4vm evaluate MODEL --data CLIPS --json "
+            "NAME.json`, and compare those files."
         )
     for number, group in enumerate(groups):
         caveats += _shared_starts(group)

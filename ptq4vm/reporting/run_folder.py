@@ -27,11 +27,11 @@ import sys
 import sysconfig
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import Any, NotRequired
+from typing import TYPE_CHECKING, Any, NotRequired
 
 from typing_extensions import TypedDict
 
@@ -40,11 +40,16 @@ from ptq4vm._compat.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT
 from ptq4vm.reporting.camera_noise import noise_ratio
+from ptq4vm.reporting.coverage import SCORED, read_coverage
 from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
+from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.files import atomic_write, read_json, validate, write_json
 from ptq4vm.utils.processes import run_program
 from ptq4vm.utils.terminal import format_command
+
+if TYPE_CHECKING:  # run folders are read without torch
+    from ptq4vm.data.sources.roles import Roles
 
 SETTINGS = "settings.json"
 METRICS = "metrics.json"
@@ -60,8 +65,12 @@ GPU = "gpu"
 """Name of the float model on the GPU among the speeds; it has no folder."""
 FIT_TITLE = "rows.fit.title"
 """Setting of a fit that names its folder, and says nothing about its result."""
+EVALUATION = "evaluate"
+"""Name of the phase in the settings of a result that `ptq4vm evaluate` has written."""
 UNWANTED = "rerun the command with --export true to measure it"
 """Why a run has no exported model if the user wanted none."""
+_LISTED_FILES = 20_000
+"""With more files, a folder whose files share a role gets a single row in ``data.csv``."""
 _PACKAGES = "torch torchvision lightning torchmetrics numpy opencv-python-headless scikit-image"
 
 
@@ -139,6 +148,8 @@ class Record(TypedDict, total=False):
     """Fingerprint of the evaluation clips, as they were scored."""
     held_out_clips: str
     """Fingerprint of the held-out people that were scored in addition."""
+    scored: dict[str, Any]
+    """What the scores in a run folder of `quantize` cover, as in its ``metrics.json``."""
     seed: int
     wandb_run: str | None
     """ID of the run in Weights & Biases, which a resumed job continues."""
@@ -160,6 +171,8 @@ class RunFolder:
     """Result table; empty if the run isn't finished."""
     noise: Scores | None = None
     """How far camera noise moves the float network's alpha; None in runs of earlier versions."""
+    coverage: Mapping[str, Coverage] = field(default_factory=dict)
+    """What the scores cover, by the keys of :mod:`ptq4vm.reporting.coverage`."""
 
     @property
     def name(self) -> str:
@@ -173,6 +186,11 @@ class RunFolder:
     def is_fit(self) -> bool:
         """Whether this is a Lightning fit."""
         return "fit" in self.settings
+
+    @property
+    def is_evaluation(self) -> bool:
+        """Whether these are only scores, from a file of `ptq4vm evaluate`."""
+        return bool(self.settings.get("fit", {}).get("phase") == EVALUATION)
 
     @property
     def effective_settings(self) -> dict[str, Any]:
@@ -246,7 +264,19 @@ def read_run(folder: Path) -> RunFolder:
     noise = read_scores(folder / NOISE) if (folder / NOISE).is_file() else None
     run = RunFolder(folder, settings, read_record(folder), table, noise)
     rows = [with_noise_ratios(row, run.row_path(row), folder / NOISE) for row in table]
-    return replace(run, rows=tuple(rows))
+    return replace(run, rows=tuple(rows), coverage=_find_coverage(run) if rows else {})
+
+
+def _find_coverage(run: RunFolder) -> dict[str, Coverage]:
+    """Read what a run's scores cover. Versions up to 0.8 left only the values by frame."""
+    meta = read_json(run.folder / METRICS).get("meta")
+    if isinstance(meta, dict) and SCORED in meta:
+        return read_coverage(meta, run.folder / METRICS)
+    clips = values_by_frame(run.folder / NOISE)
+    frames = sum(len(curves.get("mad_to_float", ())) for curves in clips.values())
+    name = run.settings["data"]["evaluation"] or "the evaluation clips"
+    ratios = (run.settings["downsample_ratio"],)
+    return {SCORED: Coverage(name, len(clips), frames, ratios=ratios)} if frames else {}
 
 
 def with_noise_ratios(row: ResultRow, path: Path, noise: Path) -> ResultRow:
@@ -271,19 +301,36 @@ def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, lis
     return _read(path.with_suffix(suffix), form, "numbers by clip and metric")  # type: ignore[no-any-return]
 
 
-def write_roles(folder: Path, root: Path, roles: Mapping[Path, tuple[str, str]]) -> None:
+def write_roles(folder: Path, root: Path, roles: Roles) -> None:
     """Write the role of each file below the data's root; nothing for data without files."""
     if not roles:
         return
+    is_large = len(roles) > _LISTED_FILES
+    rows = {}
+    for place, files in roles.by_folder.items():
+        if is_large and len(files) > 1 and len(set(files.values())) == 1:
+            rows[place] = next(iter(files.values()))
+        else:
+            rows |= {place / name: role for name, role in files.items()}
     with (
         atomic_write(folder / ROLES) as part,
         part.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file,
     ):
         table = csv.writer(file)
         table.writerow(["file", "role", "reason"])
-        for path, role in sorted(roles.items()):
+        for path, role in sorted(rows.items()):
             name = path.relative_to(root) if root in path.parents else path
             table.writerow([name.as_posix(), *role])
+
+
+def read_calibration_files(folder: Path) -> set[Path]:
+    """Return the files and folders of frames that a run could calibrate on, as absolute paths."""
+    if not (folder / ROLES).is_file():
+        return set()
+    root = Path(read_run_settings(folder)["data"]["root"])
+    with (folder / ROLES).open(encoding="utf-8", newline="") as file:
+        names = [row["file"] for row in csv.DictReader(file) if row["role"] == "calibration"]
+    return {root / name for name in names} if root.is_dir() else {root}
 
 
 def is_run(folder: Path) -> bool:

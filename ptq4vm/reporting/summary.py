@@ -121,7 +121,7 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
     mad = row.fidelity and row.fidelity.mad
     if times is not None:
         frames = sum(clip.frames for clip in clips)
-        scored = f"exported model, {_count(frames, len(clips))}"
+        scored = f"exported model, {_count(frames, len(clips))}, as `matte` runs them"
     else:
         times = row.noise_ratio
         if run.is_fit and row.held_out is not None:
@@ -236,6 +236,7 @@ def summary_lines(run: RunFolder) -> list[str]:
         for fact in facts:
             detail = f" ({fact.detail})" if fact.detail else ""
             lines.append(f"{fact.name:12}{fact.figure}{detail}")
+    lines += [f"scored      {coverage}" for coverage in run.coverage.values()]
     lines.append(f"report      {run.folder / 'report.html'}")
     lines.append(f"next        {next_command(run)}")
     return lines

@@ -15,18 +15,22 @@ def _make_parser() -> ArgumentParser:
         "model.",
     )
     parser.add_argument(
-        "model", help="name, run folder, checkpoint, weights file or exported model"
+        "model",
+        help="name, run folder, checkpoint, weights file or exported model; or a folder of mattes, "
+        "laid out as --alpha writes them",
     )
     parser.add_argument(
         "--data",
         type=str,
         required=True,
-        help="folder <set>/<clip>/{com,pha,fgr}/<frame>, a folder of videos, or one video",
+        help="folder <set>/<clip>/{com,pha,fgr}/<frame>, a folder of videos, or one video; of "
+        "the data folder of a fit, the test set or the held-out clips are scored",
     )
     parser.add_argument(
         "--suite",
         choices=get_args(SuiteName),
-        help="score every data set of RVM's paper that the folder holds, at low or high resolution",
+        help="score every data set of RVM's paper that the folder holds, at low or high "
+        "resolution, by part and in total",
     )
     parser.add_argument(
         "--protocol",
@@ -35,7 +39,7 @@ def _make_parser() -> ArgumentParser:
         "for frames with a longer side above 1024 pixels",
     )
     parser.add_argument(
-        "--json", type=Path | None, default=None, help="write the metrics to this file"
+        "--json", type=Path | None, default=None, help="write the metrics to this file, for compare"
     )
     parser.add_argument(
         "--alpha",
@@ -67,7 +71,11 @@ def _make_parser() -> ArgumentParser:
         default="auto",
         help="Lightning's accelerator",
     )
-    add_ratio_option(parser, "")
+    add_ratio_option(
+        parser,
+        "It is chosen for each clip, but is 0.25 for the data sets of rvm_hr. A model that was "
+        "calibrated at a ratio below 1 keeps that ratio",
+    )
     add_runtime_options(parser)
     return parser
 

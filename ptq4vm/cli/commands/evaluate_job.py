@@ -1,18 +1,19 @@
 """Execution of `ptq4vm evaluate`."""
 
+from collections import defaultdict
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jsonargparse import Namespace
-from lightning.pytorch.callbacks import LambdaCallback
 
-from ptq4vm._compat.warning import other_ratio
 from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.parsing.options import console
 from ptq4vm.data import VideoMattingDataModule, Videos
-from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Inventory
-from ptq4vm.data.sources.image_folders import SUITES, find_suite, is_in_tree
+from ptq4vm.data.coverage import describe_clips
+from ptq4vm.data.inputs import scored_part
+from ptq4vm.data.sources.image_folders import advise_on_cutouts, find_suite
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
@@ -20,121 +21,265 @@ from ptq4vm.graph import load_model, network_facts
 from ptq4vm.graph.float_model import find_weights
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
-from ptq4vm.matting import Backend, open_model
-from ptq4vm.metrics import choose_protocol
+from ptq4vm.matting import open_model
+from ptq4vm.matting.model import ExportedModel
+from ptq4vm.model_files import find_checkpoint
 from ptq4vm.models import float_network, weights_checksum
-from ptq4vm.models.base import MattingModel
+from ptq4vm.models.base import MattingModel, at_scoring_ratio, scoring_ratio
+from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
-from ptq4vm.pipeline import evaluate
-from ptq4vm.pipeline.evaluation import cache_noise
+from ptq4vm.pipeline.evaluation import cache_noise, score_frames
+from ptq4vm.pipeline.scoring.cache import mean_scores
+from ptq4vm.pipeline.scoring.stored_mattes import StoredMattes, holds_mattes
 from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
-from ptq4vm.reporting.camera_noise import noise_ratio
-from ptq4vm.reporting.results import Scores, fidelity_of, read_scores, row_values, truth_metrics
+from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio
+from ptq4vm.reporting.coverage import SCORED, coverage_values
+from ptq4vm.reporting.repetitions import without_seed
+from ptq4vm.reporting.results import Scores, read_scores, row_values
 from ptq4vm.reporting.run_folder import (
     SETTINGS,
+    RunFolder,
     describe_start,
     now,
+    read_calibration_files,
+    read_run,
     read_run_settings,
     values_by_frame,
 )
-from ptq4vm.types import FrameModel
-from ptq4vm.utils.digests import digest_file
+from ptq4vm.settings.scoring import Coverage
+from ptq4vm.types import FrameModel, MattingClip, MattingOutput
+from ptq4vm.utils.digests import digest_file, short_hash
 
-
-def run_job(config: Namespace) -> None:
-    """Score a model on an image folder dataset, on videos, or on the datasets of a suite."""
-    places: dict[str, Path] = {str(config.model): Path(config.data)}
-    missing: list[str] = []
-    if config.suite is not None:
-        places, missing = find_suite(Path(config.data), config.suite)
-    device = None if config.accelerator == "auto" else str(trainer_device(config.accelerator))
-    # Always score a float model in float32, even if `matte` would use float16 on this GPU.
-    backend = open_model(config.model, config.network, config.runtime, device, "float32")
-    described = _describe(config)
-    if isinstance(described, MattingModel):
-        require_alpha(take_probe(described), described.name)
-    scored = [_score(backend, described, name, folder, config) for name, folder in places.items()]
-    rows = [scores.row for scores in scored]
-    render_table(rows, console, noise=scored[0].noise)
-    if missing:
-        console.print(f"not found   {', '.join(missing)}")
-    if config.json is not None:
-        meta = {
-            "data": config.data,
-            "scoring": config.scoring,
-            "weights_checksum": _checksum(described),
-            "start": describe_start(now()),
-        }
-        if config.suite is None:
-            noise = scored[0].noise
-            meta |= {**scored[0].conditions, "noise": noise and row_values(noise)}
-            meta["noise_ratio"] = rows[0].noise_ratio
-        else:
-            conditions = {scores.row.name: scores.conditions for scores in scored}
-            meta |= {"suite": config.suite, "conditions": conditions, "not_found": missing}
-        write_metrics(config.json, rows, meta)
+_MODEL_OPTIONS = {"alpha": None, "downsample_ratio": "auto", "runtime": None, "weights": None}
+"""Options that have no effect on a folder of mattes, with their defaults."""
 
 
 class _Scored(NamedTuple):
     row: ResultRow
+    per_frame: PerFrameScores
+    coverage: Coverage
     conditions: dict[str, Any]
-    noise: Scores | None
+    noise: Scores | None = None
     """Noise floor: how much camera noise changes the float model's alpha; None if unknown."""
 
 
-def _score(
-    backend: Backend, described: FrameModel, name: str, folder: Path, config: Namespace
-) -> _Scored:
-    data = open_clips(folder, {"eval_clips": config.clips, "eval_frames": config.frames})
-    data.setup("test")
+def run_job(config: Namespace) -> None:
+    """Score a model or its mattes on an image folder dataset, on videos, or on a suite."""
+    places: dict[str, Path] = {str(config.model): Path(config.data)}
+    missing: list[str] = []
     if config.suite is not None:
-        console.print(f"data set    {name}")
-    clips = data.evaluation_set
-    if isinstance(described, ExportedNetwork) and isinstance(clips.source, Videos):
-        clips.source.kept_size = described.description["size"]
-    sizes = {
-        clips.source.read(clip, 0, 1).src.shape[-2:]
-        for clip in {chunk.clip for chunk in clips.chunks}
-    }
-    height, width = max(sizes)
-    ratio = config.downsample_ratio
-    if ratio == "auto" and config.suite is not None and described.fixed_ratio is None:
-        ratio = SUITES[config.suite].downsample_ratio or ratio
-    network = as_network(backend, ratio, (height, width), config.threads)
-    if ratio == "auto" and described.fixed_ratio is None and network.downsample_ratio < 1:
-        console.print(other_ratio(network.downsample_ratio), style="yellow", soft_wrap=True)
-    described.downsample_ratio = network.downsample_ratio
-    print_device(network.runs_on, backend.why)
-    protocol = config.protocol or choose_protocol(height, width)
-    per_frame: dict[str, Any] = {}
-    keep = LambdaCallback(on_test_end=lambda _, module: per_frame.update(module.per_frame))
-    callbacks: list[Any] = [keep]
-    if config.alpha is not None:
-        # AlphaWriter names its folders <set>/<clip>, so a suite needs a subfolder per dataset.
-        place = config.alpha if config.suite is None else config.alpha / folder.parent.name
-        callbacks.append(AlphaWriter(place))
-    # Skip the float model for a suite, which is slow and is compared with published figures.
-    reference = None if config.suite is not None else _float_network(described, config)
-    if reference is not None:
-        teacher = make_teacher(reference)
-        with WorkBar(console=console) as bar:
-            data.attach(teacher, progress=bar)
-            mattes = make_teacher(scoring_copy(reference), teacher.key)
-            data.add_references(mattes, create_flow("dis"), bar)
-    metrics = evaluate(network, data, config.scoring, config.accelerator, callbacks, protocol)
-    row = _row(name, described, metrics, height, width)
-    noise = None
-    if reference is not None:
-        path = cache_noise(reference, data, config.scoring, config.accelerator)
-        noise = read_scores(path)
-        row = row._replace(noise_ratio=noise_ratio(per_frame, values_by_frame(path)))
+        places, missing = find_suite(Path(config.data), config.suite)
+    method = _Mattes(config) if holds_mattes(Path(config.model)) else _Model(config)
+    scored = []
+    for name, folder in places.items():
+        data = open_clips(folder, {"eval_clips": config.clips, "eval_frames": config.frames})
+        data.setup("test")
+        if config.suite is not None:
+            console.print(f"data set    {name}")
+        scored.append(method.score(name, data))
+    if config.suite is not None:
+        scored += _totals(scored)
+    render_table([scores.row for scores in scored], console, noise=scored[0].noise)
+    for scores in scored:
+        console.print(f"scored      {scores.coverage}", soft_wrap=True)
+    if missing:
+        console.print(f"not found   {', '.join(missing)}")
+    if config.json is not None:
+        _write_json(config, scored, method.describe(), missing)
+
+
+def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
+    """Return a datamodule to evaluate on a data folder, a test set, videos or one video."""
+    return VideoMattingDataModule(**scored_part(place), **limits)
+
+
+def _totals(parts: list[_Scored]) -> list[_Scored]:
+    """Return the scores of each data set of a suite: the mean over the frames of all its parts."""
+    by_set = defaultdict(list)
+    for part in parts:
+        by_set[part.row.name.partition("/")[0]].append(part)
+    totals = []
+    for name, members in by_set.items():
+        first, *others = members
+        per_frame, coverage = dict(first.per_frame), first.coverage._replace(name=name)
+        for part in others:
+            per_frame |= part.per_frame
+            coverage = coverage.joined(part.coverage)
+        row = first.row._replace(name=name, metrics=mean_scores(per_frame, {}).metrics)
+        conditions = {key: first.conditions[key] for key in ("protocol", "downsample_ratio")}
+        fingerprints = [part.conditions["scored_clips"] for part in members]
+        conditions["scored_clips"] = short_hash({"parts": fingerprints})
+        totals.append(_Scored(row, per_frame, coverage, conditions))
+    return totals
+
+
+def _write_json(
+    config: Namespace, scored: list[_Scored], method: dict[str, Any], missing: list[str]
+) -> None:
+    meta = {"data": config.data, "scoring": config.scoring, **method}
+    meta["start"] = describe_start(now())
+    conditions = {}
+    for scores in scored:
+        conditions[scores.row.name] = scores.conditions | coverage_values({SCORED: scores.coverage})
+    if config.suite is None:
+        row, noise = scored[0].row, scored[0].noise
+        meta |= conditions[row.name]
+        meta |= {"noise": noise and row_values(noise), "noise_ratio": row.noise_ratio}
+    else:
+        meta |= {"suite": config.suite, "conditions": conditions, "not_found": missing}
+    write_metrics(config.json, [scores.row for scores in scored], meta)
+
+
+def _summarize(
+    row: ResultRow, per_frame: PerFrameScores, coverage: Coverage, data: VideoMattingDataModule
+) -> _Scored:
+    means = mean_scores(per_frame, {})
     conditions = {
-        "protocol": protocol,
-        "downsample_ratio": network.downsample_ratio,
+        "protocol": coverage.protocol or data.evaluation_set.protocol,
+        "downsample_ratio": min(coverage.ratios, default=None),
         "settings": data.settings(),
         "content": data.content(),
+        "scored_clips": data.evaluation_set.fingerprint(),
     }
-    return _Scored(row, conditions, noise)
+    row = row._replace(metrics=means.metrics, fidelity=means.fidelity)
+    return _Scored(row, per_frame, coverage, conditions)
+
+
+def _require_true_alpha(data: VideoMattingDataModule, reason: str) -> None:
+    source = data.evaluation_set.source
+    if not data.evaluation_set.has_true_alpha:
+        advice = advise_on_cutouts(source.used_entries) or "Choose evaluation clips that have it."
+        raise PTQ4VMError(f"{source.names[0]} has no true alpha to score {reason}against. {advice}")
+
+
+class _Mattes:
+    """A folder of mattes to score."""
+
+    def __init__(self, config: Namespace) -> None:
+        self.config, self.folder = config, Path(config.model)
+        for name, default in _MODEL_OPTIONS.items():
+            if config[name] != default:
+                raise PTQ4VMError(f"{self.folder} has mattes, not a model. Leave --{name} out.")
+
+    def describe(self) -> dict[str, Any]:
+        return {"weights_checksum": None}
+
+    def score(self, name: str, data: VideoMattingDataModule) -> _Scored:
+        config, clips = self.config, data.evaluation_set
+        _require_true_alpha(data, "the mattes ")
+        # With --suite, --alpha writes a subfolder for each data set.
+        of_data_set = self.folder / getattr(clips.source, "data_set", "")
+        protocol = config.protocol or clips.protocol
+        folder = of_data_set if of_data_set.is_dir() else self.folder
+        module = StoredMattes(folder, config.scoring, protocol)
+        per_frame = score_frames(module, data, config.accelerator)
+        coverage = describe_clips(clips, None)._replace(protocol=protocol)
+        return _summarize(ResultRow(name, "", "", {}), per_frame, coverage, data)
+
+
+class _Model:
+    """A model to score, in the runtime that the options choose."""
+
+    def __init__(self, config: Namespace) -> None:
+        self.config = config
+        device = None if config.accelerator == "auto" else str(trainer_device(config.accelerator))
+        # Always score a float model in float32, even if `matte` would use float16 on this GPU.
+        self.backend = open_model(config.model, config.network, config.runtime, device, "float32")
+        self.described = _describe(config)
+        if isinstance(self.described, MattingModel):
+            require_alpha(take_probe(self.described), self.described.name)
+        self.ratio: float | None = None
+        """Downsample ratio of all clips, if the user or the exported file sets one."""
+        if config.downsample_ratio != "auto":
+            self.ratio = config.downsample_ratio
+        elif isinstance(self.backend, ExportedModel) and not self.backend.takes_any_ratio:
+            self.ratio = self.backend.choose_ratio("auto")
+        if self.ratio is not None:
+            self.described.downsample_ratio = self.ratio
+        self.file = find_checkpoint(Path(config.model)).resolve()
+        self.run = _find_run(self.file)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the facts for a JSON file. By ``origin``, `compare` finds the seeds of a fit."""
+        facts = {"weights_checksum": _checksum(self.described), "runtime": self.config.runtime}
+        if self.run is None:
+            return facts
+        model = self.file.relative_to(self.run.folder).as_posix()
+        experiment = short_hash({"model": model, **without_seed(self.run)})
+        origin = {"seed": self.run.record.get("seed"), "experiment": experiment}
+        return facts | {"origin": origin}
+
+    def score(self, name: str, data: VideoMattingDataModule) -> _Scored:
+        config, described, source = self.config, self.described, data.evaluation_set.source
+        if isinstance(described, ExportedNetwork) and isinstance(source, Videos):
+            source.kept_size = described.description["size"]
+        source.downsample_ratio = self.ratio or source.downsample_ratio
+        # Skip the float model for a suite, which is slow and is compared with published figures.
+        reference = None if config.suite is not None else _float_network(described, config)
+        if reference is None:
+            _require_true_alpha(data, "")
+        else:
+            teacher = make_teacher(reference)
+            with WorkBar(console=console) as bar:
+                data.attach(teacher, progress=bar)
+                mattes = make_teacher(scoring_copy(reference), teacher.key)
+                data.add_references(mattes, create_flow("dis"), bar)
+
+        clips = data.evaluation_set
+        module = _InRuntime(self, data)
+        print_device(module.network.runs_on, self.backend.why)
+        callbacks = []
+        if config.alpha is not None:
+            # AlphaWriter names its folders <set>/<clip>, so a suite needs a subfolder per dataset.
+            data_set = "" if config.suite is None else name.partition("/")[0]
+            callbacks.append(AlphaWriter(config.alpha / data_set))
+        per_frame = score_frames(module, data, config.accelerator, callbacks)
+
+        calibration = set() if self.run is None else read_calibration_files(self.run.folder)
+        coverage = describe_clips(clips, described, calibration)
+        coverage = coverage._replace(protocol=coverage.protocol and module.protocol)
+        with at_scoring_ratio(described, clips.downsample_ratio(*clips.largest_size)):
+            row = _row(name, described, *clips.largest_size)
+        scores = _summarize(row, per_frame, coverage, data)
+        if reference is None:
+            return scores
+        path = cache_noise(reference, data, config.scoring, config.accelerator)
+        times_noise = noise_ratio(per_frame, values_by_frame(path))
+        row = scores.row._replace(noise_ratio=times_noise)
+        return scores._replace(row=row, noise=read_scores(path))
+
+
+class _InRuntime(MattingModule):
+    """Scores a model in its runtime. A network of the user's own is exported for each ratio."""
+
+    def __init__(self, model: _Model, data: VideoMattingDataModule) -> None:
+        clips, config = data.evaluation_set, model.config
+        self._described = [model.described]  # in a list, so that Lightning doesn't move it
+        self._backend, self._threads = model.backend, config.threads
+        self.protocol = config.protocol or clips.protocol
+        network = self._open(clips.downsample_ratio(*clips.sizes[0]))
+        super().__init__(network, config.scoring, self.protocol)
+
+    def _open(self, of_clip: float | None) -> FrameModel:
+        own = self._described[0]
+        network = as_network(self._backend, scoring_ratio(own, of_clip), threads=self._threads)
+        if network.fixed_ratio is None:
+            network.downsample_ratio = own.downsample_ratio
+        return network
+
+    def test_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
+        ratio = scoring_ratio(self._described[0], batch.downsample_ratio)
+        if self.network.fixed_ratio not in (None, ratio):
+            self.network = self._open(batch.downsample_ratio)
+        return super().test_step(batch, batch_idx)
+
+
+def _find_run(model: Path) -> RunFolder | None:
+    """Return the fit or the run that has written a model file, if it is still around it."""
+    for folder in model.parents[:2] if model.is_file() else ():
+        with suppress(PTQ4VMError):  # no run folder
+            return read_run(folder)
+    return None
 
 
 def _describe(config: Namespace) -> FrameModel:
@@ -148,19 +293,6 @@ def _checksum(described: FrameModel) -> str:
     if isinstance(described, ExportedNetwork):
         return digest_file(described.path)
     return weights_checksum(described)  # type: ignore[arg-type]
-
-
-def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
-    """Return a datamodule to evaluate on an image folder dataset, a video folder or one video."""
-    inventory = Inventory()
-    composites = inventory.entries(place, "composite")
-    is_tree = inventory.entries(place, *WITH_ALPHA) or any(map(is_in_tree, composites))
-    has_clips = place.is_file() or inventory.entries(place, *WITHOUT_ALPHA)
-    if is_tree or not has_clips:
-        return VideoMattingDataModule(evaluation=str(place), **limits)
-    return VideoMattingDataModule(
-        root=place, source=Videos("."), held_out=["*"], score_held_out=True, **limits
-    )
 
 
 def _float_network(network: FrameModel, config: Namespace) -> MattingModel | None:
@@ -184,16 +316,7 @@ def _float_network(network: FrameModel, config: Namespace) -> MattingModel | Non
     return reference.to(trainer_device(config.accelerator))
 
 
-def _row(
-    name: str, network: FrameModel, metrics: dict[str, float], height: int, width: int
-) -> ResultRow:
+def _row(name: str, network: FrameModel, height: int, width: int) -> ResultRow:
     facts = network_facts(network, height, width)
     placement = facts.placement if facts.runtime == "torch" else facts.runtime
-    return ResultRow(
-        name=name,
-        bits=facts.bits,
-        placement=placement,
-        metrics=truth_metrics(metrics),
-        cost=Cost.of(facts),
-        fidelity=fidelity_of(metrics),
-    )
+    return ResultRow(name, facts.bits, placement, metrics={}, cost=Cost.of(facts))

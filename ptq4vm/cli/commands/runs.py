@@ -5,6 +5,7 @@ from pathlib import Path
 
 from ptq4vm.cli.parsing.options import command, console
 from ptq4vm.reporting import compare_runs, list_runs, read_run
+from ptq4vm.reporting.evaluations import read_evaluations
 from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run, require_finished
 
@@ -77,19 +78,22 @@ def run_runs(folder: Path) -> None:
 def run_compare(
     *runs: Path, json: Path | None = None, csv: Path | None = None, latex: Path | None = None
 ) -> None:
-    """Compare finished runs in one table.
+    """Compare finished runs, or results of `evaluate`, in one table.
 
     Runs that differ only in their seed count as one, with mean and standard deviation. The table
     shows the settings that differ between rows, and says if they were scored on different clips.
 
     Args:
-        runs: run folders, folders of fits, or folders with several of them
+        runs: run folders, folders of fits, folders with several of them, or JSON files of
+            `evaluate`, whose rows are named after the file
         json: write all results and settings to this file
         csv: write the means and deviations to this file
         latex: write the table to this file, for \\input in a paper
     """
-    finished, others = _read_runs(runs)
-    compare_runs(finished, console, json, csv, latex)
+    finished, others = _read_runs([path for path in runs if not path.is_file()])
+    files = dict.fromkeys(path for path in runs if path.is_file())
+    evaluations = [result for path in files for result in read_evaluations(path)]
+    compare_runs([*finished, *evaluations], console, json, csv, latex)
     for run in others:
         if not any(_has_resumed(other, run) for other in finished):
             state = "has no scores" if run.record.get("finished") else "is unfinished"

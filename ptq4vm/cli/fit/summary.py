@@ -13,6 +13,7 @@ from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.reporting import read_run
+from ptq4vm.reporting.coverage import SCORED
 from ptq4vm.reporting.summary import network_option, next_command
 from ptq4vm.utils.terminal import format_command, plain_console
 
@@ -25,7 +26,17 @@ class FitSummary(L.Callback):
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Print the scores and files. :class:`FitRecord` must run before this callback."""
-        if stage != "fit" or not trainer.is_global_zero:
+        if not trainer.is_global_zero:
+            return
+        for callback in trainer.callbacks:  # type: ignore[attr-defined]
+            for key, coverage in (
+                callback._coverage.items() if isinstance(callback, FitRecord) else ()
+            ):
+                if stage != "fit" or key.startswith(SCORED):
+                    plain_console().print(
+                        f"scored           {coverage}", soft_wrap=True, markup=False
+                    )
+        if stage != "fit":
             return
         if is_fast_dev_run(trainer):
             plain_console().print("fast_dev_run finished, nothing was written")

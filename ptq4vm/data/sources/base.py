@@ -25,6 +25,8 @@ FOLDERS = ("foregrounds", "backgrounds", "videos", "composites")
 """Names of the source settings that hold a folder, relative to the data root."""
 HELD_OUT_FOLDER = "held_out"
 """Name of the held-out folder. As the value of ``evaluation``, it means all held-out folders."""
+EVALUATION_FOLDER = "evaluation"
+"""Usual name of the folder of test sets."""
 Framing = Literal["whole", "center"]
 
 
@@ -175,6 +177,7 @@ LEAST = {
     "num_sequences": 1, "seq_length": 1, "batch_size": 1, "steps_per_epoch": 1, "eval_chunk": 1,
     "eval_clips": 1, "eval_frames": 1, "enlarge": 1, "num_workers": 0, "seed": 0, "settle": 0,
     "height": 16, "width": 16, "colored_light": 0, "val_clips": 1, "global_batch_size": 1,
+    "val_frames": 1,
 }  # fmt: skip
 """Minimum value of each numeric setting."""
 
@@ -218,6 +221,8 @@ class ClipSource(SourceSettings):
     """Folder in which results are cached."""
     exact_flow: bool = False
     """True if :meth:`read` returns exact flow."""
+    downsample_ratio: float | None = None
+    """Ratio at which all clips are scored; None chooses it by the size of each clip."""
 
     def open(self, settings: DataSettings = DataSettings()) -> Self:  # noqa: D102
         opened = copy.copy(self)

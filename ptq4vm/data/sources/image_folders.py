@@ -1,5 +1,6 @@
 """Image folder datasets, and the benchmark suites of such datasets that papers use."""
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -10,13 +11,15 @@ import torch
 from torch import Tensor
 
 from ptq4vm.data.scan.files import list_folders, named_below, read_frames, require_folder, size_text
-from ptq4vm.data.scan.inventory import Entry
-from ptq4vm.data.sources.base import ClipSource, DataSettings
+from ptq4vm.data.scan.inventory import COMPOSITE_LAYERS, Entry
+from ptq4vm.data.scan.listing import Files
+from ptq4vm.data.sources.base import EVALUATION_FOLDER, ClipSource, DataSettings
 from ptq4vm.data.sources.true_alpha import read_alpha
 from ptq4vm.data.sources.videos import cuts_of_images
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.scoring import SuiteName
 from ptq4vm.types import MattingClip
+from ptq4vm.video.image_headers import read_opacity
 
 EVALUATION_LAYOUT = "<set>/<clip>/{com,pha,fgr}/<frame>.jpg|png"
 
@@ -26,7 +29,7 @@ def is_in_tree(composite: Entry) -> bool:
     return composite.name.count("/") <= 3
 
 
-def check_layers(clip: Entry, layers: Mapping[str, list[Path]]) -> None:
+def check_layers(clip: Entry, layers: Mapping[str, Sequence[Path]]) -> None:
     """Raise a PTQ4VMError unless all layers of a clip have the same frames."""
     for part, frames in layers.items():
         if not frames:
@@ -36,8 +39,10 @@ def check_layers(clip: Entry, layers: Mapping[str, list[Path]]) -> None:
         check_same_frames(clip.name, layers["com"], frames)
 
 
-def check_same_frames(clip: str, first: list[Path], second: list[Path]) -> None:
+def check_same_frames(clip: str, first: Sequence[Path], second: Sequence[Path]) -> None:
     """Raise a PTQ4VMError if two layers of a clip differ in names or number of their frames."""
+    if isinstance(first, Files) and isinstance(second, Files) and first.names == second.names:
+        return  # much faster than comparing paths
     for path, other in zip_longest(first, second):
         if path is None or other is None or path.stem != other.stem:
             names = " and ".join(file.name if file else "nothing" for file in (path, other))
@@ -61,7 +66,7 @@ class ImageClips(ClipSource):
     """Base class of sources whose clips are folders of images, one for each layer."""
 
     root: Path
-    layers: list[dict[str, list[Any]]]
+    layers: Sequence[Mapping[str, Sequence[Any]]]
     """Files of each clip by layer: frames (``com``), and ``pha`` and ``fgr`` if known.
 
     In ``pha``, None marks a frame without alpha.
@@ -137,15 +142,23 @@ class EvaluationTree(ImageClips):
         """
         top = settings.path("composites", self.composites)
         require_folder(top, "evaluation sets", EVALUATION_LAYOUT)
-        clips = list(filter(is_in_tree, settings.entries(self.composites, "composite")))
+        clips = settings.entries(self.composites, "composite")
+        clips = list(filter(is_in_tree, clips)) or clips
         clips = [clip for clip in clips if clip.name.count("/") == 1] or clips  # top may be one set
         roots = sorted({clip.path.parent.parent.parent for clip in clips})
-        if len(roots) != 1:
+        if not roots:
+            raise _explain_missing(top, settings.entries(self.composites, "photograph"))
+        if len(roots) > 1:
             raise PTQ4VMError(
-                f"Expected one folder of evaluation sets in {top}, laid out as "
-                f"{EVALUATION_LAYOUT}, got {', '.join(map(str, roots)) or 'none'}. Name one."
+                f"{top} has several test sets: {', '.join(map(str, roots))}. Choose one: with "
+                f"--data.evaluation {Path(self.composites, roots[0].relative_to(top))} in a fit or "
+                "`quantize`, and with --data or --suite in `evaluate`."
             )
         self.root = roots[0]
+        self.data_set = Path(os.path.abspath(clips[0].path)).parents[2].name  # noqa: PTH100  # keeps links
+        for suite in SUITES.values():
+            if self.data_set in suite.folders:
+                self.downsample_ratio = suite.downsample_ratio
         self.used_entries = [clip for clip in clips if settings.scored or not clip.held_out]
         self.names = [
             clip.path.parent.relative_to(self.root).as_posix() for clip in self.used_entries
@@ -167,6 +180,22 @@ class EvaluationTree(ImageClips):
                     "calibrate with labels: false."
                 )
             self.layers.append(layers)
+
+
+def _explain_missing(top: Path, photographs: Sequence[Entry]) -> PTQ4VMError:
+    problem = f"Expected a folder of evaluation sets in {top}, laid out as {EVALUATION_LAYOUT}"
+    return PTQ4VMError(f"{problem}, got none. {advise_on_cutouts(photographs) or 'Name one.'}")
+
+
+def advise_on_cutouts(clips: Sequence[Entry]) -> str:
+    """Say how transparent images, such as PhotoMatte85's, become a test set; else nothing."""
+    if not clips or clips[0].kind != "photograph" or read_opacity(clips[0].path) is None:
+        return ""
+    return (
+        f"Images such as {clips[0].path} hold alpha as a fourth channel, which isn't used as true "
+        "alpha. To score them over built-in backgrounds, copy them into two folders next to each "
+        "other, fgr and pha, and name the folder above these."
+    )
 
 
 def check_annotated(clip: str, frames: list[Path], annotated: list[Path]) -> None:
@@ -206,7 +235,7 @@ def find_suite(root: Path, name: SuiteName) -> tuple[dict[str, Path], list[str]]
     """Find the data sets of a suite in a folder.
 
     Args:
-        root: Folder of the data sets.
+        root: Folder of the data sets, the folder above its ``evaluation``, or one data set.
         name: Name of the suite.
 
     Returns:
@@ -219,15 +248,28 @@ def find_suite(root: Path, name: SuiteName) -> tuple[dict[str, Path], list[str]]
         raise PTQ4VMError(
             f"Expected suite to be one of {', '.join(get_args(SuiteName))}, got {name!r}."
         )
-    sets = {
-        folder: [part for part in list_folders(root / folder) if any(part.glob("*/com"))]
-        for folder in SUITES[name].folders
-    }
-    parts = {f"{folder}/{part.name}": part for folder, inside in sets.items() for part in inside}
-    missing = [folder for folder, inside in sets.items() if not inside]
+    parts: dict[str, Path] = {}
+    missing = []
+    for data_set in SUITES[name].folders:
+        places = [root / data_set, root / EVALUATION_FOLDER / data_set]
+        if root.absolute().name == data_set:
+            places.append(root)
+        inside = next(filter(None, map(_list_parts, places)), [])
+        parts |= {f"{data_set}/{part.name}": part for part in inside}
+        if not inside:
+            missing.append(data_set)
     if not parts:
         raise PTQ4VMError(
             f"Found none of the data sets {', '.join(missing)} of the suite {name} in {root}, laid "
             "out as <data set>/<part>/<clip>/{com,pha,fgr}/<frame>. Correct the path."
         )
     return parts, missing
+
+
+def _list_parts(data_set: Path) -> list[Path]:
+    """Return the subfolders that hold test clips."""
+    parts = []
+    for part in list_folders(data_set):
+        if any(any(part.glob(f"*/{layer}")) for layer in COMPOSITE_LAYERS):
+            parts.append(part)
+    return parts

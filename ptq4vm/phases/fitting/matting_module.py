@@ -11,6 +11,7 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.metrics import Protocol, Scoring, fidelity_metrics, matting_metrics
+from ptq4vm.models.base import at_scoring_ratio
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.fitting.pictures import worst_frame
 from ptq4vm.quantizers import cached_weights
@@ -94,7 +95,8 @@ class MattingModule(L.LightningModule):
         if clip.src.shape[1] == 0:  # empty batch: this rank has no clip
             return None
         frames = frames_for(self.network, clip)
-        with cached_weights(quantized_layers(self).values()):  # none in an exported network
+        layers = quantized_layers(self).values()  # none in an exported network
+        with cached_weights(layers), at_scoring_ratio(self.network, clip.downsample_ratio):
             output = self(frames, self._state if int(clip.start) > 0 else None)
         self._state = output.state
         output = output._replace(pha=output.pha.clamp(0, 1))  # as in any written matte

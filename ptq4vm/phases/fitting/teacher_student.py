@@ -8,7 +8,7 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import require_calibrated
 from ptq4vm.graph.teacher import folded_copy
 from ptq4vm.metrics import Protocol, Scoring, matting_metrics
-from ptq4vm.models.base import MattingModel
+from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.phases.fitting.custom_loader import scored_clips
 from ptq4vm.phases.fitting.matting_module import MattingModule
 from ptq4vm.types import MattingClip, MattingOutput, RecurrentState
@@ -83,7 +83,8 @@ class TeacherStudentModule(MattingModule):
         if clip.float_pha is not None and not self.hooks_change_frames:
             return clip
         state = self._teacher_state if int(clip.start) > 0 else None
-        output = self.teacher.unroll(frames_for(self.teacher, clip), state)
+        with at_scoring_ratio(self.teacher, clip.downsample_ratio):
+            output = self.teacher.unroll(frames_for(self.teacher, clip), state)
         self._teacher_state = output.state
         return clip._replace(float_pha=output.pha.clamp(0, 1))
 

@@ -9,9 +9,10 @@ from typing import Any
 import lightning.pytorch as L
 
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.coverage import cost_on
 from ptq4vm.data.sources.roles import fingerprint_calibration
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import bits_label, network_cost, read_header
+from ptq4vm.graph import bits_label, read_header
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
@@ -20,11 +21,12 @@ from ptq4vm.phases.fitting.initial_model import sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.resume import Experiment, avoid_finished, claim_folder
-from ptq4vm.pipeline.scoring.fit import score_fit
+from ptq4vm.pipeline.scoring.fit import describe_scoring, score_fit
 from ptq4vm.pipeline.scoring.summary import FitScores
 from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
+from ptq4vm.reporting.coverage import coverage_values
 from ptq4vm.reporting.repetitions import without_seed
 from ptq4vm.reporting.results import FLOAT, Scores, row_values, write_scores
 from ptq4vm.reporting.row_files import write_sorted_json
@@ -39,6 +41,7 @@ from ptq4vm.reporting.run_folder import (
     record_start,
     write_roles,
 )
+from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import parsed
@@ -80,6 +83,7 @@ class FitRecord(ReportingCallback):
         super().__init__()
         self.folder = folder
         self.scores: FitScores | None = None
+        self._coverage: dict[str, Coverage] = {}
         self._began = now()
         self._experiment: Experiment | None = None
 
@@ -119,6 +123,11 @@ class FitRecord(ReportingCallback):
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Score the model that was written, and mark the fit as finished."""
+        if stage != "predict" and isinstance(pl_module, PTQPhase) and trainer.is_global_zero:
+            self._coverage = describe_scoring(trainer, pl_module, stage)
+            for logger in trainer.loggers if self._coverage else ():
+                logger.log_hyperparams(coverage_values(self._coverage))
+                logger.save()
         if stage != "fit" or self.folder is None or is_fast_dev_run(trainer):
             return
         folder = Path(self.folder)
@@ -130,7 +139,7 @@ class FitRecord(ReportingCallback):
             for logger in trainer.loggers:
                 logger.log_metrics(self.scores.logged(), step=trainer.global_step)
                 logger.save()  # Lightning has flushed it for the last time
-            _write_scores(folder, pl_module, trainer, self.scores)
+            _write_scores(folder, pl_module, trainer, self.scores, self._coverage)
         _record_model(folder, pl_module, trainer, self.scores)
 
 
@@ -226,24 +235,30 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
     return start
 
 
-def _write_scores(folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores) -> None:
+def _write_scores(
+    folder: Path,
+    phase: PTQPhase,
+    trainer: L.Trainer,
+    scores: FitScores,
+    coverage: Mapping[str, Coverage],
+) -> None:
     """Write per-frame scores, and ``metrics.json`` with rows for the float model and the fit."""
     write_scores(folder / NOISE, scores.noise, weights_checksum(phase.teacher))
     for suffix, per_frame in ((FRAMES, scores.per_frame), (HELD_OUT_FRAMES, scores.held_out)):
         if per_frame:
             write_sorted_json((folder / NOISE).with_suffix(suffix), per_frame["noise"])
             write_sorted_json(folder / f"{_ROW}{suffix}", per_frame["result"])
-    height, width = phase.calibration.evaluation_set[0].src.shape[-2:]
+    clips = phase.calibration.evaluation_set
     float_row = ResultRow(
         name=FLOAT,
         bits="W32A32",
         placement="",
         metrics=scores.float_model.metrics,
-        cost=Cost.of(network_cost(phase.teacher, height, width)),
+        cost=Cost.of(cost_on(clips, phase.teacher)),
         fidelity=Fidelity(0.0, 0.0),
         method=FLOAT,
     )
-    cost = network_cost(phase.network, height, width)
+    cost = cost_on(clips, phase.network)
     qconfig = phase.qconfig
     row = ResultRow(
         name=_title(phase, trainer),
@@ -256,7 +271,8 @@ def _write_scores(folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: Fit
         method=_ROW,
         plan=phase.model_bits,
     )
-    write_metrics(folder / METRICS, [float_row, row], {"scoring": phase.scoring})
+    meta = {"scoring": phase.scoring, **coverage_values(coverage)}
+    write_metrics(folder / METRICS, [float_row, row], meta)
 
 
 def _record_model(

@@ -20,7 +20,7 @@ from ptq4vm.graph.teacher import find_people
 from ptq4vm.matting.opening import open_model
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models import float_network
-from ptq4vm.models.base import MattingModel
+from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.registry import origin_of
 from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.reporting import draw_strips
@@ -35,6 +35,7 @@ from ptq4vm.reporting.page import (
 )
 from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
 from ptq4vm.reporting.summary import rank_clips
+from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import FrameModel, MattingClip
 
 _MEASURED = 4
@@ -157,7 +158,9 @@ def analyze_layers(
         signals = {}
         if teacher is not None and clips:
             first = MattingClip(clips[0].src[:_MEASURED], mask=clips[0].float_alpha[:_MEASURED])
-            signals = measure_signal(teacher, network, frames_for(network, first))
+            ratio = auto_downsample_ratio(*size)
+            with at_scoring_ratio(teacher, ratio), at_scoring_ratio(network, ratio):
+                signals = measure_signal(teacher, network, frames_for(network, first))
         layer_reports[bits] = LayerReport(
             describe_layers(network, *size),
             learned_blocks(network),
@@ -210,13 +213,15 @@ def play_clips(
         clip = _beginning(chunks, number)
         if teacher.mask is not None and clip.pha is None and clip.mask is None:
             clip = clip._replace(mask=find_people(teacher.runs_on, clip.src[None]).pha[0])
-        frames = frames_for(teacher, clip)
-        float_alpha = clip.float_pha
-        if float_alpha is None:
-            float_alpha = float_model.unroll(frames[None]).pha[0]
-        quantized = {bits: model.unroll(frames[None]).pha[0] for bits, model in models.items()}
+        float_alpha = _matte(float_model, clip) if clip.float_pha is None else clip.float_pha
+        quantized = {bits: _matte(model, clip) for bits, model in models.items()}
         played.append(PlayedClip(clip.name, clip.src, clip.pha, float_alpha, quantized))
     return played
+
+
+def _matte(network: FrameModel, clip: MattingClip) -> torch.Tensor:
+    with at_scoring_ratio(network, clip.downsample_ratio):
+        return network.unroll(frames_for(network, clip)[None]).pha[0]
 
 
 def _held_out_at_working_size(
@@ -247,4 +252,5 @@ def _beginning(chunks: EvaluationChunks, number: int) -> MattingClip:
         float_pha=join([part.float_pha for part in parts]),
         mask=join([part.mask for part in parts]),
         name=parts[0].name,
+        downsample_ratio=parts[0].downsample_ratio,
     )

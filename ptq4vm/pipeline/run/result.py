@@ -8,10 +8,12 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.metrics import Scoring
 from ptq4vm.reporting import ResultRow, markdown_table, write_metrics
+from ptq4vm.reporting.coverage import caption, coverage_values
 from ptq4vm.reporting.page import REPORT
 from ptq4vm.reporting.results import Scores, row_values
 from ptq4vm.reporting.run_folder import METRICS, SETTINGS, UNWANTED, read_run
 from ptq4vm.reporting.summary import summary_lines
+from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.files import atomic_write
 
 
@@ -112,11 +114,14 @@ def read_result(
     return result if all(path.is_file() for path in files) else None
 
 
-def write_table(result: QuantizeResult, scoring: Scoring) -> None:
-    """Write the scores as a table in Markdown, and as JSON."""
+def write_table(
+    result: QuantizeResult, scoring: Scoring, coverage: Mapping[str, Coverage] = {}
+) -> None:
+    """Write the scores and what they cover, as a table in Markdown and as JSON."""
     noise = None if result.noise is None else row_values(result.noise)
     checkpoints: Mapping[str, str] = {bits: str(path) for bits, path in result.checkpoints.items()}
     meta = {"scoring": scoring, "checkpoints": checkpoints, "noise": noise}
-    write_metrics(result.metrics, result.rows, meta)
+    write_metrics(result.metrics, result.rows, meta | coverage_values(coverage))
     with atomic_write(result.table) as part:
-        part.write_text(markdown_table(result.rows, result.noise), encoding="utf-8")
+        table = markdown_table(result.rows, result.noise)
+        part.write_text(f"{table}\n{caption(coverage)}\n", encoding="utf-8")

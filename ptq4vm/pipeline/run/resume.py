@@ -25,7 +25,9 @@ from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.trainers import list_callbacks
 from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.quantizers import QConfig
-from ptq4vm.reporting.run_folder import RECORD, SETTINGS, read_record
+from ptq4vm.reporting.coverage import SCORED
+from ptq4vm.reporting.results import FLOAT
+from ptq4vm.reporting.run_folder import METRICS, NOISE, RECORD, SETTINGS, read_record
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.choices import Choice, import_choices
 from ptq4vm.settings.phases import BlockReconstructionSettings
@@ -352,6 +354,22 @@ def _places(data: Mapping[str, Any], weights: str | None) -> dict[str, Any]:
 
 def _is_builtin(data: Mapping[str, Any]) -> bool:
     return data.get("evaluation") is None and data.get("sources") == [{"source": "Builtin"}]
+
+
+def has_outdated_scores(folder: Path, data: VideoMattingDataModule) -> bool:
+    """Return True if version 0.8 or older has scored large frames without downsampling."""
+    if SCORED in read_record(folder) or not (folder / f"{FLOAT}.json").is_file():
+        return False
+    clips = data._prepared.chunks()
+    return any(clips.downsample_ratio(*size) < 1 for size in clips.sizes)
+
+
+def remove_scores(folder: Path) -> None:
+    """Remove the scores of a run, so that its models are scored again."""
+    models = folder.glob("*/*.safetensors")
+    scores = [folder / METRICS, folder / NOISE, *(model.with_suffix(".json") for model in models)]
+    for path in (*scores, folder / f"{FLOAT}.json"):  # last, since it marks them as outdated
+        path.unlink(missing_ok=True)
 
 
 def read_facts(folder: Path) -> dict[str, Any]:

@@ -15,14 +15,15 @@ from PIL import Image
 
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.coverage import calibration_paths, cost_on, describe_clips, describe_scenes
 from ptq4vm.data.evaluation import HELD_OUT_CLIPS
 from ptq4vm.data.sources.roles import fingerprint_calibration
 from ptq4vm.data.sources.videos import working_size
 from ptq4vm.flow import create_flow
-from ptq4vm.graph import bits_label, load_quantized, network_cost, trace
+from ptq4vm.graph import bits_label, load_quantized, trace
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.graph.trace import example_frame
-from ptq4vm.metrics import Scoring, choose_protocol
+from ptq4vm.metrics import Scoring
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule, PTQPhase
@@ -41,7 +42,7 @@ from ptq4vm.pipeline.run.progress import (
     work_of_rows,
 )
 from ptq4vm.pipeline.run.result import QuantizeResult
-from ptq4vm.pipeline.run.resume import read_facts, require_row
+from ptq4vm.pipeline.run.resume import has_outdated_scores, read_facts, remove_scores, require_row
 from ptq4vm.pipeline.run.row_config import write_fit_config
 from ptq4vm.pipeline.run.tracking import Tracking
 from ptq4vm.pipeline.run.trainers import Trainers
@@ -50,6 +51,7 @@ from ptq4vm.pipeline.stored_settings import as_json
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.camera_noise import PerFrameScores
+from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT, coverage_values
 from ptq4vm.reporting.results import Scores, read_scores, write_scores
 from ptq4vm.reporting.row_files import read_usage, write_sorted_json
 from ptq4vm.reporting.run_folder import (
@@ -66,6 +68,7 @@ from ptq4vm.reporting.run_folder import (
     write_roles,
 )
 from ptq4vm.settings.quantize import QuantizeSettings
+from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
 from ptq4vm.utils.files import atomic_write, owned
 
@@ -90,7 +93,7 @@ class Run:
         self._trainers = Trainers(trainer)
         self.tracking = Tracking(self._trainers.loggers(), self._trainers.callbacks())
         self._shares: dict[str, float] = {}
-        self._size = (0, 0)
+        self.coverage: dict[str, Coverage] = {}
         self._fit_work: dict[str, float] = {}
         self._slim_work = self._scoring_work = 0.0
         self._scored_frame = 1.0
@@ -166,15 +169,24 @@ class Run:
             reference = make_teacher(scoring_copy(teacher), sees.key)
             self.data.add_references(reference, flow, self.progress.update)
         distributed.run_on_main(self._write_sheet)
+        clips, prepared = self.data.evaluation_set, self.data._prepared
+        self.coverage = {
+            SCORED: describe_clips(clips, teacher, calibration_paths(prepared.sources))
+        }
+        if prepared.held_out is not None:
+            self.coverage[SCORED_HELD_OUT] = describe_scenes(prepared.held_out, teacher)
         distributed.run_on_main(self._record_clips)
-        height, width = self.data.evaluation_set[0].src.shape[-2:]
-        self._size = (height, width)
-        self._scored_frame = height * width / math.prod(self.data.size)
-        scored_frames = self.data.evaluation_set.num_frames + self.data.held_out_frames
+        pixels = math.prod(clips.largest_size) * self.coverage[SCORED].ratios[0] ** 2
+        self._scored_frame = pixels / (math.prod(self.data.size) * teacher.downsample_ratio**2)
+        scored_frames = clips.num_frames + self.data.held_out_frames
         self._scoring_work = scored_frames * self._scored_frame
 
     def _record_clips(self) -> None:
-        facts = {"scored_clips": self.data.evaluation_set.fingerprint()}
+        if has_outdated_scores(self.folder, self.data):
+            remove_scores(self.folder)
+        facts: dict[str, Any] = coverage_values(self.coverage)
+        self.tracking.log_settings(dict(facts))
+        facts["scored_clips"] = self.data.evaluation_set.fingerprint()
         facts["calibration_files"] = fingerprint_calibration(self.data.roles(), self.data.root)
         if held_out := self.data.content().get("held_out"):
             facts["held_out_clips"] = held_out
@@ -351,7 +363,7 @@ class Run:
         """
         kind = FloatMattes if qconfig is None else MattingModule
         scores = self._scores(path, f"{plan.upper() or 'W32A32'}: scoring {title}", kind, network)
-        cost = network_cost(network, *self._size)
+        cost = cost_on(self.data.evaluation_set, network)
         row = ResultRow(
             name=title,
             bits="W32A32" if qconfig is None else bits_label(qconfig, cost),
@@ -384,8 +396,8 @@ class Run:
         self.progress.say(title)
         if kind is NoisyFrames:
             network = scoring_copy(network)  # the float mattes come from such a copy too
-        module = kind(network, self.scoring, choose_protocol(*self._size))
         clips = self.data.evaluation_set
+        module = kind(network, self.scoring, clips.protocol)
         measure = partial(self._test, path.parent, module, len(clips.clips()), datamodule=self.data)
         held_out: PerFrameScores = {}
         with self.progress.step(self._scoring_work):

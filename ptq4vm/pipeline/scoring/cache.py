@@ -50,7 +50,7 @@ def cache_path(clips: EvaluationChunks, model: str, scoring: Scoring, device: to
         device: where the model runs.
     """
     key = {"model": model, "scoring": scoring, "chunks": clips.chunks, "version": __version__}
-    key["names"] = list(clips.source.names)
+    key |= {"names": list(clips.source.names), "protocol": clips.protocol}
     return clips.folder / device_folder(device) / f"{short_hash(key)}.json"
 
 

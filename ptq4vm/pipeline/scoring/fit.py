@@ -8,7 +8,9 @@ import lightning.pytorch as L
 import torch
 from lightning.pytorch.utilities import move_data_to_device
 
+from ptq4vm.data.coverage import calibration_paths, describe_clips
 from ptq4vm.data.evaluation import EvaluationChunks, evaluation_loader
+from ptq4vm.data.fit_clips import within_limit
 from ptq4vm.data.sources.base import Progress
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
@@ -20,6 +22,8 @@ from ptq4vm.phases.fitting.pictures import PANELS, decode_picture, log_picture
 from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.pipeline.scoring.summary import FitScores
 from ptq4vm.reporting.camera_noise import PerFrameScores
+from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
+from ptq4vm.settings.scoring import Coverage
 from ptq4vm.types import MattingClip
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import digest_file
@@ -51,6 +55,33 @@ def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
     scores = FitScores(**means, per_frame=per_frame, held_out=held_out)
     _log_pictures(trainer, scores.worst_first(), scorer.modules["result"].pictures or {})
     return scores
+
+
+def describe_scoring(trainer: L.Trainer, phase: PTQPhase, stage: str) -> dict[str, Coverage]:
+    """Return what the scores of a fit, a validation or a test cover, by their name in records.
+
+    The result is empty if the clips come from a custom DataLoader.
+    """
+    clips, data = phase.fit_clips, phase.matting_data
+    if clips is None or data is None:
+        return {}
+    sets = {}
+    if stage != "validate":
+        sets[SCORED] = clips.evaluation
+    if stage == "fit" and clips.held_out is not None:
+        sets[SCORED_HELD_OUT] = clips.held_out
+    if stage != "test":
+        *people, evaluation = clips.few(*data._val_limits())
+        validated = [
+            within_limit(part, trainer.limit_val_batches) for part in (evaluation, *people)
+        ]
+        sets |= dict(zip(("validated", "validated_held_out"), validated, strict=False))
+    calibration = calibration_paths(data._prepared.sources)
+    return {
+        name: describe_clips(chunks, phase.network, calibration)
+        for name, chunks in sets.items()
+        if len(chunks)
+    }
 
 
 def _log_pictures(trainer: L.Trainer, ranked: list[str], pictures: dict[str, bytes]) -> None:

@@ -99,3 +99,4 @@ data:
   colored_light: 0.0
   val_clips: null
   global_batch_size: null
+  val_frames: null

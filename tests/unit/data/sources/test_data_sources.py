@@ -263,7 +263,7 @@ MISTAKES = [
     (TREE, {"ev/set_a/one/com/0001.png": b""}, "0001.png.* 0 bytes"),
     (EvaluationTree("no"), {}, "no .* evaluation sets"),
     (EvaluationTree("fg"), {}, "evaluation sets in .*fg.* got none"),
-    (EvaluationTree(""), {}, "evaluation sets .* got .*ev, .*ev2"),
+    (EvaluationTree(""), {}, "several test sets: .*ev, .*ev2.* --data.evaluation ev "),
     (TREE, {"ev/set_b/one/pha": "annotated"}, "set_b/one .* labels: false"),
     (TREE, {"ev/set_b/one/pha/*": None}, "set_b/one .* labels: false"),
     (TREE, {"ev/set_b/one/com/*": None}, "set_b/one .*com"),

@@ -197,7 +197,8 @@ def test_a_folder_held_out_can_be_named_and_evaluated(root):
     data = make_data(root, held_out=["held_out/*"])
     assert data.describe()[0].endswith("(2 videos)")
     assert data.evaluation_set.source.names == ["data/held_out/eve.avi"]
-    assert len(open_clips(root, {}).evaluation_set.source) == 3
+    assert open_clips(root, {}).evaluation_set.source.names == ["held_out/eve.avi"]
+    assert len(open_clips(root / "calibrate", {}).evaluation_set.source) == 2
 
 
 @pytest.mark.parametrize("name", ["IMG_0000.jpg", "empty.jpg", "logo.gif", "IMG_0000.HEIC"])

@@ -1,0 +1,50 @@
+"""The JSON files of `ptq4vm evaluate`, read like runs so that `compare` can take them."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.reporting.coverage import read_coverage
+from ptq4vm.reporting.results import ResultRow, is_timing, read_rows
+from ptq4vm.reporting.run_folder import EVALUATION, RunFolder
+from ptq4vm.utils.files import read_json
+
+
+def read_evaluations(path: Path) -> list[RunFolder]:
+    """Return the scores in a file of ``evaluate --json``: one result for each data set.
+
+    The results are named after the file. Models whose fits differ only in their seed get equal
+    settings, and are averaged.
+
+    Raises:
+        PTQ4VMError: The file has other content.
+    """
+    content = read_json(path, remedy="Name a run folder, or a file of `ptq4vm evaluate --json`.")
+    meta = content.get("meta")
+    if not isinstance(meta, dict) or "data" not in meta or is_timing(content):
+        raise PTQ4VMError(f"{path} isn't from `ptq4vm evaluate --json`. Name a run by its folder.")
+    rows = read_rows(path)
+    if "conditions" not in meta:
+        return [_as_run(path, row, meta) for row in rows]
+    totals = [row for row in rows if "/" not in row.name]  # version 0.8 has only a suite's parts
+    return [_as_run(path, row, meta | meta["conditions"][row.name]) for row in totals or rows]
+
+
+def _as_run(path: Path, row: ResultRow, meta: Mapping[str, Any]) -> RunFolder:
+    origin = meta.get("origin") or {}
+    plan = row.bits.partition(" ")[0]
+    options = {name: meta.get(name) for name in ("scoring", "protocol")}
+    settings = {
+        "bits": [plan],
+        "rows": {"fit": {"title": path.stem}},
+        "downsample_ratio": meta.get("downsample_ratio"),
+        "data": {"root": None, "seed": origin.get("seed")},
+        "content": {"model": origin.get("experiment") or str(path.resolve())},
+        "fit": {"phase": EVALUATION, **options, "runtime": meta.get("runtime")},
+    }
+    clips = meta.get("scored_clips") or meta.get("content", {}).get("evaluation")
+    coverage = read_coverage(meta, path)
+    row = row._replace(name=path.stem, method="fit", plan=plan, noise_ratio=meta.get("noise_ratio"))
+    record = {"scored_clips": clips}
+    return RunFolder(path.with_suffix(""), settings, record, (row,), coverage=coverage)

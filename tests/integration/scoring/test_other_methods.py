@@ -1,0 +1,96 @@
+"""`evaluate` on a folder of mattes, and the way from its JSON files to a table."""
+
+import csv
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from jobs import execute, refused
+from layouts import alpha, picture, write, write_video
+from PIL import Image
+from scored_data import FIT, FLOAT, SMALL, evaluated, write_test_set, write_training_data
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+SET = "data/evaluation/videomatte_512x288"
+
+
+@pytest.fixture(autouse=True)
+def _data(_working_directory):
+    write_test_set(SET)
+
+
+def write_mattes(level):
+    for truth in Path(SET).rglob("pha/*.png"):
+        write(Path("mattes", truth.relative_to(SET)), np.full((32, 48), level))
+
+
+@pytest.mark.parametrize(
+    ("level", "value"), [(np.uint8(1), 1 / 255), (np.uint8(3), 3 / 255), (np.uint16(13107), 0.2)]
+)
+@pytest.mark.parametrize("scoring", ["float", "png8"])
+def test_mattes_are_scored_as_they_are(level, value, scoring):
+    write_mattes(level)
+    scores = evaluated("mattes", "data", f"--scoring {scoring}")
+    expected = np.mean([np.abs(alpha(t) / 255 - value) for t in range(3)])
+    assert scores["rows"][0]["metrics"]["mad"] == pytest.approx(1e3 * expected, rel=1e-5)
+    assert scores["meta"]["scored"]["text"].endswith("6 frames, 48×32, protocol lr")
+
+
+@pytest.mark.parametrize("written", ["", "--suite rvm_lr"])
+@pytest.mark.parametrize("scored", ["", "--suite rvm_lr"])
+def test_what_alpha_writes_has_the_scores_of_its_model(written, scored):
+    expected = evaluated(FLOAT, "data", f"--alpha mattes {written}")["rows"][-1]["metrics"]
+    metrics = evaluated("mattes", "data", scored)["rows"][-1]["metrics"]
+    for name in ("mad", "mse"):  # the files are rounded to 8 bits
+        assert metrics[name] == pytest.approx(expected[name], rel=1e-3)
+
+
+def test_wrong_mattes_are_refused(capsys):
+    write_mattes(np.uint8(0))
+    line, matte = "evaluate mattes --data data", Path("mattes/static/0001/pha/0002.png")
+    assert "--downsample_ratio" in refused(capsys, f"{line} --downsample_ratio 0.5")
+    write(matte, np.zeros((16, 24), np.uint8))
+    assert f"48×32, like its frame, got 24×16 in {matte}" in refused(capsys, line)
+    matte.unlink()
+    assert f"{matte} is missing" in refused(capsys, line)
+    write_video(Path("videos/a.avi"))
+    assert "no true alpha" in refused(capsys, "evaluate mattes --data videos")
+
+
+def test_the_advice_on_transparent_photographs_works(capsys):
+    Path("PhotoMatte85").mkdir()
+    cutout = np.dstack([picture(0, 130, 140), alpha(0, 130, 140)])
+    Image.fromarray(cutout).save("PhotoMatte85/1.png")
+    assert "fgr and pha" in refused(capsys, f"evaluate {FLOAT} --data PhotoMatte85")
+    for layer in ("fgr", "pha"):
+        shutil.copytree("PhotoMatte85", f"people/{layer}")
+    scores = evaluated(FLOAT, "people", "--frames 1")
+    assert "on built-in backgrounds" in scores["meta"]["scored"]["name"]
+    assert scores["rows"][0]["metrics"]["mad"] > 0
+
+
+def test_compare_takes_the_files_of_evaluate_and_averages_seeds(capsys):
+    write_training_data()
+    write_mattes(np.uint8(0))
+    mads = []
+    for seed in (0, 1):
+        options = f"--seed_everything {seed} --trainer.default_root_dir fit{seed}"
+        line = f"{FIT} --data.root data --data.source.photographs false {options}"
+        assert execute(line, *SMALL) == 0
+        scores = evaluated(f"fit{seed}", "data", name=f"ours_{seed}.json")
+        mads.append(scores["rows"][0]["metrics"]["mad"])
+    theirs = evaluated("mattes", "data", name="theirs.json")["rows"][0]["metrics"]["mad"]
+    files = "fit0 ours_0.json ours_1.json theirs.json"
+    assert execute(f"compare {files} --csv table.csv --latex table.tex --json all.json") == 0
+    with Path("table.csv").open(encoding="utf-8") as table:
+        rows = {row["method"]: row for row in csv.DictReader(table)}
+    assert float(rows["ours"]["mad"]) == pytest.approx(np.mean(mads))
+    assert float(rows["theirs"]["mad"]) == pytest.approx(theirs)
+    assert f"{theirs:.2f}" in Path("table.tex").read_text()
+    assert "different clips" not in capsys.readouterr().out
+
+    evaluated("mattes", "data", "--frames 2", name="short.json")
+    assert execute("compare theirs.json short.json") == 0
+    assert "different clips" in capsys.readouterr().out
+    assert "evaluate --json" in refused(capsys, "compare all.json")
