@@ -8,7 +8,7 @@
 # DATA=folder [VIDEOS=subfolder]. That takes hours; SCALE=1/50 is a trial. `make bench` measures speed.
 # `make study [DATA=folder]` tests the paper's claims and scores the full fits. It takes many hours; rerun it to resume.
 # `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
-# `make paper DATA=folder [SCALE=1/200]` runs the paper's comparison, at a share of the published lengths.
+# `make paper DATA=folder [SCALE=1/200] [EVALUATION=subfolder]` runs the paper's comparison, at a share of the published lengths.
 # `make docs` builds the documentation into site/, and fails on any warning.
 PYTHON ?= python3
 VENV ?= .venv
@@ -85,7 +85,8 @@ gpu: $(VENV)/installed
 paper: $(VENV)/installed
 	@test -n "$(DATA)" || { echo "Name the data folder: make paper DATA=FOLDER [SCALE=1/200]"; exit 2; }
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(BIN)/python benchmarks/paper.py --root "$(DATA)" --scale "$(or $(SCALE),1)"
+	$(BIN)/python benchmarks/paper.py --root "$(DATA)" --scale "$(or $(SCALE),1)" \
+		$(if $(EVALUATION),--evaluation "$(EVALUATION)")
 
 $(VENV)/bin/python:
 	$(PYTHON) -m venv $(VENV)

@@ -25,10 +25,11 @@ from rich.progress import track
 
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.recipes import find_recipe, read_recipe, recipes_folder
+from ptq4vm.reporting.coverage import caption, read_coverage
 from ptq4vm.reporting.results import ResultRow, read_rows
 from ptq4vm.reporting.tables import format_number
 from ptq4vm.settings.qconfig import parse_bits
-from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.files import atomic_write, read_json
 
 PAPER = recipes_folder().parent / "paper"
 WIDTHS = ("W8A8", "W4A8", "W4A4")
@@ -51,6 +52,7 @@ COUNTS = {
     "eval_frames": "frames scored of each clip",
 }
 """Further settings of the data that can be given."""
+FOLDERS = ("foregrounds", "backgrounds")
 PUBLISHED: dict[tuple[str, str], tuple[float, float, float]] = {
     ("float", "W32A32"): (6.08, 1.47, 1.36),
     ("qdrop_gac_ofa", "W8A8"): (6.03, 1.29, 1.46),
@@ -79,6 +81,9 @@ def main() -> None:
         if getattr(args, name) is not None:
             data[name] = getattr(args, name)
     data |= {"root": str(args.root), "seed": args.seed}
+    data["evaluation"] = args.evaluation or data["evaluation"]
+    named = {name: getattr(args, name) for name in FOLDERS if getattr(args, name)}
+    data["source"] = {"class_path": data["source"], "init_args": named}
     folder = args.output / f"{str(args.scale).replace('/', '-')}-{args.seed}"
     jobs = product(FAMILIES[::-1], args.bits)  # the longest runs first
     with ThreadPoolExecutor(args.jobs) as pool:
@@ -86,15 +91,16 @@ def main() -> None:
         for done in track(as_completed(runs), "runs", total=len(runs), console=CONSOLE):
             CONSOLE.print(f"{done.result()} done")
     table: list[ResultRow] = []
+    scored = ""
     for bits, family in product(WIDTHS, FAMILIES):
         metrics = run_folder(folder, bits, family) / "metrics.json"
         if metrics.is_file():
             rows = read_rows(metrics)
             table += rows[1:] if table else rows
+            scored = caption(read_coverage(read_json(metrics)["meta"], metrics))
     conditions = (
         f"Scale {args.scale}, {data['num_sequences']} calibration sequences of "
-        f"{data['seq_length']} frames of {data['width']}×{data['height']} pixels. Scored: "
-        f"{data.get('eval_frames', 'all')} frames of {data.get('eval_clips', 'all')} clips."
+        f"{data['seq_length']} frames of {data['width']}×{data['height']} pixels. {scored}"
     )
     text = f"{conditions}\n\n{paper_table(table)}\n"
     with atomic_write(folder / "table.md") as part:
@@ -108,6 +114,8 @@ def arguments() -> Namespace:
     parser.add_argument(
         "--root", type=Path, required=True, help="data root with foregrounds, backgrounds, ..."
     )
+    for name in (*FOLDERS, "evaluation"):
+        parser.add_argument(f"--{name}", help="folder below the root, if it has several")
     parser.add_argument(
         "--scale", type=Fraction, default=Fraction(1), help="share of the published lengths, 1/100"
     )

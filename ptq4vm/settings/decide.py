@@ -1,4 +1,4 @@
-"""The five rules that change settings after their sources are merged, for fits and `quantize`.
+"""The rules that change settings after their sources are merged, for fits and `quantize`.
 
 docs/experiments.md describes the rules. A fit configures its method under ``model``, and a
 `quantize` run under ``rows``.
@@ -83,7 +83,8 @@ def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
     values = deepcopy(given)
     causes = {}
     first = before = flat_settings(given)
-    for rule in (_follow_batch, _follow_rounding, _follow_network, _follow_target, _follow_resumed):
+    rules = (_follow_batch, _follow_rounding, _follow_network, _drop_photographs, _follow_target)
+    for rule in (*rules, _follow_resumed):
         reason = rule(values, job)
         after = flat_settings(values)
         for path in before | after:
@@ -92,10 +93,11 @@ def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
         before = after
     lines = []
     for path, (rule, reason) in causes.items():
-        files = [each.file for each in job.sources if is_explicit(path, each.paths)]
+        name = path.replace(".init_args.", ".")
+        files = [each.file for each in job.sources if is_explicit(name, each.paths)]
         if first.get(path) != after.get(path) and (files or rule is not _follow_target):
             origin = "default" if not files else files[-1].name if files[-1] else "given"
-            change = f"{path} is {after.get(path)}, not {first.get(path)} ({origin})"
+            change = f"{name} is {after.get(path)}, not {first.get(path)} ({origin})"
             lines.append(f"changed     {change}: {reason}")
     return values, [*lines, *batch_notices(after, job.sources)]
 
@@ -206,6 +208,20 @@ def _limit_batch(values: Values, job: Job, pixels: int) -> None:
             _set(values, steps, math.ceil(flat[steps] * flat[total] / most))
 
 
+def _drop_photographs(values: Values, job: Job) -> str:
+    """Apply ``no_photographs``. A file can't set Auto's argument without also choosing `Auto`."""
+    source = values["data"].get("source")
+    last = last_source(job.sources, "no_photographs", "data.source.photographs")
+    if is_auto(source) and last.settings.get("no_photographs"):
+        source["init_args"]["photographs"] = False
+    return "only the data folder is calibrated on (no_photographs)"
+
+
+def is_auto(source: Any) -> bool:
+    """Return whether the value of ``data.source`` is `Auto`."""
+    return isinstance(source, dict) and source.get("class_path", "").endswith(".Auto")
+
+
 def _follow_target(values: Values, job: Job) -> str:
     group, prefix = (values["model"], "model.") if "model" in values else (values, "")
     target, qconfig, usual = group.get("target"), group.get("qconfig"), QConfig().to_dict()
@@ -235,7 +251,7 @@ def keep_stored(today: Values, stored: Values, stated: Collection[str], prefix: 
     """Merge settings for resuming: explicit values from ``today``, all others from ``stored``."""
     merged = {}
     for key in {**today, **stored}:
-        path = f"{prefix}{key}"
+        path = f"{prefix}{key}".removesuffix(".init_args")
         are_groups = isinstance(today.get(key), dict) and isinstance(stored.get(key), dict)
         source = today if is_explicit(path, stated) else stored
         if are_groups and not is_covered(path, stated):

@@ -120,6 +120,8 @@ class PhaseCLI(LightningCLI):
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
         """Add ``--base``, ``--network``, ``--recipe`` and the keys that `decide` reads."""
         add_rule_keys(parser)
+        text = "turn off the built-in photographs that the settings so far give the source Auto"
+        parser.add_argument("--no_photographs", type=bool | None, help=text)
         parser.add_argument(
             "--base", type=str | None, help="in a YAML file: path of the file with its defaults"
         )

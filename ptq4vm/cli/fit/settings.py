@@ -11,6 +11,7 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ptq4vm._compat.retrained_fits import missing_rates
 from ptq4vm.cli.fit.checkpoints import choose_start, describe_start
+from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.custom_network import is_path, open_network, with_any_weights
@@ -32,7 +33,15 @@ from ptq4vm.phases.fitting.initial_model import (
 from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.settings.choices import import_class
-from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
+from ptq4vm.settings.decide import (
+    Job,
+    Values,
+    changed,
+    data_arguments,
+    decide,
+    is_auto,
+    keep_stored,
+)
 from ptq4vm.settings.explicit import Source, explicit_keys
 from ptq4vm.settings.network import merge_network
 
@@ -104,8 +113,12 @@ def decide_fit(
     values, notes = decide(given, job)
     for name, group in groups.items():
         for key, value in changed(given[name], values[name]).items():
-            group[key] = Namespace(**value) if key == "qconfig" else value
-    settings.follow_network = settings.follow_rounding = None  # the values are final
+            if key == "source":
+                group.source.init_args = Namespace(**value["init_args"])
+            else:
+                group[key] = Namespace(**value) if key == "qconfig" else value
+    # The values are final.
+    settings.follow_network = settings.follow_rounding = settings.no_photographs = None
     settings.saved_target = model.get("target")
     return [*start, *notes]
 
@@ -141,9 +154,15 @@ def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
         model["target"] = checkpoint["hyper_parameters"]["target"]
     # Block reconstruction sets its own epochs.
     trainer = {} if "granularity" in contract else {"max_epochs": contract.get("max_epochs")}
+    data = data_arguments(contract["data"]) if contract.get("data") else {}
+    source = today["data"].get("source")
+    saved = checkpoint.get(VideoMattingDataModule.CHECKPOINT_HYPER_PARAMS_KEY, {}).get("source")
+    if is_auto(source) and is_auto(saved):
+        photographs = {"photographs": saved["init_args"]["photographs"]}
+        data["source"] = source | {"init_args": source["init_args"] | photographs}
     return {
         "model": {name: model.get(name, value) for name, value in today["model"].items()},
-        "data": today["data"] | (data_arguments(contract["data"]) if contract.get("data") else {}),
+        "data": today["data"] | data,
         "trainer": today["trainer"] | trainer,
     }
 

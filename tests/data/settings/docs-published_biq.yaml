@@ -14,6 +14,7 @@ rvm_mobilenetv3:
     augment: false
     batch_size: 8
     steps_per_epoch: 20000
+    val_frames: 8
   epochs: one for each block
 stateless: {}
 own_size: {}

@@ -22,6 +22,7 @@ rvm_mobilenetv3:
     num_sequences: 64
     augment: false
     batch_size: 4
+    val_frames: 8
   epochs: 55
 stateless: {}
 own_size: {}

@@ -22,9 +22,8 @@ rvm_mobilenetv3:
     num_sequences: 64
     augment: false
     batch_size: 4
-    eval_frames: 8
     val_clips: 3
+    val_frames: 8
   epochs: 55
 stateless: {}
-own_size:
-  data.eval_frames: 7
+own_size: {}
