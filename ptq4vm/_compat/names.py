@@ -153,6 +153,7 @@ _CAME_FROM = {
     "phases.losses": "calibration.layerwise calibration.losses",
     "phases.optimizers": "calibration.block_steps calibration.optimizers phases.muon",
     "phases.biq.method": "calibration.block_steps calibration.reconstruction",
+    "phases.biq.stages": "phases.biq.plan:Stage phases.plan:Stage",
     "phases.slim.channels": "phases.slim_channels",
     "phases.slim.slimming": "phases.slimming",
     "phases.solver.input_scales": "calibration.input_scales phases.input_scales",

@@ -1,6 +1,5 @@
-"""Base module of the learning phases: float teacher, calibration data, resume fingerprint."""
+"""Base module of the learning phases: float teacher, calibration data, checkpoints."""
 
-import os
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict
@@ -44,7 +43,7 @@ from ptq4vm.phases.fitting.resume_checks import (
     has_legacy_framing,
     require_same_fit,
 )
-from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable, trainer_contract
+from ptq4vm.phases.fitting.resume_fingerprint import ResumeFingerprint, own_settings, to_jsonable
 from ptq4vm.phases.fitting.resume_position import reached, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
 from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_taken_last_step
@@ -58,11 +57,9 @@ from ptq4vm.phases.fitting.trainer_checks import (
 )
 from ptq4vm.phases.fitting.wandb_options import drop_anonymous
 from ptq4vm.quantizers import QConfig
-from ptq4vm.settings.choices import custom_parameters
 from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, Teacher
 from ptq4vm.utils import distributed
-from ptq4vm.utils.user_code import digest_classes
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 
@@ -128,6 +125,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         super().__init__(network, teacher, scoring)
         self.qconfig: QConfig | None = qconfig
         self._teacher_key = teacher_key(teacher)
+        self._fingerprint = ResumeFingerprint(self._teacher_key)
         self._probe = take_probe(teacher)
         require_alpha(self._probe, teacher.name)
         self.output = None if output is None else Path(output).expanduser()
@@ -141,12 +139,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         """Resume position: the epoch and the number of batches finished in it."""
         self._retrained: list[str] | bool = []
         """Result of :func:`retrained_blocks`; checkpoints pass it on to later phases."""
-        self._uses_data_seed = False
-        """True when resuming a legacy fit, which uses the data seed for all sampling."""
         self._as_written: dict[str, MattingModel] = {}
         """The folded network that replaces ``network`` during the last validation."""
-        self._code: dict[str, str] | None = None
-        """Digests of the phase's custom classes, from before the fit could change their state."""
         self._trainer_id: int | None = None
         """Identity of the Trainer that has last fitted this phase."""
 
@@ -182,7 +176,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         distributed.introduce(jointly=stage != "predict")  # in predict, ranks finish independently
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
         self.reached = (0, 0)
-        self._uses_data_seed = False
+        self._fingerprint.uses_data_seed = False
         if self.matting_data is None and (self.takes_loader or stage != "fit"):
             return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
@@ -255,7 +249,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         if self._retrained:
             checkpoint[RETRAINED] = self._retrained
         add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
-        arguments = to_jsonable({**self.hparams, **self._own_settings()})
+        arguments = to_jsonable({**self.hparams, **own_settings(self)})
         # The weights were passed in memory; loading checks the default weights.
         if arguments.get("weights") is None:
             arguments.pop("weights", None)
@@ -295,43 +289,11 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         excluded, since they may differ when a fit is resumed. For stages other than ``fit``, the
         fingerprint has only the settings of the network itself.
         """
-        settings = asdict(self.settings)
-        del settings["flow_weights"]  # this is a path; flow.key covers the file's content
-        contract = {
-            "phase": type(self).__name__,
-            "float_network": self._teacher_key,
-            "qconfig": {} if self.qconfig is None else self.qconfig.to_dict(),
-            **settings,
-        }
-        if own_settings := self._own_settings():
-            contract["own_settings"] = own_settings
-        if stage == "fit" and trainer is not None:
-            contract |= trainer_contract(trainer, self.averaging) | dict(self.optimizer_settings)
-            if self.epochs is not None:
-                contract["max_steps"] = -1  # it only stops the fit, as max_time does
-                contract["max_epochs"] = self.epochs
-            contract["flow_method"] = self.flow.key
-            contract["data"] = {} if data is None else data.contract()
-            if code := self._digest_code(data):
-                contract["code"] = code
-            if not self._uses_data_seed:
-                contract["seed"] = _global_seed(0 if data is None else data.seed)
-        return to_jsonable(contract)  # type: ignore[no-any-return]
-
-    def _digest_code(self, data: VideoMattingDataModule | None) -> dict[str, str]:
-        if self._code is None:
-            self._code = digest_classes(self._classes())
-        of_data = [] if data is None else [data, *data.sources]
-        return self._code | digest_classes(map(type, of_data))
+        return self._fingerprint.describe(self, trainer, data, stage)
 
     def _classes(self) -> list[type]:
         """Return the classes whose code affects what the phase learns."""
         return [type(self)]
-
-    def _own_settings(self) -> dict[str, Any]:
-        """Return the arguments that subclasses outside of ptq4vm have added."""
-        names = sorted(custom_parameters(type(self)))
-        return {name: self.arguments.get(name, getattr(self, name, None)) for name in names}
 
     def check(
         self,
@@ -380,7 +342,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         stage: str,
     ) -> None:
         self._upgrade_(checkpoint)
-        self._uses_data_seed = "seed" not in (checkpoint.get(CONTRACT) or {})
+        self._fingerprint.uses_data_seed = "seed" not in (checkpoint.get(CONTRACT) or {})
         contract = self.contract(trainer, data, stage)
         require_same_fit(checkpoint, path, self, self._teacher[0], contract, fitting=stage == "fit")
 
@@ -413,8 +375,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         This is the seed of ``lightning.seed_everything``, or the datamodule's seed if none was set.
         The choice of clips always depends on the datamodule's seed.
         """
-        data_seed = 0 if self.matting_data is None else self.matting_data.seed
-        return data_seed if self._uses_data_seed else _global_seed(data_seed)
+        return self._fingerprint.seed(self.matting_data)
 
     @property
     def matting_data(self) -> VideoMattingDataModule | None:
@@ -511,8 +472,3 @@ def _has_custom_transfer(data: VideoMattingDataModule, phase: PTQPhase) -> bool:
     hooks = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
     pairs = ((type(data), VideoMattingDataModule), (type(phase), PTQPhase))
     return any(getattr(kind, hook) != getattr(base, hook) for kind, base in pairs for hook in hooks)
-
-
-def _global_seed(default: int) -> int:
-    """Return the seed that ``lightning.seed_everything`` has set."""
-    return int(os.environ.get("PL_GLOBAL_SEED", default))

@@ -102,6 +102,15 @@ def complete_optimizer_(optimizer: torch.optim.Optimizer, retrained: list[dict[s
             optimizer.add_param_group({name: group[name] for name in ("params", "name", "lr")})
 
 
+def forget_parameters_(
+    optimizers: Sequence[torch.optim.Optimizer], finished: Iterable[nn.Module]
+) -> None:
+    """Remove the optimizer state of finished modules, to keep it out of checkpoints."""
+    for parameter in nn.ModuleList(finished).parameters():
+        for optimizer in optimizers:
+            optimizer.state.pop(parameter, None)
+
+
 def scale_groups(
     quantizers: Sequence[LearnedScaleFakeQuantize], lr: float, *, absolute: bool
 ) -> list[dict[str, Any]]:

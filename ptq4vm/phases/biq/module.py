@@ -1,11 +1,11 @@
 """BIQ as a Lightning fit that trains the blocks in execution order.
 
-``plan.py`` assigns one epoch to each block and several to a retrained part. ``method.py``
-reconstructs a block, and the ``retraining`` package retrains a part. The hooks of
-:class:`BlockReconstructionModule` are listed in the order in which Lightning calls them.
+``plan.py`` assigns one epoch to each block and several to a retrained part. ``stages.py`` has a
+class for each of the two. The hooks of :class:`BlockReconstructionModule` call the current stage,
+and are listed in the order in which Lightning calls them.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -33,20 +33,18 @@ from ptq4vm.phases.biq.method import (
     prepare_layers,
 )
 from ptq4vm.phases.biq.plan import (
-    Stage,
     choose_parts,
     has_float_layers,
     plan_stages,
     warn_of_other_network,
     warn_of_settings,
 )
+from ptq4vm.phases.biq.stages import AnyStage, RetrainingStage
 from ptq4vm.phases.fitting.gradients import mean_over_ranks
 from ptq4vm.phases.fitting.initial_model import latest_slim, load_slim_of
 from ptq4vm.phases.fitting.snapshot import substituted
-from ptq4vm.phases.losses import sum_terms
 from ptq4vm.phases.optimizers import (
     complete_optimizer_,
-    has_moved_weights,
     make_optimizer,
     range_quantizers,
     report_unchanged_weights,
@@ -173,9 +171,10 @@ class BlockReconstructionModule(PTQPhase):
         parts = [part for part in parts if not has_float_layers(self.network, part.blocks)]
         names = [block.name for block in self.learned_blocks]
         self._stages = plan_stages(names, parts, self.settings.retrain_factor or 0)
-        self.retrainings = nn.ModuleDict(
-            {part.name: Retraining(part, self._layers_of(part.blocks)) for part in parts}
-        )
+        self.retrainings = nn.ModuleDict()
+        for stage in self._stages:
+            if isinstance(stage, RetrainingStage):
+                self.retrainings[stage.part.name] = Retraining(stage.part, stage.layers(self))
         self._retrained: list[str] = [name for part in parts for name in part.blocks]
         if parts:
             self.epoch_is = "epoch"
@@ -219,12 +218,12 @@ class BlockReconstructionModule(PTQPhase):
         """Whether any parameter is trained; False for round-to-nearest."""
         return self.settings.learns
 
-    def stage_at(self, epoch: int) -> Stage:
+    def stage_at(self, epoch: int) -> AnyStage:
         """Return the stage, a block or a retrained part, that an epoch trains."""
         return next(stage for stage in self._stages if epoch in stage.epochs)
 
     @property
-    def current_stage(self) -> Stage:
+    def current_stage(self) -> AnyStage:
         """The stage that the current epoch trains."""
         return self.stage_at(self.current_epoch)
 
@@ -237,7 +236,7 @@ class BlockReconstructionModule(PTQPhase):
     def finished_layers(self) -> dict[str, QuantizedLayer]:
         """The layers whose training ends with the current epoch, by name."""
         is_last = self.current_epoch == self.current_stage.epochs[-1]
-        return self._layers_of(self.current_stage.blocks if is_last else ())
+        return self.current_stage.layers(self) if is_last else {}
 
     @property
     def reconstruction(self) -> BlockReconstruction:
@@ -280,10 +279,9 @@ class BlockReconstructionModule(PTQPhase):
                 last. For a retrained part, the feature maps that its loss compares.
             targets: the corresponding outputs of the float block.
         """
-        retraining = self._retraining if self._walk is not None else None
-        if retraining is not None:
-            return retraining.part.compare(outputs, targets)
-        return compare_outputs(outputs, targets)
+        if self._walk is None:  # no fit is running
+            return compare_outputs(outputs, targets)
+        return self.current_stage.compare(self, outputs, targets)
 
     # ---- the fit, hook by hook -------------------------------------------------------------------
 
@@ -321,7 +319,7 @@ class BlockReconstructionModule(PTQPhase):
         clips = self.calibration.calibration_set
         share = distributed.shard(range(len(clips)))
         store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
-        layers = {block.name: self._layers(block) for block in self.blocks}
+        layers = {block: list(named.values()) for block, named in self.layers.items()}
         float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
         frames = (clips[index].src[0] for index in share)
         self.network.refiner_ranges = measure_refiner(float_twin, frames)
@@ -346,17 +344,10 @@ class BlockReconstructionModule(PTQPhase):
         self._has_ended = False
         if self.settings.solver is not None:  # its random numbers must repeat on resume
             torch.manual_seed(derive_seed(self.seed, self.current_epoch))
-        is_first_epoch = self.current_epoch == self.reached[0]
-        batches = self.reached[1] if is_first_epoch else 0
-        retraining = self._retraining
-        if retraining is None:
-            self.walk.reach(self.block)
-            has_ranges = any(each.ready for each in range_quantizers(self._layers(self.block)))
-            if not has_ranges and batches == 0:  # a resumed block must not scale its inputs twice
-                self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
-        elif is_first_epoch or self.current_epoch == self.current_stage.epochs[0]:
-            retraining.begin(self.walk, self.seed)
-        self._set_learning_rates(self.current_epoch, batches)
+        resumed_epoch, resumed_batches = self.reached
+        batches_done = resumed_batches if self.current_epoch == resumed_epoch else 0
+        self.current_stage.begin_epoch(self, batches_done)
+        self._set_learning_rates(self.current_epoch, batches_done)
 
     def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
         """Seed the random number generator for this step."""
@@ -369,33 +360,7 @@ class BlockReconstructionModule(PTQPhase):
         if not self.learns:
             # Lightning requires a loss, at least with several ranks, so return a dummy.
             return torch.zeros((), device=self.device, requires_grad=True)
-        retraining = self._retraining
-        if retraining is None:
-            return self._reconstruct(batch, batch_idx)
-        return self._retrain(retraining, len(batch), batch_idx)
-
-    def _reconstruct(self, batch: Tensor, batch_idx: int) -> Tensor:
-        """Return ‖Q(x_q) − y‖² for these sequences, plus the rounding's penalty if it has one."""
-        # Convert global sequence indices to indices in this rank's shard.
-        index = batch // distributed.world_size()
-        reconstruction = self.reconstruction
-        losses = reconstruction.losses(index, batch_idx / self._batches)
-        terms = {"rec": losses.reconstruction, **reconstruction.terms}
-        if losses.rounding is not None:
-            terms["round"] = losses.rounding
-        self._log_losses("biq", terms, losses.total)
-        return losses.total
-
-    def _retrain(self, retraining: Retraining, batch_size: int, batch_idx: int) -> Tensor:
-        step, _ = self._steps(self.current_stage, self.current_epoch, batch_idx)
-        terms = self.losses(*retraining.run(step, batch_size))
-        loss = sum_terms(terms)
-        prefix = f"retrain/{retraining.kind.name}"
-        self._log_losses(prefix, {**terms, "loss": loss}, loss)
-        for name, group in retraining.groups_in(self.trainer.optimizers[0]).items():
-            rate = torch.tensor(group["lr"])  # Lightning copies numbers to the GPU
-            self.log(f"{prefix}/lr_{name}", rate)
-        return loss
+        return self.current_stage.loss(self, batch, batch_idx)
 
     def _log_losses(self, prefix: str, terms: dict[str, Tensor], total: Tensor) -> None:
         """Log the terms, and show the total in the progress bar, as means over the ranks."""
@@ -414,45 +379,14 @@ class BlockReconstructionModule(PTQPhase):
     def _end_stage(self) -> None:
         """End the stage once, if this is its last batch."""
         is_due = self.trainer.is_last_batch and self.finished_layers
-        if not is_due or self._has_ended:
-            return
-        self._has_ended = True
-        retraining = self._retraining
-        finished = nn.ModuleList(self.finished_layers.values())
-        if retraining is None:
-            self._end_block()
-        else:
-            retraining.end(self.finished_layers, find_solver(self.settings.solver))
-            harden(self.finished_layers.values())
-            finished.append(retraining)
-        for optimizer in self.trainer.optimizers:
-            for parameter in finished.parameters():  # keep their optimizer state out of checkpoints
-                optimizer.state.pop(parameter, None)
-
-    def _end_block(self) -> None:
-        """Harden the block's rounding, and log the loss before and after hardening."""
-        soft, hard = self.reconstruction.end()
-        self._moved_weights = self._moved_weights or has_moved_weights(self._layers(self.block))
-        number = self.learned_blocks.index(self.block)
-        for name, value in (("block", number), ("soft", soft), ("hard", hard)):
-            self.log(
-                f"biq/{name}",
-                float(value),
-                on_epoch=True,
-                on_step=False,
-                sync_dist=True,
-                batch_size=1,
-            )
+        if is_due and not self._has_ended:
+            self._has_ended = True
+            self.current_stage.end(self)
 
     def on_train_batch_end(self, outputs: Any, batch: Tensor, batch_idx: int) -> None:
-        """Report a step of retraining, and set the next learning rates, as a scheduler would."""
+        """Report the step, and set the next learning rates, as a scheduler would."""
         self._end_stage()  # a subclass may have replaced optimizer_step
-        if self.current_stage.part is not None:
-            step, steps = self._steps(self.current_stage, self.current_epoch, batch_idx)
-            loss = outputs["loss"] * self.trainer.accumulate_grad_batches  # Lightning divided it
-            for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
-                if hasattr(callback, "on_retraining_step"):
-                    callback.on_retraining_step(self, step + 1, steps, loss)
+        self.current_stage.report_step(self, outputs, batch_idx)
         if not self.trainer.is_last_batch:
             self._set_learning_rates(self.current_epoch, batch_idx + 1)
         elif self.current_epoch + 1 < self.epochs:
@@ -490,9 +424,9 @@ class BlockReconstructionModule(PTQPhase):
             epoch = -1 if self.trainer.sanity_checking else self.current_epoch
             for stage in self._stages:
                 if stage.epochs[0] > epoch:
-                    float_layers += self._layers_of(stage.blocks).values()
-            if epoch >= 0 and self._retraining is not None and self._retraining.is_learning:
-                learners.update(self._retraining.named_learners())
+                    float_layers += stage.layers(self).values()
+            if epoch >= 0:
+                learners = self.current_stage.validated_layers(self)
         with disable_quantization(float_layers), substituted(self.network, learners):
             return super().validation_step(batch, batch_idx)
 
@@ -517,7 +451,7 @@ class BlockReconstructionModule(PTQPhase):
         epoch = self.reached[0] if self.is_fitting else self.epochs
         for stage in self._stages:
             if stage.epochs[-1] < epoch:
-                harden(self._layers_of(stage.blocks).values())
+                harden(stage.layers(self).values())
 
     # ---- helpers ---------------------------------------------------------------------------------
 
@@ -532,38 +466,14 @@ class BlockReconstructionModule(PTQPhase):
             raise RuntimeError("activations are kept only during a fit")
         return self._walk
 
-    @property
-    def _retraining(self) -> Retraining | None:
-        """The retraining of the current epoch, if it has one."""
-        part = self.current_stage.part
-        return None if part is None else self.retrainings[part.name]  # type: ignore[return-value]
-
     def _retrained_groups(self) -> list[dict[str, Any]]:
         return [group for each in self.retrainings.values() for group in each.groups()]  # type: ignore[operator]
 
     def _set_learning_rates(self, epoch: int, batch_idx: int) -> None:
         """Set the learning rates for a batch; they are 0 for groups its stage doesn't train."""
-        optimizer, current = self.trainer.optimizers[0], self.stage_at(epoch)
-        layers = list(self._layers_of(current.blocks).values()) if current.part is None else []
-        progress = batch_idx / self._batches if current.part is None else 1.0
-        set_learning_rates(optimizer, layers, self.settings, progress)
-        for stage in self._stages:
-            if stage.part is not None:
-                retraining: Retraining = self.retrainings[stage.part.name]  # type: ignore[assignment]
-                step, steps = self._steps(stage, epoch, batch_idx)
-                retraining.set_learning_rates(optimizer, self.settings, step, steps)
-
-    def _steps(self, stage: Stage, epoch: int, batch_idx: int) -> tuple[int, int]:
-        """Return the index of a batch within a stage, and the stage's total number of batches."""
-        step = (epoch - stage.epochs[0]) * self._batches + batch_idx
-        return step, len(stage.epochs) * self._batches
-
-    @property
-    def _batches(self) -> int:
-        return max(1, int(self.trainer.num_training_batches))
-
-    def _layers(self, block: Block) -> list[QuantizedLayer]:
-        return list(self.layers[block.name].values())
-
-    def _layers_of(self, blocks: Collection[str]) -> dict[str, QuantizedLayer]:
-        return {name: layer for block in blocks for name, layer in self.layers[block].items()}
+        # At the end of their schedules, all rates are 0.
+        optimizer = self.trainer.optimizers[0]
+        set_learning_rates(optimizer, [], self.settings, progress=1.0)
+        for retraining in self.retrainings.values():
+            retraining.set_learning_rates(optimizer, self.settings, step=1, steps=1)  # type: ignore[operator]
+        self.stage_at(epoch).set_learning_rates(self, epoch, batch_idx)

@@ -2,24 +2,16 @@
 
 import warnings
 from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple
 
 from torch import nn
 
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
+from ptq4vm.phases.biq.stages import AnyStage, BlockStage, RetrainingStage
 from ptq4vm.phases.retraining.part import Part
 from ptq4vm.phases.retraining.rvm import PARTS
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
-
-
-class Stage(NamedTuple):
-    """A block and its epoch, or a retrained part and its epochs."""
-
-    blocks: tuple[str, ...]
-    epochs: range
-    part: type[Part] | None = None
 
 
 def choose_parts(
@@ -39,7 +31,7 @@ def has_float_layers(network: MattingModel, blocks: Collection[str]) -> bool:
     return any(isinstance(module, nn.Conv2d) for module in modules)
 
 
-def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int) -> list[Stage]:
+def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int) -> list[AnyStage]:
     """Return the stages of a fit, in order.
 
     Args:
@@ -47,14 +39,15 @@ def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int)
         parts: the retrained parts.
         factor: ``retrain_factor``.
     """
-    stages: list[Stage] = []
+    stages: list[AnyStage] = []
     for block in blocks:
         start = stages[-1].epochs.stop if stages else 0
         part = next((part for part in parts if block in part.blocks), None)
         if part is None:
-            stages.append(Stage((block,), range(start, start + 1)))
+            stages.append(BlockStage((block,), range(start, start + 1)))
         elif block == part.blocks[0]:
-            stages.append(Stage(part.blocks, range(start, start + part.epochs(factor)), part))
+            epochs = range(start, start + part.epochs(factor))
+            stages.append(RetrainingStage(part.blocks, epochs, part))
     return stages
 
 

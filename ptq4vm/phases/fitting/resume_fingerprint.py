@@ -1,9 +1,11 @@
 """Resume fingerprint: the settings of a fit as JSON values, for checkpoints and records."""
 
 import json
+import os
 from collections.abc import Iterable
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import (
@@ -12,8 +14,14 @@ from lightning.pytorch.callbacks import (
     WeightAveraging,
 )
 
+from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.phases.fitting.trainer_checks import max_epochs
+from ptq4vm.settings.choices import custom_parameters
+from ptq4vm.utils.user_code import digest_classes
 from ptq4vm.utils.values import to_builtin
+
+if TYPE_CHECKING:
+    from ptq4vm.phases.base import PTQPhase
 
 TRAINER_OPTIONS = (
     "max_steps",
@@ -30,6 +38,73 @@ _CALLBACKS: dict[type, tuple[str, ...]] = {
     WeightAveraging: (),
 }
 """Lightning's callbacks that change what a fit learns, with their settings."""
+
+
+class ResumeFingerprint:
+    """Builds the resume fingerprint of one phase; see :meth:`PTQPhase.contract`.
+
+    Args:
+        teacher_key: key of the phase's float network.
+    """
+
+    def __init__(self, teacher_key: str) -> None:
+        self.teacher_key = teacher_key
+        self.uses_data_seed = False
+        """True when resuming a legacy fit, which uses the data seed for all sampling."""
+        self._code: dict[str, str] | None = None
+        """Digests of the phase's custom classes, from before the fit could change their state."""
+
+    def describe(
+        self,
+        phase: "PTQPhase",
+        trainer: L.Trainer | None,
+        data: VideoMattingDataModule | None,
+        stage: str,
+    ) -> dict[str, Any]:
+        """Return the fingerprint as JSON values."""
+        settings = asdict(phase.settings)
+        del settings["flow_weights"]  # this is a path; flow.key covers the file's content
+        contract = {
+            "phase": type(phase).__name__,
+            "float_network": self.teacher_key,
+            "qconfig": {} if phase.qconfig is None else phase.qconfig.to_dict(),
+            **settings,
+        }
+        if added := own_settings(phase):
+            contract["own_settings"] = added
+        if stage == "fit" and trainer is not None:
+            contract |= trainer_contract(trainer, phase.averaging) | dict(phase.optimizer_settings)
+            if phase.epochs is not None:
+                contract["max_steps"] = -1  # it only stops the fit, as max_time does
+                contract["max_epochs"] = phase.epochs
+            contract["flow_method"] = phase.flow.key
+            contract["data"] = {} if data is None else data.contract()
+            if code := self._digest_code(phase, data):
+                contract["code"] = code
+            if not self.uses_data_seed:
+                contract["seed"] = self.seed(data)
+        return to_jsonable(contract)  # type: ignore[no-any-return]
+
+    def seed(self, data: VideoMattingDataModule | None) -> int:
+        """Return the seed of ``lightning.seed_everything``, or else the seed of the data."""
+        data_seed = 0 if data is None else data.seed
+        if self.uses_data_seed:
+            return data_seed
+        return int(os.environ.get("PL_GLOBAL_SEED", data_seed))
+
+    def _digest_code(
+        self, phase: "PTQPhase", data: VideoMattingDataModule | None
+    ) -> dict[str, str]:
+        if self._code is None:
+            self._code = digest_classes(phase._classes())
+        of_data = [] if data is None else [data, *data.sources]
+        return self._code | digest_classes(map(type, of_data))
+
+
+def own_settings(phase: "PTQPhase") -> dict[str, Any]:
+    """Return the arguments that subclasses outside of ptq4vm have added to a phase."""
+    names = sorted(custom_parameters(type(phase)))
+    return {name: phase.arguments.get(name, getattr(phase, name, None)) for name in names}
 
 
 def trainer_contract(trainer: L.Trainer, own_callback: L.Callback | None) -> dict[str, Any]:
