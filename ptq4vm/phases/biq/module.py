@@ -366,10 +366,10 @@ class BlockReconstructionModule(PTQPhase):
         """Log the terms, and show the total in the progress bar, as means over the ranks."""
         named = {f"{prefix}/{name}": term for name, term in terms.items()}
         means = mean_over_ranks({**named, "loss": total})
-        for name in named:
-            self.log(name, means[name])
+        mean_total = means.pop("loss")
+        self.log_dict(means)
         if self.trainer.progress_bar_callback is not None:  # reading the loss syncs the GPU
-            self.log("loss", means["loss"], prog_bar=True, logger=False)
+            self.log("loss", mean_total, prog_bar=True, logger=False)
 
     def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
         """End a stage together with its last step, so that no checkpoint comes between them."""

@@ -262,8 +262,8 @@ class GACModule(PTQPhase):
             )
             terms = self.losses(values, states, window)
         loss = sum_terms(terms)
-        means = mean_over_ranks(terms)
-        self.log("gac/loss", sum_terms(means), prog_bar=True)
+        means = mean_over_ranks({**terms, "loss": loss})
+        self.log("gac/loss", means.pop("loss"), prog_bar=True)
         self.log_dict({f"gac/{name}": term for name, term in means.items()})
         return loss
 

@@ -22,6 +22,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.edge_crops import draw_crop
+from ptq4vm.phases.fitting.gradients import mean_over_ranks
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
@@ -168,8 +169,9 @@ class SlimModule(PTQPhase):
             targets = slimming.decode(self.teacher, self._learned, features, settle)
         terms = self.losses(slimming.decode(self.network, self._learned, features, settle), targets)
         loss = sum_terms(terms)
-        self.log("slim/loss", loss, prog_bar=True)
-        self.log_dict({f"slim/{name}": term for name, term in terms.items()})
+        means = mean_over_ranks({**terms, "loss": loss})
+        self.log("slim/loss", means.pop("loss"), prog_bar=True)
+        self.log_dict({f"slim/{name}": term for name, term in means.items()})
         return loss
 
     def losses(
