@@ -3,12 +3,15 @@ from .data import VideoMattingDataModule
 from .deploy import export
 from .graph import load_model
 from .matting import matte_video
+from .phases import BlockReconstructionModule, GACModule
 from .pipeline import evaluate, quantize
 from .settings.qconfig import QConfig
 from .settings.quantize import QuantizeSettings
 
 __version__: str
 __all__ = [
+    "BlockReconstructionModule",
+    "GACModule",
     "QConfig",
     "QuantizeSettings",
     "VideoMattingDataModule",

@@ -119,7 +119,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         qconfig: QConfig,  # with "| None", jsonargparse makes None the default of subclasses
         teacher: MattingModel,
         settings: FlowSettings,
-        output: Path | None,
+        output: Path | str | None,
         scoring: Scoring = "float",
     ) -> None:
         super().__init__(network, teacher, scoring)

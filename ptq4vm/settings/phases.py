@@ -31,7 +31,7 @@ class FlowSettings:
     """
 
     flow: FlowName = "dis"
-    flow_weights: Path | None = None
+    flow_weights: Path | str | None = None
 
     def __post_init__(self) -> None:
         check_fields(self)

@@ -56,6 +56,7 @@ from ptq4vm.phases.solver.outliers import find_outlier_sequences
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.choices import import_choices
 from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.keywords import BlockReconstructionKeywords, Unpack
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import MattingClip, MattingOutput
@@ -121,17 +122,17 @@ class BlockReconstructionModule(PTQPhase):
         weights: str = "official",
         downsample_ratio: float = 1.0,
         qconfig: QConfig = QConfig(),  # noqa: B008  (frozen)
-        output: Path | None = None,
+        output: Path | str | None = None,
         scoring: Scoring = "float",
         target: TargetName | None = None,
-        slim: Path | None = None,
-        **settings: Any,
+        slim: Path | str | None = None,
+        **settings: Unpack[BlockReconstructionKeywords],
     ) -> None:
         stated = set(settings)
         if settings.get("retrain_factor"):  # the default rates are for QDrop
             for name in RETRAINING_RATES.keys() - stated:
-                settings.setdefault(f"retrain_{name}", RETRAINING_RATES[name])
-        options = BlockReconstructionSettings(**settings)
+                settings.setdefault(f"retrain_{name}", RETRAINING_RATES[name])  # type: ignore[misc]
+        options = BlockReconstructionSettings(**settings)  # type: ignore[arg-type]  # takes classes
         if isinstance(qconfig, Mapping):  # from the hyperparameters of a checkpoint
             qconfig = QConfig(**qconfig)
         if target is not None:

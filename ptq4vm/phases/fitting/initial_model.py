@@ -137,7 +137,7 @@ def retrained_blocks(path: Path) -> list[str] | bool:
     return made.get("retrained_blocks") or made.get("retrained") or []
 
 
-def with_start(fit: Any, start: Path | None) -> Any:
+def with_start(fit: Any, start: str | Path | None) -> Any:
     """Return a Lightning checkpoint of GAC that points to an existing initial model.
 
     The initial model only provides the network's structure. If it is missing, the checkpoint itself

@@ -44,6 +44,7 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.quantizers import cached_weights
+from ptq4vm.settings.keywords import GACKeywords, Unpack
 from ptq4vm.settings.phases import GACSettings, require_truth, warn_of_window
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 from ptq4vm.utils import distributed
@@ -115,11 +116,12 @@ class GACModule(PTQPhase):
 
     def __init__(
         self,
-        checkpoint: list[Path] | Path,  # list first, or --print_config turns a list into a path
+        # Lists come first, or --print_config turns a list into a path.
+        checkpoint: list[Path] | list[str] | Path | str,
         weights: str | MattingModel | None = None,
-        output: Path | None = None,
+        output: Path | str | None = None,
         scoring: Scoring = "float",
-        **settings: Any,
+        **settings: Unpack[GACKeywords],
     ) -> None:
         options = GACSettings(**settings)
         if options.flow == "raft" and options.flow_weight == 0:
@@ -176,7 +178,7 @@ class GACModule(PTQPhase):
 
     @classmethod
     def load_from_checkpoint(  # type: ignore[override]
-        cls, checkpoint_path: Any, *args: Any, checkpoint: Path | None = None, **kwargs: Any
+        cls, checkpoint_path: Any, *args: Any, checkpoint: Path | str | None = None, **kwargs: Any
     ) -> Self:
         """Load a fit as Lightning does, even if its initial model no longer exists.
 

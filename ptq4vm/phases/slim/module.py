@@ -27,6 +27,7 @@ from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
 from ptq4vm.phases.slim.channels import choose_channels, input_moments
+from ptq4vm.settings.keywords import SlimKeywords, Unpack
 from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.utils import distributed
 
@@ -71,9 +72,9 @@ class SlimModule(PTQPhase):
         network: str | MattingModel = "rvm_mobilenetv3",
         weights: str = "official",
         downsample_ratio: float = 1.0,
-        output: Path | None = None,
+        output: Path | str | None = None,
         scoring: Scoring = "float",
-        **settings: Any,
+        **settings: Unpack[SlimKeywords],
     ) -> None:
         options = SlimSettings(**settings)
         teacher = float_network(network, weights, downsample_ratio)

@@ -1,0 +1,92 @@
+"""Names and types of the phases' keyword arguments, for editors and type checkers.
+
+Each class mirrors a dataclass of settings, which has the defaults and the documentation.
+"""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypedDict
+
+from ptq4vm.settings.choices import Choice
+from ptq4vm.settings.phases import FlowName
+from ptq4vm.settings.slim import Widths
+
+if TYPE_CHECKING:
+    from typing import Unpack as Unpack
+else:
+
+    class Unpack:
+        """Hides a TypedDict from jsonargparse, whose options would lose their defaults and help."""
+
+        def __class_getitem__(cls, keywords: type) -> Any:
+            return Annotated[Any, keywords]
+
+
+class FlowKeywords(TypedDict, total=False):
+    """Fields of :class:`~ptq4vm.settings.phases.FlowSettings`."""
+
+    flow: FlowName
+    flow_weights: Path | str | None
+
+
+class BlockReconstructionKeywords(FlowKeywords, total=False):
+    """Fields of :class:`~ptq4vm.phases.BlockReconstructionSettings`."""
+
+    scale_inputs: bool
+    learn_rounding: bool
+    learn_scales: bool
+    rounding: Choice | type
+    drop_prob: float
+    rounding_lr: float
+    scale_lr: float
+    affine_lr: float
+    absolute_scales: bool
+    rounding_weight: float
+    warmup: float
+    solver: Choice | type | None
+    granularity: Literal["block", "layer"]
+    retrain_factor: int | None
+    retrain_rounding_lr: float | None
+    retrain_scale_lr: float | None
+    retrain_affine_lr: float | None
+
+
+class GACKeywords(FlowKeywords, total=False):
+    """Fields of :class:`~ptq4vm.phases.GACSettings`."""
+
+    truth_weight: float
+    teacher_weight: float
+    l1_weight: float
+    mse_weight: float
+    log_weight: float | None
+    fgr_weight: float
+    state_weight: float
+    feature_weight: float
+    coherence_weight: float
+    flow_weight: float
+    flow_of: Literal["alpha", "error"] | None
+    affine: Literal["per_channel", "per_layer"]
+    scale_bias: bool
+    lr: float
+    absolute_scales: bool
+    weight_lr: float
+    max_grad_norm: float
+    window: int | None
+    average: float
+    vary: float | Literal["auto"] | None
+    fixed_blocks: float | Literal["retrained", "auto"] | None
+    scale_lr: float | None
+    warmup_steps: int | None
+
+
+class SlimKeywords(FlowKeywords, total=False):
+    """Fields of :class:`~ptq4vm.phases.SlimSettings`."""
+
+    widths: Widths | None
+    crop: int
+    lead_in: int
+    lr: float
+    max_grad_norm: float
+    mse_weight: float
+    coherence_weight: float
+    fgr_weight: float
+    margin_weight: float
