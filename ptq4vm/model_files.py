@@ -49,7 +49,7 @@ def _recorded_time(record: dict[str, Any]) -> float | None:
     return None
 
 
-def find_checkpoint(path: Path) -> Path:
+def find_checkpoint(path: str | Path) -> Path:
     """Return the finished checkpoint or slim model in a folder; any other path unchanged.
 
     Earlier fits wrote it into the folder itself, today's into one for each start: the path of a
@@ -58,6 +58,7 @@ def find_checkpoint(path: Path) -> Path:
     Raises:
         ModelError: the folder has none, or several.
     """
+    path = Path(path)
     if path.name == FINAL_CHECKPOINT and not path.exists():
         return next(iter(newest_first(path.parent.rglob(FINAL_CHECKPOINT))), path)
     if not path.is_dir():

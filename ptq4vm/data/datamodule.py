@@ -122,7 +122,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     def __init__(
         self,
-        root: Path | None = None,
+        root: Path | str | None = None,
         source: SourceSettings | list[SourceSettings] | None = None,
         held_out: Sequence[str | int] | None = None,
         labels: bool = True,
@@ -142,7 +142,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         eval_clips: int | None = None,
         eval_frames: int | None = None,
         num_workers: int | None = None,
-        cache_dir: Path | None = None,
+        cache_dir: Path | str | None = None,
         public_people: bool = False,
         framing: Framing | None = None,
         colored_light: float = 0.0,

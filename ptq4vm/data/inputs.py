@@ -327,7 +327,7 @@ def scored_part(place: Path) -> dict[str, Any]:
     return {"root": place, "source": Videos("."), "held_out": ["*"], "score_held_out": True}
 
 
-def default_source(root: Path | None, evaluation: str | None) -> SourceSettings:
+def default_source(root: str | Path | None, evaluation: str | None) -> SourceSettings:
     """Return the default source: `Auto` if the root has more than scored clips, else `Builtin`."""
     if root is None:
         return Builtin()

@@ -69,9 +69,9 @@ def export(
     network: MattingModel,
     height: int,
     width: int,
-    path: Path,
+    path: str | Path,
     options: ExportOptions = ExportOptions(),  # noqa: B008  (frozen)
-    clip: Path | None = None,
+    clip: str | Path | None = None,
     frames: int = MIN_FRAMES,
     tolerance: float = TOLERANCE,
     progress: Callable[[int, int, str], None] | None = None,
@@ -112,10 +112,12 @@ def export(
         >>> exported.runtime, exported.parity.frames
         ('onnxruntime', 30)
     """
+    path = Path(path)
+    clip = None if clip is None else Path(clip)
     require_job(height, width, path, options, clip, frames)
     # Compared on the CPU, where the runtime computes: a GPU rounds some values to other codes.
     network = on_cpu(network)
-    with atomic_write(Path(path)) as temporary:
+    with atomic_write(path) as temporary:
         write = _WRITERS.get(options.graph_target, export_onnx)
         with without_output():
             write(network, height, width, temporary, options)
@@ -153,7 +155,7 @@ def export(
         storage = _storage(exported) + describe_float_operations(network, height, width)
         if options.stateful:
             checked.save(temporary, Path(path))
-        return Exported(Path(path), size_mb, storage, exported.runtime, parity, layout)
+        return Exported(path, size_mb, storage, exported.runtime, parity, layout)
 
 
 def _difference(
@@ -175,9 +177,9 @@ def _difference(
 def require_job(
     height: int,
     width: int,
-    path: Path,
+    path: str | Path,
     options: ExportOptions,
-    clip: Path | None = None,
+    clip: str | Path | None = None,
     frames: int = MIN_FRAMES,
 ) -> None:
     """Check the arguments of :func:`export` that don't depend on the network.
@@ -185,6 +187,7 @@ def require_job(
     Raises:
         PTQ4VMError: as for :func:`export`, except for errors that depend on the network.
     """
+    path = Path(path)
     require_size(height, width)
     if frames < MIN_FRAMES:
         raise PTQ4VMError(f"The comparison needs at least {MIN_FRAMES} frames, not {frames}.")

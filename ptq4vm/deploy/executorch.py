@@ -15,11 +15,12 @@ from ptq4vm.matting.model import ExportedModel
 from ptq4vm.matting.runtimes import Array, ModelSettings, Port, import_runtime, naming_model
 
 
-def is_exported(path: Path) -> bool:
+def is_exported(path: str | Path) -> bool:
     """Return whether the path is an export: for a phone, or in ONNX with ptq4vm's metadata.
 
     The metadata may be invalid. ONNX files of float weights have none.
     """
+    path = Path(path)
     return is_program(path) or is_litert(path) or descriptions.is_exported(path)
 
 

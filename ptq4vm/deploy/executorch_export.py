@@ -83,7 +83,7 @@ _LAYERS = ("aten.conv", "aten.linear")
 
 
 def export_program(
-    network: MattingModel, height: int, width: int, path: Path, options: ExportOptions
+    network: MattingModel, height: int, width: int, path: str | Path, options: ExportOptions
 ) -> Path:
     """Export a float or quantized network as an ExecuTorch program over one frame.
 
@@ -104,6 +104,7 @@ def export_program(
         PTQ4VMError: the network isn't calibrated, XNNPACK doesn't execute it, the size isn't
             supported, or the file can't be written.
     """
+    path = Path(path)
     require_exportable(network, height, width, options)
     exir = importlib.import_module("executorch.exir")
     xnnpack = importlib.import_module("executorch.backends.xnnpack.partition.xnnpack_partitioner")
@@ -136,9 +137,9 @@ def export_program(
             f"XNNPACK runs only {executed} of {layers['int8']} quantized layers as integers. "
             "Quantize again with --target executorch."
         )
-    with atomic_write(Path(path)) as temporary:
+    with atomic_write(path) as temporary:
         temporary.write_bytes(program)
-    return Path(path)
+    return path
 
 
 def _unshare_dequantized(graph: fx.Graph) -> None:

@@ -91,7 +91,11 @@ class ExportedNetwork:
     """Scale of the int8 recurrent states; None if the states are float."""
 
     def __init__(
-        self, path: Path, runtime: str | None = None, threads: int | None = None, streams: int = 1
+        self,
+        path: str | Path,
+        runtime: str | None = None,
+        threads: int | None = None,
+        streams: int = 1,
     ) -> None:
         self.path = Path(path)
         self.threads = count_threads(threads)

@@ -32,8 +32,8 @@ def write_web_page(
     networks: Mapping[str, MattingModel],
     height: int,
     width: int,
-    folder: Path,
-    clip: Path | None = None,
+    folder: str | Path,
+    clip: str | Path | None = None,
     tolerance: float = 5e-4,
     progress: Callable[[int, int, str], None] | None = None,
     report: Callable[[str], None] | None = None,
@@ -63,6 +63,7 @@ def write_web_page(
         PTQ4VMError: as for :func:`ptq4vm.deploy.export`; or the browser's runtime can't be
             downloaded.
     """
+    folder = Path(folder)
     for title, network in networks.items():
         if network.mask is not None:
             raise PTQ4VMError(f"{title} takes a mask, which the page can't give. Leave it out.")

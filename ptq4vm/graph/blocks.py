@@ -228,9 +228,9 @@ class SequenceStore:
     """
 
     def __init__(
-        self, folder: Path | None, num_sequences: int, device: torch.device | str = "cpu"
+        self, folder: str | Path | None, num_sequences: int, device: torch.device | str = "cpu"
     ) -> None:
-        self.folder = folder
+        self.folder = None if folder is None else Path(folder)
         self.num_sequences = num_sequences
         self.device = torch.device(device)
         self._tensors: dict[str, Tensor] = {}

@@ -44,7 +44,7 @@ class _Header(TypedDict):
 
 
 def save_quantized(
-    network: MattingModel, qconfig: QConfig, path: Path, made: dict[str, Any]
+    network: MattingModel, qconfig: QConfig, path: str | Path, made: dict[str, Any]
 ) -> None:
     """Save a quantized network atomically. Its weights must be fixed.
 
@@ -72,7 +72,7 @@ def save_quantized(
     # Fingerprint the quantized network, so that loading can verify it without the float weights.
     if (probe := take_probe(network)) is not None:
         header[PROBE] = probe
-    with atomic_write(path) as part:
+    with atomic_write(Path(path)) as part:
         save_file(tensors, part, metadata={_HEADER: json.dumps(header)})
 
 
@@ -114,12 +114,12 @@ def layer_bits(layer: torch.nn.Module) -> str:
     return f"W{layer.weight_quantizer.spec.bits}A{layer.activation_spec.bits}"  # type: ignore[union-attr]
 
 
-def is_quantized_checkpoint(path: Path) -> bool:
+def is_quantized_checkpoint(path: str | Path) -> bool:
     """Return whether the file is a safetensors file with ptq4vm's header.
 
     Float weights have no such header.
     """
-    return has_header(path, _HEADER)
+    return has_header(Path(path), _HEADER)
 
 
 def has_header(path: Path, key: str) -> bool:
@@ -133,12 +133,13 @@ def has_header(path: Path, key: str) -> bool:
         return f'"{key}"'.encode() in file.read(min(size, 64 * 2**20))
 
 
-def read_header(path: Path) -> dict[str, Any]:
+def read_header(path: str | Path) -> dict[str, Any]:
     """Read the JSON header of a quantized checkpoint, upgrade it and validate its types.
 
     Raises:
         PTQ4VMError: The file isn't a ptq4vm checkpoint, or its format is too new.
     """
+    path = Path(path)
     try:
         with safe_open(path, "pt") as file:
             metadata = file.metadata() or {}
@@ -146,7 +147,7 @@ def read_header(path: Path) -> dict[str, Any]:
         if not isinstance(header, dict):
             raise ValueError("a header that is no object")
     except (OSError, SafetensorError, KeyError, ValueError) as error:
-        refuse_slim(Path(path))
+        refuse_slim(path)
         raise PTQ4VMError(
             f"{path} isn't a quantized checkpoint of ptq4vm ({type(error).__name__}: {error}). "
             "Create one with `ptq4vm quantize`."
@@ -166,7 +167,7 @@ def checked_header(header: Mapping[str, Any], path: Path) -> dict[str, Any]:
     )  # type: ignore[no-any-return]
 
 
-def load_quantized(path: Path) -> tuple[MattingModel, QConfig]:
+def load_quantized(path: str | Path) -> tuple[MattingModel, QConfig]:
     """Load a quantized network in eval mode, and return it with its qconfig.
 
     Raises:

@@ -116,7 +116,7 @@ def restore_ranges(checkpoint: Mapping[str, Any], network: MattingModel) -> None
     network.refiner_ranges = checkpoint.get(_KEY, {}).get("refiner_ranges")
 
 
-def load_fit(path: Path) -> MattingModel | None:
+def load_fit(path: str | Path) -> MattingModel | None:
     """Load the network of a Lightning checkpoint, quantized as the fit would have saved it.
 
     Args:
@@ -128,6 +128,7 @@ def load_fit(path: Path) -> MattingModel | None:
     Raises:
         PTQ4VMError: The fit had not reached all blocks, or the file is damaged.
     """
+    path = Path(path)
     remedy = "Use another checkpoint, or run the fit again."
     checkpoint = load_plain(path, "a checkpoint", remedy)
     if not isinstance(checkpoint, dict) or not checkpoint.keys() & {_KEY, SLIM_HEADER}:

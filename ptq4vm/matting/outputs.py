@@ -83,7 +83,7 @@ class MatteOutputs:
         """Model outputs that these files need."""
         return "alpha" if self.paths.keys() == {"alpha"} else "both"
 
-    def check(self, source: Path) -> None:
+    def check(self, source: str | Path) -> None:
         """Check the paths of a job, before any work.
 
         Args:
@@ -97,7 +97,7 @@ class MatteOutputs:
             raise PTQ4VMError(
                 "Name a file to write: --alpha, --composite, --foreground or --cutout FILE."
             )
-        inputs = [source]
+        inputs = [Path(source)]
         if self.background != BLUR and not parse_color(str(self.background)):
             inputs.append(Path(self.background))
         taken = {os.path.realpath(path): f"{path} is an input" for path in inputs}

@@ -50,7 +50,7 @@ class AlphaWriter(L.Callback):
         folder: output folder.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path | str) -> None:
         self.folder = Path(folder)
 
     def _write(

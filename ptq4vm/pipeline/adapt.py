@@ -34,9 +34,9 @@ _GAC = GACSettings(
 
 
 def adapt(
-    model: Path,
-    clip: Path,
-    output: Path | None = None,
+    model: str | Path,
+    clip: str | Path,
+    output: str | Path | None = None,
     steps: int = DEFAULT_STEPS,
     weights: str | None = None,
     trainer: dict[str, Any] | None = None,

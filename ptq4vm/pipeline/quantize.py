@@ -61,7 +61,7 @@ def quantize(
     network: str | MattingModel,
     data: VideoMattingDataModule | str | Path,
     settings: QuantizeSettings | None = None,
-    output: Path | None = None,
+    output: str | Path | None = None,
     weights: str | None = None,
     downsample_ratio: float | None = None,
     trainer: dict[str, Any] | None = None,

@@ -33,7 +33,7 @@ _SIDE_BY_SIDE = 3
 """Maximum number of runs shown side by side. More would not fit into a terminal."""
 
 
-def list_runs(folder: Path, console: Console | None = None) -> None:
+def list_runs(folder: str | Path, console: Console | None = None) -> None:
     """Print a table of all runs and fits below ``folder``, one row per run and bit width.
 
     Damaged run folders are listed below the table with their error.
@@ -41,6 +41,7 @@ def list_runs(folder: Path, console: Console | None = None) -> None:
     Raises:
         PTQ4VMError: there is no run folder.
     """
+    folder = Path(folder)
     folders = find_runs(folder)
     if not folders:
         raise PTQ4VMError(
@@ -94,9 +95,9 @@ def _list_run(run: RunFolder, name: str) -> list[list[str]]:
 def compare_runs(
     runs: Sequence[RunFolder],
     console: Console | None = None,
-    path: Path | None = None,
-    csv: Path | None = None,
-    latex: Path | None = None,
+    path: str | Path | None = None,
+    csv: str | Path | None = None,
+    latex: str | Path | None = None,
 ) -> None:
     """Print the results of runs, and the settings in which they differ.
 
@@ -137,11 +138,11 @@ def compare_runs(
 
     if path is not None:
         differing, _ = _compare_settings([group[0] for group in groups])
-        write_json(path, {"runs": [_run_values(run) for run in runs], "differing": differing})
+        write_json(Path(path), {"runs": [_run_values(run) for run in runs], "differing": differing})
     if csv is not None:
-        write_csv(csv, averages)
+        write_csv(Path(csv), averages)
     if latex is not None:
-        write_latex(latex, averages)
+        write_latex(Path(latex), averages)
 
 
 def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:

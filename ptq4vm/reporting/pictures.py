@@ -40,7 +40,7 @@ class Strip(NamedTuple):
 
 
 def draw_strips(
-    strips: Sequence[Strip], path: Path, error_max: float = ERROR_MAX, dpi: int = 110
+    strips: Sequence[Strip], path: str | Path, error_max: float = ERROR_MAX, dpi: int = 110
 ) -> None:
     """Draw one row per frame: source, true alpha, float alpha, quantized alpha, error.
 
@@ -82,7 +82,7 @@ def draw_strips(
     for axis, heading in zip(axes[0], headings, strict=True):
         axis.set_title(heading, fontsize=12)
     figure.colorbar(heat, ax=list(axes[:, -1]), extend="max", label="error in alpha (0…1)")
-    with atomic_write(path) as temporary:
+    with atomic_write(Path(path)) as temporary:
         figure.savefig(temporary)
 
 
@@ -142,7 +142,7 @@ class LayerBar(NamedTuple):
     """dtSSD ×10² to the float network's mattes, by bits."""
 
 
-def draw_sensitivity(layers: Sequence[LayerBar], path: Path, dpi: int = 110) -> None:
+def draw_sensitivity(layers: Sequence[LayerBar], path: str | Path, dpi: int = 110) -> None:
     """Draw a MAD panel and a dtSSD panel with one bar per layer, on a logarithmic scale.
 
     Layers keep their order. Bars show the first of the bits, markers the others.
@@ -185,7 +185,7 @@ def draw_sensitivity(layers: Sequence[LayerBar], path: Path, dpi: int = 110) -> 
     markers, _ = above.get_legend_handles_labels()
     handles += markers
     figure.legend(handles=handles, loc="outside upper center", ncols=len(handles), fontsize=10)
-    with atomic_write(path) as temporary:
+    with atomic_write(Path(path)) as temporary:
         figure.savefig(temporary)
 
 

@@ -105,7 +105,7 @@ def truth_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
     return {name: value for name, value in metrics.items() if not name.endswith("_to_float")}
 
 
-def write_metrics(path: Path, rows: Sequence[ResultRow], meta: Mapping[str, Any]) -> None:
+def write_metrics(path: str | Path, rows: Sequence[ResultRow], meta: Mapping[str, Any]) -> None:
     """Write ``{"meta": …, "rows": [{"name": …, "bits": …, …}, …]}`` as JSON, atomically.
 
     Args:
@@ -118,7 +118,7 @@ def write_metrics(path: Path, rows: Sequence[ResultRow], meta: Mapping[str, Any]
         PTQ4VMError: the file can't be written.
         TypeError: a value has no JSON form.
     """
-    write_results(path, [row_values(row) for row in rows], meta)
+    write_results(Path(path), [row_values(row) for row in rows], meta)
 
 
 def write_results(path: Path, rows: Sequence[Mapping[str, Any]], meta: Mapping[str, Any]) -> None:
@@ -171,13 +171,13 @@ def read_rows(path: Path, settings: Mapping[str, Any] | None = None) -> tuple[Re
 # ---- speeds --------------------------------------------------------------------------------------
 
 
-def write_speeds(path: Path, speeds: Sequence[Speed], meta: Mapping[str, Any]) -> None:
+def write_speeds(path: str | Path, speeds: Sequence[Speed], meta: Mapping[str, Any]) -> None:
     """Write ``{"meta": …, "rows": [{"model": …, "median_ms": …, …}, …]}`` as JSON, atomically.
 
     Raises:
         PTQ4VMError: the file can't be written.
     """
-    write_results(path, [asdict(speed) for speed in speeds], meta)
+    write_results(Path(path), [asdict(speed) for speed in speeds], meta)
 
 
 def is_timing(content: Any) -> bool:

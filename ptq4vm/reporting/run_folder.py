@@ -241,7 +241,7 @@ class RunFolder:
         return self.folder / ("" if self.is_fit else row.plan.lower()) / row.method
 
 
-def read_run(folder: Path) -> RunFolder:
+def read_run(folder: str | Path) -> RunFolder:
     """Read a run folder.
 
     Raises:

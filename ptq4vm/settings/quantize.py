@@ -29,6 +29,8 @@ AUTO = "auto"
 BASE_BITS = "W4A4"
 """Bits from which ``auto`` starts."""
 DEFAULT_BUDGET = 0.0
+Overrides = dict[str, dict[str, Any] | Any]
+"""Settings by name. As plain ``Any``, jsonargparse would instantiate a value with a class_path."""
 _ROW_COUNTS = ("steps", "global_batch_size")
 
 
@@ -54,9 +56,9 @@ class Method:
 
     title: str
     start: str | None = None
-    options: dict[str, Any] = field(default_factory=dict)
-    qconfig: dict[str, Any] = field(default_factory=dict)
-    checkpoint: Path | None = None
+    options: Overrides = field(default_factory=dict)
+    qconfig: Overrides = field(default_factory=dict)
+    checkpoint: Path | str | None = None
     method: str | None = None
     steps: int | None = None
     global_batch_size: int | None = None
@@ -270,7 +272,7 @@ class QuantizeSettings:
             if isinstance(options, BlockReconstructionSettings):
                 options.require_placement(plan)
             if "weight_grid" in method.qconfig:
-                replace(plan, weight_grid=method.qconfig["weight_grid"]).require_used()
+                replace(plan, weight_grid=method.qconfig["weight_grid"]).require_used()  # type: ignore[arg-type]
 
     def scaled(self, count: int) -> int:
         """Return ``scale`` times a count, rounded, at least 1.

@@ -235,7 +235,7 @@ class CutList:
         return len(self._frames) + len(self._times)
 
     @classmethod
-    def read(cls, path: Path) -> "CutList":
+    def read(cls, path: str | Path) -> "CutList":
         """Read a list of cuts.
 
         Args:
@@ -246,6 +246,7 @@ class CutList:
         Raises:
             PTQ4VMError: The file can't be read, or its content is invalid.
         """
+        path = Path(path)
         scenes = None
         try:
             # Only comments hold more than ASCII, so that a code page doesn't matter.

@@ -157,7 +157,7 @@ class FrameWriter(ABC):
         PTQ4VMError: The target can't be written.
     """
 
-    def __init__(self, path: Path, size: tuple[int, int], first: int = 0) -> None:
+    def __init__(self, path: str | Path, size: tuple[int, int], first: int = 0) -> None:
         self.path = Path(os.path.realpath(path))  # Path.resolve raises at loops of links
         self.size = size
         self.num_frames = 0
@@ -205,7 +205,7 @@ class FrameWriter(ABC):
     def show_until(self, end: Fraction) -> None:  # noqa: B027 images aren't shown for a time
         """Show the last frame of a video until a time in seconds, instead of by the frame rate."""
 
-    def append(self, path: Path) -> None:
+    def append(self, path: str | Path) -> None:
         """Append the frames of a finished part of a video without encoding them again.
 
         Either all frames of a writer come from :meth:`write`, or all from this method.

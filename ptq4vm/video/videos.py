@@ -106,7 +106,7 @@ def open_writer(
     size: tuple[int, int],
     rate: Fraction = DEFAULT_RATE,
     alpha: bool = False,
-    sound: Path | None = None,
+    sound: str | Path | None = None,
     pixel_aspect: Fraction = Fraction(1),
     names: Sequence[str] = (),
     timecode: str | None = None,
@@ -134,6 +134,7 @@ def open_writer(
         PTQ4VMError: The suffix is unknown, the format can't hold alpha or the sound, or the target
             can't be written.
     """
+    sound = None if sound is None else Path(sound)
     require_output(path, alpha)
     if is_folder(path):  # perhaps by a slash, which a Path doesn't keep
         return FolderWriter(Path(path), size, names, first, comment)

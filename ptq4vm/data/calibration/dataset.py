@@ -213,8 +213,8 @@ class CalibrationSet(Dataset[CalibrationClip]):
         files: Files that this process has written or verified, which are not verified again.
     """
 
-    def __init__(self, folder: Path, count: int, files: CheckedFiles | None = None) -> None:
-        self.folder = folder
+    def __init__(self, folder: str | Path, count: int, files: CheckedFiles | None = None) -> None:
+        self.folder = Path(folder)
         self.count = count
         self.files = files or CheckedFiles()
 

@@ -88,6 +88,11 @@ class DataSettings:
     colored_light: float = 0.0
     _inventory: Inventory | None = field(default=None, compare=False, repr=False)
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "root", Path(self.root))
+        if self.cache_dir is not None:
+            object.__setattr__(self, "cache_dir", Path(self.cache_dir))
+
     @property
     def inventory(self) -> Inventory:
         """The file inventory that all sources of a job share. Outside a job, a fresh inventory."""

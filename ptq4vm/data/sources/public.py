@@ -98,7 +98,7 @@ class PublicFile(NamedTuple):
 
 def fetch_public_data(
     folder: str | Path,
-    files: Path = LIST,
+    files: str | Path = LIST,
     address: str = ADDRESS,
     cache_dir: str | Path | None = None,
     report: Report | None = None,
@@ -125,7 +125,7 @@ def fetch_public_data(
     """
     folder = Path(os.path.realpath(Path(folder).expanduser()))
     cache = cache_folder() if cache_dir is None else Path(cache_dir).expanduser()
-    return _write_folder(folder, _read_list(files), address, cache, report)
+    return _write_folder(folder, _read_list(Path(files)), address, cache, report)
 
 
 def open_public_people(settings: DataSettings) -> list[ClipSource]:

@@ -51,7 +51,7 @@ def export_onnx(
     network: MattingModel,
     height: int,
     width: int,
-    path: Path,
+    path: str | Path,
     options: ExportOptions = ExportOptions(),  # noqa: B008  (frozen)
 ) -> Path:
     """Export a float or quantized network as an ONNX graph over one frame.
@@ -82,6 +82,7 @@ def export_onnx(
         PTQ4VMError: the network isn't calibrated, the target doesn't execute it, the size isn't
             supported, ONNX can't express an operation, or the file can't be written.
     """
+    path = Path(path)
     require_exportable(network, height, width, options)
     options = fit_options(options, network)
     scale = _state_scale(network, options)
@@ -90,7 +91,7 @@ def export_onnx(
     example, layout = signature(body, height, width, options)
     description = describe(network, height, width, options, layout) | {"state_scale": scale}
     try:
-        with atomic_write(Path(path)) as temporary:
+        with atomic_write(path) as temporary:
             _trace(temporary, body, example, layout, options)
             model = onnx.load(temporary)
             declare(model, layout, example, options.dynamic_size)
@@ -117,7 +118,7 @@ def export_onnx(
             f"ONNX opset {options.graph_opset} can't express this model: {error}. Replace the "
             "operation in the network, or choose an --opset that has it."
         ) from error
-    return Path(path)
+    return path
 
 
 def _trace(

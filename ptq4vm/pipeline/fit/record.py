@@ -79,7 +79,7 @@ class FitRecord(ReportingCallback):
         >>> trainer = L.Trainer(callbacks=[FitRecord()], accelerator="cpu")
     """
 
-    def __init__(self, folder: Path | None = None) -> None:
+    def __init__(self, folder: Path | str | None = None) -> None:
         super().__init__()
         self.folder = folder
         self.scores: FitScores | None = None

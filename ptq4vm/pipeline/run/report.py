@@ -42,7 +42,7 @@ _MEASURED = 4
 """Number of frames on which per-layer quantization noise is measured."""
 
 
-def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]:
+def report_run(folder: str | Path, out: str | Path | None = None) -> tuple[Path, str | None]:
     """Write the report of a finished run from its folder and some frames of its evaluation clips.
 
     Args:
@@ -72,7 +72,7 @@ def report_run(folder: Path, out: Path | None = None) -> tuple[Path, str | None]
         clips = play_clips(data, run.folder, teacher, networks)
     except PTQ4VMError as error:  # data or float weights were moved; report the rest
         problem = str(error)
-    path = out or run.folder / REPORT
+    path = Path(out or run.folder / REPORT)
     write_page(run, clips, analyze_layers(networks, teacher, clips), path, problem)
     return path, problem
 

@@ -1,0 +1,84 @@
+"""Every public function and class that takes a path also takes a str."""
+
+import inspect
+import pkgutil
+import re
+from importlib import import_module
+from pathlib import Path
+
+import lightning.pytorch as L
+import pytest
+import tiny
+from jobs import QUIET, make_data, quantize
+
+import ptq4vm
+from ptq4vm import deploy, graph, reporting
+from ptq4vm.data import CalibrationSet, DataSettings
+from ptq4vm.pipeline import FitRecord, Method
+from ptq4vm.video import CutList
+
+RESULTS = ("ClipResult", "Exported", "QuantizeResult")
+"""Only ptq4vm creates these."""
+CONVERTED = ("DataSettings",)
+"""Its fields are Paths, whatever it was given."""
+
+
+def public_callables():
+    packages = [each.name for each in pkgutil.iter_modules(ptq4vm.__path__) if each.ispkg]
+    for module in (ptq4vm, *(import_module(f"ptq4vm.{name}") for name in packages)):
+        for name in getattr(module, "__all__", ()):
+            value = getattr(module, name)
+            is_ours = getattr(value, "__module__", "").startswith("ptq4vm")
+            if callable(value) and is_ours and name not in (*RESULTS, *CONVERTED):
+                yield name, value
+
+
+def test_the_signatures_allow_text():
+    only_path = []
+    for name, value in public_callables():
+        if isinstance(value, type) and issubclass(value, Exception):
+            continue
+        for parameter in inspect.signature(value).parameters.values():
+            words = re.findall(r"\w+", str(parameter.annotation))
+            if "Path" in words and "str" not in words:
+                only_path.append(f"{name}({parameter.name})")
+    assert only_path == []
+
+
+@pytest.fixture
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    tiny.save_weights(Path("tiny.pth"))
+
+
+@pytest.mark.usefixtures("_folder")
+def test_files_and_folders_of_data():
+    settings = DataSettings(root="clips", cache_dir="cache")
+    assert (settings.path("videos", "a"), settings.cache_dir) == (Path("clips/a"), Path("cache"))
+    assert CalibrationSet("sequences", 1).folder == Path("sequences")
+    Path("cuts.json").write_text("[48]")
+    assert vars(CutList.read("cuts.json")) == vars(CutList.read(Path("cuts.json")))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_folder", "_coarse_ranges", "_no_report")
+def test_a_fit_its_model_and_its_tables(cache):
+    phase = ptq4vm.BlockReconstructionModule("tiny", "tiny.pth", output="fit/quantized.safetensors")
+    trainer = L.Trainer(**QUIET | {"limit_val_batches": 1}, callbacks=[FitRecord("fit")])
+    trainer.fit(phase, make_data(cache))
+    trainer.save_checkpoint("last.ckpt")
+    assert graph.find_checkpoint("fit") == phase.output
+    assert graph.load_fit("last.ckpt").qconfig == phase.qconfig
+    graph.save_quantized(phase.network, phase.qconfig, "copy.safetensors", {})
+    assert graph.is_quantized_checkpoint("copy.safetensors")
+    assert graph.read_header("copy.safetensors")["network"] == "tiny"
+
+    assert ptq4vm.export(phase.network, 32, 48, "mine.onnx").path == Path("mine.onnx")
+    assert deploy.is_exported("mine.onnx")
+
+    rows = {"fit": Method("Fit", checkpoint="fit")}
+    result = quantize(make_data(cache), "run", "tiny", "tiny.pth", rows=rows)
+    reporting.list_runs(".")
+    reporting.compare_runs([reporting.read_run("run")], path="a.json", csv="b.csv", latex="c.tex")
+    reporting.write_metrics("d.json", result.rows, {})
+    assert all(Path(name).stat().st_size for name in ("a.json", "b.csv", "c.tex", "d.json"))
