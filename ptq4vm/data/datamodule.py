@@ -32,6 +32,7 @@ from ptq4vm.settings.batches import choose_global_batch
 from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.files import cache_folder
 from ptq4vm.utils.values import to_builtin
 
@@ -122,7 +123,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     def __init__(
         self,
-        root: Path | str | None = None,
+        root: PathOption | None = None,
         source: SourceSettings | list[SourceSettings] | None = None,
         held_out: Sequence[str | int] | None = None,
         labels: bool = True,
@@ -142,7 +143,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         eval_clips: int | None = None,
         eval_frames: int | None = None,
         num_workers: int | None = None,
-        cache_dir: Path | str | None = None,
+        cache_dir: PathOption | None = None,
         public_people: bool = False,
         framing: Framing | None = None,
         colored_light: float = 0.0,

@@ -60,6 +60,7 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, Teacher
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import PathOption
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 
@@ -119,7 +120,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         qconfig: QConfig,  # with "| None", jsonargparse makes None the default of subclasses
         teacher: MattingModel,
         settings: FlowSettings,
-        output: Path | str | None,
+        output: PathOption | None,
         scoring: Scoring = "float",
     ) -> None:
         super().__init__(network, teacher, scoring)

@@ -29,6 +29,7 @@ from ptq4vm.phases.fitting.pictures import PANELS, last_step, log_picture, side_
 from ptq4vm.phases.fitting.wandb_options import drop_anonymous
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import PathOption
 from ptq4vm.video import open_writer
 
 _RUNS_OF_JOBS: set[str] = set()
@@ -50,7 +51,7 @@ class AlphaWriter(L.Callback):
         folder: output folder.
     """
 
-    def __init__(self, folder: Path | str) -> None:
+    def __init__(self, folder: PathOption) -> None:
         self.folder = Path(folder)
 
     def _write(

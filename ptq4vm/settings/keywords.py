@@ -3,29 +3,19 @@
 Each class mirrors a dataclass of settings, which has the defaults and the documentation.
 """
 
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypedDict
+from typing import Literal, TypedDict
 
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.phases import FlowName
 from ptq4vm.settings.slim import Widths
-
-if TYPE_CHECKING:
-    from typing import Unpack as Unpack
-else:
-
-    class Unpack:
-        """Hides a TypedDict from jsonargparse, whose options would lose their defaults and help."""
-
-        def __class_getitem__(cls, keywords: type) -> Any:
-            return Annotated[Any, keywords]
+from ptq4vm.utils.annotations import PathOption
 
 
 class FlowKeywords(TypedDict, total=False):
     """Fields of :class:`~ptq4vm.settings.phases.FlowSettings`."""
 
     flow: FlowName
-    flow_weights: Path | str | None
+    flow_weights: PathOption | None
 
 
 class BlockReconstructionKeywords(FlowKeywords, total=False):

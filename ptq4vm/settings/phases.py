@@ -2,12 +2,12 @@
 
 import warnings
 from dataclasses import dataclass, field, fields
-from pathlib import Path
 from typing import Any, Literal, get_args
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import Choice, require_choice
 from ptq4vm.settings.qconfig import QConfig
+from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.files import check_fields
 from ptq4vm.utils.values import use_builtin_fields_
 
@@ -31,7 +31,7 @@ class FlowSettings:
     """
 
     flow: FlowName = "dis"
-    flow_weights: Path | str | None = None
+    flow_weights: PathOption | None = None
 
     def __post_init__(self) -> None:
         check_fields(self)

@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from fractions import Fraction
-from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from ptq4vm.errors import PTQ4VMError
@@ -20,6 +19,7 @@ from ptq4vm.settings.qconfig import QConfig, canonical_bits
 from ptq4vm.settings.scoring import Scoring
 from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.settings.targets import find_target
+from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.files import check_fields
 from ptq4vm.utils.values import use_builtin_fields_
 
@@ -58,7 +58,7 @@ class Method:
     start: str | None = None
     options: Overrides = field(default_factory=dict)
     qconfig: Overrides = field(default_factory=dict)
-    checkpoint: Path | str | None = None
+    checkpoint: PathOption | None = None
     method: str | None = None
     steps: int | None = None
     global_batch_size: int | None = None

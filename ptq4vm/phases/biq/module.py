@@ -56,11 +56,12 @@ from ptq4vm.phases.solver.outliers import find_outlier_sequences
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.choices import import_choices
 from ptq4vm.settings.export import TargetName
-from ptq4vm.settings.keywords import BlockReconstructionKeywords, Unpack
+from ptq4vm.settings.keywords import BlockReconstructionKeywords
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import PathOption, Unpack
 
 _MOVED_WEIGHTS = "ptq4vm_moved_weights"
 _SCORED_SEQUENCES = 2
@@ -122,10 +123,10 @@ class BlockReconstructionModule(PTQPhase):
         weights: str = "official",
         downsample_ratio: float = 1.0,
         qconfig: QConfig = QConfig(),  # noqa: B008  (frozen)
-        output: Path | str | None = None,
+        output: PathOption | None = None,
         scoring: Scoring = "float",
         target: TargetName | None = None,
-        slim: Path | str | None = None,
+        slim: PathOption | None = None,
         **settings: Unpack[BlockReconstructionKeywords],
     ) -> None:
         stated = set(settings)

@@ -44,10 +44,11 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.quantizers import cached_weights
-from ptq4vm.settings.keywords import GACKeywords, Unpack
+from ptq4vm.settings.keywords import GACKeywords
 from ptq4vm.settings.phases import GACSettings, require_truth, warn_of_window
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import PathOption, Unpack
 
 _BYTES_PER_PIXEL = 4000
 """Training memory per frame pixel, rounded up; measured with RVM MobileNetV3."""
@@ -116,10 +117,10 @@ class GACModule(PTQPhase):
 
     def __init__(
         self,
-        # Lists come first, or --print_config turns a list into a path.
-        checkpoint: list[Path] | list[str] | Path | str,
+        # The list comes first, or --print_config turns a list into a path.
+        checkpoint: list[PathOption] | PathOption,
         weights: str | MattingModel | None = None,
-        output: Path | str | None = None,
+        output: PathOption | None = None,
         scoring: Scoring = "float",
         **settings: Unpack[GACKeywords],
     ) -> None:
@@ -178,7 +179,7 @@ class GACModule(PTQPhase):
 
     @classmethod
     def load_from_checkpoint(  # type: ignore[override]
-        cls, checkpoint_path: Any, *args: Any, checkpoint: Path | str | None = None, **kwargs: Any
+        cls, checkpoint_path: Any, *args: Any, checkpoint: str | Path | None = None, **kwargs: Any
     ) -> Self:
         """Load a fit as Lightning does, even if its initial model no longer exists.
 

@@ -27,9 +27,10 @@ from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
 from ptq4vm.phases.slim.channels import choose_channels, input_moments
-from ptq4vm.settings.keywords import SlimKeywords, Unpack
+from ptq4vm.settings.keywords import SlimKeywords
 from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import PathOption, Unpack
 
 _MEASURED_CROPS = 96
 """Number of crops per rank for the channel statistics that guide pruning."""
@@ -72,7 +73,7 @@ class SlimModule(PTQPhase):
         network: str | MattingModel = "rvm_mobilenetv3",
         weights: str = "official",
         downsample_ratio: float = 1.0,
-        output: Path | str | None = None,
+        output: PathOption | None = None,
         scoring: Scoring = "float",
         **settings: Unpack[SlimKeywords],
     ) -> None:

@@ -43,6 +43,7 @@ from ptq4vm.reporting.run_folder import (
 )
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import parsed
 
@@ -79,7 +80,7 @@ class FitRecord(ReportingCallback):
         >>> trainer = L.Trainer(callbacks=[FitRecord()], accelerator="cpu")
     """
 
-    def __init__(self, folder: Path | str | None = None) -> None:
+    def __init__(self, folder: PathOption | None = None) -> None:
         super().__init__()
         self.folder = folder
         self.scores: FitScores | None = None

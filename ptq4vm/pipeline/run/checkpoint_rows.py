@@ -44,7 +44,7 @@ def _require_quantizers(path: Path, qconfig: QConfig, plan: QConfig) -> None:
         )
 
 
-def take_checkpoint(source: Path, output: Path) -> None:
+def take_checkpoint(source: str | Path, output: Path) -> None:
     """Copy a quantized checkpoint into the run, or check that the existing copy matches it."""
     source = find_checkpoint(source)
     network, _ = load_quantized(source)

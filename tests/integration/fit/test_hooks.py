@@ -22,6 +22,7 @@ from ptq4vm.graph import quantized_layers
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, Solver
 from ptq4vm.pipeline import Method
+from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.utils import distributed
 
 pytestmark = pytest.mark.usefixtures("_coarse_ranges", "_no_report")
@@ -205,6 +206,22 @@ def test_the_commands_of_the_docs_use_the_solver(cache, monkeypatch, command, we
     assert execute(line, "--network=tiny", weights, "tiny.pth", short, *small) == 0
     assert [type(solver).__name__ for solver in calls] == ["RefinedGPTQ"] * 4
     assert load_model(next(Path("runs").rglob("quantized.safetensors"))).qconfig.bits == "W4A8"
+
+
+@pytest.mark.parametrize("more", ["", "--rows.mine.options.solver.init_args.code 2"])
+def test_a_row_gives_its_solver_arguments(cache, more):
+    solver = {"class_path": "my_cells.Constant", "init_args": {"code": 3}}
+    rows = {"mine": {"title": "Mine", "options": {"solver": solver, "rounding_lr": 0.0}}}
+    Path("mine.yaml").write_text(json.dumps({"base": "w4a8", "rows": rows, "block_steps": 1}))
+    line = "quantize tiny --weights tiny.pth --config mine.yaml --data builtin --output run"
+    assert (
+        execute(f"{line} --trainer.devices 1 {more}", *flags("data.", **SMALL, cache_dir=cache))
+        == 0
+    )
+    for layer in quantized_layers(load_model("run")).values():
+        assert layer.weight_quantizer.codes(layer.weight).unique().tolist() == [2 if more else 3]
+    (repeated,) = open_recipe("run/settings.json").settings.methods.values()
+    assert repeated.options["solver"]["init_args"] == {"code": 2 if more else 3}
 
 
 def log_in_two_processes(cache):

@@ -1,5 +1,6 @@
 """Type checkers know the settings of the phases, and the command line keeps their defaults."""
 
+import re
 import subprocess
 import sys
 from dataclasses import fields
@@ -59,8 +60,8 @@ BlockReconstructionModule(output="biq.safetensors", rounding="solved", solver=So
 def test_mypy_finds_wrong_types_and_misspelt_names(tmp_path):
     pytest.importorskip("mypy")
     (tmp_path / "mine.py").write_text(PROGRAM)
-    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", tmp_path / "mine.py"]
+    command = [sys.executable, "-m", "mypy", tmp_path / "mine.py"]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
-    errors = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
+    errors = set(map(int, re.findall(r"mine\.py:(\d+): error", done.stdout)))
     lines = enumerate(PROGRAM.splitlines(), start=1)
     assert errors == {number for number, line in lines if line.endswith("# wrong")}, done.stdout
