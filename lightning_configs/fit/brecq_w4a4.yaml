@@ -25,7 +25,7 @@ data:
   enlarge: 1.5
   settle: 3  # warm-up frames for the recurrent state
   colored_light: 0.1
-  global_batch_size: 2  # of all processes together
+  global_batch_size: 2  # of all processes together; the steps are tuned for it
   steps_per_epoch: 40  # for each block
   eval_frames: 8  # of each scored clip
   val_clips: 3  # for the curves; the result is scored on all clips

@@ -203,3 +203,8 @@ def vary_clips(clips: Any, teacher: Any, random: Any) -> Any:
     augmentation = import_current("phases.augmentation")
     augmented = augmentation.augment_clips(clips, teacher, random)
     return augmentation.with_teacher_outputs(augmented, teacher)
+
+
+def batch_notices(values: Mapping[str, Any], sources: Sequence[Any]) -> list[str]:
+    """Deprecated: use nothing: a job has no notes on its batch size."""
+    return []

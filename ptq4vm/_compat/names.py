@@ -24,7 +24,8 @@ _CAME_FROM = {
         "graph:float_twin_ graph.convert:float_twin_ models.module_network:as_traced "
         "phases.base:make_float_network calibration.global_calibration:end_global_calibration "
         "phases.global_calibration:end_global_calibration pipeline.evaluation:measure_noise "
-        "settings.published:published_qconfig phases.augmentation:vary_clips"
+        "settings.published:published_qconfig phases.augmentation:vary_clips "
+        "settings.notices:batch_notices"
     ),
     "_compat.opening": (
         "deploy:MatteFrame,Way,composite_over,find_fastest,matte,open_network,write_mattes "

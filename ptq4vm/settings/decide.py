@@ -15,7 +15,6 @@ from ptq4vm.errors import flat_settings
 from ptq4vm.settings.batches import BATCH_PATHS
 from ptq4vm.settings.explicit import Source, is_covered, is_explicit, last_source
 from ptq4vm.settings.export import TargetName
-from ptq4vm.settings.notices import batch_notices
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.targets import TARGETS, find_target
 
@@ -76,7 +75,7 @@ def add_rule_keys(parser: ArgumentParser) -> None:
 
 
 def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
-    """Apply the rules. Return the final settings, and a line for each change and each notice.
+    """Apply the rules. Return the final settings, and a line for each change.
 
     Defaults that the target fills in get no message: that is what choosing a target means.
     """
@@ -99,7 +98,7 @@ def decide(given: Values, job: Job) -> tuple[Values, list[str]]:
             origin = "default" if not files else files[-1].name if files[-1] else "given"
             change = f"{name} is {after.get(path)}, not {first.get(path)} ({origin})"
             lines.append(f"changed     {change}: {reason}")
-    return values, [*lines, *batch_notices(after, job.sources)]
+    return values, lines
 
 
 def _batch_paths(values: Values) -> Sequence[tuple[str, str, str | None]]:

@@ -76,30 +76,23 @@ def recipe_argv(
     else:
         arguments = _named_recipe(recipe, name, phase, stated, bits)
     notes = [f"recipe      {name}, for the method alone"]
-    rates = {key: total for key, total in _rates_for_batch(recipe).items() if key in arguments}
     if any(map(_is_short_trial, given_sources)):
+        rates = _rates_for_batch(recipe)
         arguments = {key: value for key, value in arguments.items() if key not in rates}
-    elif given.recipe != "auto" and resumed is None:
-        batch = given.get("data.global_batch_size") or given.get("data.batch_size") or 1
-        if kept := [key for key, total in rates.items() if key not in stated and batch < total]:
-            notes.append(
-                f"note        the batch size is {batch}, but {name} is tuned for a total batch of "
-                f"{rates[kept[0]]}. You may want to adjust {', '.join(kept)}."
-            )
     model = {"class_path": given.model.class_path, "init_args": to_jsonable(arguments)}
     sources = [_as_fit(source, phase) for source in recipe.sources]
     return notes, [f"--config={json.dumps({'model': model})}"], sources
 
 
-def _rates_for_batch(recipe: Recipe) -> dict[str, int]:
-    """Map each retraining rate from a shipped recipe to the total batch that it is tuned for."""
-    rates = {}
+def _rates_for_batch(recipe: Recipe) -> set[str]:
+    """Return the retraining rates that a shipped recipe has tuned for its total batch."""
+    rates = set()
     row_options = [row.options for row in recipe.settings.methods.values()]
     for name in RETRAIN_OPTIONS:
         source = last_source(recipe.sources, f"block_reconstruction.{name}")
         total = source.settings.get("block_global_batch_size")
         if source.is_shipped and total and not any(name in options for options in row_options):
-            rates[name] = total
+            rates.add(name)
     return rates
 
 

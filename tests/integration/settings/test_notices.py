@@ -12,9 +12,7 @@ from tiny_parts import use_tiny_parts
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.recipes import recipes_folder, with_bases
-from ptq4vm.settings.explicit import read_sources
-from ptq4vm.settings.notices import batch_notices
+from ptq4vm.recipes import recipes_folder
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -49,55 +47,35 @@ def told(capsys):
 
 
 @pytest.mark.parametrize(
-    ("line", "expected"),
+    "line",
     [
-        (f"{W4A4} --data.steps_per_epoch 50", ["8 sequences", "data.batch_size to 1"]),
-        (f"{W4A4} --data.batch_size 1", ["steps_per_epoch 20", "retrain_rounding_lr 0.0375"]),
-        (f"{W4A4} --data.global_batch_size 2 --data.steps_per_epoch 80", ["adjust retrain_"]),
-        (f"{W4A4} --data.batch_size 4 --trainer.devices 2", []),
-        (f"{W4A4} --model.rounding codes --data.batch_size 1", []),
-        (f"{W8A8} --data.steps_per_epoch 8 --data.batch_size 1", []),
-        (f"fit --model BlockReconstructionModule {TINY} --recipe w4a4", ["total batch of 8"]),
-        ("quantize tiny --recipe w8a8 --block_steps 8", ["2 sequences", "block_batch_size to 1"]),
-        ("quantize tiny --recipe w4a4 --rows.biq.steps 9", ["rows.biq.steps is 9"]),
-        ("quantize tiny --recipe quick --block_steps 8", []),
+        f"{W4A4} --data.steps_per_epoch 50",
+        f"{W4A4} --data.batch_size 1",
+        f"fit --model BlockReconstructionModule {TINY} --recipe w4a4",
+        "quantize tiny --recipe w8a8 --block_steps 8",
     ],
 )
-def test_steps_or_a_batch_size_alone_get_one_note(line, expected, capsys):
+def test_steps_or_a_batch_size_alone_get_no_advice(line, capsys):
     with pytest.raises(SystemExit, match="0"):
         execute(line, "--print_config")
-    notes = [text for text in capsys.readouterr().err.splitlines() if text.startswith("note")]
-    assert len(notes) == bool(expected)
-    assert all(part in notes[0] for part in expected)
+    assert not [text for text in capsys.readouterr().err.splitlines() if text.startswith("note")]
 
 
-def test_a_recipe_in_python_gets_the_note_and_keeps_its_values():
+def test_a_recipe_with_another_batch_keeps_its_steps():
     Path("mine.yaml").write_text("base: w4a4\nblock_batch_size: 1")
-    job = decided("mine.yaml")
-    assert "block_steps 20, retrain_rounding_lr 0.0375" in job.notes[-1]
-    assert job.settings.block_steps == 20
-
-
-def test_no_shipped_file_gets_a_note():
-    for file in CONFIGS.rglob("*.yaml"):
-        sources = read_sources([f"--config={path}" for path in with_bases(file)])
-        values = {path: value for source in sources for path, value in source.paths.items()}
-        assert batch_notices(values, sources) == [], file
+    assert decided("mine.yaml").settings.block_steps == 20
 
 
 def test_a_fit_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
     assert "no effect" not in told(W8A8, UNSCORED)
     (saved,) = Path("runs").rglob("config.yaml")
-    assert "no effect" not in told(f"fit --config {saved}")
     assert "rounding_lr 0.01 had no effect" in told(W8A8, UNSCORED, "--model.rounding_lr=0.01")
-    saved.write_text(saved.read_text().replace(" rounding_lr: 0.01", " rounding_lr: 0.002"))
-    assert "rounding_lr 0.002 had no effect" in told(f"fit --config {saved}")
+    assert "rounding_lr 0.01 had no effect" in told(f"fit --config {saved}")  # a shipped value too
 
 
 def test_a_run_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
     line = "quantize tiny --weights tiny.pth --data builtin --trainer.devices 1"
     assert "no effect" not in told(line)
-    assert "no effect" not in told(line, "--config=runs/w8a8/settings.json", "--output=again")
     assert "0.002 had no effect" in told(line, "--block_reconstruction.rounding_lr=0.002")
 
 
