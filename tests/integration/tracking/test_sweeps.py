@@ -123,6 +123,18 @@ def test_the_agent_stops_either_fit_of_a_trial(running):
         os.kill(fit, 0)
 
 
+def test_a_killed_trial_takes_its_first_fit_with_it():
+    sweep = yaml.safe_load((recipes_folder().parent / "sweep/biq_gac.yaml").read_text())
+    Path("lightning").write_text("#!/bin/sh\nsleep 0.5; echo started; exec sleep 60\n")
+    Path("lightning").chmod(0o755)
+    path = {"PATH": f"{Path.cwd()}{os.pathsep}{os.environ['PATH']}"}
+    with subprocess.Popen(sweep["command"][:-1], env=path, stdout=subprocess.PIPE) as trial:
+        assert trial.stdout.readline() == b"started\n"
+        trial.kill()
+        trial.wait()
+        assert trial.communicate(timeout=20) == (b"", None)  # the fit holds the pipe while it runs
+
+
 def resume_online(words):
     import wandb
 
