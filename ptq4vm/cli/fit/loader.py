@@ -9,6 +9,7 @@ from typing import Any
 
 import lightning.pytorch as L
 import torch
+from lightning.pytorch.accelerators import CUDAAccelerator
 from torch.multiprocessing.spawn import ProcessRaisedException
 
 from ptq4vm.cli import normalize_arguments
@@ -64,6 +65,18 @@ def _as_command() -> Iterator[None]:
         yield
 
 
+def _require_forkable(trainer: L.Trainer) -> None:
+    """Refuse to fork for several GPUs after CUDA has started. Lightning's check misses that."""
+    launcher = trainer.strategy.launcher
+    will_fork = launcher is not None and launcher.is_interactive_compatible
+    uses_gpus = isinstance(trainer.accelerator, CUDAAccelerator)
+    if will_fork and uses_gpus and torch.cuda.is_initialized():
+        raise PTQ4VMError(
+            "PyTorch can't fork for several GPUs after this process has used CUDA. Restart the "
+            "kernel, and run this fit before any other work on a GPU."
+        )
+
+
 class _DeferredCLI(PhaseCLI):
     """The ``fit`` command, paused after it has created its objects."""
 
@@ -95,6 +108,7 @@ class _DeferredCLI(PhaseCLI):
 
     def proceed(self, **arguments: Any) -> None:
         """Run the rest of the command, with these arguments of ``Trainer.fit``."""
+        _require_forkable(self.trainer)
         self.config["fit"] = self._plain_settings
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LoggedConfig):

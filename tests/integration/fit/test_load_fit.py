@@ -12,6 +12,7 @@ import tiny
 import torch
 import yaml
 from jobs import SMALL, end_wandb, execute, flags
+from lightning.pytorch.accelerators import CUDAAccelerator
 from lightning.pytorch.loggers import CSVLogger
 from nbclient import NotebookClient
 from safetensors.torch import load_file
@@ -160,6 +161,17 @@ def test_loading_for_forks_does_not_start_cuda(short, monkeypatch):
     monkeypatch.setattr(torch.cuda, "init", lambda: pytest.fail("CUDA was started"))
     options = {"trainer.devices": 2, "trainer.accelerator": "cpu"}
     assert load_fit(QDROP, short | TINY | options)[2].world_size == 2
+
+
+@pytest.mark.posix
+def test_a_fork_for_gpus_after_cuda_has_started_is_explained(short, monkeypatch):
+    options = {"trainer.devices": 2, "trainer.accelerator": "cpu", "trainer.strategy": "ddp_fork"}
+    phase, data, trainer = load_fit(QDROP, short | TINY | options)
+    trainer.strategy.accelerator = CUDAAccelerator()
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    with pytest.raises(PTQ4VMError, match=r"used CUDA.* Restart"):
+        trainer.fit(phase, datamodule=data)
+    assert not Path("runs").exists()
 
 
 CELL = """
