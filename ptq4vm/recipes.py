@@ -196,7 +196,8 @@ def settings_of_run(
     qconfig = {name: value for name, value in stored["qconfig"].items() if name != "bits"}
     settings = {**stored, "qconfig": qconfig, "data": data, "output": str(path.parent)}
     del settings["content"], settings["format_version"]
-    settings.pop("callbacks", None)  # only described; the run's folder says if they are missing
+    for name in ("callbacks", "code", "code_origin"):
+        settings.pop(name, None)  # only described; the run's folder says if they differ
     return settings
 
 

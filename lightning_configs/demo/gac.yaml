@@ -16,5 +16,4 @@ data:
 trainer:
   default_root_dir: runs/demo_w4a4/gac
   max_epochs: 2
-  check_val_every_n_epoch: 1
   val_check_interval: 0.5

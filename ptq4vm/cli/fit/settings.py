@@ -10,6 +10,7 @@ from typing import Any
 from jsonargparse import ArgumentParser, Namespace
 
 from ptq4vm._compat.retrained_fits import missing_rates
+from ptq4vm._compat.shipped_files import formerly_overridden
 from ptq4vm.cli.fit.checkpoints import choose_start, describe_start
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
@@ -102,7 +103,9 @@ def decide_fit(
     def resumed_settings(values: Values) -> tuple[object, Values] | None:
         if not is_same:  # the fit is new, or the phase will report the mismatch
             return None
-        return resumed, keep_stored(values, _stored_values(stopped, values), explicit_keys(sources))
+        stored = _stored_values(stopped, values)
+        stated = explicit_keys(sources) - formerly_overridden(sources, stored["model"])
+        return resumed, keep_stored(values, stored, stated)
 
     # Don't adapt the settings to the network when resuming without a matching resume fingerprint:
     # nothing would restore the fit's original data settings.
@@ -150,10 +153,14 @@ def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
             is_later = field.default is None
             if field.name not in ("flow", "flow_weights") and (field.name in contract or is_later):
                 model[field.name] = contract.get(field.name)
+    if contract.get("flow") == "dis":  # for RAFT, the fingerprint lacks the path of the weights
+        model |= {"flow": "dis", "flow_weights": None}
     if "target" in checkpoint.get("hyper_parameters", {}):
         model["target"] = checkpoint["hyper_parameters"]["target"]
     # Block reconstruction sets its own epochs.
     trainer = {} if "granularity" in contract else {"max_epochs": contract.get("max_epochs")}
+    if stopping := contract.get("callbacks", {}).get("EarlyStopping"):  # it counts validations
+        trainer["check_val_every_n_epoch"] = stopping.get("check_val_every_n_epoch")
     data = data_arguments(contract["data"]) if contract.get("data") else {}
     source = today["data"].get("source")
     saved = checkpoint.get(VideoMattingDataModule.CHECKPOINT_HYPER_PARAMS_KEY, {}).get("source")

@@ -126,6 +126,8 @@ def trainer_contract(trainer: L.Trainer, own_callback: L.Callback | None) -> dic
     if "EarlyStopping" in callbacks:  # these trainer options affect when it stops
         names = ("min_epochs", "min_steps", "check_val_every_n_epoch", "val_check_interval")
         callbacks["EarlyStopping"] |= {name: getattr(trainer, name) for name in names}
+        if trainer.min_epochs is None:  # Lightning fills it in like this when the fit starts
+            callbacks["EarlyStopping"]["min_epochs"] = int(trainer.min_steps is not None)
     return contract
 
 

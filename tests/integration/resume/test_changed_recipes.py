@@ -215,3 +215,38 @@ def test_the_progress_of_a_resumed_run_goes_on_and_ends_at_the_total(cache, monk
     run(line, cache)
     assert 0 < len(shares) < len(whole)
     assert shares == pytest.approx(whole[-len(shares) :], abs=1e-4)
+
+
+def test_a_stopped_fit_resumes_without_a_rate_that_its_file_had_cleared(cache, capsys):
+    Path("mine.yaml").write_text("base: w4a8\nblock_reconstruction: {retrain_rounding_lr: 0.07}")
+    line = f"{FIT} --recipe mine.yaml --data.eval_frames 2 --data.steps_per_epoch 1"
+    path = Path("installed/lightning_configs/fit/biq.yaml")
+    today = path.read_text()
+    path.write_text(today.replace("    qconfig:", "    retrain_rounding_lr: null\n    qconfig:"))
+    stop(line, cache)
+    path.write_text(today)
+    run(line, cache, "--ckpt_path=last", "--model.retrain_rounding_lr=0.07", status=2)
+    assert "retrain_rounding_lr: None there, 0.07 now" in " ".join(capsys.readouterr().err.split())
+    run(line, cache, "--ckpt_path=last")
+    assert "retrain_rounding_lr is None, not 0.07" in capsys.readouterr().err
+
+
+def test_a_stopped_gac_keeps_its_flow_and_the_validations_of_early_stopping(cache, capsys):
+    run(f"{FIT} --data.eval_frames 2 --data.steps_per_epoch 1", cache)
+    raft = {"init_args": {"flow": "raft", "flow_weights": "raft.pth"}}
+    Path("raft.yaml").write_text(yaml.safe_dump({"base": "fit/gac_ofa_w4a4.yaml", "model": raft}))
+    line = "fit --config raft.yaml --config published/gac.yaml --model.checkpoint runs/biq"
+    line += " --data.eval_frames 2 --data.batch_size 1 --trainer.max_epochs 3"
+    line += " --trainer.callbacks+ EarlyStopping --trainer.callbacks.monitor gac/loss"
+    names = ("published/gac.yaml", "fit/gac_ofa_w4a4.yaml")
+    today = {name: Path("installed/lightning_configs", name).read_text() for name in names}
+    earlier = yaml.safe_load(today[names[0]])["model"]["init_args"]
+    change(names[0], model={"init_args": earlier | {"flow": "dis", "flow_weights": None}})
+    change(names[1], trainer={"check_val_every_n_epoch": 2})
+    stop(line, cache)
+    for name, text in today.items():
+        Path("installed/lightning_configs", name).write_text(text)
+    run(line, cache, "--ckpt_path=last")
+    said = capsys.readouterr().err
+    assert "model.flow is dis, not raft" in said
+    assert "check_val_every_n_epoch is 2, not 1" in said

@@ -181,3 +181,14 @@ def test_the_published_gac_takes_its_880_steps_after_any_fit_file():
     data = full["data"]
     assert not data.keys() & {"steps_per_epoch", "global_batch_size", "colored_light"}
     assert full["epochs"] * data["num_sequences"] / data["batch_size"] == 880
+
+
+def test_gac_keeps_the_users_flow_and_validates_after_every_epoch(tmp_path, capsys):
+    raft = {"flow": "raft", "flow_weights": "raft_small"}
+    file = tmp_path / "raft.yaml"
+    file.write_text(yaml.safe_dump({"base": "fit/gac_ofa_w4a4.yaml", "model": {"init_args": raft}}))
+    with pytest.raises(SystemExit, match="0"):
+        execute(f"fit --config {file} --config published/gac.yaml --print_config")
+    printed = yaml.safe_load(capsys.readouterr().out)
+    assert raft.items() <= printed["model"]["init_args"].items()
+    assert printed["trainer"]["check_val_every_n_epoch"] == 1  # schedulers may need each score
