@@ -5,7 +5,7 @@ from typing import Any
 
 from ptq4vm.recipes import recipes_folder
 
-_FORMER = {
+_FORMER: dict[str, dict[str, Any]] = {
     "fit/biq.yaml": {  # in version 0.7
         "retrain_rounding_lr": None,
         "retrain_scale_lr": None,

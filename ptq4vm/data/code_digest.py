@@ -4,11 +4,10 @@ import hashlib
 import inspect
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
 
-from ptq4vm.utils.user_code import UsedCode
+from ptq4vm.utils.user_code import UsedCode, file_of
 
 _OURS = "ptq4vm"
 
@@ -27,7 +26,7 @@ def digest_code(source: object) -> str | None:
         return None
     digest = hashlib.sha256()
     for kind in classes:
-        if path := _file_of(kind):
+        if path := file_of(kind.__module__):
             digest.update(path.read_bytes())
         for name, value in sorted(vars(kind).items()):
             function = inspect.unwrap(value) if callable(value) else value
@@ -46,14 +45,8 @@ def digest_other_code(source: object) -> str | None:
     if not _is_custom(type(source)):
         return None
     used = UsedCode(type(source))
-    hashed = {kind.__module__ for kind in type(source).__mro__ if _file_of(kind)}
+    hashed = {kind.__module__ for kind in type(source).__mro__ if file_of(kind.__module__)}
     return None if used.modules <= hashed else used.digest()
-
-
-def _file_of(kind: type) -> Path | None:
-    """Return the file that defines a class; None for a class in a notebook."""
-    name = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return Path(name) if name is not None and Path(name).is_file() else None
 
 
 def _is_custom(kind: type) -> bool:

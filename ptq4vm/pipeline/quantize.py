@@ -42,7 +42,7 @@ from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.recipes import DEFAULT_RECIPE
-from ptq4vm.reporting.run_folder import read_run, record_end
+from ptq4vm.reporting.run_folder import CODE_ORIGIN, read_record, read_run, record_end
 from ptq4vm.settings.explicit import Source
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.notices import chosen_keys
@@ -157,6 +157,12 @@ def quantize(
         )
     run.use(folder)
     finished = read_result(run.folder, size, export)
+    cells = described.get(CODE_ORIGIN, {}).get("cells")
+    if cells and read_record(run.folder).get("finished"):
+        run.progress.announce(
+            f"edits of {', '.join(cells)} in a cell can be missed; for a new run, choose another "
+            "output"
+        )
     if finished is not None and not run.has_loggers and not has_outdated_scores(folder, data):
         claim(run.folder, described)  # the clips may have moved
         run.progress.announce(f"{run.folder} was finished on {read_run(run.folder).when} UTC")
@@ -165,6 +171,7 @@ def quantize(
         run.progress.announce(f"{output} has another run: this one is in {run.folder}")
 
     run.launch()
+    run.use(distributed.gather(run.folder)[0])  # only rank 0 has looked for running jobs
     with requeue_on_signal(trainer), run.owned(), run.progress.show(), teacher.evaluating():
         if export and settings.target is not None:
             check_exportable(teacher, ExportOptions(settings.target))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
@@ -22,15 +24,30 @@ _DRAWN = "content.calibration"
 """Hash of the calibration sequences, which are drawn with the seed."""
 _STARTS = {"fit.start", "fit.slim"}
 """Checksums of the model from which a fit starts."""
+_CODE = re.compile(r"(start\.)*(fit\.)?code\.")
+"""Start of the keys of digests of custom classes, which end with a hash of their variables."""
 _DERIVED = ("content", "bits", "qconfig.bits", "fit.flow_method", "file", "format_version")
 """Settings that follow from others, or that each table has anyway."""
 
 
-def group_by_settings(runs: Sequence[RunFolder]) -> list[list[RunFolder]]:
-    """Return groups of runs with the same settings, data and scored clips, and other seeds."""
+def group_by_settings(runs: Iterable[RunFolder]) -> list[list[RunFolder]]:
+    """Return groups of runs with the same settings, data and scored clips, and other seeds.
+
+    Variables of custom classes often hold the seed or the time. They count as a setting only in
+    an experiment that has two runs of one seed with different variables.
+    """
+    runs = list(runs)
+    varied = []
+    for run, other in combinations(runs, 2):
+        is_twin = _draws(run) == _draws(other) and _differing_variables([run, other])
+        if is_twin and is_same_experiment(run, other):
+            varied.append(run)
     groups: list[list[RunFolder]] = []
     for run in runs:
+        do_variables_count = any(is_same_experiment(run, other) for other in varied)
         for group in groups:
+            if do_variables_count and _differing_variables([run, *group]):
+                continue
             is_new_draw = all(_draws(run) != _draws(other) for other in group)
             if is_new_draw and is_same_experiment(run, group[0]):
                 group.append(run)
@@ -38,6 +55,37 @@ def group_by_settings(runs: Sequence[RunFolder]) -> list[list[RunFolder]]:
         else:
             groups.append([run])
     return groups
+
+
+def _differing_variables(runs: Group) -> list[str]:
+    """Return the classes whose digests differ between runs of one experiment, or their starts."""
+    digests = defaultdict(set)
+    for run in runs:
+        settings = _without_draws(run) | _start_settings(run.record.get("start"))
+        for key in filter(_CODE.match, settings):
+            digests[key].add(settings[key])
+    return sorted({_CODE.sub("", key) for key, values in digests.items() if len(values) > 1})
+
+
+def _start_settings(start: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the recorded settings of a start, and of its own start, as ``start.NAME``."""
+    if not start or not start.get("settings"):
+        return {}
+    settings = dict(start["settings"])
+    if earlier := _start_settings(start.get("start")):  # these replace their hash
+        settings |= dict.fromkeys(_STARTS) | earlier
+    return {f"start.{key}": value for key, value in settings.items()}
+
+
+def _are_same(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Compare settings, but not the variables of custom classes."""
+    first, second = dict(first), dict(second)
+    for key in filter(_CODE.match, first.keys() | second.keys()):
+        is_known = key in first and key in second  # versions up to 0.7 have no digest of the code
+        for settings in (first, second):
+            settings[key] = settings[key].rpartition(":")[0] if is_known else None
+    # Older records lack the optional settings of later versions, which counts as None.
+    return not differences(first, second)
 
 
 def _draws(run: RunFolder) -> tuple[object, object]:
@@ -64,19 +112,18 @@ def _without_draws(run: RunFolder) -> dict[str, Any]:
 
 
 def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
-    """Return whether two runs differ at most in their seeds."""
+    """Return whether two runs differ at most in their seeds and in variables of their code."""
     first, second = without_seed(run), without_seed(other)
     if (_FILES in first) != (_FILES in second):  # versions up to 0.6 know only the folder
         for settings, each in ((first, run), (second, other)):
             settings |= {_FILES: None, _ROOT: each.settings["data"]["root"]}
     is_same_start = _start_of(run) == _start_of(other)  # version 0.2 knows only its checksum
+    start, other_start = (_start_settings(each.record.get("start")) for each in (run, other))
+    if start and other_start and _are_same(start, other_start):  # their hashes cover variables too
+        is_same_start = True
     if is_same_start or _repeats_legacy_start(run, other) or _repeats_legacy_start(other, run):
         second |= {key: first[key] for key in first.keys() & _STARTS}
-    for key in first.keys() ^ second.keys():
-        if key.startswith(("code.", "fit.code.")):  # versions up to 0.7 have no digest of the code
-            first[key] = second[key] = None
-    # Older records lack the optional settings of later versions, which counts as None.
-    if differences(first, second):
+    if not _are_same(first, second):
         return False
     return have_same_clips(run, other) and _ratios(run) == _ratios(other)
 
@@ -208,8 +255,14 @@ def list_caveats(groups: Sequence[Group]) -> list[str]:
         )
     for number, group in enumerate(groups):
         caveats += _shared_starts(group)
+        if classes := _differing_variables(group):
+            caveats.append(
+                f"The seeds {', '.join(run.name for run in group)} are averaged, although the "
+                f"variables of {', '.join(classes)} differ. Check that these hold no setting."
+            )
         for earlier in groups[:number]:
             twins = [run for run in earlier if _draws(run) == _draws(group[0])]
+            twins = [run for run in twins if not _differing_variables([run, group[0]])]
             if twins and is_same_experiment(group[0], twins[0]):
                 caveats.append(
                     f"{group[0].name} has the settings and the seed of {twins[0].name}, so they "

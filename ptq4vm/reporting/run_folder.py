@@ -67,6 +67,8 @@ FIT_TITLE = "rows.fit.title"
 """Setting of a fit that names its folder, and says nothing about its result."""
 EVALUATION = "evaluate"
 """Name of the phase in the settings of a result that `ptq4vm evaluate` has written."""
+CODE_ORIGIN = "code_origin"
+"""Key in ``settings.json`` for the files of custom classes, and the last job that ran them."""
 UNWANTED = "rerun the command with --export true to measure it"
 """Why a run has no exported model if the user wanted none."""
 _LISTED_FILES = 20_000
@@ -128,7 +130,7 @@ class Record(TypedDict, total=False):
     start_experiment: str | None
     """Hash of the settings, without the seed, that made the model from which a fit starts."""
     start: dict[str, Any] | None
-    """That model: its file ``model``, its ``seed``, and those ``settings``."""
+    """That model: its file ``model``, its ``seed``, those ``settings``, and its own ``start``."""
     model: str
     """File that a fit has written."""
     better_start: str
@@ -196,6 +198,7 @@ class RunFolder:
     def effective_settings(self) -> dict[str, Any]:
         """The settings, with those of quantization as the target has completed them."""
         settings = dict(self.settings)
+        settings.pop(CODE_ORIGIN, None)
         if "qconfig" in self.record:
             settings["qconfig"] = self.record["qconfig"]
         if not self.is_fit and (processes := count_processes(self.folder)) > 1:

@@ -199,6 +199,17 @@ def owned(place: Path, folder: bool = False) -> Iterator[None]:
             lock.close()
 
 
+def is_owned(folder: Path) -> bool:
+    """Return whether a running process uses a folder through :func:`owned`."""
+    if not (folder / ".lock").exists():
+        return False
+    try:
+        with owned(folder, folder=True):
+            return False
+    except OutputError:
+        return True
+
+
 def _acquire(path: Path, place: Path) -> IO[str]:
     """Open and lock a file that names its owner."""
     # FileLock leaves its file behind, and can't tell who has it.

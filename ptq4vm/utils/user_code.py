@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partial
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from types import (
     BuiltinFunctionType,
     CodeType,
@@ -38,13 +38,48 @@ _SAMPLED_VALUES = 2**16
 
 def digest_classes(classes: Iterable[type]) -> dict[str, str]:
     """Return a digest for each custom class, by its name. Classes of ptq4vm are left out."""
-    digests: dict[str, str] = {}
+    return {name: UsedCode(kind).digest() for name, kind in _custom_classes(classes).items()}
+
+
+def digest_files(classes: Iterable[type]) -> tuple[dict[str, str], list[str]]:
+    """Hash the files of each custom class and of the custom code that it uses.
+
+    That notices edits which :func:`digest_classes` misses, such as in an ``nn.Softshrink(0.1)``.
+
+    Returns:
+        The hashes by class name, and the names of the classes that have no file, as in a cell.
+    """
+    digests, cells = {}, []
+    for name, kind in _custom_classes(classes).items():
+        files = filter(None, map(file_of, UsedCode(kind).modules))
+        digests[name] = _hash(sorted(file.read_bytes() for file in files))
+        if file_of(kind.__module__) is None:
+            cells.append(name)
+    return digests, cells
+
+
+def file_of(module: str) -> Path | None:
+    """Return the file of an imported module; None for the cells of a notebook."""
+    name = getattr(sys.modules.get(module), "__file__", None)
+    return Path(name) if name is not None and Path(name).is_file() else None
+
+
+def _custom_classes(classes: Iterable[type]) -> dict[str, type]:
+    named: dict[str, type] = {}
     for kind in dict.fromkeys(classes):
         if _package(kind.__module__) != "ptq4vm":
-            is_taken = kind.__name__ in digests
-            name = f"{kind.__module__}.{kind.__name__}" if is_taken else kind.__name__
-            digests[name] = UsedCode(kind).digest()
-    return digests
+            is_taken = kind.__name__ in named
+            named[f"{kind.__module__}.{kind.__name__}" if is_taken else kind.__name__] = kind
+    return named
+
+
+def describe_edits(before: object, now: Mapping[str, str]) -> str:
+    """Return what has changed, such as ``the code of Mine``; see :func:`edited_classes`."""
+    if edited := edited_classes(before, now, with_values=False):
+        return f"the code of {', '.join(edited)}"
+    if edited := edited_classes(before, now):
+        return f"the variables of {', '.join(edited)}"
+    return ""
 
 
 def edited_classes(

@@ -44,7 +44,7 @@ from ptq4vm.phases.callbacks import (
     continue_wandb_run,
 )
 from ptq4vm.phases.fitting.data_progress import data_progress
-from ptq4vm.phases.fitting.requeue import requeue_on_signal
+from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal
 from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.phases.fitting.trainer_checks import (
     check_trainer,
@@ -62,7 +62,6 @@ from ptq4vm.pipeline.fit.resume import (
     find_requeued,
     find_resumed,
     find_stopped,
-    is_restarted,
     remove_requeued,
 )
 from ptq4vm.pipeline.run.trainers import start_other_ranks, trainer_settings
@@ -171,6 +170,7 @@ class PhaseCLI(LightningCLI):
         root, name = given.get("trainer.default_root_dir") or ".", given.get("ckpt_path")
         is_fit = self.command == "fit"
         requeued = find_requeued(root, self.experiment, given.get("data.root")) if is_fit else None
+        self._is_requeued = requeued is not None
         self.resume_from(requeued or name, root)
         if not is_fit and self.resumed is None and self.saved_fit is not None:
             self.result = find_result(self.saved_fit, given)
@@ -216,7 +216,7 @@ class PhaseCLI(LightningCLI):
         with self._running() as locks:
             if is_restarted() and not is_fast_dev_run(self.trainer):
                 described = describe_fit(self.model, self.datamodule, self.trainer)
-                if folder := find_finished(root, described):
+                if folder := find_finished(root, described, can_resume=self._is_requeued):
                     print_notes([f"skipped     this job had finished {folder} before its requeue"])
                     return
             self._run(locks, arguments)

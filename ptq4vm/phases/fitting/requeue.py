@@ -36,6 +36,11 @@ def slurm_job() -> str | None:
     return os.environ.get("SLURM_JOB_ID")
 
 
+def is_restarted() -> bool:
+    """Return True if SLURM has requeued this job, which reruns the job script from the top."""
+    return slurm_job() is not None and os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+
+
 def _requeue(*_: Any) -> None:
     if not distributed.is_main_process():
         return

@@ -8,14 +8,14 @@ from typing import Any
 from torch import Tensor, nn
 
 from ptq4vm._compat.stored import NUMBER, former_contract, upgrade, with_linear_scales
-from ptq4vm.errors import PTQ4VMError, differences
+from ptq4vm.errors import PTQ4VMError, differences, flat_settings
 from ptq4vm.graph.probe import require_same_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, INTERRUPTED, RETRAINING, TEACHER
 from ptq4vm.phases.fitting.resume_position import reached
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
 from ptq4vm.settings.phases import RETRAINING_RATES
-from ptq4vm.utils.user_code import edited_classes
+from ptq4vm.utils.user_code import describe_edits
 
 
 def require_same_fit(
@@ -87,7 +87,7 @@ def require_contract(
             "lacks the settings of its fit. Start again without a checkpoint."
         )
     # max_epochs may differ: a finished fit can be trained longer.
-    ignored = {NUMBER, "max_epochs", "code"}
+    ignored = {NUMBER, "max_epochs"}
     # Legacy checkpoints lack these keys. Compare them only if present.
     unknown = {"own_settings", *(f"retrain_{name}" for name in RETRAINING_RATES)}
     if "hyper_parameters" not in checkpoint:
@@ -97,26 +97,32 @@ def require_contract(
     for name, value in upgrade("fit", contract, str(path)).items():
         if name not in ignored and (fitting or name in now):
             before[name] = value
-    changed = differences(before, {**now, "max_epochs": None, "code": None})
+    changed = differences(_without_code(before), _without_code({**now, "max_epochs": None}))
     if changed:
         raise PTQ4VMError(
             f"{path} was made with other settings, data or weights ({changed}). Use the same ones, "
             "or start again without a checkpoint."
         )
-    _require_same_code(contract.get("code"), now.get("code", {}), path)
+    _warn_of_edits(before, now, path)
 
 
-def _require_same_code(before: object, now: Mapping[str, str], path: str | Path | None) -> None:
-    if edited := edited_classes(before, now, with_values=False):
-        raise PTQ4VMError(
-            f"The code of {', '.join(edited)} has changed since {path} was saved. Undo the edit, "
-            "or start again without a checkpoint."
-        )
-    # A variable such as the start time differs in every job, and must not prevent resuming.
-    if edited := edited_classes(before, now):
+def _without_code(contract: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the digests: they can't tell a repaired typo from a change of the method."""
+    settings = flat_settings(contract)
+    return {key: x for key, x in settings.items() if not key.startswith(("code.", "data.code."))}
+
+
+def _warn_of_edits(
+    before: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None
+) -> None:
+    edits = describe_edits(before.get("code"), now.get("code", {}))
+    stored, sources = ((each.get("data") or {}).get("code", {}) for each in (before, now))
+    if not edits and stored != sources:
+        edits = f"the files of {', '.join(sorted(stored | sources))}"
+    if edits:
         warnings.warn(
-            f"Variables in the code of {', '.join(edited)} have changed since {path} was saved. "
-            "If they affect the model, start again without a checkpoint.",
+            f"Since {path} was saved, {edits} changed. If that affects the model, start again "
+            "without a checkpoint.",
             stacklevel=1,
         )
 

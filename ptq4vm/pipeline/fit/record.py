@@ -232,7 +232,8 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
         with suppress(PTQ4VMError):  # not a run folder; try the next one
             run = read_run(folder)
             settings = {"file": model.name, **without_seed(run)}
-            return {**start, "seed": run.record.get("seed"), "settings": settings}
+            earlier = {"start": run.record["start"]} if run.record.get("start") else {}
+            return {**start, "seed": run.record.get("seed"), "settings": settings, **earlier}
     return start
 
 

@@ -1,6 +1,7 @@
 """Choose the folder of a new fit, and find the checkpoint to resume from."""
 
 import os
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
@@ -14,13 +15,14 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
-from ptq4vm.phases.fitting.requeue import REQUEUED, slurm_job
+from ptq4vm.phases.fitting.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, read_record
 from ptq4vm.settings.explicit import Source
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.user_code import describe_edits
 
 _CHECKPOINT_GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Glob pattern under ``default_root_dir`` for each of Lightning's special checkpoint names."""
@@ -263,11 +265,6 @@ def _read_if_intact(folder: Path) -> Record:
 # ---- SLURM's requeues ----------------------------------------------------------------------------
 
 
-def is_restarted() -> bool:
-    """Return True if SLURM has requeued this job, which reruns the job script from the top."""
-    return slurm_job() is not None and os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
-
-
 def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -> str | None:
     """Return the checkpoint that this command saved before its job was requeued, if any.
 
@@ -289,17 +286,38 @@ def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -
     return None if newest is None or own[newest].get("finished") else str(newest)
 
 
-def find_finished(root: str | Path, settings: Mapping[str, Any]) -> Path | None:
-    """Return the folder of a fit with these settings that this SLURM job has finished."""
+def find_finished(
+    root: str | Path, settings: Mapping[str, Any], can_resume: bool = False
+) -> Path | None:
+    """Return the folder of a fit with these settings that this SLURM job has finished.
+
+    Args:
+        root: folder of the fits.
+        settings: settings of the command's fit.
+        can_resume: whether the job has an unfinished checkpoint of this command. A finished fit
+            with other code is then an earlier fit of the script. Otherwise it counts, and warns.
+    """
+    edits = {}
     for path in Path(root).rglob(RECORD):
         record = _read_if_intact(path.parent)
         if record.get("slurm_job") != slurm_job() or not record.get("finished"):
             continue
         stored = record["settings"]
-        moved = {**stored, "data": {**stored["data"], "root": settings["data"]["root"]}}
-        if moved == settings and Path(record["model"]).is_file():
-            return path.parent
-    return None
+        if _comparable(stored) == _comparable(settings) and Path(record["model"]).is_file():
+            code = settings["fit"].get("code", {})
+            edits[path.parent] = describe_edits(stored["fit"].get("code"), code)
+    folder = min(edits, key=edits.__getitem__, default=None)  # the same code comes first
+    if folder is not None and edits[folder]:
+        if can_resume:
+            return None
+        warnings.warn(f"Since {folder} was finished, {edits[folder]} changed.", stacklevel=1)
+    return folder
+
+
+def _comparable(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the digests of the code, and the data folder, which may be a node's own copy."""
+    data, fit = settings["data"] | {"root": None}, settings["fit"] | {"code": None}
+    return {**settings, "data": data, "fit": fit}
 
 
 def _list_job_checkpoints(root: str | Path, experiment: Experiment, *names: str) -> Saved:

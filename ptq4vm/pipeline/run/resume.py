@@ -3,7 +3,7 @@
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from itertools import count, takewhile
 from pathlib import Path
@@ -21,20 +21,26 @@ from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.graph.probe import Probe, probes_match
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.resume_fingerprint import describe_callbacks
+from ptq4vm.pipeline.run.custom_code import (
+    describe_change,
+    describe_code,
+    keep_stored_code,
+    needs_new_run,
+)
 from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.trainers import list_callbacks
 from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.coverage import SCORED
 from ptq4vm.reporting.results import FLOAT
-from ptq4vm.reporting.run_folder import METRICS, NOISE, RECORD, SETTINGS, read_record
+from ptq4vm.reporting.run_folder import CODE_ORIGIN, METRICS, NOISE, RECORD, SETTINGS, read_record
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.choices import Choice, import_choices
 from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.files import read_json, write_json
-from ptq4vm.utils.user_code import digest_classes, edited_classes
+from ptq4vm.utils.progress import print_notes
 
 _PROBE = "probe.json"
 """File with the output fingerprint of a custom float model."""
@@ -87,13 +93,12 @@ def describe_run(
     described |= _describe_trainer(trainer or {})
     if callbacks := describe_callbacks(list_callbacks(trainer or {})):
         described["callbacks"] = callbacks
-    if code := _digest_code(settings, data):
-        described["code"] = code
+    described |= describe_code(_list_classes(settings, data))
     return {"format_version": FORMAT_VERSION, **as_json(described)}
 
 
-def _digest_code(settings: QuantizeSettings, data: VideoMattingDataModule) -> dict[str, str]:
-    """Return the digests of the custom classes that a run uses."""
+def _list_classes(settings: QuantizeSettings, data: VideoMattingDataModule) -> list[type]:
+    """Return the classes of a run that may be custom."""
     choices: list[Choice | None] = []
     for method in settings.methods.values():
         options = settings.options(method)
@@ -101,7 +106,7 @@ def _digest_code(settings: QuantizeSettings, data: VideoMattingDataModule) -> di
         if isinstance(options, BlockReconstructionSettings) and method.checkpoint is None:
             choices += [options.rounding, options.solver]
             choices += [plan.range_method for plan in settings.plans(method).values()]
-    return digest_classes([*import_choices(choices), type(data), *map(type, data.sources)])
+    return [*import_choices(choices), type(data), *map(type, data.sources)]
 
 
 def list_runs(output: Path, numbered: bool) -> Iterator[tuple[Path, dict[str, Any]]]:
@@ -111,17 +116,13 @@ def list_runs(output: Path, numbered: bool) -> Iterator[tuple[Path, dict[str, An
 
 
 def is_alike(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    """Return True if two runs have the same settings, ignoring their clips."""
+    """Return True if two runs have the same settings, ignoring their clips and their code."""
     return not _compare(stored, now, _AUTO_DATA_KEYS)
 
 
 def _compare(stored: Mapping[str, Any], now: Mapping[str, Any], ignored: Sequence[str]) -> str:
     stored = with_later_rates(stored, now)
-    changed = differences(_without_paths(stored, ignored), _without_paths(now, ignored))
-    edited = edited_classes(stored.get("code"), now.get("code", {}))
-    if edited and not changed:
-        return f"since then, the code or the variables of {', '.join(edited)} have changed"
-    return changed
+    return differences(_without_paths(stored, ignored), _without_paths(now, ignored))
 
 
 def has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
@@ -148,7 +149,8 @@ def choose_folder(
 
     Args:
         output: the folder that was asked for.
-        numbered: if ``output`` has another run, try ``output_2``, ``output_3`` and so on.
+        numbered: if ``output`` has another run, try ``output_2``, ``output_3`` and so on. If False,
+            a change of custom code only warns.
         settings: settings of the run, from :func:`describe_run`.
         weights: checksum of the float weights.
         data: calibration and evaluation clips.
@@ -167,18 +169,20 @@ def choose_folder(
         and _is_unchanged(folder, weights)
         and not _network_mismatch(folder, probe)
     ):
-        return folder, _read_settings(folder)
+        stored = _read_settings(folder)
+        return folder, keep_stored_code(folder, stored, {**stored, **settings})
     # Sample the calibration sequences now, since only the sampled frames are compared.
     with progress.show():
         data.setup("fit", progress.update)
         content = {"weights": weights, **data.content(progress.update)}
     settings = {**settings, "content": content}
-    if not numbered or "SLURM_ARRAY_TASK_ID" not in os.environ:
-        return _find_folder(output, numbered, settings, probe), settings
+    is_array = numbered and "SLURM_ARRAY_TASK_ID" in os.environ
     # SLURM array tasks start together. Without a lock, all would choose the same free folder.
-    with FileLock(output.with_name(f".{output.name}.choice")):
+    with FileLock(output.with_name(f".{output.name}.choice")) if is_array else nullcontext():
         folder = _find_folder(output, numbered, settings, probe)
-        claim(folder, settings, probe)
+        settings = keep_stored_code(folder, _read_settings(folder), settings)
+        if is_array:
+            claim(folder, settings, probe)
     return folder, settings
 
 
@@ -187,10 +191,11 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
 
     See :func:`choose_folder` for the arguments. Weights and clips may have changed since.
     """
+    # The added keys are omitted if unused.
+    names = {*settings, "trainer", "callbacks", "slim_steps", *GLOBAL_BATCHES} - {CODE_ORIGIN}
     for folder, stored in list_runs(output, numbered):
-        # These keys are omitted if unused.
-        names = (*settings, "trainer", "callbacks", "slim_steps", *GLOBAL_BATCHES)
-        if all(stored.get(name) == settings.get(name) for name in names):
+        is_same = all(stored.get(name) == settings.get(name) for name in names)
+        if is_same and not describe_change(stored, settings):
             return folder
     return None
 
@@ -204,7 +209,8 @@ def find_interrupted(output: Path, numbered: bool, settings: Mapping[str, Any]) 
     if same is not None:
         return same
     for folder, stored in list_runs(output, numbered):
-        if is_alike(stored, settings) and not read_record(folder).get("finished"):
+        is_stopped = is_alike(stored, settings) and not read_record(folder).get("finished")
+        if is_stopped and not (numbered and needs_new_run(folder, stored, settings)):
             return folder
     return None
 
@@ -241,15 +247,22 @@ def _find_folder(
 
     Their paths are ignored, since the files may have moved.
     """
+    note = None
     for folder in _candidates(output, numbered):
         changed = _find_changes(folder, settings) or _network_mismatch(folder, probe)
-        if not changed:
-            break
-        if not numbered:
+        if changed and not numbered:
             raise PTQ4VMError(
                 f"{folder} has another run: {changed}. Choose another --output, or leave it out "
                 "to get a folder for each run."
             )
+        if changed:
+            continue
+        stored = _read_settings(folder)
+        if not (numbered and needs_new_run(folder, stored, settings)):
+            break
+        note = f"new run     {describe_change(stored, settings)} changed since {folder}"
+    if note is not None and not stored:
+        print_notes([f"{note}. To use that run, add --output with its folder."])
     return folder
 
 
@@ -342,7 +355,7 @@ def _without_paths(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict[
     for name in ignored:
         data.pop(name, None)
     without = {**settings, "data": data}
-    for name in ("weights", "content", "code"):
+    for name in ("weights", "content", "code", CODE_ORIGIN):
         without.pop(name, None)
     return without
 

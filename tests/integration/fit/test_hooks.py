@@ -118,12 +118,12 @@ def test_a_random_solver_resumes_exactly_also_without_a_stored_digest(cache, cel
     for resumed in ("saved/epoch=0.ckpt", "legacy.ckpt"):
         assert weights_checksum(fit(cache, resumed=resumed, **settings).network) == expected
     run_cell(monkeypatch, "GAIN = 0.5")
-    with pytest.warns(UserWarning, match="Variables .* Stochastic"):
+    with pytest.warns(UserWarning, match="variables of Stochastic"):
         fit(cache, resumed="saved/epoch=0.ckpt", **settings)
 
 
 @pytest.mark.parametrize("name", ["Stochastic", "Codes", "Range", "Loss", "Blocks", "Gray"])
-def test_a_fit_does_not_resume_with_edited_code(cache, cells, monkeypatch, name):
+def test_a_fit_resumes_with_edited_code_and_warns(cache, cells, monkeypatch, name):
     settings = {
         "Stochastic": {"rounding": "solved", "solver": cells.Stochastic},
         "Codes": {"rounding": cells.Codes},
@@ -134,7 +134,7 @@ def test_a_fit_does_not_resume_with_edited_code(cache, cells, monkeypatch, name)
     }[name]
     fit(cache, **settings)
     run_cell(monkeypatch, EDIT)
-    with pytest.raises(PTQ4VMError, match=f"code of {name}"):
+    with pytest.warns(UserWarning, match=f"code of {name}"):
         fit(cache, resumed="saved/epoch=0.ckpt", **settings)
 
 
@@ -151,7 +151,7 @@ def run(cache, source=None, **row):
 
 
 @pytest.mark.parametrize("name", ["Stochastic", "Codes", "Range", "Gray"])
-def test_a_run_with_edited_code_is_another_run(cache, cells, monkeypatch, name):
+def test_a_run_with_an_explicit_output_warns_of_edited_code(cache, cells, monkeypatch, name):
     settings = {
         "Stochastic": {"options": {"rounding": "solved", "solver": cells.Stochastic}},
         "Codes": {"options": {"rounding": cells.Codes}},
@@ -160,7 +160,7 @@ def test_a_run_with_edited_code_is_another_run(cache, cells, monkeypatch, name):
     }[name]
     run(cache, **settings)
     run_cell(monkeypatch, EDIT)
-    with pytest.raises(PTQ4VMError, match=f"another run.* {name}"):
+    with pytest.warns(UserWarning, match=f"code of {name}"):
         run(cache, **settings)
 
 

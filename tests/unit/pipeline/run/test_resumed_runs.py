@@ -184,7 +184,8 @@ def test_a_datamodule_with_its_own_constructor_resumes(tmp_path):
     (tmp_path / "settings.json").write_text(json.dumps(stored))
     _, resumed = resumed_settings(tmp_path, True, settings, data)
     assert isinstance(resumed, MyData)
-    stored["code"] = described(settings, data)["code"]  # the run began without the subclass
+    for name in ("code", "code_origin"):  # the run began without the subclass
+        stored[name] = described(settings, data)[name]
     assert described(settings, resumed) == stored != described(settings, data)
 
 

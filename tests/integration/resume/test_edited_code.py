@@ -1,0 +1,227 @@
+"""Jobs whose custom classes, variables or files have changed since they were started."""
+
+import importlib
+import json
+import sys
+from pathlib import Path
+
+import pytest
+import tiny
+from jobs import SMALL, execute, flags, make_data
+from slurm import use_slurm
+
+import ptq4vm
+from ptq4vm.pipeline import Method
+from ptq4vm.pipeline.recipe import open_recipe
+from ptq4vm.reporting import read_run
+from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
+from ptq4vm.utils.files import owned
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    # jsonargparse 5 will drop a file's init_args if --model names a subclass.
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+    pytest.mark.usefixtures("_coarse_ranges"),
+]
+CODE = """
+import time
+from pathlib import Path
+import torch
+from ptq4vm import BlockReconstructionModule, GACModule
+from ptq4vm.data import ClipSource
+from ptq4vm.phases import Solver
+from ptq4vm.types import MattingClip
+
+START = 0.0
+SHRINK = torch.nn.Softshrink(0.001)
+
+def stop_once():
+    if Path("stop").exists():
+        Path("stop").unlink()
+        raise KeyboardInterrupt
+
+class Shrunk(Solver):
+    def codes(self, weight, hessian, grid):
+        print(time.time() - START)
+        stop_once()
+        return super().codes(SHRINK(weight), hessian, grid)
+
+class BIQ(BlockReconstructionModule):
+    def on_train_epoch_end(self):
+        print(time.time() - START)
+        stop_once()
+
+class GAC(GACModule):
+    def on_train_end(self):
+        print(self.global_step)
+
+class Gray(ClipSource):
+    names = ("set/clip",)
+    def num_frames(self, index): return 8
+    def files(self, index, start, stop): return []
+    def read(self, index, start, stop):
+        return MattingClip(torch.full((stop - start, 3, 32, 48), 0.8), name="set/clip")
+"""
+TIME = ("START = 0.0", "START = time.time()")
+SHRINK = ("0.001", "0.1")
+EDIT = ("SHRINK(weight)", "SHRINK(weight / 2)")
+DATA = flags("data.", **SMALL, settle=1, steps_per_epoch=1)
+BIQ = "fit --config fit/qdrop.yaml --model mine.BIQ --model.network tiny --model.weights tiny.pth"
+GAC = "fit --config fit/gac.yaml --model mine.GAC --trainer.max_epochs 1"
+UNSCORED = "--trainer.limit_val_batches=0"
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch, cache):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    tiny.save_weights(Path("tiny.pth"))
+    yield
+    sys.modules.pop("mine", None)
+
+
+def write(old="", new=""):
+    """Write the user's file, and import it as a new job would."""
+    Path("mine.py").write_text(CODE.replace(old, new))
+    sys.modules.pop("mine", None)
+    importlib.invalidate_caches()
+    importlib.import_module("mine")
+
+
+def quantize(cache, stop=False, numbered=True):
+    """Return the name of the run's folder."""
+    rows = {"mine": Method("Mine", options={"rounding": "solved", "solver": "mine.Shrunk"})}
+    settings = ptq4vm.QuantizeSettings(rows=rows, block_steps=1)
+    options = {"numbered": numbered, "export": False, "trainer": {"accelerator": "cpu"}}
+    arguments = ("tiny", make_data(cache), settings, "run", "tiny.pth")
+    if not stop:
+        return ptq4vm.quantize(*arguments, **options).folder.name
+    Path("stop").touch()
+    with pytest.raises((KeyboardInterrupt, SystemExit)):
+        ptq4vm.quantize(*arguments, **options)
+
+
+@pytest.mark.usefixtures("_no_report")
+@pytest.mark.parametrize(
+    ("change", "numbered", "changed"),
+    [(TIME, True, "variables"), (SHRINK, True, "files"), (EDIT, False, "code")],
+)
+def test_a_stopped_run_resumes_but_never_passes_for_the_new_code(cache, change, numbered, changed):
+    write()
+    quantize(cache, stop=True)
+    write(*change)
+    with pytest.warns(UserWarning, match=f"{changed} of Shrunk"):
+        assert quantize(cache, numbered=numbered) == "run"
+    assert quantize(cache) == "run_2"
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_a_stopped_run_is_passed_over_after_an_edit_or_if_it_is_another_jobs(cache, monkeypatch):
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
+    write()
+    quantize(cache, stop=True)
+    write(*EDIT)
+    assert quantize(cache) == "run_2"
+    write(*TIME)
+    with owned(Path("run"), folder=True):
+        assert quantize(cache) == "run_3"
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
+    write(*TIME)
+    assert quantize(cache) == "run_4"
+
+
+def test_a_finished_run_is_reused_only_with_the_same_files(cache, capsys):
+    write()
+    assert quantize(cache) == "run"
+    write()
+    assert quantize(cache) == "run"
+    assert "cell" not in capsys.readouterr().out
+    write(*SHRINK)
+    for _ in range(2):
+        with pytest.warns(UserWarning, match="files of Shrunk"):
+            assert quantize(cache, numbered=False) == "run"
+    assert quantize(cache) == "run_2"
+    assert "files of Shrunk changed since run" in capsys.readouterr().err
+    models = {Path(name, "w8a8/mine.safetensors").read_bytes() for name in ("run", "run_2")}
+    assert len(models) == 2
+    assert open_recipe("run/settings.json").settings.block_steps == 1
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_a_finished_run_without_hashes_of_files_is_reused_and_a_cell_gets_a_line(cache, capsys):
+    write()
+    del sys.modules["mine"].__file__
+    quantize(cache)
+    assert "can be missed" not in capsys.readouterr().out
+    stored = json.loads(Path("run/settings.json").read_text())
+    del stored["code_origin"]
+    Path("run/settings.json").write_text(json.dumps(stored))
+    assert quantize(cache) == "run"
+    assert capsys.readouterr().out.count("Shrunk in a cell can be missed") == 1
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_a_requeued_job_keeps_its_own_finished_run(cache, monkeypatch):
+    write(*TIME)
+    quantize(cache)
+    use_slurm(monkeypatch, "")
+    write(*TIME)
+    assert quantize(cache) == "run_2"
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    write(*TIME)
+    with pytest.warns(UserWarning, match="variables of Shrunk"):
+        assert quantize(cache) == "run_2"
+
+
+def test_a_requeued_job_skips_its_finished_fit(monkeypatch, capsys):
+    use_slurm(monkeypatch, "")
+    write(*TIME)
+    assert execute(BIQ, *DATA, UNSCORED) == 0
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    write(*TIME)
+    with pytest.warns(UserWarning, match="variables of BIQ"):
+        assert execute(BIQ, *DATA, UNSCORED) == 0
+    assert "skipped" in capsys.readouterr().err
+    assert len(list(Path("runs").rglob("run.json"))) == 1
+
+
+def test_a_requeued_job_resumes_a_second_fit_with_other_variables(monkeypatch):
+    use_slurm(monkeypatch, "")
+    write()
+    assert execute(BIQ, *DATA, UNSCORED) == 0
+    write(*TIME)
+    Path("stop").touch()
+    assert execute(BIQ, *DATA, UNSCORED) != 0
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    for change, models in (((), 1), (TIME, 2)):
+        write(*change)
+        assert execute(BIQ, *DATA, UNSCORED) == 0
+        assert len(list(Path("runs").rglob("quantized.safetensors"))) == models
+
+
+def test_a_fit_resumes_after_a_typo_is_repaired_in_the_file_of_its_source():
+    write("global_step", "globl_step")
+    assert execute(BIQ, *DATA, UNSCORED) == 0
+    gac = [*GAC.split(), *DATA, UNSCORED, "--data.source=mine.Gray"]
+    with pytest.raises(AttributeError, match="globl_step"):
+        execute("", *gac)
+    write()
+    with pytest.warns(UserWarning, match="code of GAC"):
+        assert execute("", *gac, "--ckpt_path=last") == 0
+    assert len(list(Path("runs/gac").rglob("quantized.safetensors"))) == 1
+
+
+def test_seeds_are_averaged_although_their_starts_differ_in_variables():
+    for seed in (0, 1):
+        write(*TIME)
+        for line in (BIQ, GAC):
+            assert execute(line, *DATA, f"--seed_everything={seed}") == 0
+    for folder in ("runs/qdrop", "runs/gac"):
+        runs = [read_run(path.parent) for path in Path(folder).rglob("run.json")]
+        groups = group_by_settings(runs)
+        assert [len(group) for group in groups] == [2]
+        (caveat,) = list_caveats(groups)
+        assert "variables of BIQ" in caveat
