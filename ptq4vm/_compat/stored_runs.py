@@ -179,3 +179,13 @@ def with_later_rates(stored: Mapping[str, Any], today: Mapping[str, Any]) -> dic
     options = today["block_reconstruction"]
     rates = {name: options[name] for name in options if re.fullmatch("retrain_.*_lr", name)}
     return {**stored, "block_reconstruction": rates | group}
+
+
+def with_earlier_gac(rows: Content, stored: Content) -> dict[str, Any]:
+    """Keep stored rows of ``method: gac``, which had other options up to version 0.8."""
+    kept = dict(rows)
+    for name in rows.keys() & stored.keys():
+        options, before = dict(rows[name]["options"]), stored[name].get("options", {})
+        if options.pop("authors_code", None) and before == options | {"scale_bias": False}:
+            kept[name] = rows[name] | {"options": before}
+    return kept

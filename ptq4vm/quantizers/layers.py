@@ -20,12 +20,13 @@ from ptq4vm.settings.qconfig import Grid, QuantSpec
 class AffineCalibration(nn.Module):
     """Scale and shift (γ, β) of a quantized layer's output, y = γ (W_q ∗ x_q) + b + β.
 
+    The authors' code shifts the output too. By a summary of the paper, it shifts the weights.
     γ is learned as a logarithm to keep it positive. A weight scale can't absorb a negative γ.
 
     Args:
         channels: number of (γ, β) pairs.
         scale_bias: scale the bias too, y = γ (W_q ∗ x_q + b) + β. The published code of arXiv
-            2506.10840 does this, although the paper gives the formula above.
+            2506.10840 does this.
     """
 
     def __init__(self, channels: int, *, scale_bias: bool = False) -> None:

@@ -215,6 +215,10 @@ class GlobalLossSettings:
         flow_of: what OFA warps and compares with the next frame. ``alpha`` is the published form,
             and the default. ``error`` is alpha minus the teacher's alpha. That loss is 0 for a
             perfect model even where the flow is wrong, so it can have a far higher weight.
+        authors_code: compute GAC as the code of the paper's authors does. Alpha gets a plain clamp,
+            without a gradient outside [0, 1], and OFA is a mean over pairs of frames. Only layers
+            with a folded BatchNorm get γ and β. Zero points are fixed, and so are the scales that
+            have more bits than the model, as in its first and last layer.
 
     Raises:
         PTQ4VMError: a weight is negative, or neither ``truth_weight`` nor ``teacher_weight`` is
@@ -232,6 +236,7 @@ class GlobalLossSettings:
     coherence_weight: float = 0.0
     flow_weight: float = 0.05
     flow_of: Literal["alpha", "error"] | None = field(default=None, kw_only=True)
+    authors_code: bool | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.flow_of not in (None, "alpha", "error"):

@@ -55,8 +55,8 @@ class QConfig:
         placement: Positions of the activation quantizers. ``deploy`` quantizes inputs and weights
             of convolutions and linear layers, as OpenVINO and TensorRT need. ``full`` also
             quantizes the output of each layer, after its ReLU if it has one, as ONNX Runtime needs.
-            ``paper`` quantizes weights and the output of each layer's activation function, like the
-            published code.
+            ``paper`` quantizes weights and the output of each layer's activation function, much
+            like the published code; docs/method.md lists the differences.
         first_last_bits: Bits of weights and activations of the first and the last executed layer.
         weight_grid: Grid of weights below 8 bits. Changing it without such weights is an error.
             ``affine`` fits best, and code minus zero point still fits the int8 that runtimes

@@ -313,6 +313,8 @@ class QuantizeSettings:
                 del plain[name]
         if self.block_reconstruction.solver is None:
             del plain["block_reconstruction"]["solver"]
+        if not self.gac.authors_code:
+            del plain["gac"]["authors_code"]
         return plain
 
     def _plain_method(self, method: Method) -> dict[str, Any]:
@@ -320,8 +322,9 @@ class QuantizeSettings:
         plain = asdict(method)
         if plain.pop("method") is not None:
             plain["options"] = asdict(self.options(method))
-            if plain["options"].get("solver") is None:  # Stored runs lack this setting.
-                plain["options"].pop("solver", None)
+            for name in ("solver", "authors_code"):  # Stored runs lack these settings.
+                if plain["options"].get(name) is None:
+                    plain["options"].pop(name, None)
         for name in _ROW_COUNTS:  # Omit unused settings, to match stored runs that lack them.
             if plain[name] is None:
                 del plain[name]

@@ -10,6 +10,7 @@ the extra terms of the recipes. :class:`~ptq4vm.phases.GACModule` runs the metho
 fit.
 """
 
+import warnings
 from collections.abc import Collection, Mapping
 from itertools import takewhile
 
@@ -19,12 +20,14 @@ from torch import Generator, Tensor
 from ptq4vm._compat.retrained_fits import ENCODER_SHARE
 from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
+from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.augmentation import VariedClip
 from ptq4vm.phases.gac.ofa import ofa_loss
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
+from ptq4vm.settings.qconfig import parse_bits
 from ptq4vm.types import CalibrationClip, RecurrentState
 
 TERMS = ("truth", "teacher", "fgr", "state", "feature", "flow", "coherence")
@@ -67,6 +70,28 @@ def begin_global_calibration(
             floats = teacher.get_parameter(f"{name}.weight")
             scaled = None if solved or name in slim else layer.scaled_like(floats)
             layer.weight_quantizer.start_latent(layer.weight, scaled)
+
+
+def keep_authors_parameters_(network: MattingModel, unfolded: MattingModel) -> None:
+    """After :func:`begin_global_calibration`, leave only what the authors' code learns.
+
+    Args:
+        network: the quantized network.
+        unfolded: the float network, with its BatchNorm layers.
+    """
+    traced = trace(unfolded, example_frame(unfolded))
+    normalized = {layer.name for layer in traced if layer.batch_norm is not None}
+    if not normalized:
+        message = f"{network.name} has no BatchNorm, so with authors_code only its scales learn."
+        warnings.warn(message, stacklevel=1)
+    _, activation_bits = parse_bits(network.qconfig.bits)
+    for name, layer in quantized_layers(network).items():
+        if name not in normalized:
+            layer.affine = None
+        for quantizer in layer.activation_quantizers:
+            quantizer.offset.requires_grad_(False)
+            if quantizer.spec.bits > activation_bits:
+                quantizer.log_scale.requires_grad_(False)
 
 
 def retrained_encoder(network: MattingModel, retrained: Collection[str] | bool) -> float:
@@ -196,6 +221,8 @@ def loss_terms(
     # equals the target, and still useful where alpha saturates at the wrong value.
     unclamped = values.get("pha_unclamped", values["pha"])
     pha = clamp_ste(unclamped, 0.0, 1.0)
+    if settings.authors_code:  # not torch.clamp, whose gradient at the bounds differs by version
+        pha = torch.where(pha == unclamped, pha, pha.detach())
 
     terms = {}
     norms = (settings.l1_weight, settings.mse_weight, settings.log_weight or 0.0)
@@ -219,9 +246,11 @@ def loss_terms(
     # T - 1 frame pairs.
     time = pha.shape[1]
     share = (time - 1) / time
+    flow_share = 1.0 if settings.authors_code else share
     if settings.flow_weight > 0 and time > 1:
         tracked = pha - targets["pha"] if settings.flow_of == "error" else pha
-        terms["flow"] = share * settings.flow_weight * ofa_loss(tracked, batch.flow, batch.visible)
+        error = ofa_loss(tracked, batch.flow, batch.visible)
+        terms["flow"] = flow_share * settings.flow_weight * error
     if settings.coherence_weight > 0 and time > 1:
         error = (pha.diff(dim=1) - targets["pha"].diff(dim=1)).square().mean()
         terms["coherence"] = share * settings.coherence_weight * error

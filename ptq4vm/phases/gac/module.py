@@ -32,7 +32,13 @@ from ptq4vm.phases.fitting.initial_model import (
     retrained_blocks,
     with_start,
 )
-from ptq4vm.phases.gac.method import TERMS, begin_global_calibration, loss_terms, retrained_encoder
+from ptq4vm.phases.gac.method import (
+    TERMS,
+    begin_global_calibration,
+    keep_authors_parameters_,
+    loss_terms,
+    retrained_encoder,
+)
 from ptq4vm.phases.gac.samples import sample_clips
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import (
@@ -164,6 +170,8 @@ class GACModule(PTQPhase):
             solved=self._is_solved,
             fixed_blocks=self._fixed_share(),
         )
+        if options.authors_code:
+            keep_authors_parameters_(network, teacher)
 
     def _fixed_share(self) -> float:
         if self.settings.fixed_blocks == "retrained":
@@ -196,6 +204,8 @@ class GACModule(PTQPhase):
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
         contract = super().contract(trainer, data, stage)
+        if not self.settings.authors_code:  # omit it, to match stored fits that lack it
+            del contract["authors_code"]
         # A checkpoint has all tensors, so it can be scored without the initial model.
         return {**contract, "start": self._start} if stage == "fit" else contract
 

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from ptq4vm._compat.retrained_fits import missing_rates
-from ptq4vm._compat.stored_runs import is_from_other_files, stated_in_command
+from ptq4vm._compat.stored_runs import is_from_other_files, stated_in_command, with_earlier_gac
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.recipe import Recipe
@@ -94,6 +94,7 @@ def _resumed_settings(
                 begun["rows"] = {
                     key: begun["rows"].get(key, x) for key, x in values["rows"].items()
                 }
+            begun["rows"] = with_earlier_gac(begun["rows"], stored["rows"])
             run = _with_values(recipe, begun)
             now = stored | _values_of(run) | {"data": as_json(run.data.settings())}
         except PTQ4VMError:  # the stored values conflict with the explicit settings

@@ -31,7 +31,9 @@ rvm_mobilenetv3:
     fgr_weight: 0.0
     state_weight: 0.0
     flow_weight: 0.0
+    authors_code: true
     affine: per_layer
+    scale_bias: true
     lr: 0.0001
     absolute_scales: true
     max_grad_norm: 0.0
@@ -44,7 +46,9 @@ rvm_mobilenetv3:
     mse_weight: 1.0
     fgr_weight: 0.0
     state_weight: 0.0
+    authors_code: true
     affine: per_layer
+    scale_bias: true
     lr: 0.0001
     absolute_scales: true
     max_grad_norm: 0.0
@@ -69,7 +73,9 @@ rvm_mobilenetv3:
     fgr_weight: 0.0
     state_weight: 0.0
     flow_weight: 0.0
+    authors_code: true
     affine: per_layer
+    scale_bias: true
     lr: 0.0001
     absolute_scales: true
     max_grad_norm: 0.0
@@ -82,7 +88,9 @@ rvm_mobilenetv3:
     mse_weight: 1.0
     fgr_weight: 0.0
     state_weight: 0.0
+    authors_code: true
     affine: per_layer
+    scale_bias: true
     lr: 0.0001
     absolute_scales: true
     max_grad_norm: 0.0

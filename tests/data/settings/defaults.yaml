@@ -46,6 +46,7 @@ GACSettings:
   coherence_weight: 0.0
   flow_weight: 0.05
   flow_of: null
+  authors_code: null
   affine: per_channel
   scale_bias: false
   lr: 0.001

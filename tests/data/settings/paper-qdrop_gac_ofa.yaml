@@ -26,7 +26,9 @@ rvm_mobilenetv3:
     mse_weight: 1.0
     fgr_weight: 0.0
     state_weight: 0.0
+    authors_code: true
     affine: per_layer
+    scale_bias: true
     lr: 0.0001
     absolute_scales: true
     max_grad_norm: 0.0
