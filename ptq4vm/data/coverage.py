@@ -11,12 +11,15 @@ from ptq4vm.data.sources.composites import PeopleSource
 from ptq4vm.data.sources.image_folders import EvaluationTree
 from ptq4vm.graph import NetworkCost, network_cost
 from ptq4vm.models.base import MattingModel, at_scoring_ratio, scoring_ratio
-from ptq4vm.settings.scoring import Coverage
+from ptq4vm.settings.scoring import Coverage, Protocol
 from ptq4vm.types import FrameModel
 
 
 def describe_clips(
-    clips: EvaluationChunks, network: FrameModel | None, calibration: Collection[Path] = ()
+    clips: EvaluationChunks,
+    network: FrameModel | None,
+    calibration: Collection[Path] = (),
+    protocol: Protocol | None = None,
 ) -> Coverage:
     """Return what a score on these clips covers.
 
@@ -24,6 +27,7 @@ def describe_clips(
         clips: The scored clips.
         network: The scored network; None for mattes from files.
         calibration: Absolute paths of the files and frame folders that were calibration data.
+        protocol: Protocol of the score, if it isn't that of these clips.
     """
     source, scored, sizes = clips.source, clips.clips(), set(clips.sizes)
     ratios = set()
@@ -41,7 +45,7 @@ def describe_clips(
         all_frames=sum(source.num_frames(clip) for clip, _, _ in scored),
         size=clips.largest_size,
         ratios=tuple(sorted(ratios)),
-        protocol=clips.protocol if clips.has_true_alpha else None,
+        protocol=(protocol or clips.protocol) if clips.has_true_alpha else None,
         calibrated=calibrated,
         has_one_size=len(sizes) == 1,
     )

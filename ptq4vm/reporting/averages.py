@@ -95,9 +95,8 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
             bits = row.bits if len(group) == 1 else row.bits.partition(" (")[0]
             title = name if group[0].is_fit and row.method != FLOAT else row.name
             own = {} if row.method == FLOAT else telling
-            rows.append(
-                AverageRow(name, title, bits, len(group), means, deviations, own, label, coverage)
-            )
+            average = AverageRow(name, title, bits, len(group), means, deviations, own, label)
+            rows.append(average._replace(coverage=coverage))
     return rows
 
 
@@ -260,9 +259,8 @@ def write_latex(path: Path, rows: Sequence[AverageRow]) -> None:
         lines.append(" & ".join(texts) + r" \\")
     lines.append(r"\bottomrule")
     for caption in captions(rows):  # as notes: the user's table environment has the \caption
-        lines.append(
-            rf"\multicolumn{{{len(headings)}}}{{l}}{{\footnotesize {_escape(caption)}}} \\"
-        )
+        note = rf"\footnotesize {_escape(caption)}"
+        lines.append(rf"\multicolumn{{{len(headings)}}}{{l}}{{{note}}} \\")
     lines += [r"\end{tabular}", ""]
     _write(path, "\n".join(lines))
 

@@ -13,7 +13,7 @@ from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, values_by_frame
 from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, NOISE, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
-from ptq4vm.reporting.verdict import read_verdict
+from ptq4vm.reporting.verdict import describe_verdict, read_verdict
 from ptq4vm.utils.terminal import format_command
 from ptq4vm.video.folders import is_video
 
@@ -121,7 +121,7 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
     mad = row.fidelity and row.fidelity.mad
     if times is not None:
         frames = sum(clip.frames for clip in clips)
-        scored = f"exported model, {_count(frames, len(clips))}, as `matte` runs them"
+        scored = f"exported model, {_count(frames, len(clips))}"
     else:
         times = row.noise_ratio
         if run.is_fit and row.held_out is not None:
@@ -237,6 +237,8 @@ def summary_lines(run: RunFolder) -> list[str]:
             detail = f" ({fact.detail})" if fact.detail else ""
             lines.append(f"{fact.name:12}{fact.figure}{detail}")
     lines += [f"scored      {coverage}" for coverage in run.coverage.values()]
+    if verdict := read_verdict(run.folder / run.bits[0].lower()):
+        lines.append(f"            the exported model on {describe_verdict(verdict)}")
     lines.append(f"report      {run.folder / 'report.html'}")
     lines.append(f"next        {next_command(run)}")
     return lines

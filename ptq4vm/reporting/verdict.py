@@ -1,5 +1,7 @@
 """How far an exported model is from the float model, clip by clip: ``BITS/verdict.json``."""
 
+import math
+import posixpath
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -7,6 +9,7 @@ from pathlib import Path
 from typing_extensions import TypedDict
 
 from ptq4vm._compat.stored import NUMBER, latest, read_stored
+from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.files import parsed, write_json
 
 VERDICT = "verdict.json"
@@ -26,10 +29,25 @@ class ClipScore:
     """dtSSD in multiples of camera noise; None also for a single frame."""
     fog: float | None = None
     """In a clip without people: MAD to the float model, ×10³."""
+    downsample_ratio: float | None = None
+    """Ratio at which it was matted; None in the files of version 0.8 and older."""
 
 
 class _File(TypedDict):
     clips: list[dict[str, object]]
+
+
+def describe_verdict(clips: Sequence[ClipScore]) -> Coverage:
+    """Return what the scores of an exported model cover."""
+    sizes = {clip.size for clip in clips}
+    return Coverage(
+        name=posixpath.commonpath([posixpath.dirname(clip.name) for clip in clips]) or "test set",
+        clips=len(clips),
+        frames=sum(clip.frames for clip in clips),
+        size=max(sizes, key=math.prod),
+        ratios=tuple(sorted({clip.downsample_ratio for clip in clips if clip.downsample_ratio})),
+        has_one_size=len(sizes) == 1,
+    )
 
 
 def write_verdict(folder: Path, clips: Sequence[ClipScore]) -> None:

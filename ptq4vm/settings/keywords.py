@@ -54,6 +54,7 @@ class GACKeywords(FlowKeywords, total=False):
     coherence_weight: float
     flow_weight: float
     flow_of: Literal["alpha", "error"] | None
+    authors_code: bool | None
     affine: Literal["per_channel", "per_layer"]
     scale_bias: bool
     lr: float

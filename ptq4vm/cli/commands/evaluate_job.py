@@ -173,7 +173,7 @@ class _Mattes:
         folder = of_data_set if of_data_set.is_dir() else self.folder
         module = StoredMattes(folder, config.scoring, protocol)
         per_frame = score_frames(module, data, config.accelerator)
-        coverage = describe_clips(clips, None)._replace(protocol=protocol)
+        coverage = describe_clips(clips, None, protocol=protocol)
         return _summarize(ResultRow(name, "", "", {}), per_frame, coverage, data)
 
 
@@ -236,8 +236,7 @@ class _Model:
         per_frame = score_frames(module, data, config.accelerator, callbacks)
 
         calibration = set() if self.run is None else read_calibration_files(self.run.folder)
-        coverage = describe_clips(clips, described, calibration)
-        coverage = coverage._replace(protocol=coverage.protocol and module.protocol)
+        coverage = describe_clips(clips, described, calibration, config.protocol)
         with at_scoring_ratio(described, clips.downsample_ratio(*clips.largest_size)):
             row = _row(name, described, *clips.largest_size)
         scores = _summarize(row, per_frame, coverage, data)
@@ -256,9 +255,8 @@ class _InRuntime(MattingModule):
         clips, config = data.evaluation_set, model.config
         self._described = [model.described]  # in a list, so that Lightning doesn't move it
         self._backend, self._threads = model.backend, config.threads
-        self.protocol = config.protocol or clips.protocol
         network = self._open(clips.downsample_ratio(*clips.sizes[0]))
-        super().__init__(network, config.scoring, self.protocol)
+        super().__init__(network, config.scoring, config.protocol or clips.protocol)
 
     def _open(self, of_clip: float | None) -> FrameModel:
         own = self._described[0]

@@ -1,5 +1,6 @@
 """The summary that `ptq4vm fit` prints when it ends."""
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,9 @@ from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.reporting import read_run
-from ptq4vm.reporting.coverage import SCORED
+from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
 from ptq4vm.reporting.summary import network_option, next_command
+from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.terminal import format_command, plain_console
 
 
@@ -29,13 +31,8 @@ class FitSummary(L.Callback):
         if not trainer.is_global_zero:
             return
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
-            for key, coverage in (
-                callback._coverage.items() if isinstance(callback, FitRecord) else ()
-            ):
-                if stage != "fit" or key.startswith(SCORED):
-                    plain_console().print(
-                        f"scored           {coverage}", soft_wrap=True, markup=False
-                    )
+            if isinstance(callback, FitRecord):
+                _print_coverage(callback._coverage, stage)
         if stage != "fit":
             return
         if is_fast_dev_run(trainer):
@@ -88,6 +85,13 @@ class FitSummary(L.Callback):
         plain_console().print(f"To resume, add {option}", soft_wrap=True)
         is_last = latest.name.startswith("last")
         exception.advice = f"resume with {'--ckpt_path last' if is_last else option}."
+
+
+def _print_coverage(sets: Mapping[str, Coverage], stage: str) -> None:
+    """Say what the printed scores cover. After a fit, these aren't the scores of validation."""
+    for key, coverage in sets.items():
+        if stage != "fit" or key in (SCORED, SCORED_HELD_OUT):
+            plain_console().print(f"scored           {coverage}", soft_wrap=True)
 
 
 def saved_checkpoints(trainer: L.Trainer) -> list[Path]:

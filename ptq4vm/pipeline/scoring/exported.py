@@ -2,8 +2,10 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
+from typing import cast
 
 import cv2
 import numpy as np
@@ -18,6 +20,7 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.data.sources.videos import working_size
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.matting import MatteFunction, open_model
+from ptq4vm.matting.model import ExportedModel
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.reporting.camera_noise import fog_without_people, noise_ratio
@@ -63,7 +66,8 @@ def evaluate_exports(
     for done, frames in enumerate(clips, 1):
         scores, played = _score_clip(chunks.parts(frames), files, float_file, teacher, opened)
         for name, clip in scores.items():
-            clip_scores[name].append(clip)
+            ratio = cast(ExportedModel, open_model(files[name])).choose_ratio("auto", clip.size)
+            clip_scores[name].append(replace(clip, downsample_ratio=ratio))
         if played is not None:
             *_, last_score = scores.values()
             worst.append((last_score.difference or 0.0, played))

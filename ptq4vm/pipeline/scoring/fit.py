@@ -72,13 +72,12 @@ def describe_scoring(trainer: L.Trainer, phase: PTQPhase, stage: str) -> dict[st
         sets[SCORED_HELD_OUT] = clips.held_out
     if stage != "test":
         *people, evaluation = clips.few(*data._val_limits())
-        validated = [
-            within_limit(part, trainer.limit_val_batches) for part in (evaluation, *people)
-        ]
-        sets |= dict(zip(("validated", "validated_held_out"), validated, strict=False))
+        sets["validated"] = within_limit(evaluation, trainer.limit_val_batches)
+        if people:
+            sets["validated_held_out"] = within_limit(people[0], trainer.limit_val_batches)
     calibration = calibration_paths(data._prepared.sources)
     return {
-        name: describe_clips(chunks, phase.network, calibration)
+        name: describe_clips(chunks, phase.network, calibration, phase.protocol)
         for name, chunks in sets.items()
         if len(chunks)
     }

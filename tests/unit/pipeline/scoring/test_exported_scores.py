@@ -11,7 +11,7 @@ from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.reporting.camera_noise import mean_ratio
-from ptq4vm.reporting.verdict import ClipScore, read_verdict
+from ptq4vm.reporting.verdict import ClipScore, describe_verdict, read_verdict
 
 
 @pytest.mark.slow
@@ -42,6 +42,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
 
     (clip,) = read_verdict(tmp_path / "other")
     assert (clip.name, clip.frames, clip.size) == ("clips/b", 8, (40, 32))
+    assert str(describe_verdict([clip])) == "clips: 1 clip, 8 frames, 32×40, downsample ratio 1"
     assert abs(played.quantized["other"].mean() - alpha.mean() / 255) < 0.005
     expected = (errors(alpha) / errors(noisy)).tolist()
     assert [clip.difference, clip.flicker] == pytest.approx(expected, rel=0.01)
