@@ -69,10 +69,10 @@ results: $(VENV)/installed
 		$(if $(VIDEOS),--videos "$(VIDEOS)") $(if $(SCALE),--scale "$(SCALE)")
 
 study: $(VENV)/installed
+	$(BIN)/pip install --quiet --editable ".[peers]"
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
 	$(if $(DATA),,$(BIN)/ptq4vm data runs/data)
-	$(BIN)/python benchmarks/claims.py --root "$(or $(DATA),runs/data)"
-	$(BIN)/python benchmarks/quality.py --root "$(or $(DATA),runs/data)"
+	$(BIN)/python benchmarks/study.py --root "$(or $(DATA),runs/data)"
 
 bench: $(VENV)/installed-test
 	$(BIN)/ptq4vm weights rvm_mobilenetv3

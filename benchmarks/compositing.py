@@ -91,7 +91,7 @@ def move(cutout: Cutout, size: Size, frames: int, seed: str) -> Iterator[Cutout]
 def composite(cutout: Cutout, bgr: Frame) -> dict[str, Frame]:
     """Return the 8-bit layers ``com``, ``pha`` and ``fgr`` of a cutout over a background."""
     colors, pha = cutout[..., :3], cutout[..., 3:]
-    layers = {
+    layers: dict[str, NDArray[np.floating]] = {
         "com": colors + (1 - pha) * bgr / 255,
         "pha": pha[..., 0],
         "fgr": colors / np.maximum(pha, 1e-6),

@@ -255,6 +255,7 @@ def quantize(
     description = json.loads(metadata[METADATA])
     target = "openvino" if peer.startswith("nncf") and not exact_sums else "onnxruntime"
     description |= {"bits": "W8A8", "target": target, "exact_sums": exact_sums}
+    description.pop("effective_flops", None)  # it is the float model's
     onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
     path = graph.with_name(f"{peer}.onnx")
     onnx.save(model, path)

@@ -1,0 +1,141 @@
+"""The shipped fits and the claims of arXiv 2506.10840, measured: the tables of docs/results.md.
+
+* true_alpha: size, CPU time and the five metrics on the benchmark of true_alpha.py
+* quality: difference to float on the test set of testset.py, in multiples of camera noise
+* claims: each fit's ratio to its baseline, on these sets and on the held-out clips
+
+    python benchmarks/study.py --root DATA
+    python benchmarks/study.py --root DATA --only grids_full_gac-0  # the longest fit alone
+    python benchmarks/study.py --root DATA --fits qdrop_ofa --seeds 0  # a part of the study
+    python benchmarks/study.py --root DATA --finished --tables true_alpha  # the rows so far
+
+DATA is the folder of `ptq4vm data`. Rerun the same command to resume after an interruption.
+Other options go to every unfinished fit except NNCF, so choose another --output to try other
+settings. Pictures of the worst clips go to OUTPUT/scores/SET/worst/RUN.
+"""
+
+from argparse import SUPPRESS, Namespace
+from collections.abc import Sequence
+from pathlib import Path
+
+import testset
+import true_alpha
+from common import CONSOLE, make_parser, print_table, publish
+from study_fits import FITS, Run, finish, finished_model, plan_runs
+from study_scores import DIFFERENCE, FLICKER, NoiseScorer, TruthScorer
+from study_tables import Models, claims_table, quality_table, true_alpha_tables
+
+from ptq4vm.data.sources.base import HELD_OUT_FOLDER
+
+TABLES = ("true_alpha", "quality", "claims")
+RENAMED_FITS = {"published": "grids_full_gac"}
+"""A folder of the old name has a fit from another start, which must not be reused."""
+
+
+def main(tables: Sequence[str] = TABLES, fits: Sequence[str] = tuple(FITS)) -> None:
+    """Run the fits, and write their tables. The arguments are the defaults of the options."""
+    args, options = parse(tables, fits)
+    runs = plan_runs(args.fits, args.seeds)
+    if args.only:
+        finish(find_run(args.only, runs), args.root, args.output, options)
+        return
+
+    # Open the clips first, so that missing data doesn't show only after hours of fits.
+    to_float, to_truth = open_scorers(args)
+    models = {}
+    for run in runs:
+        if not args.finished:
+            models[run] = finish(run, args.root, args.output, options)
+        elif model := finished_model(run, args.output):
+            models[run] = model
+        else:
+            CONSOLE.print(f"{run}: not finished, left out")
+
+    texts = make_tables(args, models, to_float, to_truth)
+    CONSOLE.print(f"Pictures of the worst clips: {args.output}/scores/SET/worst", soft_wrap=True)
+    if args.finished:  # a part of the rows must not replace a whole table
+        print_table("\n\n".join(texts.values()))
+    else:
+        publish("results.md", texts)
+
+
+def parse(tables: Sequence[str], fits: Sequence[str]) -> tuple[Namespace, list[str]]:
+    """Return the script's own arguments, and the options for the fits."""
+    parser = make_parser(__doc__)
+    add = parser.add_argument
+    add("--root", type=Path, required=True, help="folder of the data")
+    add("--output", type=Path, default=Path("runs/study"), help="folder of fits and scores")
+    add("--true_alpha", type=Path, default=true_alpha.FOLDER, help="folder of the benchmark")
+    add("--test_set", type=Path, default=testset.FOLDER, help="download folder of the test set")
+    add("--others", type=Path, help="videos of other people; default: ROOT/held_out")
+    add("--tables", nargs="+", choices=TABLES, default=tables, help=f"default: {' '.join(tables)}")
+    add("--fits", nargs="+", type=current_name, choices=FITS, default=fits, help="and their starts")
+    add("--seeds", type=int, nargs="+", help="a row with one seed takes the first; default: by row")
+    add("--frames", type=int, default=8, help="scored frames of each clip without true alpha")
+    add("--only", metavar="RUN", help="run one fit, such as qdrop-0; no table")
+    add("--finished", action="store_true", help="run no fit; only print the finished rows")
+    add("--studies", nargs="+", help=SUPPRESS)
+    add("--videos", help=SUPPRESS)
+    args, options = parser.parse_known_args()
+    if args.studies:
+        raise SystemExit(f"--studies was removed. Use --fits with any of: {', '.join(FITS)}.")
+    if args.videos:
+        options.append(f"--data.source.videos={args.videos}")
+    return args, options
+
+
+def current_name(fit: str) -> str:
+    """Return the name of a fit in FITS."""
+    return RENAMED_FITS.get(fit, fit)
+
+
+def find_run(name: str, runs: Sequence[Run]) -> Run:
+    """Return the run that ``--only`` names. It may have any seed."""
+    fit, _, seed = name.rpartition("-")
+    if current_name(fit) not in FITS or not seed.isdecimal():
+        raise SystemExit(f"--only {name} is unknown. The study has: {', '.join(map(str, runs))}.")
+    return Run(current_name(fit), int(seed))
+
+
+def open_scorers(args: Namespace) -> tuple[dict[str, NoiseScorer], dict[str, TruthScorer]]:
+    """Return the scorers that the tables need, against float and against true alpha, by set."""
+    output = args.output / "scores"
+    to_float, to_truth = {}, {}
+    if "quality" in args.tables or "claims" in args.tables:
+        clips = testset.fetch_test_set(args.test_set)
+        to_float["test set"] = NoiseScorer(clips, output / "test", args.frames)
+    if "claims" in args.tables:
+        clips = args.others or args.root / HELD_OUT_FOLDER
+        to_float["held-out clips"] = NoiseScorer(clips, output / "held_out", args.frames)
+    if "true_alpha" in args.tables or "claims" in args.tables:
+        benchmark = true_alpha.fetch_benchmark(args.true_alpha)
+        for name in true_alpha.SETS.values():
+            to_truth[name] = TruthScorer(benchmark / name, output / name)
+    return to_float, to_truth
+
+
+def make_tables(
+    args: Namespace,
+    models: Models,
+    to_float: dict[str, NoiseScorer],
+    to_truth: dict[str, TruthScorer],
+) -> dict[str, str]:
+    """Score the models, and return the chosen tables by name."""
+    texts = {}
+    if "true_alpha" in args.tables:
+        texts["true_alpha"] = true_alpha_tables(models, to_truth, args.output)
+    if "quality" in args.tables:
+        texts["quality"] = quality_table(models, to_float["test set"])
+    if "claims" in args.tables:
+        parts = [
+            "Error against true alpha, as a ratio to the baseline's (95 % interval):",
+            claims_table(models, to_truth, "mad", "dtssd"),
+            f"Difference to float on {args.frames} frames of each clip, as the same ratio:",
+            claims_table(models, to_float, DIFFERENCE, FLICKER),
+        ]
+        texts["claims"] = "\n\n".join(parts)
+    return texts
+
+
+if __name__ == "__main__":
+    main()
