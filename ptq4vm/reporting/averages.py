@@ -165,16 +165,20 @@ def average_cells(
 
 
 def captions(rows: Sequence[AverageRow]) -> list[str]:
-    """Return a sentence for each set of scored clips. It names its rows, unless it covers all."""
-    covered = defaultdict(list)
+    """Return a sentence for each set of scored clips. Rows that differ from most are named."""
+    groups = defaultdict(list)
     for row in rows:
-        for line in row.coverage:
-            covered[line].append(row)
+        groups[row.coverage, row.clips].append(row)
+    by_size = sorted(groups.values(), key=len)
     sentences = []
-    for line, own in covered.items():
-        names = dict.fromkeys(f"{row.runs} ({row.clips})" if row.clips else row.runs for row in own)
-        start = "Scored" if len(own) == len(rows) else f"{', '.join(names)}: scored"
-        sentences.append(f"{start} on {line}.")
+    for own in by_size:
+        names = ", ".join(dict.fromkeys(row.runs for row in own))
+        if own is by_size[-1] and len(own) > 2:
+            names = "Other rows"
+        if own[0].clips:
+            names += f" ({own[0].clips})"
+        start = "Scored" if len(groups) == 1 else f"{names}: scored"
+        sentences += [f"{start} on {line}." for line in own[0].coverage or ["unrecorded clips"]]
     return sentences
 
 

@@ -34,14 +34,14 @@ def read_evaluations(path: Path) -> list[RunFolder]:
 def _as_run(path: Path, row: ResultRow, meta: Mapping[str, Any]) -> RunFolder:
     origin = meta.get("origin") or {}
     plan = row.bits.partition(" ")[0]
-    options = {name: meta.get(name) for name in ("scoring", "protocol")}
+    model, runtime = origin.get("experiment") or str(path.resolve()), meta.get("runtime")
     settings = {
         "bits": [plan],
         "rows": {"fit": {"title": path.stem}},
-        "downsample_ratio": meta.get("downsample_ratio"),
         "data": {"root": None, "seed": origin.get("seed")},
-        "content": {"model": origin.get("experiment") or str(path.resolve())},
-        "fit": {"phase": EVALUATION, **options, "runtime": meta.get("runtime")},
+        # Results that differ in `content` aren't averaged, but it gets no columns in the table.
+        "content": {"model": model, "runtime": runtime, "ratio": meta.get("downsample_ratio")},
+        "fit": {"phase": EVALUATION, **{key: meta.get(key) for key in ("scoring", "protocol")}},
     }
     clips = meta.get("scored_clips") or meta.get("content", {}).get("evaluation")
     coverage = read_coverage(meta, path)

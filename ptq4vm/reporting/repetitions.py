@@ -131,7 +131,7 @@ def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
 def _ratios(run: RunFolder) -> tuple[float, ...]:
     """Return the downsample ratios of a run's scores. Version 0.8 always used the network's."""
     scored = run.coverage.get(SCORED)
-    return (run.settings["downsample_ratio"],) if scored is None else scored.ratios
+    return (run.settings.get("downsample_ratio", 1.0),) if scored is None else scored.ratios
 
 
 def _repeats_legacy_start(run: RunFolder, legacy: RunFolder) -> bool:
