@@ -1,5 +1,6 @@
 """What scores cover, in records, logs and captions."""
 
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,8 @@ SCORED, SCORED_HELD_OUT = "scored", "scored_held_out"
 
 def coverage_values(coverage: Mapping[str, Coverage]) -> dict[str, dict[str, Any]]:
     """Return the fields and the ``text`` of each coverage, for JSON files and loggers."""
-    return {key: {**each._asdict(), "text": str(each)} for key, each in coverage.items()}
+    values = {key: {**each._asdict(), "text": str(each)} for key, each in coverage.items()}
+    return json.loads(json.dumps(values))  # type: ignore[no-any-return]  # YAML has no tuples
 
 
 def read_coverage(values: Mapping[str, Any], path: Path) -> dict[str, Coverage]:
