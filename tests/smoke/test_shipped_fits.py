@@ -121,3 +121,13 @@ def test_the_python_of_the_readme_gives_an_eight_bit_model(monkeypatch):
     names = {}
     exec(script, names)
     assert names["model"].qconfig.bits == "W8A8"
+
+
+@pytest.mark.usefixtures("_tiny_for_rvm")
+def test_the_example_with_your_own_trainer_runs_both_phases():
+    page = (ROOT / "docs" / "experiments.md").read_text(encoding="utf-8")
+    section = page.partition("### With your own Trainer")[2]
+    names = {}
+    exec(re.search(r"```python\n(.*?)```", section, re.DOTALL)[1], names)
+    assert read_header(names["gac"].output)["made"]["phase"] == "gac"
+    assert load_model(names["gac"].output).qconfig.bits == "W4A8"
