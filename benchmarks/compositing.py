@@ -49,7 +49,7 @@ def chroma_key(frame: Frame, screen: str, opaque: float, transparent: float) -> 
 
     # Dark corners of the screen also pass the key.
     _, labels, stats, _ = cv2.connectedComponentsWithStats((pha > 0.5).astype(np.uint8))
-    person = 1 + stats[1:, cv2.CC_STAT_AREA].argmax()
+    person = 1 + np.argmax(stats[1:, cv2.CC_STAT_AREA])
     distance = cv2.distanceTransform((labels != person).astype(np.uint8), cv2.DIST_L2, 5)
     pha[distance > KEY_MARGIN] = 0
     return cut_out(np.dstack([red, green, blue]) / 255, pha)
