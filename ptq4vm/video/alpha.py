@@ -114,7 +114,8 @@ def _read_palette(data: NDArray[np.uint8]) -> NDArray[np.uint8]:
     with open_image(BytesIO(data.tobytes())) as image:
         picture = np.asarray(image.convert("RGBA"))
         is_grey = (picture[..., :3] == picture[..., :1]).all()
-        if is_grey or "transparency" in image.info:
+        has_alpha = image.palette is not None and image.palette.mode == "RGBA"  # since Pillow 13.1
+        if is_grey or has_alpha or "transparency" in image.info:
             return picture
         labels = np.asarray(image)
         return _join_labels(labels > 0, len(np.unique(labels[labels > 0])))

@@ -109,3 +109,11 @@ def test_a_mask_that_is_drawn_again_is_read_again(tmp_path):
         path.unlink(missing_ok=True)
         save(path, MASK // 255 * scale)
         assert read_alpha([path], [path]).max() == 1
+
+
+def test_a_cutout_with_a_palette_keeps_its_soft_edge(tmp_path):
+    pixels = np.full((4, 4, 4), (200, 30, 30, 255), np.uint8)
+    pixels[:2, :, 3] = [[0], [102]]
+    path = tmp_path / "cutout.png"
+    Image.fromarray(pixels).quantize().save(path)
+    assert read_alpha([path], [path])[0, 0, :, 0].tolist() == pytest.approx([0, 0.4, 1, 1])
