@@ -33,9 +33,8 @@ from ptq4vm.data.sources.videos import Videos, working_size
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
 from ptq4vm.data.workers import worker_options
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.metrics import choose_protocol
 from ptq4vm.settings.frames import auto_downsample_ratio
-from ptq4vm.settings.scoring import LEAST_ALPHA, Protocol, has_person
+from ptq4vm.settings.scoring import LEAST_ALPHA, Protocol, choose_protocol, has_person
 from ptq4vm.types import FlowEstimator, MattingClip, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash

@@ -13,9 +13,7 @@ from torchmetrics import Metric, MetricCollection
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.metrics import functional
 from ptq4vm.settings.scoring import Protocol, Scoring
-
-_HR_ABOVE = 1024
-"""Longer side of a frame in pixels above which the protocol is ``hr``, unless another is given."""
+from ptq4vm.settings.scoring import choose_protocol as choose_protocol
 
 
 class _FrameMean(Metric):
@@ -221,17 +219,6 @@ class DTSSD(_FrameMean):
         self, preds: Tensor, target: Tensor, previous: tuple[Tensor, Tensor] | None
     ) -> Tensor:
         return functional.dtssd(preds, target, previous)
-
-
-def choose_protocol(height: int, width: int) -> Protocol:
-    """Return ``hr`` for frames with a longer side above 1024 pixels, else ``lr``.
-
-    Example:
-        >>> from ptq4vm.metrics import choose_protocol
-        >>> choose_protocol(288, 512), choose_protocol(1080, 1920)
-        ('lr', 'hr')
-    """
-    return "hr" if max(height, width) > _HR_ABOVE else "lr"
 
 
 def matting_metrics(

@@ -21,6 +21,19 @@ FLOAT_ALPHA = "float_alpha"
 """Key of the float model's mean alpha in the per-frame scores."""
 LEAST_ALPHA = 2e-4
 """Minimum mean alpha of a frame that shows a person: about 20 x 20 pixels in 1920 x 1080."""
+_HR_ABOVE = 1024
+"""Longer side of a frame in pixels above which the protocol is ``hr``, unless another is given."""
+
+
+def choose_protocol(height: int, width: int) -> Protocol:
+    """Return ``hr`` for frames with a longer side above 1024 pixels, else ``lr``.
+
+    Example:
+        >>> from ptq4vm.metrics import choose_protocol
+        >>> choose_protocol(288, 512), choose_protocol(1080, 1920)
+        ('lr', 'hr')
+    """
+    return "hr" if max(height, width) > _HR_ABOVE else "lr"
 
 
 class Coverage(NamedTuple):

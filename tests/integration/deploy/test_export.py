@@ -96,9 +96,11 @@ def test_suite_scores_the_data_sets_that_are_there(tree, tmp_path, capsys):
     assert list(rows) == [
         "videomatte_512x288/videomatte_motion", "videomatte_512x288/videomatte_static",
         "d646_512x512/d646_static", "crgnn_512x288/crgnn_real",
+        "videomatte_512x288", "d646_512x512", "crgnn_512x288",
     ]  # fmt: skip
-    first, same, _, real = rows.values()
-    assert first == same != real
+    first, same, _, real, *_, total = rows.values()
+    assert first == same != real == total
+    assert results["meta"]["conditions"]["crgnn_512x288"]["scored"]["frames"] == 4
     assert set(real) == {"mad", "mse", "grad", "conn", "dtssd"}
     conditions = results["meta"]["conditions"]["d646_512x512/d646_static"]
     assert (conditions["protocol"], conditions["downsample_ratio"]) == ("lr", 1.0)

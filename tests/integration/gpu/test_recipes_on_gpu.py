@@ -32,7 +32,7 @@ class _Done(Exception):
     """Every network of a run is made; the table comes with it."""
 
 
-def _end(result, scoring):
+def _end(result, *_):
     raise _Done(result.rows)
 
 

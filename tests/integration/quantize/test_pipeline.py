@@ -165,7 +165,9 @@ def test_distances_to_float_stand_beside_that_by_camera_noise(small, weights, ca
 
     ratio = small.rows[-1].fidelity.mad / small.noise.fidelity.mad
     times = f"{format_number(ratio)} times"
-    assert times in small.table.read_text().splitlines()[-1]
+    *_, sentence, _, caption = small.table.read_text(encoding="utf-8").splitlines()
+    assert times in sentence
+    assert caption.startswith("Scored on built-in clips: 1 of 4 clips, 5 of 25 frames")
     assert times in html.unescape(small.report.read_text())
     meta = json.loads(small.metrics.read_text())["meta"]
     assert meta["noise"]["fidelity"] == small.noise.fidelity._asdict()
