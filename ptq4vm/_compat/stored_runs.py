@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm._compat.settings import BESIDE_SOURCE, SOURCES, current_qconfig
+from ptq4vm.errors import differences
 
 Content = Mapping[str, Any]
 
@@ -186,6 +187,8 @@ def with_earlier_gac(rows: Content, stored: Content) -> dict[str, Any]:
     kept = dict(rows)
     for name in rows.keys() & stored.keys():
         options, before = dict(rows[name]["options"]), stored[name].get("options", {})
-        if options.pop("authors_code", None) and before == options | {"scale_bias": False}:
+        if options.get("scale_bias") and not before.get("scale_bias"):
+            options["scale_bias"] = False
+        if options.pop("authors_code", None) and not differences(before, options):
             kept[name] = rows[name] | {"options": before}
     return kept

@@ -166,6 +166,8 @@ def average_cells(
 
 def captions(rows: Sequence[AverageRow]) -> list[str]:
     """Return a sentence for each set of scored clips. Rows that differ from most are named."""
+    if not any(row.coverage for row in rows):  # runs of early versions
+        return []
     groups = defaultdict(list)
     for row in rows:
         groups[row.coverage, row.clips].append(row)

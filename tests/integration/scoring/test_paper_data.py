@@ -1,6 +1,7 @@
 """`paper/` and `published/` on the data sets as they unpack, and what their scores cover."""
 
 import csv
+import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -125,5 +126,8 @@ def test_a_row_of_the_earlier_published_gac_keeps_its_model(monkeypatch):
     model = Path("paper/w4a4/b.safetensors")
     expected = model.read_bytes()
     model.unlink()
+    stored = read("paper/settings.json")
+    del stored["rows"]["b"]["options"]["vary"]  # early versions lack the optional settings
+    Path("paper/settings.json").write_text(json.dumps(stored))
     assert execute(line, f"--rows={rows}", *SMALL) == 0
     assert model.read_bytes() == expected
