@@ -27,7 +27,7 @@ def describe_clips(
         clips: The scored clips.
         network: The scored network; None for mattes from files.
         calibration: Absolute paths of the files and frame folders that were calibration data.
-        protocol: Protocol of the score, if it isn't that of these clips.
+        protocol: Scoring protocol; by default ``clips.protocol``.
     """
     source, scored, sizes = clips.source, clips.clips(), set(clips.sizes)
     ratios = set()

@@ -53,7 +53,7 @@ def needs_new_run(folder: Path, stored: Settings, now: Settings) -> bool:
 def keep_stored_code(folder: Path, stored: Settings, now: Settings) -> dict[str, Any]:
     """Return the settings to store in a run's folder, and warn if its code has changed.
 
-    The run keeps its first digests, since its models aren't wholly those of the new code.
+    The run keeps its first digests, since the old code did part of its work.
     """
     changed = describe_change(stored, now)
     if not changed:

@@ -56,6 +56,7 @@ def evaluate_exports(
     if takes_any_clip:
         chunks.find_people(make_teacher(teacher))
     clips = chunks.clips()
+    exports = {name: cast(ExportedModel, open_model(file)) for name, file in files.items()}
 
     @lru_cache(len(files) + 1)  # consecutive clips often have the same size
     def opened(file: Path, size: tuple[int, int]) -> MatteFunction:
@@ -66,7 +67,7 @@ def evaluate_exports(
     for done, frames in enumerate(clips, 1):
         scores, played = _score_clip(chunks.parts(frames), files, float_file, teacher, opened)
         for name, clip in scores.items():
-            ratio = cast(ExportedModel, open_model(files[name])).choose_ratio("auto", clip.size)
+            ratio = exports[name].choose_ratio("auto", clip.size)
             clip_scores[name].append(replace(clip, downsample_ratio=ratio))
         if played is not None:
             *_, last_score = scores.values()
