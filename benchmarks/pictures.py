@@ -1,4 +1,4 @@
-"""The pictures of the docs: mattes for the README, and the curves of its two fits.
+"""The pictures of the docs: mattes for the first page, and the curves of two fits.
 
     python benchmarks/pictures.py --runs runs/w8a8 runs/w4a4
     python benchmarks/pictures.py --fits runs/csv/version_0 runs/csv/version_1
@@ -28,10 +28,10 @@ FRAMES = 8
 GREEN = torch.tensor([0.13, 0.55, 0.33]).view(3, 1, 1)
 TO_FLOAT = ("val/mad_to_float", "val/dtssd_to_float")
 PANELS = {
-    "BIQ: difference and flicker": ("biq", TO_FLOAT),
-    "GAC: difference and flicker": ("gac", TO_FLOAT),
-    "BIQ: loss": ("biq", ("retrain/first/loss", "retrain/deep/loss", "retrain/last/loss")),
-    "GAC: loss": ("gac", ("gac/loss", "gac/teacher", "gac/feature")),
+    "Our BIQ: difference and flicker": ("biq", TO_FLOAT),
+    "GAC after QDrop: difference and flicker": ("gac", TO_FLOAT),
+    "Our BIQ: loss": ("biq", ("retrain/first/loss", "retrain/deep/loss", "retrain/last/loss")),
+    "GAC after QDrop: loss": ("gac", ("gac/loss", "gac/teacher", "gac/feature")),
 }
 """The fit and the logged names of each panel, by its title."""
 _SMOOTHED = 16

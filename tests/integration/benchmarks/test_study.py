@@ -1,4 +1,4 @@
-"""Tests of benchmarks/study.py, its entry points claims.py and quality.py, and testset.py."""
+"""Tests of benchmarks/study.py, its other entry points, error_maps.py and testset.py."""
 
 import csv
 import json
@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import yaml
 from jobs import SMALL, execute, flags
+from PIL import Image
 from scipy.stats import ttest_rel
 
 from ptq4vm import evaluate, load_model
@@ -124,7 +125,7 @@ def test_a_wrong_option_gets_advice(script, line, advice):
 def study(script, small_benchmark, tmp_path, monkeypatch, _tiny_for_rvm, _coarse_ranges):
     """Return a function that runs a script on small data, and returns its fits' commands."""
     # Modules of earlier tests would keep their own imports, without the replacements below.
-    for name in ("study", "study_fits", "study_scores", "study_tables"):
+    for name in ("error_maps", "study", "study_fits", "study_scores", "study_tables"):
         sys.modules.pop(name, None)
     monkeypatch.chdir(tmp_path)
     layouts.write_foregrounds(tmp_path / "data/videomatte240k_layout")
@@ -204,6 +205,24 @@ def test_finished_rows_have_the_scores_of_evaluate(study, document, tmp_path, ca
             scores = evaluate(load_model(model), data, accelerator="cpu")
             expected = [scores[key] for key in ("mad", "mse", "grad", "conn", "dtssd")]
             assert list(map(float, cells[:5])) == pytest.approx(expected, abs=0.006)
+
+
+def test_the_picture_shows_the_camera_clip_with_the_median_gain(script):
+    error_maps = script("error_maps")
+    gains = {"dog-woman": 5, "green-wall": 1, "grid-man-i": 2, "library-man-heygen": 0.1}
+    before = {f"held_out/{name}.mp4": 10 * gain for name, gain in gains.items()}
+    after = dict.fromkeys(before, 10)
+    clip = error_maps.median_clip(before, after, error_maps.camera_clips())
+    assert clip == "held_out/grid-man-i.mp4"
+
+
+def test_the_picture_is_a_loop_of_all_frames_with_a_credit(study, document, tmp_path, capsys):
+    (tmp_path / "data/held_out/b.avi").rename(tmp_path / "data/held_out/green-wall.avi")
+    images = document("results.md", "quality").with_name("images")
+    assert len(study("error_maps", "")) == 3
+    assert "mdn/dom-examples" in capsys.readouterr().out
+    with Image.open(images / "error_maps.webp") as loop:
+        assert (loop.n_frames, loop.info["loop"]) == (6, 0)
 
 
 @pytest.mark.stress
