@@ -54,9 +54,9 @@ NNCF_OPTIONS = (
 )
 FITS = {
     NNCF: Fit("NNCF", NNCF_OPTIONS, 1),
-    "biq_w8a8": Fit("BIQ, W8A8", "--config=fit/biq_w8a8.yaml", 2),
-    "biq_w4a8": Fit("BIQ, W4A8", "--config=fit/biq_w4a8.yaml", 2),
-    "biq_w4a4": Fit("BIQ, W4A4", "--config=fit/biq_w4a4.yaml", 2),
+    "biq_w8a8": Fit("Our BIQ, W8A8", "--config=fit/biq_w8a8.yaml", 2),
+    "biq_w4a8": Fit("Our BIQ, W4A8", "--config=fit/biq_w4a8.yaml", 2),
+    "biq_w4a4": Fit("Our BIQ, W4A4", "--config=fit/biq_w4a4.yaml", 2),
     "qdrop": Fit("QDrop", QDROP, 2),
     "qdrop_gac": Fit("QDrop + GAC", f"{GAC_OFA} --model.flow_weight=0", 2, "qdrop"),
     "qdrop_ofa": Fit("QDrop + GAC + OFA", GAC_OFA, 2, "qdrop"),
