@@ -8,26 +8,33 @@
     python benchmarks/study.py --root DATA --only grids_full_gac-0  # the longest fit alone
     python benchmarks/study.py --root DATA --fits qdrop_ofa --seeds 0  # a part of the study
     python benchmarks/study.py --root DATA --finished --tables true_alpha  # the rows so far
+    python benchmarks/study.py --root DATA --records benchmarks/records  # reuse our scores
 
 DATA is the folder of `ptq4vm data`. Rerun the same command to resume after an interruption.
 Other options go to every unfinished fit except NNCF, so choose another --output to try other
 settings. Pictures of the worst clips go to OUTPUT/scores/SET/worst/RUN.
+
+A run that has a file in the folder --records is neither fitted nor scored. Any other run is scored
+on all sets, and gets its file there. Fits differ between CPUs, so make the records of a fit and of
+its start on one machine.
 """
 
 from argparse import SUPPRESS, Namespace
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import testset
 import true_alpha
 from common import CONSOLE, make_parser, print_table, publish
 from study_fits import FITS, Run, finish, finished_model, plan_runs
+from study_records import FLOAT, Record, Scorers, measure, measure_float, read_records, write_record
 from study_scores import DIFFERENCE, FLICKER, NoiseScorer, TruthScorer
-from study_tables import Models, claims_table, quality_table, true_alpha_tables
+from study_tables import Records, claims_table, quality_table, true_alpha_tables
 
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER
 
 TABLES = ("true_alpha", "quality", "claims")
+TEST_SET, HELD_OUT = "test set", "held-out clips"
 RENAMED_FITS = {"published": "grids_full_gac"}
 """A folder of the old name has a fit from another start, which must not be reused."""
 
@@ -40,19 +47,16 @@ def main(tables: Sequence[str] = TABLES, fits: Sequence[str] = tuple(FITS)) -> N
         finish(find_run(args.only, runs), args.root, args.output, options)
         return
 
-    # Open the clips first, so that missing data doesn't show only after hours of fits.
-    to_float, to_truth = open_scorers(args)
-    models = {}
-    for run in runs:
-        if not args.finished:
-            models[run] = finish(run, args.root, args.output, options)
-        elif model := finished_model(run, args.output):
-            models[run] = model
-        else:
-            CONSOLE.print(f"{run}: not finished, left out")
+    known = read_records(args.records) if args.records else {}
+    missing = [run for run in runs if str(run) not in known]
+    if missing or FLOAT not in known:
+        for name, record in measure_runs(missing, args, options):
+            known.setdefault(name, record)
+            if args.records:
+                write_record(args.records, name, known[name])
 
-    texts = make_tables(args, models, to_float, to_truth)
-    CONSOLE.print(f"Pictures of the worst clips: {args.output}/scores/SET/worst", soft_wrap=True)
+    records = {run: known[str(run)] for run in runs if str(run) in known}
+    texts = make_tables(args, records, known[FLOAT])
     if args.finished:  # a part of the rows must not replace a whole table
         print_table("\n\n".join(texts.values()))
     else:
@@ -74,6 +78,7 @@ def parse(tables: Sequence[str], fits: Sequence[str]) -> tuple[Namespace, list[s
     add("--frames", type=int, default=8, help="scored frames of each clip without true alpha")
     add("--only", metavar="RUN", help="run one fit, such as qdrop-0; no table")
     add("--finished", action="store_true", help="run no fit; only print the finished rows")
+    add("--records", type=Path, help="folder with the scores of each run, to reuse and add to")
     add("--studies", nargs="+", help=SUPPRESS)
     add("--videos", help=SUPPRESS)
     args, options = parser.parse_known_args()
@@ -97,41 +102,53 @@ def find_run(name: str, runs: Sequence[Run]) -> Run:
     return Run(current_name(fit), int(seed))
 
 
-def open_scorers(args: Namespace) -> tuple[dict[str, NoiseScorer], dict[str, TruthScorer]]:
-    """Return the scorers that the tables need, against float and against true alpha, by set."""
+def measure_runs(
+    runs: Sequence[Run], args: Namespace, options: Sequence[str]
+) -> Iterator[tuple[str, Record]]:
+    """Fit and score one run after the other. Yield name and record of float, then of each run."""
+    # Open the clips first, so that missing data doesn't show only after hours of fits.
+    scorers = open_scorers(args, TABLES if args.records else args.tables)
+    yield FLOAT, measure_float(scorers)
+    for run in runs:
+        if not args.finished:
+            finish(run, args.root, args.output, options)
+        if model := finished_model(run, args.output):
+            yield str(run), measure(run, model, scorers, args.output)
+        else:
+            CONSOLE.print(f"{run}: not finished, left out")
+    CONSOLE.print(f"Pictures of the worst clips: {args.output}/scores/SET/worst", soft_wrap=True)
+
+
+def open_scorers(args: Namespace, tables: Sequence[str]) -> Scorers:
+    """Return the scorers that these tables need."""
     output = args.output / "scores"
     to_float, to_truth = {}, {}
-    if "quality" in args.tables or "claims" in args.tables:
+    if "quality" in tables or "claims" in tables:
         clips = testset.fetch_test_set(args.test_set)
-        to_float["test set"] = NoiseScorer(clips, output / "test", args.frames)
-    if "claims" in args.tables:
+        to_float[TEST_SET] = NoiseScorer(clips, output / "test", args.frames)
+    if "claims" in tables:
         clips = args.others or args.root / HELD_OUT_FOLDER
-        to_float["held-out clips"] = NoiseScorer(clips, output / "held_out", args.frames)
-    if "true_alpha" in args.tables or "claims" in args.tables:
+        to_float[HELD_OUT] = NoiseScorer(clips, output / "held_out", args.frames)
+    if "true_alpha" in tables or "claims" in tables:
         benchmark = true_alpha.fetch_benchmark(args.true_alpha)
         for name in true_alpha.SETS.values():
             to_truth[name] = TruthScorer(benchmark / name, output / name)
-    return to_float, to_truth
+    return Scorers(to_truth, to_float)
 
 
-def make_tables(
-    args: Namespace,
-    models: Models,
-    to_float: dict[str, NoiseScorer],
-    to_truth: dict[str, TruthScorer],
-) -> dict[str, str]:
-    """Score the models, and return the chosen tables by name."""
+def make_tables(args: Namespace, records: Records, original: Record) -> dict[str, str]:
+    """Return the chosen tables by name. ``original`` is the record of the float model."""
     texts = {}
     if "true_alpha" in args.tables:
-        texts["true_alpha"] = true_alpha_tables(models, to_truth, args.output)
+        texts["true_alpha"] = true_alpha_tables(records, original)
     if "quality" in args.tables:
-        texts["quality"] = quality_table(models, to_float["test set"])
+        texts["quality"] = quality_table(records, TEST_SET)
     if "claims" in args.tables:
         parts = [
             "Error against true alpha, as a ratio to the baseline's (95 % interval):",
-            claims_table(models, to_truth, "mad", "dtssd"),
+            claims_table(records, list(original.scores), "mad", "dtssd"),
             f"Difference to float on {args.frames} frames of each clip, as the same ratio:",
-            claims_table(models, to_float, DIFFERENCE, FLICKER),
+            claims_table(records, [TEST_SET, HELD_OUT], DIFFERENCE, FLICKER),
         ]
         texts["claims"] = "\n\n".join(parts)
     return texts

@@ -2,85 +2,74 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from statistics import fmean, geometric_mean
 
-import true_alpha
 from common import markdown
-from study_fits import FITS, NNCF, Run, cpu_minutes
-from study_scores import (
-    DIFFERENCE,
-    FLICKER,
-    NETWORK,
-    NoiseScorer,
-    SceneScores,
-    TruthScorer,
-    open_network,
-    scene_means,
-)
+from study_fits import FITS, NNCF, Run
+from study_records import METRICS, Record
+from study_scores import DIFFERENCE, FLICKER, SceneScores
 
-from ptq4vm import load_model
-from ptq4vm.graph.convert import network_facts
 from ptq4vm.reporting.paired import paired_change
-from ptq4vm.types import FrameModel
 
-Models = Mapping[Run, Path]
-Scorer = NoiseScorer | TruthScorer
+Records = Mapping[Run, Record]
 
-METRICS = {"MAD": "mad", "MSE": "mse", "Grad": "grad", "Conn": "conn", "dtSSD": "dtssd"}
 OTHER_BASELINES = {"qdrop_ofa": "qdrop_gac", "qdrop_10x": "qdrop"}
 """Fits that are compared with another fit of the same seed, besides their start."""
 UNKNOWN = "–"
 
 
-def true_alpha_tables(models: Models, scorers: Mapping[str, TruthScorer], output: Path) -> str:
-    """Return the table of costs, and a table of the five metrics for each set."""
-    fits = by_fit(models)
-    body = [["float", *size_cells(load_model(NETWORK)), UNKNOWN, UNKNOWN]]
+def true_alpha_tables(records: Records, original: Record) -> str:
+    """Return the table of costs, and a table of the five metrics for each set.
+
+    Args:
+        records: The quantized models.
+        original: The float model.
+    """
+    fits = by_fit(records)
+    body = [["float", *size_cells(original), UNKNOWN, UNKNOWN]]
     for fit, runs in fits.items():
-        sizes = size_cells(open_network(models[runs[0]]))
-        body.append([FITS[fit].title, *sizes, str(len(runs)), minutes_cell(runs, output)])
+        sizes = size_cells(records[runs[0]])
+        body.append([FITS[fit].title, *sizes, str(len(runs)), minutes_cell(runs, records)])
     parts = [markdown(["method", "bits", "GFLOPs", "MB", "seeds", "CPU minutes"], body, names=2)]
 
-    for name, scorer in scorers.items():
-        floats = {key: [scene_means(scorer.float_errors, key)] for key in METRICS.values()}
-        body = [["float", *map(mean_cell, floats.values()), UNKNOWN]]
+    for name, floats in original.scores.items():
+        body = [["float", *(mean_cell([floats[key]]) for key in METRICS.values()), UNKNOWN]]
         for fit, runs in fits.items():
-            scores = {key: score_runs(scorer, runs, models, key) for key in METRICS.values()}
-            ratio = ratio_cell(scores["mad"], floats["mad"])
+            scores = {key: scores_of(runs, records, name, key) for key in METRICS.values()}
+            ratio = ratio_cell(scores["mad"], [floats["mad"]])
             body.append([FITS[fit].title, *map(mean_cell, scores.values()), ratio])
         parts.append(f"{name.capitalize()}:")
         parts.append(markdown(["method", *METRICS, "MAD / float's MAD (95 % interval)"], body))
     return "\n\n".join(parts)
 
 
-def quality_table(models: Models, scorer: NoiseScorer) -> str:
-    """Return the table of the differences to float on the test set."""
+def quality_table(records: Records, set_name: str) -> str:
+    """Return the table of the differences to float on one set."""
     body = []
-    for fit, runs in by_fit(models).items():
-        if fit == NNCF:  # its exported model takes only the benchmark's frame size
+    for fit, runs in by_fit(records).items():
+        if fit == NNCF:  # it has no scores against float
             continue
-        differences = score_runs(scorer, runs, models, DIFFERENCE)
-        flickers = score_runs(scorer, runs, models, FLICKER)
+        differences = scores_of(runs, records, set_name, DIFFERENCE)
+        flickers = scores_of(runs, records, set_name, FLICKER)
         body.append([FITS[fit].title, *quality_cells(differences, flickers)])
     return markdown(["method", "difference", "by seed", "worst clip", "flicker"], body)
 
 
-def claims_table(models: Models, scorers: Mapping[str, Scorer], error: str, flicker: str) -> str:
+def claims_table(records: Records, sets: Sequence[str], error: str, flicker: str) -> str:
     """Return the ratios of each fit to its baselines in two metrics, with columns for each set."""
     titles = {"mad": "MAD", "dtssd": "dtSSD", DIFFERENCE: "difference", FLICKER: "flicker"}
     headings = ["method", "against"]
-    for name in scorers:
+    for name in sets:
         headings += [f"{name}: {titles[error]}", "by seed", titles[flicker]]
     body = []
-    for (fit, baseline), pairs in comparisons(models).items():
+    for (fit, baseline), pairs in comparisons(records).items():
         cells = [FITS[fit].title, FITS[baseline].title]
-        for scorer in scorers.values():
-            after = score_runs(scorer, pairs.keys(), models, error)
-            before = score_runs(scorer, pairs.values(), models, error)
+        for name in sets:
+            after = scores_of(pairs.keys(), records, name, error)
+            before = scores_of(pairs.values(), records, name, error)
             cells += [ratio_cell(after, before), seed_ratios_cell(after, before)]
-            after = score_runs(scorer, pairs.keys(), models, flicker)
-            before = score_runs(scorer, pairs.values(), models, flicker)
+            after = scores_of(pairs.keys(), records, name, flicker)
+            before = scores_of(pairs.values(), records, name, flicker)
             cells.append(ratio_cell(after, before))
         body.append(cells)
     return markdown(headings, body, names=2)
@@ -94,22 +83,22 @@ def by_fit(runs: Iterable[Run]) -> dict[str, list[Run]]:
     return groups
 
 
-def comparisons(models: Models) -> dict[tuple[str, str], dict[Run, Run]]:
+def comparisons(records: Records) -> dict[tuple[str, str], dict[Run, Run]]:
     """Return the baseline of each run, by the names of fit and baseline."""
     pairs: dict[tuple[str, str], dict[Run, Run]] = defaultdict(dict)
-    for run in models:
+    for run in records:
         other = Run(OTHER_BASELINES[run.fit], run.seed) if run.fit in OTHER_BASELINES else None
         for baseline in (run.start, other):
-            if baseline is not None and baseline in models:
+            if baseline is not None and baseline in records:
                 pairs[run.fit, baseline.fit][run] = baseline
     return pairs
 
 
-def score_runs(
-    scorer: Scorer, runs: Iterable[Run], models: Models, metric: str
+def scores_of(
+    runs: Iterable[Run], records: Records, set_name: str, metric: str
 ) -> list[SceneScores]:
     """Return the scores of each run."""
-    return [scorer.score(str(run), models[run], metric) for run in runs]
+    return [records[run].scores[set_name][metric] for run in runs]
 
 
 def over_seeds(seeds: Sequence[SceneScores]) -> list[float]:
@@ -117,19 +106,18 @@ def over_seeds(seeds: Sequence[SceneScores]) -> list[float]:
     return [geometric_mean(scores[scene] for scores in seeds) for scene in sorted(seeds[0])]
 
 
-def size_cells(network: FrameModel) -> list[str]:
-    """Return bits, effective GFLOPs for a frame of the benchmark, and MB."""
-    facts = network_facts(network, *true_alpha.SIZE)
-    gflops = UNKNOWN if facts.effective_flops is None else f"{facts.effective_flops:.2f}"
-    return [facts.bits, gflops, f"{facts.size_mb:.2f}"]
+def size_cells(record: Record) -> list[str]:
+    """Return bits, effective GFLOPs and MB."""
+    gflops = UNKNOWN if record.gflops is None else f"{record.gflops:.2f}"
+    return [record.bits, gflops, f"{record.size_mb:.2f}"]
 
 
-def minutes_cell(runs: Sequence[Run], output: Path) -> str:
+def minutes_cell(runs: Sequence[Run], records: Records) -> str:
     """Return the mean CPU minutes of the runs that were timed, after those of their starts."""
     starts = [run.start for run in runs if run.start is not None]
     terms = []
     for phase in (starts, runs) if starts else (runs,):
-        minutes = [cpu_minutes(run, output) for run in phase]
+        minutes = [records[run].cpu_minutes for run in phase]
         timed = [value for value in minutes if value is not None]
         terms.append(f"{fmean(timed):.0f}" if timed else UNKNOWN)
     return " + ".join(terms)

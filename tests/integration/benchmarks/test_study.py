@@ -1,8 +1,8 @@
 """Tests of benchmarks/study.py, its other entry points, error_maps.py and testset.py."""
 
 import csv
-import json
 import re
+import shutil
 import sys
 from collections import Counter
 from pathlib import Path
@@ -102,10 +102,14 @@ def test_cpu_time_adds_up_over_resumed_fits_or_is_unknown(script, tmp_path):
     fits._run_timed(busy, path, resumes=True)
     assert 60 * fits.cpu_minutes(run, tmp_path) == pytest.approx(0.45, abs=0.1)
 
-    (tmp_path / "qdrop_ofa-0.time.json").write_text(json.dumps({"cpu_seconds": 600}))
+
+def test_the_minutes_of_a_fit_follow_those_of_its_start(script):
+    Run = script("study_fits").Run
+    minutes = {("qdrop", 0): 4, ("qdrop", 1): 6, ("qdrop_ofa", 0): 10, ("qdrop_ofa", 1): None}
+    records = {Run(*run): SimpleNamespace(cpu_minutes=value) for run, value in minutes.items()}
     minutes_cell = script("study_tables").minutes_cell
-    assert minutes_cell([fits.Run("qdrop_ofa", 0)], tmp_path) == "0 + 10"
-    assert minutes_cell([fits.Run("brecq", 0)], tmp_path) == "–"
+    assert minutes_cell([Run("qdrop_ofa", 0), Run("qdrop_ofa", 1)], records) == "5 + 10"
+    assert minutes_cell([Run("qdrop_ofa", 1)], records) == "6 + –"
 
 
 @pytest.mark.parametrize(
@@ -125,8 +129,8 @@ def test_a_wrong_option_gets_advice(script, line, advice):
 def study(script, small_benchmark, tmp_path, monkeypatch, _tiny_for_rvm, _coarse_ranges):
     """Return a function that runs a script on small data, and returns its fits' commands."""
     # Modules of earlier tests would keep their own imports, without the replacements below.
-    for name in ("error_maps", "study", "study_fits", "study_scores", "study_tables"):
-        sys.modules.pop(name, None)
+    for name in [name for name in sys.modules if name.startswith(("error_maps", "study"))]:
+        del sys.modules[name]
     monkeypatch.chdir(tmp_path)
     layouts.write_foregrounds(tmp_path / "data/videomatte240k_layout")
     layouts.write_backgrounds(tmp_path / "data/backgrounds")
@@ -205,6 +209,19 @@ def test_finished_rows_have_the_scores_of_evaluate(study, document, tmp_path, ca
             scores = evaluate(load_model(model), data, accelerator="cpu")
             expected = [scores[key] for key in ("mad", "mse", "grad", "conn", "dtssd")]
             assert list(map(float, cells[:5])) == pytest.approx(expected, abs=0.006)
+
+
+def test_records_give_the_tables_without_fits_or_clips(study, document, tmp_path):
+    page = document("results.md", "true_alpha")
+    study("study", "--fits brecq --tables true_alpha --records records")
+    table = page.read_text()
+    assert len(rows_of(table, "BRECQ")) == 3
+    for folder in ("data", "runs", "cache"):
+        shutil.rmtree(tmp_path / folder)
+
+    page = document("results.md", "true_alpha")
+    assert study("study", "--fits brecq --records records") == []
+    assert page.read_text() == table
 
 
 def test_the_picture_shows_the_camera_clip_with_the_median_gain(script):
