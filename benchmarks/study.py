@@ -16,7 +16,7 @@ settings. Pictures of the worst clips go to OUTPUT/scores/SET/worst/RUN.
 
 A run that has a file in the folder --records is neither fitted nor scored. Any other run is scored
 on all sets, and gets its file there. Fits differ between CPUs, so make the records of a fit and of
-its start on one machine.
+its start on one machine. Records don't know their settings: for others, choose another folder.
 """
 
 from argparse import SUPPRESS, Namespace
@@ -49,6 +49,8 @@ def main(tables: Sequence[str] = TABLES, fits: Sequence[str] = tuple(FITS)) -> N
 
     known = read_records(args.records) if args.records else {}
     missing = [run for run in runs if str(run) not in known]
+    if args.finished:
+        missing = [run for run in missing if finished_model(run, args.output)]
     if missing or FLOAT not in known:
         for name, record in measure_runs(missing, args, options):
             known.setdefault(name, record)
@@ -59,6 +61,8 @@ def main(tables: Sequence[str] = TABLES, fits: Sequence[str] = tuple(FITS)) -> N
     texts = make_tables(args, records, known[FLOAT])
     if args.finished:  # a part of the rows must not replace a whole table
         print_table("\n\n".join(texts.values()))
+        if left_out := [str(run) for run in runs if run not in records]:
+            CONSOLE.print(f"Not finished, left out: {', '.join(left_out)}")
     else:
         publish("results.md", texts)
 
@@ -110,12 +114,8 @@ def measure_runs(
     scorers = open_scorers(args, TABLES if args.records else args.tables)
     yield FLOAT, measure_float(scorers)
     for run in runs:
-        if not args.finished:
-            finish(run, args.root, args.output, options)
-        if model := finished_model(run, args.output):
-            yield str(run), measure(run, model, scorers, args.output)
-        else:
-            CONSOLE.print(f"{run}: not finished, left out")
+        model = finish(run, args.root, args.output, options)
+        yield str(run), measure(run, model, scorers, args.output)
     CONSOLE.print(f"Pictures of the worst clips: {args.output}/scores/SET/worst", soft_wrap=True)
 
 
