@@ -4,21 +4,34 @@ import re
 from pathlib import Path
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[2]
 
 
+def read(page):
+    return (ROOT / page).read_text(encoding="utf-8")
+
+
 def test_the_readme_has_the_set_up_commands():
-    lines = (ROOT / "README.md").read_text().splitlines()
+    lines = read("README.md").splitlines()
     assert {line.split("#")[0].strip() for line in lines} >= {"make demo", "make test"}
 
 
-@pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md"])
+def test_the_yaml_of_the_readme_is_a_part_of_the_shipped_fit():
+    shown = yaml.safe_load(re.search(r"```yaml\n(.*?)```", read("README.md"), re.DOTALL)[1])
+    fit = yaml.safe_load(read("lightning_configs/fit/gac_ofa_w4a4.yaml"))
+    assert shown["model"].pop("init_args").items() <= fit["model"]["init_args"].items()
+    for section, settings in shown.items():
+        assert settings.items() <= fit[section].items()
+
+
+@pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "lightning_configs/README.md"])
 def test_links_lead_to_files(page):
-    links = re.findall(r"(?<!!)\[[^\]]*\]\(([^)#]+)", (ROOT / page).read_text())
+    links = re.findall(r"\[[^\]]*\]\(([^)#]+)", read(page))
     local = [link for link in links if not link.startswith("http")]
     assert local
-    assert not [link for link in local if not (ROOT / link).exists()]
+    assert not [link for link in local if not ((ROOT / page).parent / link).exists()]
 
 
 def test_generated_tables_have_figures():

@@ -21,7 +21,8 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources import public
 from ptq4vm.utils.digests import sha256_of
 
-PUBLISHED_BIQ = Path(__file__).parents[3] / "lightning_configs/published/biq.yaml"
+ROOT = Path(__file__).parents[3]
+PUBLISHED_BIQ = ROOT / "lightning_configs/published/biq.yaml"
 
 
 def read_list(path):
@@ -222,6 +223,16 @@ def test_records_give_the_tables_without_fits_or_clips(study, document, tmp_path
     page = document("results.md", "true_alpha")
     assert study("study", "--fits brecq --records records") == []
     assert page.read_text() == table
+
+
+def test_the_published_tables_are_those_of_the_records(script, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(ROOT / "benchmarks/records", "records")
+    script("study", "--root none --records records --finished").main()
+    rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("|")]
+    page = (ROOT / "docs/results.md").read_text(encoding="utf-8")
+    tables = re.findall(r"<!-- table (?:true_alpha|quality|claims) -->(.*?)<!--", page, re.DOTALL)
+    assert rows == [line for line in "".join(tables).splitlines() if line.startswith("|")]
 
 
 def test_the_picture_shows_the_camera_clip_with_the_median_gain(script):
