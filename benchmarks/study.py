@@ -53,9 +53,11 @@ def main(tables: Sequence[str] = TABLES, fits: Sequence[str] = tuple(FITS)) -> N
         missing = [run for run in missing if finished_model(run, args.output)]
     if missing or FLOAT not in known:
         for name, record in measure_runs(missing, args, options):
-            known.setdefault(name, record)
+            if name in known:  # float, which is measured with any missing run
+                continue
+            known[name] = record
             if args.records:
-                write_record(args.records, name, known[name])
+                write_record(args.records, name, record)
 
     records = {run: known[str(run)] for run in runs if str(run) in known}
     texts = make_tables(args, records, known[FLOAT])
