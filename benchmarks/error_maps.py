@@ -91,7 +91,9 @@ def read_clip(video: Path) -> MattingClip:
 @torch.no_grad()
 def predict_alpha(model: str | Path, clip: MattingClip) -> Tensor:
     """Return the alpha of a model, (T, H, W)."""
-    return MattingModule(load_model(model)).eval().predict_step(clip, 0).pha[0, :, 0]
+    output = MattingModule(load_model(model)).eval().predict_step(clip, 0)
+    assert output is not None  # only a clip without frames has none
+    return output.pha[0, :, 0]
 
 
 def draw_frames(src: Tensor, pha: Tensor, errors: Mapping[str, Tensor]) -> Iterator[Image.Image]:
