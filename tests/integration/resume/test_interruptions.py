@@ -5,6 +5,7 @@ import signal
 import sys
 from contextlib import chdir
 from functools import partial
+from inspect import CO_GENERATOR
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -39,10 +40,12 @@ def _folder(tmp_path, monkeypatch):
 class Calls:
     """Counts the calls of functions in ptq4vm and in Lightning's loops, and acts at one of them."""
 
-    def __init__(self, number=None, act=None):
-        self.count, self.number, self.act = 0, number, act
+    def __init__(self, number=None, act=None, generators=True):
+        self.count, self.number, self.act, self.generators = 0, number, act, generators
 
     def __call__(self, frame, event, _):
+        if frame.f_code.co_flags & CO_GENERATOR and not self.generators:
+            return
         file = frame.f_code.co_filename
         is_ours = "/ptq4vm/" in file and "/tests/" not in file and "site-packages" not in file
         if event == "call" and (is_ours or "/loops/" in file or "/optim/" in file):
@@ -157,7 +160,7 @@ def test_a_checkpoint_after_an_exception_is_whole(name, failures, cache, monkeyp
     fit(make_biq(output=Path("biq.safetensors")), cache)
     make = make_biq if name == "biq" else lambda: GACModule(Path("biq.safetensors"), average=0.5)
     options = {"limit_val_batches": 1, "accumulate_grad_batches": 2}
-    calls = Calls(act=fail)
+    calls = Calls(act=fail, generators=False)  # Python ignores an error while it discards one
     calls.watch(monkeypatch.setattr)
     expected = fit(make(), cache, **options)
     steps = set()
