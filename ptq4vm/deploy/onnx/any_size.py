@@ -84,6 +84,7 @@ def export_any_size(
         PTQ4VMError: as for :func:`ptq4vm.deploy.export_onnx`.
     """
     network = on_cpu(network)
+    for_tensorrt = target == "tensorrt"
     if target not in _RUNTIMES:
         target = choose_target(network)
     size = network.example_size if network.working_multiple is None else _TRACED
@@ -104,6 +105,9 @@ def export_any_size(
         share_weights(model)
         description = describe(network, *size, options, layout)
         description |= {"saturates": weights_may_saturate(model), "source": source}
+        if for_tensorrt:
+            # OpenVINO's integer kernels get signed codes wrong after a Concat (seen in 2026.5).
+            description["exact_sums"] = True
         if network.working_multiple is not None:
             description |= {"any_ratio": True, "refines": network.refines}
         if state_sizes is not None:

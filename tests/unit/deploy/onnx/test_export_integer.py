@@ -19,6 +19,7 @@ from onnx import TensorProto, numpy_helper
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx, measure_parity
+from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.passes import simplify
 from ptq4vm.errors import PTQ4VMError
@@ -256,6 +257,25 @@ def test_what_a_target_does_not_execute_is_refused(tmp_path, target, settings, m
     with pytest.raises(PTQ4VMError, match=message):
         export_onnx(network, *SIZE, tmp_path / "q.onnx", ExportOptions(target=target))
     assert not list(tmp_path.iterdir())
+
+
+class Joined(PerFrame):
+    """A convolution of a concatenation."""
+
+    def __init__(self):
+        super().__init__(first=nn.Conv2d(3, 13, 1), second=nn.Conv2d(16, 4, 3, padding=1))
+
+    def matte(self, src):
+        matte = self.second(torch.cat([self.first(src), src], 1)).sigmoid()
+        return matte[:, :3], matte[:, 3:]
+
+
+def test_a_model_for_tensorrt_mattes_with_signed_codes_after_a_concatenation(tmp_path):
+    # With safe weights, a CPU without VNNI would use its integer kernels too.
+    qconfig = QConfig(activation_grid="symmetric", weight_range="safe")
+    network = calibrated(Joined(), qconfig, SIZE)
+    exported = ExportedNetwork(export_any_size(network, tmp_path / "q.onnx", "tensorrt"))
+    assert measure_parity(network, exported, torch.rand(2, 3, *SIZE)).mean < 1e-4
 
 
 def test_a_network_that_was_never_saved_is_described_by_its_qconfig(tmp_path):
