@@ -1,0 +1,103 @@
+"""Checks that keep outputs from replacing inputs, or files that ptq4vm didn't write."""
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from ptq4vm.errors import OutputError
+from ptq4vm.utils.digests import sha256_of
+from ptq4vm.utils.files import atomic_write
+
+_CHECKSUMS = ".ptq4vm.sha256"
+"""Hidden file that lists what ptq4vm wrote into a folder, in the format of sha256sum."""
+
+Paths = Iterable[str | Path | None]
+
+
+def require_not_inputs(outputs: Paths, inputs: Paths) -> None:
+    """Refuse outputs that would replace an input or each other, under any spelling or link.
+
+    Args:
+        outputs: files to write, and folders that are replaced as a whole. None is skipped.
+        inputs: files and folders that are read. A folder doesn't stand for the files in it. None
+            and names that aren't paths, such as ``official``, are skipped.
+
+    Raises:
+        OutputError: an output is an input, contains an input, or overlaps another output.
+    """
+    places: dict[Path, str | Path] = {}
+    for output in filter(None, outputs):
+        place = Path(os.path.realpath(output))
+        if place in places:
+            raise OutputError(f"{output} is named for two outputs. Choose another name.", output)
+        places[place] = output
+    for place, output in places.items():
+        for folder in places.keys() & place.parents:
+            message = f"{output} is inside the output {places[folder]}. Choose another place."
+            raise OutputError(message, output)
+
+    existing = {_identity(place): output for place, output in places.items()}
+    existing.pop(None, None)
+    for source in filter(None, inputs if existing else ()):
+        if (identity := _identity(source)) is None:
+            continue
+        if same := existing.get(identity):
+            raise OutputError(f"{same} is an input. Choose another output.", same)
+        for folder in Path(os.path.realpath(source)).parents:
+            if around := existing.get(_identity(folder)):
+                message = f"{around} holds the input {Path(source).name}. Choose another output."
+                raise OutputError(message, around)
+
+
+def _identity(path: str | Path) -> tuple[int, int | str] | None:
+    """Return what all names of a file have in common; None if it doesn't exist."""
+    try:
+        status = Path(path).stat()
+    except (OSError, ValueError):
+        return None
+    # Some network drives have no inode numbers.
+    return status.st_dev, status.st_ino or os.path.realpath(path)
+
+
+def is_recorded(path: Path) -> bool:
+    """Return whether :func:`recorded_write` wrote a file, and nobody has changed it since."""
+    try:
+        return _checksum_line(path, path.name) in (path.parent / _CHECKSUMS).read_bytes()
+    except OSError:
+        return False
+
+
+def require_replaceable(
+    paths: Iterable[Path], is_ours: Callable[[Path], bool] = is_recorded
+) -> None:
+    """Refuse to replace the user's files in an output folder. Missing files pass.
+
+    Args:
+        paths: files whose names ptq4vm chose, not the user.
+        is_ours: tells whether ptq4vm wrote an existing file.
+
+    Raises:
+        OutputError: one of the files is the user's, or a link.
+    """
+    for path in paths:
+        if path.is_symlink() or (path.exists() and not (path.is_file() and is_ours(path))):
+            raise OutputError(
+                f"{path} would be replaced, but it isn't marked as an unchanged output of ptq4vm. "
+                "Move or remove it, or choose another output folder.",
+                path,
+            )
+
+
+@contextmanager
+def recorded_write(path: Path) -> Iterator[Path]:
+    """Write a file as :func:`~ptq4vm.utils.files.atomic_write` does, and record it as ptq4vm's."""
+    with atomic_write(path) as part:
+        yield part
+        # Before the rename, and next to the older lines: an interruption leaves either file listed.
+        with (path.parent / _CHECKSUMS).open("ab") as checksums:
+            checksums.write(_checksum_line(part, path.name))
+
+
+def _checksum_line(content: Path, name: str) -> bytes:
+    return os.fsencode(f"{sha256_of(content)}  {name}\n")
