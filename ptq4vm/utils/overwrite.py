@@ -39,12 +39,13 @@ def require_not_inputs(outputs: Paths, inputs: Paths) -> None:
 
     existing = {_identity(place): output for place, output in places.items()}
     existing.pop(None, None)
+    replaces_folders = any(map(os.path.isdir, places))
     for source in filter(None, inputs if existing else ()):
         if (identity := _identity(source)) is None:
             continue
         if same := existing.get(identity):
             raise OutputError(f"{same} is an input. Choose another output.", same)
-        for folder in Path(os.path.realpath(source)).parents:
+        for folder in Path(os.path.realpath(source)).parents if replaces_folders else ():
             if around := existing.get(_identity(folder)):
                 message = f"{around} holds the input {Path(source).name}. Choose another output."
                 raise OutputError(message, around)
@@ -81,7 +82,7 @@ def require_replaceable(
         OutputError: one of the files is the user's, or a link.
     """
     for path in paths:
-        if path.is_symlink() or (path.exists() and not (path.is_file() and is_ours(path))):
+        if os.path.lexists(path) and (path.is_symlink() or not path.is_file() or not is_ours(path)):
             raise OutputError(
                 f"{path} would be replaced, but it isn't marked as an unchanged output of ptq4vm. "
                 "Move or remove it, or choose another output folder.",

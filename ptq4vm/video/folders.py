@@ -176,6 +176,19 @@ def _find_images(
     return clips, left_out
 
 
+def walk_files(folder: Path) -> Iterator[Path]:
+    """Yield the files at any depth of a folder, also through links, without hidden files."""
+    if folder.is_dir():
+        for _, _, files in _walk(folder, ()):
+            yield from files
+
+
+def media_files(place: Path) -> Iterator[Path]:
+    """Yield a path, and the images and videos below it."""
+    yield place
+    yield from (file for file in walk_files(place) if is_image(file) or is_video(file))
+
+
 def _kind(file: Path) -> str:
     return file.suffix.lower() or file.name
 

@@ -16,7 +16,9 @@ from numpy.typing import NDArray
 
 from ptq4vm.errors import OutputError, PTQ4VMError, SourceError, reason, remedy
 from ptq4vm.utils.files import temporary_path
+from ptq4vm.utils.overwrite import require_not_inputs
 from ptq4vm.video.cropping import Cropping
+from ptq4vm.video.signature import sign
 
 Frame = NDArray[np.uint8]
 """(H, W, 3) RGB; writers also accept (H, W) grey and (H, W, 4) RGB with unassociated alpha."""
@@ -67,6 +69,8 @@ class FrameReader(ABC):
     """Label of the first frame, such as 10:11:12:13, by which editing programs place a take."""
     recorded: str | None = None
     """Date and time of the recording in ISO 8601, by which photo libraries sort."""
+    is_deep = False
+    """True for a video in YUV with more than 8 bits."""
     cropping = Cropping()
     """Sides of the stored frames that aren't shown."""
     end: Fraction | None = None
@@ -218,6 +222,7 @@ class FrameWriter(ABC):
             PTQ4VMError: The part can't be read or has other settings, or the medium is full.
         """
         self._require_open()
+        require_not_inputs([self.path], [path])
         with self._writing():
             self._append(Path(path))
 
@@ -270,6 +275,7 @@ class FrameWriter(ABC):
 
     def _finish(self) -> None:
         """Write buffered data, and put the output in its place."""
+        sign(self._part, self.path.name)
         self._part.replace(self.path)
 
     def _discard(self) -> None:

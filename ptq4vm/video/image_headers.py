@@ -15,7 +15,9 @@ from PIL import Image, ImageOps
 from ptq4vm.errors import SourceError
 from ptq4vm.video.frames import require_pixels
 
-UNREADABLE = (OSError, ValueError, SyntaxError, EOFError, struct.error)
+UNREADABLE = (
+    OSError, ValueError, SyntaxError, EOFError, struct.error, Image.DecompressionBombError,
+)  # fmt: skip
 """Exceptions of Pillow on files that it can't read."""
 _TIFF_KIND = 254
 """Tag of TIFF whose first bit marks a preview."""

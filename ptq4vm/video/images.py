@@ -14,10 +14,11 @@ from typing import Any
 import cv2
 import numpy as np
 from numpy.typing import NDArray
-from PIL import ExifTags, Image
+from PIL import ExifTags
 
 from ptq4vm.errors import OutputError, SourceError, reason, remedy
 from ptq4vm.utils.files import temporary_path
+from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.video.cuts import show_other_things
 from ptq4vm.video.frames import (
     DEFAULT_RATE,
@@ -31,6 +32,7 @@ from ptq4vm.video.image_headers import UNREADABLE, check_header, read_opacity
 from ptq4vm.video.image_headers import open_image as open_image
 from ptq4vm.video.packets import is_container
 from ptq4vm.video.profiles import convert_to_srgb
+from ptq4vm.video.signature import is_signed, sign
 from ptq4vm.video.studio import STUDIO_SUFFIXES, decode_studio_image
 
 IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".bmp", ".tif", ".tiff", ".webp", *STUDIO_SUFFIXES)
@@ -114,7 +116,7 @@ def image_size(path: Path) -> tuple[int, int] | None:
             # From 5 on, rows are columns.
             lies = image.getexif().get(ExifTags.Base.Orientation, 1) >= 5
             return (height, width) if lies else (width, height)
-    except (*UNREADABLE, Image.DecompressionBombError):
+    except UNREADABLE:
         return None
 
 
@@ -125,7 +127,7 @@ def is_photograph(path: Path) -> bool:
     try:
         with open_image(path) as image:
             return ExifTags.Base.Model in image.getexif()
-    except (*UNREADABLE, Image.DecompressionBombError):
+    except UNREADABLE:
         return False
 
 
@@ -168,10 +170,7 @@ def holds_image(path: Path) -> bool:
     """
     suffix = path.suffix.lower()
     if path.is_file() and suffix not in _JPEG_VIDEOS:
-        with (
-            contextlib.suppress(*UNREADABLE, Image.DecompressionBombError),
-            open_image(path) as image,
-        ):
+        with contextlib.suppress(*UNREADABLE), open_image(path) as image:
             if image.format in _FORMATS:
                 return True
         if suffix in IMAGE_SUFFIXES and is_container(path):
@@ -259,7 +258,8 @@ class ImageReader(FrameReader):
         return 2 * sum(show_others) > len(show_others)
 
 
-def _save_image(path: Path, frame: Frame) -> None:
+def save_image(path: Path, frame: Frame) -> None:
+    """Write grey, RGB or RGBA in the format of the path's suffix."""
     if frame.ndim == 3:
         frame = frame[..., [2, 1, 0, 3][: frame.shape[2]]]
     is_encoded, data = cv2.imencode(path.suffix.lower(), frame)
@@ -273,7 +273,7 @@ class ImageWriter(FrameWriter):
 
     def _write(self, frame: Frame, time: Fraction | None) -> None:
         self._require_first()
-        _save_image(self._part, frame)
+        save_image(self._part, frame)
 
     def _append(self, path: Path) -> None:
         self._require_first()
@@ -290,7 +290,7 @@ class ImageWriter(FrameWriter):
 
 
 _MARK = ".ptq4vm"
-"""Hidden file that marks a folder of frames as written here and replaceable; it has the comment."""
+"""Hidden file with the comment of a folder of frames."""
 _SYSTEM_FILE = r"\._.+|\.DS_Store|Thumbs\.db|desktop\.ini"
 """Files that macOS and Windows leave in folders that are looked at."""
 
@@ -303,11 +303,23 @@ def read_mark(folder: Path) -> str | None:
         return None
 
 
+def require_own_frames(folder: Path) -> None:
+    """Raise an OutputError unless a folder is missing, or holds only frames that ptq4vm wrote."""
+    if not folder.is_dir():
+        if folder.exists():
+            raise OutputError(
+                f"{folder} is a file, not a folder for frames. Name another folder.", folder
+            )
+        return
+    names = {file.name for file in folder.iterdir()} - {_MARK}
+    files = [folder / name for name in sorted(names) if not re.fullmatch(_SYSTEM_FILE, name)]
+    require_replaceable(files, lambda file: file.suffix == ".png" and is_signed(file))
+
+
 class FolderWriter(FrameWriter):
     """Writer of a folder of PNGs, 8-bit grey, RGB or RGBA: 0000.png, 0001.png, … or named.
 
-    An existing folder is replaced only if it holds nothing but numbered frames, or frames and the
-    hidden file that marks it as written here.
+    An existing folder is replaced only if it holds nothing but unchanged frames that ptq4vm wrote.
 
     Args:
         path: Folder.
@@ -333,31 +345,14 @@ class FolderWriter(FrameWriter):
         if len(set(names)) < len(names):
             twice = next(name for name in names if names.count(name) > 1)
             raise SourceError(f"Two images are named {twice}. Rename or remove one.")
-        self._refuse_to_overwrite()
         with self._writing():
+            require_own_frames(self.path)
             self._part.mkdir()
 
-    def _refuse_to_overwrite(self) -> None:
-        if not self.path.is_dir():
-            if self.path.exists():
-                raise OutputError(
-                    f"{self.path} is a file, not a folder for frames. Name another folder.",
-                    self.path,
-                )
-            return
-        files = {file.name for file in self.path.iterdir()}
-        frame = r".+\.png" if _MARK in files else r"\d{4,}\.png"
-        expected = rf"{frame}|{_SYSTEM_FILE}"
-        others = [name for name in files - {_MARK} if not re.fullmatch(expected, name)]
-        if others:
-            raise OutputError(
-                f"The folder {self.path} has other files than frames, such as {min(others)}. Name "
-                "another folder.",
-                self.path,
-            )
-
     def _write(self, frame: Frame, time: Fraction | None) -> None:
-        _save_image(self._part / self._name(), frame)
+        target = self._part / self._name()
+        save_image(target, frame)
+        sign(target, target.name)
 
     def _name(self) -> str:
         """Return the name of the next frame's file."""
@@ -368,18 +363,20 @@ class FolderWriter(FrameWriter):
     def _append(self, path: Path) -> None:
         for file in list_frames(path):
             source = path / self._name() if self._names else file
-            try:
-                os.link(source, self._part / self._name())
-            except OSError:  # The file system has no links.
-                shutil.copyfile(source, self._part / self._name())
+            target = self._part / self._name()
+            if source.name == target.name and is_signed(source):
+                with contextlib.suppress(OSError):  # The file system may have no links.
+                    os.link(source, target)
+            if not target.exists():
+                shutil.copyfile(source, target)
+                sign(target, target.name)
             self.num_frames += 1
 
     def _finish(self) -> None:
         # Repeat the check: the folder may have changed since the first one.
-        self._refuse_to_overwrite()
-        is_numbered = all(re.fullmatch(r"\d{4,}", name) for name in self._names)
-        if self._comment is not None or not is_numbered:
-            (self._part / _MARK).write_text(self._comment or "", encoding="utf-8")
+        require_own_frames(self.path)
+        if self._comment is not None:
+            (self._part / _MARK).write_text(self._comment, encoding="utf-8")
         earlier = temporary_path(self.path)
         try:
             if self.path.exists():

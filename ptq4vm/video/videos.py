@@ -14,6 +14,7 @@ import numpy as np
 from av.bitstream import BitStreamFilterContext
 
 from ptq4vm.errors import OutputError, SourceError, reason, remedy
+from ptq4vm.utils.overwrite import require_not_inputs
 from ptq4vm.video.frames import DEFAULT_RATE, MAX_PIXELS, Frame, FrameReader, FrameWriter
 from ptq4vm.video.images import (
     FolderWriter,
@@ -132,10 +133,11 @@ def open_writer(
 
     Raises:
         PTQ4VMError: The suffix is unknown, the format can't hold alpha or the sound, or the target
-            can't be written.
+            can't be written, is the source of the sound, or is a folder with the user's files.
     """
     sound = None if sound is None else Path(sound)
     require_output(path, alpha)
+    require_not_inputs([path], [sound])
     if is_folder(path):  # perhaps by a slash, which a Path doesn't keep
         return FolderWriter(Path(path), size, names, first, comment)
     path = Path(path)
