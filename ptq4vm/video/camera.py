@@ -13,6 +13,8 @@ from ptq4vm.video.frames import Frame
 
 SIZES = ((720, 1280), (540, 960), (480, 640))
 """Sizes to ask for, height and width. A camera answers with the nearest that it has."""
+_DIGITS = 4
+"""Maximum digits of a camera's number. OpenCV fails at numbers beyond 32 bits."""
 
 
 class Camera:
@@ -29,6 +31,8 @@ class Camera:
 
     def __init__(self, device: str, size: tuple[int, int] | None = None) -> None:
         self.device = device
+        if device.isdecimal() and len(device) > _DIGITS:
+            raise SourceError(f"There is no camera {device[:20]}. Give its number, such as 0.")
         self._capture = cv2.VideoCapture(int(device) if device.isdecimal() else device)
         if self._capture.isOpened() and not Path(device).is_file():
             self._ask(SIZES if size is None else (size,))

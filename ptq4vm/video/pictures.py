@@ -16,6 +16,9 @@ _MATRICES = (1, 4, 5, 6, 7, 9)
 """Matrix coefficients that FFmpeg converts."""
 PQ, HLG = 16, 18
 """Transfer characteristics of ISO/IEC 23091-2: SMPTE ST 2084 and ARIB STD-B67."""
+_FULL_RANGE = 2  # FFmpeg's AVCOL_RANGE_JPEG
+_DEEP_WHITE = 255 * 256
+"""The 16-bit level to which FFmpeg converts the white of limited range."""
 _HD_WIDTH, _SD_HEIGHT = 1280, 576
 _WHITE_NITS, _HLG_PEAK_NITS, _HLG_GAMMA = 203.0, 1000.0, 1.2
 _KNEE = 0.7
@@ -69,12 +72,21 @@ def to_rgb(
     options: dict[str, Any] = {"src_colorspace": matrix, "threads": 1}
     if transfer in (PQ, HLG):
         deep = frame.to_ndarray(format="rgb48le", **options)
+        if is_deep(frame) and frame.color_range != _FULL_RANGE:
+            deep = cv2.addWeighted(deep, 65535 / _DEEP_WHITE, deep, 0, 0)
         image = tone_map(cropping.cut(deep), transfer)
     else:
-        image = cropping.cut(frame.to_ndarray(format="rgb24", **options))
+        # FFmpeg's conversion of deep, subsampled video to rgb24 is two levels too dark.
+        layout = "gbrp" if is_deep(frame) else "rgb24"  # both give (H, W, 3) RGB
+        image = cropping.cut(frame.to_ndarray(format=layout, **options))
         if frame.color_primaries in _WIDE:
             image = _narrow_colors(image, _WIDE[frame.color_primaries])
     return turn_upright(image, display_matrix(frame))
+
+
+def is_deep(frame: Any) -> bool:
+    """Return whether an ``av.VideoFrame`` is YUV with more than 8 bits."""
+    return not frame.format.is_rgb and frame.format.components[0].bits > 8
 
 
 def _narrow_colors(image: Frame, matrix: NDArray[np.float32]) -> Frame:

@@ -26,8 +26,10 @@ from ptq4vm.video.packets import (
     read_packets,
     sample_keyframes,
 )
-from ptq4vm.video.pictures import HLG, PQ, display_matrix, fit_within, swaps_sides, to_rgb
+from ptq4vm.video.pictures import HLG, PQ, display_matrix, fit_within, is_deep, swaps_sides, to_rgb
 
+_MAX_PIXEL_ASPECT = 100
+"""Frames are stretched to square pixels, so a damaged header could take all memory."""
 _ENDS_WITHIN = Fraction(1, 10)
 """Tolerance in seconds between the end of an undamaged file and its container's duration."""
 _EARLIER = 8
@@ -77,8 +79,15 @@ class VideoReader(FrameReader):
             self.cropping = find_cropping(container, stream)
             first = self._read_first_frame(container, stream)
             self.transparent = is_transparent(stream, first)
+            self.is_deep = is_deep(first)
             self.transfer = int(stream.codec_context.color_trc or 0)
             self.pixel_aspect = Fraction(stream.sample_aspect_ratio or 1)
+            if max(self.pixel_aspect, 1 / self.pixel_aspect) > _MAX_PIXEL_ASPECT:
+                raise SourceError(
+                    f"{path} claims a pixel aspect ratio of {self.pixel_aspect}. Correct it with "
+                    "FFmpeg's filter setsar.",
+                    path,
+                )
             if swaps_sides(display_matrix(first)):
                 self.pixel_aspect = 1 / self.pixel_aspect
             self.timecode = find_timecode(container, stream)
