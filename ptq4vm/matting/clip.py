@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ptq4vm.matting.masks import Masks, Resumed
 from ptq4vm.matting.model import MatteFunction
-from ptq4vm.matting.outputs import MatteOutputs
+from ptq4vm.matting.outputs import JOB, MatteOutputs, may_be_finished, require_own_output
 from ptq4vm.matting.parts import PartReport, VideoParts
 from ptq4vm.matting.runner import MatteReport, Part, write_mattes
 from ptq4vm.settings.frames import MaskUse
@@ -66,7 +66,6 @@ class ClipJob:
 
     def open_masks(self, use: MaskUse, mask: str | Path) -> None:
         """Open and check the masks for a model that takes them."""
-        self.outputs.check(Path(mask))  # which no output may replace
         self._masks = Masks(mask, use, self.reader)
 
     @contextmanager
@@ -85,13 +84,18 @@ class ClipJob:
             appearance["cutout"] = self.outputs.cutout_alpha
         if any(self.reader.cropping):
             appearance["cropping"] = self.reader.cropping
+        if self.reader.is_deep:
+            appearance["deep"] = True  # so that no job keeps mattes of too dark frames
         about = {**job, "source": hash_file(self.source), "appearance": appearance}
-        digest = f"ptq4vm {short_hash(about)}"
+        digest = f"{JOB}{short_hash(about)}"
         if keep:
             self._comment = digest
             if all(read_comment(Path(path)) == digest for path in self.outputs.paths.values()):
                 yield
                 return
+        for path in map(Path, self.outputs.paths.values()):
+            if (keep or path.is_dir()) and may_be_finished(path):
+                require_own_output(path)
         starts = self.reader.part_starts(PART)
         self.parts = [Part(*places) for places in zip(starts, [*starts[1:], None], strict=True)]
         if len(self.parts) == 1:

@@ -3,7 +3,7 @@
 import threading
 import warnings
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -13,14 +13,21 @@ from typing import Any
 
 from ptq4vm.errors import OutputError, PTQ4VMError, SourceError
 from ptq4vm.matting.clip import ClipJob, ClipResult, hash_file
-from ptq4vm.matting.cpu import count_threads
+from ptq4vm.matting.cpu import MAX_THREADS, count_threads
 from ptq4vm.matting.masks import check_mask
 from ptq4vm.matting.memory import count_fitting
 from ptq4vm.matting.model import Backend, MatteFunction, Precision, Ratio, ratio_for
 from ptq4vm.matting.opening import open_model
-from ptq4vm.matting.outputs import CutoutAlpha, MatteOutputs
+from ptq4vm.matting.outputs import (
+    CutoutAlpha,
+    MatteOutputs,
+    may_be_finished,
+    require_own_output,
+    with_frames,
+)
 from ptq4vm.matting.runner import MatteReport
 from ptq4vm.settings.frames import OutputNames
+from ptq4vm.utils.overwrite import require_not_inputs
 from ptq4vm.video.folders import list_clips, name_clips
 from ptq4vm.video.frames import MAX_PIXELS
 from ptq4vm.video.images import holds_image
@@ -68,6 +75,15 @@ class MatteSettings:
     max_pixels: int = MAX_PIXELS
     working_size: int | None = None
 
+    def __post_init__(self) -> None:
+        if self.streams is not None and not 1 <= self.streams <= MAX_THREADS:
+            raise PTQ4VMError(
+                f"Expected 1 to {MAX_THREADS} streams, got {self.streams}. Leave it out for one "
+                "per thread."
+            )
+        if not self.max_pixels >= 1:
+            raise PTQ4VMError(f"Expected max_pixels of at least 1, got {self.max_pixels}.")
+
 
 def matte_clips(
     model: Any,
@@ -92,6 +108,9 @@ def matte_clips(
 
     Returns:
         The results, in the order of the clips.
+
+    Raises:
+        OutputError: an output is the mask, the model, or an input or output of another clip.
     """
     jobs = [ClipJob(Path(source), outputs) for source, outputs in clips]
     for job in jobs:
@@ -100,6 +119,8 @@ def matte_clips(
     readable = [job for job in jobs if job.error is None]
     if not readable:  # which takes less time than a model
         return [job.result() for job in jobs]
+    paths = [path for job in readable for path in job.outputs.paths.values()]
+    require_not_inputs(paths, _input_files(model, jobs, settings))
     # One size after the other, and the longest clips first, to balance the streams.
     readable.sort(key=lambda job: (job.size, job.reader.num_frames or _MANY), reverse=True)
     backend = open_model(model, runtime=settings.runtime, precision=settings.precision)
@@ -127,6 +148,19 @@ def matte_clips(
                 stack.enter_context(job.prepare(about, keep))
         _run_jobs(readable, backend, settings, progress)
     return [job.result() for job in jobs]
+
+
+def _input_files(model: Any, jobs: Sequence[ClipJob], settings: MatteSettings) -> Iterator[Path]:
+    """Yield all files that the jobs read."""
+    for job in jobs:
+        # The folder of a failed clip may be unreadable.
+        yield from [job.source] if job.error else job.outputs.input_files(job.source)
+    if settings.mask is not None:
+        yield from with_frames(settings.mask)
+    if settings.cuts not in ("auto", "off"):
+        yield Path(settings.cuts)
+    if isinstance(model, str | Path):
+        yield Path(model)
 
 
 def _run_jobs(
@@ -321,8 +355,8 @@ def name_outputs(
     .mp4 for others, .png for images, and folders for folders of frames.
 
     Raises:
-        PTQ4VMError: a folder is empty, an output is a file or the folder of the clips, or clips
-            have the same name.
+        PTQ4VMError: a folder is empty, an output is a file or the folder of the clips, clips
+            have the same name, or an output would replace a file that ptq4vm didn't write.
     """
     clips: list[Path] = []
     results = [Path(path) for path in outputs.paths.values()]
@@ -351,10 +385,14 @@ def name_outputs(
     if len(set(names)) < len(names):
         repeated = next(name for name in names if names.count(name) > 1)
         raise PTQ4VMError(f"Two clips are named {repeated}. Matte them one by one.")
-    return [
-        (clip, replace(outputs, **_output_paths(name, clip, outputs)))
-        for clip, name in zip(clips, names, strict=True)
-    ]
+    named = []
+    for clip, name in zip(clips, names, strict=True):
+        paths = _output_paths(name, clip, outputs)
+        for path in paths.values():
+            if not may_be_finished(Path(path)):
+                require_own_output(Path(path))
+        named.append((clip, replace(outputs, **paths)))
+    return named
 
 
 def _output_paths(name: str, clip: Path, outputs: MatteOutputs) -> dict[str, Any]:

@@ -13,12 +13,17 @@ import numpy as np
 
 from ptq4vm.errors import OutputError, PTQ4VMError
 from ptq4vm.settings.frames import OutputNames
+from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.video.backgrounds import Background, parse_color
 from ptq4vm.video.frames import Frame, FrameReader, FrameWriter
+from ptq4vm.video.images import list_frames, require_own_frames
 from ptq4vm.video.reader import VideoReader
-from ptq4vm.video.videos import open_writer, require_output
+from ptq4vm.video.signature import is_signed
+from ptq4vm.video.videos import is_folder, open_writer, read_comment, require_output
 
 BLUR = "blur"
+JOB = "ptq4vm "
+"""Start of the comment by which a job finds its finished outputs."""
 CutoutAlpha = Literal["straight", "premultiplied"]
 """How the color of a cutout is stored: as it is, or multiplied by alpha."""
 _SHRINK = 8
@@ -91,22 +96,29 @@ class MatteOutputs:
 
         Raises:
             PTQ4VMError: there is no output, an output can't be written, two outputs are the same,
-                or an output is an input.
+                an output is an input, or a folder for frames holds the user's files.
         """
         if not self.paths:
             raise PTQ4VMError(
                 "Name a file to write: --alpha, --composite, --foreground or --cutout FILE."
             )
-        inputs = [Path(source)]
-        if self.background != BLUR and not parse_color(str(self.background)):
-            inputs.append(Path(self.background))
-        taken = {os.path.realpath(path): f"{path} is an input" for path in inputs}
+        written: dict[str, str] = {}
         for name, path in self.paths.items():
             require_output(path, alpha=name == "cutout")
-            place = os.path.realpath(path)  # writing replaces an existing file
-            if place in taken:
-                raise OutputError(f"{taken[place]}. Choose another file for {name}.", path)
-            taken[place] = f"{path} is written as {name} already"
+            if (first := written.setdefault(os.path.realpath(path), name)) != name:
+                message = f"{path} is written as {first} already. Choose another file for {name}."
+                raise OutputError(message, path)
+        require_not_inputs(self.paths.values(), self.input_files(source))
+        for path in self.paths.values():
+            if is_folder(path) and not may_be_finished(Path(path)):
+                require_own_frames(Path(path))
+
+    def input_files(self, source: str | Path) -> Iterator[Path]:
+        """Yield the source and the background, and the frames of those that are folders."""
+        yield from with_frames(source)
+        is_name = isinstance(self.background, str)
+        if not (is_name and (self.background == BLUR or parse_color(str(self.background)))):
+            yield from with_frames(self.background)
 
     @contextmanager
     def writing(
@@ -168,6 +180,27 @@ class MatteOutputs:
             comment=comment,
             recorded=reader.recorded,
         )
+
+
+def with_frames(place: str | Path) -> list[Path]:
+    """Return a path, and its images if it is a folder."""
+    return [Path(place), *list_frames(Path(place))]
+
+
+def may_be_finished(path: Path) -> bool:
+    """Return whether an output has a job's comment, so that the same job would keep it.
+
+    The comment alone doesn't allow replacing it: editors copy comments into their results.
+    """
+    return (read_comment(path) or "").startswith(JOB)
+
+
+def require_own_output(path: Path) -> None:
+    """Raise an OutputError unless a file or folder is missing, or is as ptq4vm wrote it."""
+    if path.is_dir():
+        require_own_frames(path)
+    else:
+        require_replaceable([path], is_signed)
 
 
 def cut_out(matte: Matte, alpha: CutoutAlpha = "straight") -> Frame:

@@ -17,6 +17,8 @@ from ptq4vm.video.studio import decode_studio_codes
 
 _WHITES = (1, 255, 65535)
 """Levels that mean 1: in masks of segmentation tools, and in images of 8 and 16 bits."""
+_OVERSHOOT = 2
+"""Largest float that counts as opaque. Sharpening and scaling exceed 1."""
 _LABELS = 8
 """Maximum number of levels in a grey picture of labels."""
 _COLORS = 32
@@ -87,6 +89,8 @@ def read_levels(path: Path) -> NDArray[Any]:
     """
     data, mode = read_file(path)
     picture: NDArray[Any] | None = None
+    if mode == "F":
+        _require_unit_range(path, data)
     if mode in (None, "F"):  # Pillow doesn't know it, or it has floats
         picture = decode_studio_codes(data, path.suffix.lower())
     elif mode == "P":
@@ -107,6 +111,13 @@ def read_levels(path: Path) -> NDArray[Any]:
     if alpha.size:
         return alpha[..., 0]  # a cutout that fills the frame
     return np.asarray(cv2.cvtColor(np.ascontiguousarray(colors), cv2.COLOR_BGR2GRAY))
+
+
+def _require_unit_range(path: Path, data: NDArray[np.uint8]) -> None:
+    """Refuse floats that hold levels up to 255, which clipping would turn into a hard mask."""
+    peak = np.nan_to_num(decode(path, data, cv2.IMREAD_UNCHANGED)).max()
+    if peak > _OVERSHOOT:
+        raise SourceError(f"{path} has alpha up to {peak:g}. Save floats from 0 to 1.", path)
 
 
 def _read_palette(data: NDArray[np.uint8]) -> NDArray[np.uint8]:

@@ -275,7 +275,7 @@ class FrameWriter(ABC):
 
     def _finish(self) -> None:
         """Write buffered data, and put the output in its place."""
-        sign(self._part, self.path.name)
+        sign(self._part)
         self._part.replace(self.path)
 
     def _discard(self) -> None:

@@ -313,7 +313,7 @@ def require_own_frames(folder: Path) -> None:
         return
     names = {file.name for file in folder.iterdir()} - {_MARK}
     files = [folder / name for name in sorted(names) if not re.fullmatch(_SYSTEM_FILE, name)]
-    require_replaceable(files, lambda file: file.suffix == ".png" and is_signed(file))
+    require_replaceable(files, lambda file: is_signed(file, file.name))
 
 
 class FolderWriter(FrameWriter):
@@ -364,7 +364,7 @@ class FolderWriter(FrameWriter):
         for file in list_frames(path):
             source = path / self._name() if self._names else file
             target = self._part / self._name()
-            if source.name == target.name and is_signed(source):
+            if is_signed(source, target.name):
                 with contextlib.suppress(OSError):  # The file system may have no links.
                     os.link(source, target)
             if not target.exists():

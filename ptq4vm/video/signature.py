@@ -1,7 +1,7 @@
 """Signatures by which ptq4vm recognizes its own PNGs and videos in an output folder.
 
-A signature is a checksum of the file's name and content, so an edited or renamed file counts as the
-user's. It is stored at the end of the file, in a form that decoders skip.
+A signature is a checksum of the file's content, so an edited file counts as the user's. It is
+stored at the end of the file, in a form that decoders skip.
 """
 
 import hashlib
@@ -13,46 +13,63 @@ from typing import IO
 _PNG_END = b"\0\0\0\0IEND\xaeB`\x82"
 _SAMPLE = 2**20
 """Bytes that are hashed at each end of a file. Programs that edit a video rewrite both."""
-_HEADS = {
-    ".mp4": b"\0\0\0\x2ffree",  # a box of 47 bytes
-    ".mov": b"\0\0\0\x2ffree",
-    ".mkv": b"\xec\xa7",  # a Void element with 39 bytes of data
-    ".webm": b"\xec\xa7",
-}
+_FREE = b"\0\0\0\x2ffree"
+"""Head of an MP4 box that is skipped, with 39 bytes of data."""
+_VOID = b"\xec\xa7"
+"""Head of a Matroska element that is skipped, with 39 bytes of data."""
+_HEADS = {".mp4": _FREE, ".mov": _FREE, ".mkv": _VOID, ".webm": _VOID}
+_SEGMENT = b"\x18\x53\x80\x67\x01"
+"""Head of Matroska's segment as FFmpeg writes it. The size follows in 7 bytes."""
 
 
-def sign(path: Path, name: str) -> None:
-    """Sign a finished file that will get the given name. Other formats stay unchanged."""
+def sign(path: Path, name: str = "") -> None:
+    """Sign a finished file. Files of other formats stay unchanged.
+
+    Args:
+        path: the file.
+        name: text that :func:`is_signed` must be given too. Frames in a folder pass their file
+            name, so that a renamed copy counts as the user's.
+    """
     with path.open("r+b") as file:
         length = file.seek(0, os.SEEK_END)
-        if name.lower().endswith(".png"):
+        if path.suffix.lower() == ".png":
             length -= len(_PNG_END)
-        ending = _ending(file, length, name)
+        if _HEADS.get(path.suffix.lower()) == _VOID:
+            _extend_segment(file, length + len(_ending(file, 0, path.suffix, name)))
+        ending = _ending(file, length, path.suffix, name)
         file.seek(length)
         file.write(ending)
 
 
-def is_signed(path: Path) -> bool:
-    """Return whether a file was signed under its present name, and hasn't changed since."""
+def _extend_segment(file: IO[bytes], end: int) -> None:
+    """Make Matroska's segment reach to a position. FFmpeg warns of bytes after the segment."""
+    file.seek(0)
+    size_start = file.read(256).index(_SEGMENT) + len(_SEGMENT)
+    file.seek(size_start)
+    file.write((end - size_start - 7).to_bytes(7))
+
+
+def is_signed(path: Path, name: str = "") -> bool:
+    """Return whether a file was signed, and hasn't changed since."""
     try:
         with path.open("rb") as file:
-            ending_size = len(_ending(file, 0, path.name))
+            ending_size = len(_ending(file, 0, path.suffix, name))
             length = file.seek(-ending_size, os.SEEK_END)
-            expected = _ending(file, length, path.name)
+            expected = _ending(file, length, path.suffix, name)
             file.seek(length)
             return bool(expected) and file.read() == expected
     except OSError:
         return False
 
 
-def _ending(file: IO[bytes], length: int, name: str) -> bytes:
+def _ending(file: IO[bytes], length: int, suffix: str, name: str) -> bytes:
     """Return the bytes that follow the first ``length`` bytes of a signed file."""
     digest = hashlib.sha256(os.fsencode(f"{name} {length}"))
     for start in sorted({0, max(length - _SAMPLE, 0)}):
         file.seek(start)
         digest.update(file.read(min(length, _SAMPLE)))
     text = b"ptq4vm\0" + digest.hexdigest()[:32].encode()
-    suffix = Path(name).suffix.lower()
+    suffix = suffix.lower()
     if suffix == ".png":
         chunk = b"tEXt" + text
         return len(text).to_bytes(4) + chunk + zlib.crc32(chunk).to_bytes(4) + _PNG_END

@@ -36,4 +36,4 @@ def save_matte(path: Path, alpha: Tensor, scoring: Scoring) -> None:
     require_replaceable([path], is_signed)
     with atomic_write(path) as part:
         save_image(part, levels)
-        sign(part, path.name)
+        sign(part)

@@ -22,6 +22,7 @@ from ptq4vm.matting import (
     runner,
 )
 from ptq4vm.types import MattingOutput
+from ptq4vm.video import open_writer
 
 FRAMES = 50
 PYTORCH = MatteSettings(runtime="pytorch")
@@ -199,3 +200,53 @@ def test_the_command_names_the_clips_that_fail(film, tmp_path, monkeypatch, caps
     (clips / "broken.mp4").unlink()
     assert cli.main(line.split()) == 0
     assert "film: finished already" in capsys.readouterr().out
+
+
+def write_clip(path, **options):
+    with open_writer(path, (32, 48), **options) as writer:
+        writer.write(np.zeros((32, 48, 3), np.uint8))
+    return path
+
+
+@pytest.mark.parametrize("suffix", [".mp4", ".png"])
+def test_in_an_output_folder_only_own_files_are_replaced(tmp_path, suffix):
+    sources = [write_clip(tmp_path / f"{name}{suffix}") for name in "ab"]
+    outputs = MatteOutputs(alpha=tmp_path / "out")
+    for cuts in ("auto", "off"):  # other settings, so that nothing is kept
+        settings = MatteSettings(runtime="pytorch", cuts=cuts)
+        results = matte_clips(Counting().eval(), name_outputs(sources, outputs), settings)
+        assert [result.report.frames for result in results] == [1, 1]
+    (tmp_path / f"out/b{suffix}").write_bytes(b"the user's")
+    with pytest.raises(PTQ4VMError, match=f"b{suffix}"):
+        name_outputs(sources, outputs)
+
+
+def test_an_edited_output_stays_although_it_has_the_comment(tmp_path):
+    sources = [write_clip(tmp_path / f"{name}.mp4") for name in "ab"]
+    clips = name_outputs(sources, MatteOutputs(alpha=tmp_path / "out"))
+    matte_clips(Counting().eval(), clips, PYTORCH)
+    edited = tmp_path / "out/b.mp4"
+    content = edited.read_bytes().replace(b"Lavf", b"Mine")
+    edited.write_bytes(content)
+    assert [result.error for result in matte_clips(Counting().eval(), clips, PYTORCH)] == [None] * 2
+    results = matte_clips(Counting().eval(), clips, MatteSettings(runtime="pytorch", cuts="off"))
+    assert "b.mp4" in str(results[1].error)
+    assert edited.read_bytes() == content
+
+
+def test_no_output_replaces_an_input_of_any_clip(film, tmp_path):
+    first, second = (write_clip(tmp_path / f"{name}.mp4") for name in "ab")
+    clips = [(first, MatteOutputs(second)), (second, MatteOutputs(tmp_path / "c.mp4"))]
+    with pytest.raises(PTQ4VMError, match=r"b\.mp4 is an input"):
+        matte_clips(Counting().eval(), clips, PYTORCH)
+    with pytest.raises(PTQ4VMError, match=r"003\.png is an input"):
+        MatteOutputs(composite=film / "003.png", background=film).check(first)
+    own = write_clip(tmp_path / "own")
+    with pytest.raises(PTQ4VMError, match="holds the input"):
+        MatteOutputs(own).check(own / "0000.png")
+
+
+@pytest.mark.parametrize("streams", [0, 10**12])
+def test_absurd_streams_are_refused(streams):
+    with pytest.raises(PTQ4VMError, match="streams"):
+        MatteSettings(streams=streams)

@@ -1,10 +1,12 @@
 """Tests of images as cameras, phones and editors save them."""
 
+import cv2
 import numpy as np
 import pytest
 import tifffile
 from PIL import Image
 
+from ptq4vm.data.scan.matte_detection import is_matte_image
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.video import open_frames, open_writer
 from ptq4vm.video.images import image_size, read_image
@@ -52,3 +54,14 @@ def test_the_content_decides_between_image_and_video(tmp_path, saved, count, nam
                 writer.write(frame)
     frames = list(open_frames((tmp_path / saved).rename(tmp_path / name)))
     np.testing.assert_allclose(frames, [frame] * count, atol=3)
+
+
+def test_a_scan_passes_over_a_huge_photograph_and_reading_names_it(tmp_path):
+    jpeg = bytearray(cv2.imencode(".jpg", np.zeros((8, 8), np.uint8))[1].tobytes())
+    place = jpeg.index(b"\xff\xc0") + 5
+    jpeg[place : place + 4] = (12240).to_bytes(2) + (16320).to_bytes(2)
+    path = tmp_path / "portrait.jpg"
+    path.write_bytes(jpeg)
+    assert not is_matte_image(path)
+    with pytest.raises(PTQ4VMError, match=r"portrait\.jpg is too large"):
+        open_frames(path)
