@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,11 +24,12 @@ from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import open_model
 from ptq4vm.matting.model import ExportedModel
-from ptq4vm.model_files import find_checkpoint
+from ptq4vm.model_files import find_fitted
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, at_scoring_ratio, scoring_ratio
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
+from ptq4vm.phases.fitting.saved_mattes import require_matte_folders
 from ptq4vm.pipeline.evaluation import cache_noise, score_frames
 from ptq4vm.pipeline.scoring.cache import mean_scores
 from ptq4vm.pipeline.scoring.stored_mattes import StoredMattes, holds_mattes
@@ -36,6 +38,7 @@ from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio
 from ptq4vm.reporting.coverage import SCORED, coverage_values
 from ptq4vm.reporting.repetitions import without_seed
 from ptq4vm.reporting.results import Scores, read_scores, row_values
+from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import (
     SETTINGS,
     RunFolder,
@@ -49,6 +52,9 @@ from ptq4vm.reporting.run_folder import (
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash
+from ptq4vm.utils.files import require_writable
+from ptq4vm.utils.overwrite import require_not_inputs
+from ptq4vm.video.folders import media_files
 
 _MODEL_OPTIONS = {"alpha": None, "downsample_ratio": "auto", "runtime": None, "weights": None}
 """Options that have no effect on a folder of mattes, with their defaults."""
@@ -69,11 +75,21 @@ def run_job(config: Namespace) -> None:
     missing: list[str] = []
     if config.suite is not None:
         places, missing = find_suite(Path(config.data), config.suite)
+    if config.json is not None:
+        model = Path(config.model)
+        media = chain(media_files(Path(config.data)), media_files(model))
+        require_not_inputs([config.json], chain(media, run_files(model), [config.weights]))
+        require_writable(config.json)
     method = _Mattes(config) if holds_mattes(Path(config.model)) else _Model(config)
-    scored = []
+    opened = {}
     for name, folder in places.items():
         data = open_clips(folder, {"eval_clips": config.clips, "eval_frames": config.frames})
         data.setup("test")
+        if config.alpha is not None:
+            require_matte_folders(_alpha_folder(config, name), data.evaluation_set)
+        opened[name] = data
+    scored = []
+    for name, data in opened.items():
         if config.suite is not None:
             console.print(f"data set    {name}")
         scored.append(method.score(name, data))
@@ -86,6 +102,11 @@ def run_job(config: Namespace) -> None:
         console.print(f"not found   {', '.join(missing)}")
     if config.json is not None:
         _write_json(config, scored, method.describe(), missing)
+
+
+def _alpha_folder(config: Namespace, name: str) -> Path:
+    """Return the folder for the mattes of a data set. Each set of a suite has its own."""
+    return Path(config.alpha, "" if config.suite is None else name.partition("/")[0])
 
 
 def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
@@ -183,9 +204,10 @@ class _Model:
     def __init__(self, config: Namespace) -> None:
         self.config = config
         device = None if config.accelerator == "auto" else str(trainer_device(config.accelerator))
+        model = find_fitted(config.model)  # also if GAC made it worse than its start
         # Always score a float model in float32, even if `matte` would use float16 on this GPU.
-        self.backend = open_model(config.model, config.network, config.runtime, device, "float32")
-        self.described = _describe(config)
+        self.backend = open_model(str(model), config.network, config.runtime, device, "float32")
+        self.described = _describe(model, config.network)
         if isinstance(self.described, MattingModel):
             require_alpha(take_probe(self.described), self.described.name)
         self.ratio: float | None = None
@@ -196,7 +218,7 @@ class _Model:
             self.ratio = self.backend.choose_ratio("auto")
         if self.ratio is not None:
             self.described.downsample_ratio = self.ratio
-        self.file = find_checkpoint(Path(config.model)).resolve()
+        self.file = model.resolve()
         self.run = _find_run(self.file)
 
     def describe(self) -> dict[str, Any]:
@@ -228,11 +250,7 @@ class _Model:
         clips = data.evaluation_set
         module = _InRuntime(self, data)
         print_device(module.network.runs_on, self.backend.why)
-        callbacks = []
-        if config.alpha is not None:
-            # AlphaWriter names its folders <set>/<clip>, so a suite needs a subfolder per dataset.
-            data_set = "" if config.suite is None else name.partition("/")[0]
-            callbacks.append(AlphaWriter(config.alpha / data_set))
+        callbacks = [] if config.alpha is None else [AlphaWriter(_alpha_folder(config, name))]
         per_frame = score_frames(module, data, config.accelerator, callbacks)
 
         calibration = set() if self.run is None else read_calibration_files(self.run.folder)
@@ -280,10 +298,9 @@ def _find_run(model: Path) -> RunFolder | None:
     return None
 
 
-def _describe(config: Namespace) -> FrameModel:
+def _describe(path: Path, network: str) -> FrameModel:
     """Load the model that provides the table's metadata. A checkpoint is loaded in PyTorch."""
-    path = Path(config.model)
-    return ExportedNetwork(path) if is_exported(path) else load_model(path, config.network)
+    return ExportedNetwork(path) if is_exported(path) else load_model(path, network)
 
 
 def _checksum(described: FrameModel) -> str:
@@ -311,6 +328,7 @@ def _float_network(network: FrameModel, config: Namespace) -> MattingModel | Non
     except PTQ4VMError as error:
         console.print(f"not compared with the float network: {error}", style="yellow")
         return None
+    require_not_inputs([config.json], [weights])
     return reference.to(trainer_device(config.accelerator))
 
 

@@ -94,3 +94,47 @@ def test_compare_takes_the_files_of_evaluate_and_averages_seeds(capsys):
     assert execute("compare theirs.json short.json") == 0
     assert "different clips" in capsys.readouterr().out
     assert "evaluate --json" in refused(capsys, "compare all.json")
+
+
+@pytest.mark.parametrize(
+    ("white", "suffix"),
+    [
+        (np.uint8(1), "png"),
+        (np.uint16(255), "png"),
+        (np.int32(255), "tif"),
+        (np.float32(255), "tif"),
+    ],
+)
+def test_mattes_with_an_unknown_white_are_refused(capsys, white, suffix):
+    for truth in Path(SET).rglob("pha/*.png"):
+        path = Path("mattes", truth.relative_to(SET)).with_suffix(f".{suffix}")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray((alpha(0) > 127) * white).save(path)
+    assert str(Path("mattes/motion/0000/pha")) in refused(capsys, "evaluate mattes --data data")
+
+
+def test_linked_mattes_are_scored():
+    write_mattes(np.uint8(3))
+    expected = evaluated("mattes", "data")["rows"][0]["metrics"]
+    for name in ("static", "motion"):
+        Path("mattes", name).symlink_to(Path("mattes", name).rename(name).absolute())
+    assert evaluated("mattes", "data")["rows"][0]["metrics"] == expected
+
+
+def test_mattes_saved_with_png8_have_exactly_the_scores_of_their_model():
+    for _ in range(2):  # the second run replaces the first one's mattes
+        expected = evaluated(FLOAT, "data", "--alpha mattes --scoring png8")["rows"][-1]["metrics"]
+    metrics = evaluated("mattes", "data")["rows"][-1]["metrics"]
+    assert metrics["mad"] == pytest.approx(expected["mad"], rel=1e-6)
+
+
+def test_no_output_replaces_an_input_or_the_mattes_of_another_method(capsys):
+    write_mattes(np.uint8(3))
+    evaluated("mattes", "data", name="theirs.json")
+    before = {file: file.read_bytes() for file in [*Path().rglob("*.png"), Path("theirs.json")]}
+    line = f"evaluate {FLOAT} --data data"
+    assert "input" in refused(capsys, f"{line} --alpha {SET}")
+    assert "0000.png" in refused(capsys, f"{line} --alpha mattes")
+    assert "input" in refused(capsys, f"{line} --clips 1 --json {SET}/static/0001/pha/0000.png")
+    assert "input" in refused(capsys, "compare theirs.json --json ./theirs.json")
+    assert {file: file.read_bytes() for file in before} == before
