@@ -1,5 +1,6 @@
 """A web page that mattes a camera or a video in the browser, with several networks side by side."""
 
+import json
 import math
 import subprocess
 import tarfile
@@ -17,10 +18,12 @@ from ptq4vm.matting.runtimes import import_runtime
 from ptq4vm.models.base import MattingModel
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.downloads import Attempt, Report, SourceError, fetch_file, from_url
-from ptq4vm.utils.files import atomic_write, cache_folder, write_json
+from ptq4vm.utils.files import cache_folder, require_writable
+from ptq4vm.utils.overwrite import recorded_write, require_not_inputs, require_replaceable
 from ptq4vm.utils.processes import run_program
 
 _PAGE = Path(__file__).parent / "page"
+_NETWORKS = "networks.json"
 _OPTIONS = ExportOptions(target="onnxruntime", dynamic_size=True, pack=True, simulate=True)
 """Options for the smallest download. Integer layers are no faster in the browser."""
 _ASPECTS = (16 / 9, 4 / 3, 1, 3 / 4, 9 / 16)
@@ -48,7 +51,7 @@ def write_web_page(
             with the first.
         height: height in pixels of frames of 16:9; frames of another shape have as many pixels.
         width: width of these frames.
-        folder: folder to write, which may exist.
+        folder: folder to write. If it exists, only files of an earlier page are replaced.
         clip: video or folder of images for the parity check; a built-in clip by default.
         tolerance: maximum mean |Δα| between PyTorch and ONNX Runtime.
         progress: callback, called with (frames done, total frames, description).
@@ -60,33 +63,36 @@ def write_web_page(
         The exported graphs, by title.
 
     Raises:
-        PTQ4VMError: as for :func:`ptq4vm.deploy.export`; or the browser's runtime can't be
-            downloaded.
+        PTQ4VMError: as for :func:`ptq4vm.deploy.export`; the browser's runtime can't be
+            downloaded; or the folder has a file of the user's under one of the page's names.
     """
     folder = Path(folder)
     for title, network in networks.items():
         if network.mask is not None:
             raise PTQ4VMError(f"{title} takes a mask, which the page can't give. Leave it out.")
-    runtime = fetch_web_runtime(report)
-    exports = {}
-    for index, (title, network) in enumerate(networks.items()):
-        path = folder / f"network{index}.onnx"
-        exports[title] = export(
-            network, height, width, path, _OPTIONS, clip, tolerance=tolerance, progress=progress
-        )
+    graphs = [f"network{index}.onnx" for index in range(len(networks))]
     files = {path.name: path.read_bytes() for path in _PAGE.iterdir()}
-    files |= {f"runtime/{name}": content for name, content in runtime.items()}
-    graphs = [exported.path.name for exported in exports.values()]
     files |= license_files(graphs if official else [])
-    for name, content in files.items():
-        with atomic_write(folder / name) as temporary:
-            temporary.write_bytes(content)
-    descriptions = [
-        {"name": title, "file": exported.path.name, "megabytes": exported.size_mb}
-        for title, exported in exports.items()
-    ]
+    names = [*files, *graphs, _NETWORKS, *(f"runtime/{name}" for name in _FILES)]
+    paths = [folder / name for name in names]
+    require_not_inputs(paths, [clip])
+    require_replaceable(paths)
+    require_writable(folder / _NETWORKS)
+
+    files |= {f"runtime/{name}": content for name, content in fetch_web_runtime(report).items()}
+    exports, descriptions = {}, []
+    for name, (title, network) in zip(graphs, networks.items(), strict=True):
+        with recorded_write(folder / name) as part:
+            exported = export(
+                network, height, width, part, _OPTIONS, clip, tolerance=tolerance, progress=progress
+            )
+        exports[title] = exported._replace(path=folder / name)
+        descriptions.append({"name": title, "file": name, "megabytes": exported.size_mb})
     shapes = _shapes(next(iter(networks.values())), height * width)
-    write_json(folder / "networks.json", {"networks": descriptions, "shapes": shapes})
+    files[_NETWORKS] = json.dumps({"networks": descriptions, "shapes": shapes}, indent=2).encode()
+    for name, content in files.items():
+        with recorded_write(folder / name) as part:
+            part.write_bytes(content)
     return exports
 
 
@@ -153,7 +159,7 @@ def _from_npm(fresh: Path) -> None:
 
 _GPL = Path(__file__).with_name("GPL-3.0.txt")
 _PAGE_AND_RUNTIME = """\
-index.html, page.css, page.js, worker.js, headers.js, networks.json
+index.html, page.css, page.js, worker.js, headers.js, networks.json, .ptq4vm.sha256
   ptq4vm, Apache-2.0. Text: https://www.apache.org/licenses/LICENSE-2.0
 
 runtime/

@@ -19,6 +19,7 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.quantize import Method, QuantizeSettings
 
 DEFAULT_STEPS = 90
+_MAX_STEPS = 10**7
 _SEQUENCES, _FRAMES = 15, 6
 _SCORED = 48
 """Number of frames to score, from the start of the clip."""
@@ -69,6 +70,8 @@ def adapt(
         >>> adapt(Path("runs/w4a4"), Path("clip.mp4")).checkpoints  # doctest: +SKIP
         {'W4A4': PosixPath('runs/adapt/w4a4/quantized.safetensors')}
     """
+    if not steps <= _MAX_STEPS:
+        raise PTQ4VMError(f"Expected at most {_MAX_STEPS} steps, got {steps}. Give fewer.")
     checkpoint = find_checkpoint(Path(model))
     network, qconfig = load_quantized(checkpoint)
     settings = _settings(checkpoint, qconfig, steps)

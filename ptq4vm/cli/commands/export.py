@@ -5,6 +5,7 @@ PyTorch is imported only when a command runs, so that help and usage errors appe
 
 import platform
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
@@ -12,9 +13,13 @@ from ptq4vm.cli.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.runtimes import require_runtime
+from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.settings.export import OBS_SIZE, ExportOptions
 from ptq4vm.settings.targets import TARGETS
+from ptq4vm.utils.files import require_writable
+from ptq4vm.utils.overwrite import require_not_inputs
 from ptq4vm.utils.progress import WorkBar
+from ptq4vm.utils.terminal import format_command
 
 
 def run_export(args: list[str]) -> None:
@@ -68,8 +73,12 @@ def _export(
 
     from ptq4vm.deploy import choose_downsample_ratio, export, require_job
     from ptq4vm.graph import load_model
+    from ptq4vm.reporting.run_files import run_files
 
     # Check the arguments first, since loading the network takes seconds.
+    # A run's own exported model isn't read, so it may be exported again.
+    inputs = (file for file in run_files(model) if file.name != MODEL_FILE)
+    require_not_inputs([out], chain([model], inputs))
     require_job(height, width, out, chosen, clip, frames)
     opened = load_model(model, network)
     if bits == 32 and opened.qconfig is not None:
@@ -143,7 +152,8 @@ def run_web(
     for title, graph in graphs.items():
         console.print(f"{title:12}{graph.size_mb:.2f} MB, mean |Δα| {graph.parity.mean:.1e}")
     say(f"page        {out}")
-    say(f"try it      python -m http.server --directory {out}, then open http://localhost:8000")
+    serve = format_command("python", "-m", "http.server", "--directory", out)
+    say(f"try it      {serve}, then open http://localhost:8000")
 
 
 @command
@@ -184,7 +194,13 @@ def run_benchmark(
 
     from ptq4vm.deploy import measure_speed
     from ptq4vm.reporting import speed_cells, write_speeds
+    from ptq4vm.reporting.run_files import run_files
     from ptq4vm.reporting.tables import render_cells
+
+    if json is not None:
+        paths = [*models, *(model.rpartition("@")[0] or model for model in models)]
+        require_not_inputs([json], chain.from_iterable(map(run_files, paths)))
+        require_writable(json)
 
     with WorkBar(console=console) as bar:
         bar(0, rounds, "loading")

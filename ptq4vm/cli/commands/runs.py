@@ -1,13 +1,16 @@
 """Commands on run folders: `adapt`, `report`, `runs` and `compare`."""
 
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 
 from ptq4vm.cli.parsing.options import command, console
 from ptq4vm.reporting import compare_runs, list_runs, read_run
 from ptq4vm.reporting.evaluations import read_evaluations
 from ptq4vm.reporting.repetitions import is_same_experiment
+from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run, require_finished
+from ptq4vm.utils.overwrite import require_not_inputs
 
 # PyTorch takes seconds to import, so it is imported inside the functions that need it.
 
@@ -90,6 +93,7 @@ def run_compare(
         csv: write the means and deviations to this file
         latex: write the table to this file, for \\input in a paper
     """
+    require_not_inputs([json, csv, latex], chain.from_iterable(map(run_files, runs)))
     finished, others = _read_runs([path for path in runs if not path.is_file()])
     files = dict.fromkeys(path for path in runs if path.is_file())
     evaluations = [result for path in files for result in read_evaluations(path)]

@@ -12,7 +12,9 @@ from ptq4vm.cli.parsing.options import TRUST, console, make_parser, parse_settin
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
-from ptq4vm.utils.files import owned
+from ptq4vm.utils.files import atomic_write, owned
+from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
+from ptq4vm.video.signature import is_signed, sign
 
 
 def run_sensitivity(args: list[str]) -> None:
@@ -79,23 +81,26 @@ def _sensitivity(
     from ptq4vm.models.devices import pick_device
     from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
 
+    path, picture = output / "sensitivity.json", output / "sensitivity.png"
+    require_not_inputs([path, picture], [weights])
+    require_replaceable([picture], is_signed)  # the JSON file is recognized by its content
     several = [bits] if isinstance(bits, str) else bits
     # Let QConfig reject invalid bits now, before the calibration set is built.
     widths = [replace(qconfig, bits=canonical_bits(name)).bits for name in several]
     model = float_network(open_network(network), weights=weights, downsample_ratio=downsample_ratio)
     model.to(pick_device(device))
     print_device(model.runs_on)
-    path = output / "sensitivity.json"
     with owned(output, folder=True), WorkBar(console=console) as bar:
         console.print(*data.describe(), soft_wrap=True)
         data.attach(make_teacher(model), create_flow("dis"), bar)
         sensitivity = measure_sensitivity(model, data, widths, qconfig, sequences, path, bar)
-    picture = output / "sensitivity.png"
     bars = []
     for layer in sensitivity.layers:
         mad, dtssd = ({width: layer.errors[width][i] for width in widths} for i in range(2))
         bars.append(LayerBar(layer.name, mad, dtssd))
-    draw_sensitivity(bars, picture)
+    with atomic_write(picture) as part:
+        draw_sensitivity(bars, part)
+        sign(part)
     _print_most_sensitive(sensitivity, widths[0])
     console.print(f"layers      {path}\npicture     {picture}", soft_wrap=True)
 

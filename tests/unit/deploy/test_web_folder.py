@@ -91,15 +91,31 @@ def test_the_remedy_names_the_place_for_the_package(content, monkeypatch):
         assert str(web.web_runtime_archive()) in str(caught.value)
 
 
-@pytest.mark.parametrize("official", [True, False])
-def test_a_page_names_the_licences_of_what_it_contains(tmp_path, monkeypatch, model, official):
+@pytest.fixture
+def _no_export(monkeypatch):
     def export(network, height, width, path, *_, **__):
-        path.parent.mkdir(exist_ok=True)
         path.write_bytes(b"graph")
         return Exported(path, 0.1, "", "onnxruntime", None, None)
 
     monkeypatch.setattr(web, "export", export)
     monkeypatch.setattr(web, "fetch_web_runtime", lambda report: {"ort.js": b"api"})
+
+
+@pytest.mark.usefixtures("_no_export")
+@pytest.mark.parametrize("name", ["index.html", "network0.onnx", "runtime/LICENSE"])
+def test_a_page_replaces_only_its_own_files(tmp_path, model, name):
+    for _ in range(2):
+        exports = write_web_page({"float": model}, 64, 96, tmp_path)
+    assert exports["float"].path == tmp_path / "network0.onnx"
+    (tmp_path / name).write_text("the user's")
+    with pytest.raises(PTQ4VMError, match=Path(name).name):
+        write_web_page({"float": model}, 64, 96, tmp_path)
+    assert (tmp_path / name).read_text() == "the user's"
+
+
+@pytest.mark.usefixtures("_no_export")
+@pytest.mark.parametrize("official", [True, False])
+def test_a_page_names_the_licences_of_what_it_contains(tmp_path, model, official):
     folder = tmp_path / "page"
     write_web_page({"W8A8": model, "float": model}, 64, 96, folder, official=official)
     notice = (folder / "LICENSES.txt").read_text()
