@@ -25,6 +25,8 @@ Probe = dict[str, Any]
 PROBE = "probe"
 """Key of the probe in stored files. It is absent for built-in networks and in legacy files."""
 _ALPHA_CELLS, _COLOR_CELLS, _TOLERANCE = 8, 2, 2e-4
+_MOST_PIXELS = 2**25
+"""Limit on the frame size of a stored probe; an 8K frame fits."""
 _OVERSHOOT = 0.5
 """How far resizing or a linear head may take alpha beyond [0, 1]; logits go much further."""
 
@@ -63,8 +65,11 @@ def require_same_network(network: MattingModel, stored: Any, what: object) -> No
                 stacklevel=1,
             )
             return
-        is_same = probes_match(stored, _measure(network, stored["size"], stored["ratio"]))
-    except (LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):  # e.g. wrong size
+        height, width = map(int, stored["size"])
+        is_same = height * width <= _MOST_PIXELS and probes_match(
+            stored, _measure(network, (height, width), stored["ratio"])
+        )
+    except (ArithmeticError, LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):
         is_same = False
     if not is_same:
         raise PTQ4VMError(
@@ -92,6 +97,14 @@ def _portrait() -> np.ndarray:
     return astronaut()
 
 
+def portrait_frame(network: MattingModel, size: tuple[int, int]) -> torch.Tensor:
+    """Return a portrait as a frame, (1, C, H, W), with a mask if the network takes one."""
+    picture = torch.from_numpy(_portrait()).permute(2, 0, 1)[None] / 255
+    if network.mask is not None:
+        picture = torch.cat([picture, (picture[:, :1] > 0.5).float()], 1)
+    return functional.adaptive_avg_pool2d(picture, size)
+
+
 @torch.no_grad()
 @full_float32()
 @torch.autocast("cpu", enabled=False)
@@ -100,11 +113,7 @@ def _measure(network: MattingModel, size: tuple[int, int], ratio: float) -> Prob
     torch.default_generator.manual_seed(0)  # a network may draw random numbers
     network = copy(on_cpu(network))
     network.downsample_ratio = ratio
-    picture = torch.from_numpy(_portrait()).permute(2, 0, 1)[None] / 255
-    frame = functional.adaptive_avg_pool2d(picture, size)
-    if network.mask is not None:
-        mask = functional.adaptive_avg_pool2d((picture[:, :1] > 0.5).float(), size)
-        frame = torch.cat([frame, mask], 1)
+    frame = portrait_frame(network, size)
     frames = [frame, frame.flip(3)] if network.initial_state(frame) else [frame]
     # Disable activation quantizers, which could amplify a tiny difference to a full step.
     layers = quantized_layers(network).values()

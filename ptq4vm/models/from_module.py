@@ -26,6 +26,7 @@ from ptq4vm.models.tracing.plain_layers import PlainWeights, add_layers, plain_c
 from ptq4vm.models.tracing.states import InitialState, find_states, initial_state, state_at
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import RecurrentState
+from ptq4vm.video.frames import require_size
 
 _MORE_SIZES = ((64, 32), (5, 3))
 """Pixels added to the example's height and width, to check the blocks at more sizes."""
@@ -313,6 +314,7 @@ def _example(net: _FrameFunction, inputs: Tensor | tuple[int, int]) -> Tensor:
         inputs = size[2:]
     if len(inputs) != 2 or not all(isinstance(side, int) and side > 0 for side in inputs):
         raise PTQ4VMError(f"Expected an example frame or its height and width, got {inputs!r}.")
+    require_size(*inputs)
     # Random, so that no two values are equal by chance.
     generator = torch.Generator().manual_seed(0)
     src = torch.rand(1, 4 if net.takes_mask else 3, *inputs, generator=generator)

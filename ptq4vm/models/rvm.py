@@ -3,6 +3,7 @@
 It loads the authors' checkpoints.
 """
 
+import reprlib
 from collections.abc import Sequence
 from functools import partial
 from typing import Literal, get_args
@@ -107,7 +108,18 @@ class RobustVideoMatting(MattingModel):
         std = torch.tensor(_IMAGENET_STD).view(1, 3, 1, 1)
         self.register_buffer("_std", std, persistent=False)
         if expansions is not None:
+            self._require_expansions(expansions)
             self.keep_encoder_channels([range(count) for count in expansions])
+
+    def _require_expansions(self, expansions: Sequence[int]) -> None:
+        blocks = expanding_blocks(self.backbone) if self.variant == "mobilenetv3" else []
+        published = [block[0].out_channels for block in blocks]
+        pairs = zip(expansions, published, strict=False)
+        if len(expansions) != len(published) or not all(1 <= n <= most for n, most in pairs):
+            raise PTQ4VMError(
+                f"Expected expansions from 1 up to {published}, got {reprlib.repr(expansions)}. "
+                "Correct them."
+            )
 
     def keep_encoder_channels(self, channels: Sequence[Sequence[int]]) -> None:
         """Remove all but these channels from each expanding block of MobileNetV3."""

@@ -6,6 +6,7 @@ from typing import Any, Literal, get_args
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import Choice, require_choice
+from ptq4vm.settings.limits import check_limits
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.files import check_fields
@@ -35,6 +36,7 @@ class FlowSettings:
 
     def __post_init__(self) -> None:
         check_fields(self)
+        check_limits(vars(self))
         if (self.flow == "raft") != (self.flow_weights is not None):
             got = "none" if self.flow_weights is None else str(self.flow_weights)
             raise PTQ4VMError(
@@ -99,6 +101,7 @@ class ReconstructionSettings:
 
     def __post_init__(self) -> None:
         use_builtin_fields_(self)
+        check_limits(vars(self))
         if self.solver is not None:
             require_choice("solver", self.solver, ())
         require_choice("rounding", self.rounding, get_args(RoundingName))

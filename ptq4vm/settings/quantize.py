@@ -1,5 +1,6 @@
 """Settings of a quantization job, and the methods that it compares."""
 
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from fractions import Fraction
@@ -8,6 +9,7 @@ from typing import Any, Literal, TypeVar
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.batches import GLOBAL_BATCHES, choose_global_batch
 from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.limits import check_limits
 from ptq4vm.settings.phases import (
     BlockReconstructionSettings,
     GACSettings,
@@ -65,6 +67,7 @@ class Method:
 
     def __post_init__(self) -> None:
         use_builtin_fields_(self)
+        check_limits(vars(self))
         for name in _ROW_COUNTS:
             count = getattr(self, name)
             if count is not None and (count < 1 or self.start or self.checkpoint):
@@ -232,6 +235,7 @@ class QuantizeSettings:
             raise PTQ4VMError("Settings in slim have no effect without slim_steps. Try 1500.")
         self.scaled(1)
         require_budget(self.auto_budget)
+        check_limits(vars(self))
         self._check_bits()
         self._check_methods()
 
@@ -281,7 +285,9 @@ class QuantizeSettings:
             PTQ4VMError: ``scale`` is not a fraction in (0, 1].
         """
         try:
-            scale = Fraction(self.scale)
+            # Fraction would compute all digits of 1e999999999.
+            has_long_exponent = re.search(r"[eE][-+]?[\d_]{4}", str(self.scale))
+            scale = Fraction(0 if has_long_exponent else self.scale)
         except (ValueError, ZeroDivisionError, OverflowError):
             scale = Fraction(0)
         if not 0 < scale <= 1:

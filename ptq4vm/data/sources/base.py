@@ -14,8 +14,10 @@ from torch import Generator, Tensor
 from ptq4vm.data.scan.files import cover_crop_clip, letterbox_clip
 from ptq4vm.data.scan.inventory import Entry, Inventory
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.limits import check_limits
 from ptq4vm.types import MattingClip, Teacher
 from ptq4vm.utils.digests import content_digest
+from ptq4vm.video.frames import require_size
 
 Progress = Callable[[int, int, str], None]
 """progress(done, total, description): called after each step of a long operation."""
@@ -188,12 +190,15 @@ LEAST = {
 
 
 def check_numbers(values: Mapping[str, Any]) -> None:
-    """Raise a PTQ4VMError if a value is below its minimum in ``LEAST``. None is allowed."""
+    """Raise a PTQ4VMError if a value is below ``LEAST`` or above its limit. None is allowed."""
+    check_limits({name: values.get(name) for name in LEAST})
     for name, low in LEAST.items():
         if (value := values.get(name)) is not None and value < low:
             raise PTQ4VMError(
                 f"Expected {name} of at least {low}, got {value}. Change it in the data settings."
             )
+    if "enlarge" in values:
+        require_size(*(round(values[side] * values["enlarge"]) for side in ("height", "width")))
 
 
 def without_folders(plain: Mapping[str, Any]) -> dict[str, Any]:
