@@ -211,12 +211,13 @@ def quantizable_layers(
     traced = [
         layer
         for layer in trace(network, example_frame(network, height, width))
-        if not qconfig.is_float(layer.name)
+        if not qconfig.is_float(layer.name) and not layer.lends_weights
     ]
     edge_bits = f"W{qconfig.first_last_bits}A{qconfig.first_last_bits}"
     fixed: dict[str, str] = {}
     if traced:
-        fixed = {traced[0].name: edge_bits, traced[-1].name: edge_bits, **qconfig.layer_bits}
+        fixed = {traced[0].name: edge_bits, traced[-1].name: edge_bits}
+        fixed |= qconfig.bits_by_layer([layer.name for layer in traced])
     layers = []
     for layer in traced:
         weight: Tensor = network.get_submodule(layer.name).weight  # type: ignore[assignment]

@@ -7,19 +7,20 @@ import copy
 import dataclasses
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NotRequired
 
 import torch
 from pydantic import FiniteFloat
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
+from safetensors.torch import save
 from torch import Tensor
 from typing_extensions import TypedDict
 
 from ptq4vm._compat.stored import complete_tensors, upgrade, without_wrappers
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph.convert import quantize_network, quantized_layers
+from ptq4vm.graph.convert import layer_bits, quantize_network, quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
 from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
 from ptq4vm.graph.trace import example_frame, trace
@@ -27,6 +28,7 @@ from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import FixedRounding, QConfig, QuantSpec
+from ptq4vm.settings.qconfig import canonical_bits
 from ptq4vm.utils.files import atomic_write, parse_json, validate
 from ptq4vm.utils.torch_files import load_safetensors
 
@@ -73,7 +75,8 @@ def save_quantized(
     if (probe := take_probe(network)) is not None:
         header[PROBE] = probe
     with atomic_write(Path(path)) as part:
-        save_file(tensors, part, metadata={_HEADER: json.dumps(header)})
+        # Unlike save_file, this raises an OSError on a full disk.
+        part.write_bytes(save(tensors, metadata={_HEADER: json.dumps(header)}))
 
 
 def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any]:
@@ -107,11 +110,6 @@ def require_calibrated(network: MattingModel) -> None:
             f"({missing[0]}, ...). Complete block reconstruction first. If it was interrupted, "
             "resume it with --ckpt_path."
         )
-
-
-def layer_bits(layer: torch.nn.Module) -> str:
-    """Return the bits of a quantized layer, e.g. ``W4A8``."""
-    return f"W{layer.weight_quantizer.spec.bits}A{layer.activation_spec.bits}"  # type: ignore[union-attr]
 
 
 def is_quantized_checkpoint(path: str | Path) -> bool:
@@ -219,17 +217,34 @@ def load_quantized(path: str | Path) -> tuple[MattingModel, QConfig]:
     return network.eval().requires_grad_(False), qconfig
 
 
+def stored_qconfig(header: Mapping[str, Any]) -> QConfig:
+    """Return the qconfig of a header, without the settings that had no effect on its model.
+
+    Up to version 0.9, only the keys of ``layer_bits`` that named a layer had an effect. The table
+    of layers shows whether a file was written that way.
+    """
+    qconfig, layers = QConfig(**header["qconfig"]), header["layers"]
+    with suppress(PTQ4VMError):
+        resolved = qconfig.bits_by_layer(layers)
+        if all(canonical_bits(bits) == layers[name] for name, bits in resolved.items()):
+            return qconfig.used()
+    named = {key: bits for key, bits in qconfig.layer_bits.items() if key in layers}
+    return dataclasses.replace(qconfig, layer_bits=named).used()
+
+
 def quantize_described(
     plain: MattingModel, header: dict[str, Any], tensors: Mapping[str, Tensor]
 ) -> tuple[MattingModel, QConfig]:
     """Quantize a float network as a header describes, without loading the stored weights."""
-    qconfig = QConfig(**header["qconfig"]).used()  # Legacy files may have an unused weight_grid.
+    qconfig = stored_qconfig(header)
     # Read from the file which layer outputs are quantized. With placement full, this depends on the
     # version that wrote it.
     suffix = ".output_quantizer.ready"
     outputs = [name.removesuffix(suffix) for name in tensors if name.endswith(suffix)]
     # The file replaces weights and scales, so the cheapest range method suffices.
-    fast_qconfig = dataclasses.replace(qconfig, range_method="minmax")
+    # It also keeps a class that the file names from being imported.
+    bits = qconfig.bits_by_layer(header["layers"])
+    fast_qconfig = dataclasses.replace(qconfig, range_method="minmax", layer_bits=bits)
     network = quantize_network(plain, fast_qconfig, outputs)
     if folded := _norms_folded_by_0_5(network, plain, tensors):
         plain = copy.deepcopy(plain)

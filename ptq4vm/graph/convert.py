@@ -2,8 +2,9 @@
 
 import copy
 import warnings
+from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar, cast
 
 import torch
@@ -15,7 +16,16 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.models.tracing.frame_graph import LAYERS
 from ptq4vm.models.tracing.network import ModuleNetwork
-from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantizedLayer, QuantizedLinear, QuantSpec
+from ptq4vm.quantizers import (
+    QConfig,
+    QuantizedConv2d,
+    QuantizedLayer,
+    QuantizedLinear,
+    QuantSpec,
+    activation_quantizers,
+    observing,
+)
+from ptq4vm.settings.qconfig import parse_bits
 from ptq4vm.types import FrameModel, NetworkFacts
 
 Network = TypeVar("Network", bound=MattingModel)
@@ -38,9 +48,10 @@ def quantize_network(
             checkpoint. By default, all layers that benefit from it.
 
     Raises:
-        PTQ4VMError: ``layer_bits`` or ``ignored_modules`` name unknown modules; an attention module
-            or a layer that overrides ``forward`` would be quantized; no layer is left to quantize;
-            or layers share an activation module that placement would fuse.
+        PTQ4VMError: A key of ``layer_bits`` matches no quantized layer; ``ignored_modules`` names
+            an unknown module; an attention module or a layer that overrides ``forward`` would be
+            quantized; no layer is left to quantize; layers share an activation module that
+            placement would fuse; or an unsigned grid would get negative values.
 
     Example:
         >>> from ptq4vm import QConfig
@@ -59,6 +70,7 @@ def quantize_network(
     if outputs is None:  # Otherwise a checkpoint is being loaded, and the user was already warned.
         _warn_of_float_layers(network, qconfig)
         layers = _without_shared_weights(layers)
+    qconfig = replace(qconfig, layer_bits=qconfig.bits_by_layer([layer.name for layer in layers]))
     # Use execution order: RVM defines project_seg after project_mat, but never runs it.
     edges = {layers[0].name, layers[-1].name}
     inner = [layer.name for layer in layers if layer.name not in edges]
@@ -108,7 +120,33 @@ def quantize_network(
         quantized.enough_sequences = _enough_sequences(network)
         network.set_submodule(layer.name, quantized)
     network.qconfig = qconfig
+    if outputs is None:
+        _require_signs(network, qconfig)
     return network
+
+
+def check_qconfig(network: MattingModel, qconfig: QConfig) -> None:
+    """Raise the errors of :func:`quantize_network` for ``layer_bits`` and unsigned grids early."""
+    if qconfig.layer_bits or "unsigned" in (qconfig.activation_grid, qconfig.weight_grid):
+        with warnings.catch_warnings(action="ignore"):  # The real conversion repeats them.
+            quantize_network(network, replace(qconfig, range_method="minmax").used())
+
+
+@torch.no_grad()
+def _require_signs(network: MattingModel, qconfig: QConfig) -> None:
+    """Refuse unsigned grids for negative weights, or for negative activations of a noise frame."""
+    for name, layer in quantized_layers(network).items():
+        if layer.weight_quantizer.spec.grid == "unsigned" and layer.weight.min() < 0:
+            raise PTQ4VMError(
+                f"weight_grid unsigned can't represent the negative weights of {name}. Choose "
+                "affine or symmetric."
+            )
+    if qconfig.activation_grid == "unsigned":
+        trial = copy.deepcopy(network)
+        grey = example_frame(trial)
+        noise = torch.rand(1, 2, *grey.shape[1:], generator=torch.Generator().manual_seed(0))
+        with observing(activation_quantizers(trial)):  # The observers check the signs.
+            trial.unroll(noise.to(grey))
 
 
 def _enough_sequences(network: MattingModel) -> int:
@@ -181,11 +219,9 @@ def _fold(conv: nn.Conv2d, norm: nn.BatchNorm2d) -> None:
 def _require_convertible(network: MattingModel, qconfig: QConfig) -> None:
     qconfig.require_used()
     names = {name for name, _ in network.named_modules()}
-    for name in (*qconfig.layer_bits, *qconfig.ignored_modules):
+    for name in qconfig.ignored_modules:
         if name not in names and name != "refiner":
-            raise PTQ4VMError(
-                f"{network.name} has no module {name!r}. Correct layer_bits or ignored_modules."
-            )
+            raise PTQ4VMError(f"{network.name} has no module {name!r}. Correct ignored_modules.")
     for name, module in network.named_modules():
         if isinstance(module, nn.MultiheadAttention) and not qconfig.is_float(name):
             raise PTQ4VMError(
@@ -281,6 +317,17 @@ def quantized_layers(module: nn.Module) -> dict[str, QuantizedLayer]:
     }
 
 
+def layer_bits(layer: QuantizedLayer) -> str:
+    """Return the bits of a quantized layer, e.g. ``W4A8``."""
+    return f"W{layer.weight_quantizer.spec.bits}A{layer.activation_spec.bits}"
+
+
+def describe_bits(network: nn.Module) -> str:
+    """Return a log line with the number of layers of each bit width, the most frequent first."""
+    counts = Counter(map(layer_bits, quantized_layers(network).values()))
+    return "layers      " + ", ".join(f"{count} at {bits}" for bits, count in counts.most_common())
+
+
 @dataclass(frozen=True)
 class NetworkCost:
     """Size and compute of a network at one frame size."""
@@ -310,7 +357,7 @@ def bits_label(qconfig: QConfig, cost: NetworkCost) -> str:
 
     With per-layer bits the MAC-weighted means are added: ``W4A4 mixed (W4.2A4.5)``.
     """
-    if not qconfig.layer_bits:
+    if set(map(parse_bits, qconfig.layer_bits.values())) <= {parse_bits(qconfig.bits)}:
         return qconfig.bits
     return f"{qconfig.bits} mixed (W{cost.weight_bits:.1f}A{cost.activation_bits:.1f})"
 

@@ -16,6 +16,7 @@ from ptq4vm.graph.checkpoint import (
     load_quantized,
     quantize_described,
     require_calibrated,
+    stored_qconfig,
 )
 from ptq4vm.graph.convert import quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
@@ -114,6 +115,21 @@ def add_description(
 def restore_ranges(checkpoint: Mapping[str, Any], network: MattingModel) -> None:
     """Restore the refiner ranges from a Lightning checkpoint. They aren't in its state dict."""
     network.refiner_ranges = checkpoint.get(_KEY, {}).get("refiner_ranges")
+
+
+def drop_unused_layer_bits_(checkpoint: dict[str, Any], fingerprint_key: str) -> None:
+    """Remove the keys of ``layer_bits`` that had no effect from a Lightning checkpoint's settings.
+
+    They would now change the bits of its layers; see :func:`stored_qconfig`.
+    """
+    description = checkpoint.get(_KEY)
+    if description is None or not description["qconfig"].get("layer_bits"):
+        return
+    qconfig = stored_qconfig(checked_header(description, Path("the checkpoint")))
+    for key in (fingerprint_key, "hyper_parameters"):
+        stored = checkpoint.get(key, {}).get("qconfig")
+        if stored is not None:
+            stored.update(layer_bits=qconfig.layer_bits, weight_grid=qconfig.weight_grid)
 
 
 def load_fit(path: str | Path) -> MattingModel | None:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from safetensors.torch import save_file
+from safetensors.torch import save
 from torch import Tensor
 from typing_extensions import TypedDict
 
@@ -45,7 +45,7 @@ def save_slim(network: MattingModel, path: Path) -> None:
     """Write a slim network atomically."""
     tensors = {name: value.contiguous() for name, value in network.state_dict().items()}
     with atomic_write(path) as part:
-        save_file(tensors, part, metadata={SLIM_HEADER: json.dumps(describe_slim(network))})
+        part.write_bytes(save(tensors, metadata={SLIM_HEADER: json.dumps(describe_slim(network))}))
 
 
 def is_slim_checkpoint(path: Path) -> bool:

@@ -61,7 +61,8 @@ class Observer:
         """Return scale and zero point, (1,) or (C,) each, on the device of the samples.
 
         Raises:
-            PTQ4VMError: No value was observed, or a value is not finite.
+            PTQ4VMError: No value was observed, a value is not finite, or an unsigned grid would
+                clip negative values.
         """
         if self.low is None or self.high is None:
             raise PTQ4VMError(
@@ -70,6 +71,14 @@ class Observer:
         if not torch.isfinite(torch.cat([self.low, self.high])).all():
             raise PTQ4VMError(
                 "The activations contain NaN or infinity. Check the weights and the frames."
+            )
+        # Negative values within half a step round to zero on any grid.
+        half_step = self.high / (2 * self.spec.quant_max)
+        if self.spec.grid == "unsigned" and (self.low < -half_step.abs()).any():
+            raise PTQ4VMError(
+                "activation_grid unsigned can't represent this network's negative activations "
+                f"(down to {float(self.low.min()):.3g}). Choose affine, which is unsigned wherever "
+                "that fits."
             )
         values = torch.cat(self.samples, dim=1)
         stride = _search_stride(*values.shape)

@@ -1,8 +1,9 @@
 """Quantization configuration as frozen, self-validating dataclasses."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from fnmatch import fnmatchcase
 from typing import Any, Literal, Self, get_args
 
 from ptq4vm.errors import PTQ4VMError
@@ -66,7 +67,7 @@ class QConfig:
             widens the scales of 8-bit weights so that these sums fit; with ``full``, they may
             saturate. ``auto`` is ``safe`` for export targets with such kernels, else ``full``.
         activation_grid: Grid of the activations. ``affine`` fits every tensor, and becomes unsigned
-            for non-negative data.
+            for non-negative data. ``unsigned`` is refused if any activation is negative.
         depthwise_granularity: Quantize the input of depthwise convolutions per tensor or per
             channel. Channels don't mix, so per-channel scales fold into the weight scales. OpenVINO
             supports this. ONNX Runtime's integer kernels need one scale; ``scale_inputs`` of block
@@ -78,8 +79,10 @@ class QConfig:
             OpenVINO and ONNX Runtime make its layers integer.
         small_layers: Keep the smallest layers at 8-bit weights, up to this fraction of all weights.
             These layers cause much of the error at 4 bits, and take little space.
-        layer_bits: Bits by layer name, ``{"aspp.aspp1.0": "W8A8"}``; they override ``bits``,
-            ``first_last_bits`` and ``small_layers``.
+        layer_bits: Bits by the name of a layer or a parent module, or by a glob pattern:
+            ``{"decoder": "W8A8", "*.gru": "W6A8"}``. They override ``bits``, ``first_last_bits``
+            and ``small_layers``. If several keys match a layer, the key that matches the fewest
+            layers wins. A key that matches no quantized layer is an error.
 
     Raises:
         PTQ4VMError: A value is invalid, or the placement doesn't support the granularity.
@@ -184,6 +187,8 @@ class QConfig:
     ) -> tuple[QuantSpec, QuantSpec]:
         """Return the weight spec and the activation spec of a layer.
 
+        Parents and patterns in ``layer_bits`` must be resolved first, by :meth:`bits_by_layer`.
+
         Args:
             layer: Dotted name of the layer.
             edge: True for the first and the last executed layer.
@@ -191,6 +196,41 @@ class QConfig:
         """
         default = f"W{self.first_last_bits}A{self.first_last_bits}" if edge else self.bits
         return self._specs(self.layer_bits.get(layer, default), depthwise=depthwise)
+
+    def bits_by_layer(self, layers: Collection[str]) -> dict[str, str]:
+        """Resolve ``layer_bits``: return the bits of each layer that a key matches.
+
+        Args:
+            layers: Names of all quantized layers.
+
+        Raises:
+            PTQ4VMError: A key matches no layer, or equally specific keys disagree on a layer.
+        """
+        keys_by_layer: dict[str, list[str]] = {}
+        ranks = {}
+        for key in self.layer_bits:
+            matched = [layer for layer in layers if _matches(layer, str(key))]
+            if not matched:
+                raise PTQ4VMError(
+                    f"The key {key!r} of layer_bits matches no quantized layer. Name a layer such "
+                    f"as {next(iter(layers), '')!r}, its parent, or a pattern, outside of "
+                    "ignored_modules."
+                )
+            # Among keys for the same layers, prefer a layer's own name, then the longer key.
+            ranks[key] = len(matched), key not in layers, -len(str(key).replace("*", ""))
+            for layer in matched:
+                keys_by_layer.setdefault(layer, []).append(key)
+        bits = {}
+        for layer, keys in keys_by_layer.items():
+            best = min(ranks[key] for key in keys)
+            winners = [key for key in keys if ranks[key] == best]
+            if len({parse_bits(self.layer_bits[key]) for key in winners}) > 1:
+                raise PTQ4VMError(
+                    f"The keys {winners} of layer_bits are equally specific, but give {layer} "
+                    "different bits. Add that layer as a key."
+                )
+            bits[layer] = self.layer_bits[winners[0]]
+        return bits
 
     def with_small_layers(self, weights: Mapping[str, int]) -> Self:
         """Return the configuration with ``small_layers`` resolved into ``layer_bits``.
@@ -218,6 +258,12 @@ class QConfig:
         return asdict(self)
 
 
+def _matches(layer: str, key: str) -> bool:
+    """Return whether a name or a glob pattern matches a layer or one of its parents."""
+    is_named = f"{layer}.".startswith(f"{key}.")  # A name may contain brackets.
+    return is_named or fnmatchcase(layer, key) or fnmatchcase(layer, f"{key}.*")
+
+
 def require_choices(settings: object, **choices: Any) -> None:
     """Check that settings have one of the values of a Literal.
 
@@ -241,7 +287,7 @@ def parse_bits(bits: str) -> tuple[int, int]:
     Raises:
         PTQ4VMError: The text is malformed.
     """
-    match = re.fullmatch(r"[Ww](\d+)[Aa](\d+)", str(bits))
+    match = re.fullmatch(r"[Ww](\d{1,9})[Aa](\d{1,9})", str(bits))
     if match is None:
         raise PTQ4VMError(
             f"Expected bits as W<weights>A<activations>, got {bits!r}. Choose e.g. W8A8, W4A8 or "
