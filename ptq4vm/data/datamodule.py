@@ -77,12 +77,14 @@ class VideoMattingDataModule(pl.LightningDataModule):
         seq_length: Frames per calibration sequence.
         height: Height in pixels of calibration sequences and built-in clips.
         width: Width in pixels of calibration sequences and built-in clips.
+            With a ``downsample_ratio`` below 1, sequences are enlarged until the network's body
+            sees this size, or 256×144 pixels if that is less.
         enlarge: Compose calibration sequences larger by this factor. Half are then cropped to
             height and width (keeping the scale of people), half downscaled (keeping the scene).
         settle: Number of warm-up frames for the recurrent state of the float model. Half of the
             calibration sequences warm up on their own frames, looped back and forth; the others
             start from a zero state. A value from 1 to 5 also limits the warm-up before a person is
-            cut out.
+            cut out. A state that is measured to grow slowly gets as many frames as it needs.
         augment: Flip, move, scale and recolor each calibration sequence at random.
         seed: Seed for sampling and augmenting the sequences. It also sets their order, unless
             ``seed_everything`` is given.
@@ -91,7 +93,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         eval_chunk: Frames of an evaluation clip that are read at a time.
         eval_clips: Maximum number of evaluation clips, spread over the set. By default all, or 8 if
             `Auto` holds out videos.
-        eval_frames: Maximum number of frames per evaluation clip; all if not given.
+        eval_frames: Maximum number of frames per evaluation clip; all if not given. A fit adds
+            the frames that a slowly growing state needs.
         num_workers: Worker processes that build and prefetch sequences (Linux only), limited by
             shared memory. By default up to 4 for a GPU, else none.
         cache_dir: Cache folder; by default $PTQ4VM_CACHE, $XDG_CACHE_HOME/ptq4vm, ~/.cache/ptq4vm.
@@ -255,6 +258,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
     @classmethod
     def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:  # type: ignore[override]
         """Load the datamodule from a checkpoint, keeping the framing that the fit used."""
+        # A stored instantiator would import the classes that the checkpoint names.
+        kwargs["_instantiator"] = None
         data = super().load_from_checkpoint(checkpoint_path, *args, **kwargs)
         if not saved_framing(checkpoint_path, cls.CHECKPOINT_HYPER_PARAMS_KEY):
             data.keep_earlier_framing()
@@ -338,6 +343,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         teacher = with_cache_key(teacher, self.cache_dir)
 
         made = self._prepared
+        calibrates = flow is not None
+        made.suit(teacher, calibrates=calibrates, scores_fit=calibrates or self.trainer is not None)
 
         def prepare() -> None:
             self.setup("test" if flow is None else "fit", progress)

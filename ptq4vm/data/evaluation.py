@@ -83,11 +83,14 @@ def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "Evaluation
     return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
 
 
-def open_other_people(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks | None":
+def open_other_people(
+    settings: DataSettings, evaluation: ClipSource, warmup: int = 0
+) -> "EvaluationChunks | None":
     """Return the first frames of the held-out videos, to score besides the evaluation clips.
 
     An image folder dataset has true alpha, but may show the same people as the calibration set. The
     result is None if there are no held-out videos, or if they are already the evaluation clips.
+    ``warmup`` adds frames for a recurrent state that grows slowly.
     """
     if isinstance(evaluation, Videos):
         return None
@@ -95,7 +98,7 @@ def open_other_people(settings: DataSettings, evaluation: ClipSource) -> "Evalua
     if videos is None:
         return None
     clips = settings.eval_clips or _PEOPLE_CLIPS
-    frames = min(settings.eval_frames or _PEOPLE_FRAMES, _PEOPLE_FRAMES)
+    frames = min(settings.eval_frames or _PEOPLE_FRAMES, _PEOPLE_FRAMES) + warmup
     return EvaluationChunks(_at_working_size(videos, settings), settings.eval_chunk, clips, frames)
 
 

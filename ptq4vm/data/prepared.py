@@ -1,5 +1,6 @@
 """Prepared sources, sequences and mattes, shared by a datamodule and its views."""
 
+import math
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -19,10 +20,19 @@ from ptq4vm.data.sources.videos import Videos
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
 from ptq4vm.data.workers import choose_workers
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph.settling import MOST_FRAMES
+from ptq4vm.graph.teacher import FloatForward
 from ptq4vm.types import FlowEstimator, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
+from ptq4vm.utils.progress import print_notes
 from ptq4vm.video.archives import refuse_archive
+from ptq4vm.video.frames import require_size
+
+_BODY_PIXELS = 144 * 256
+"""Frame size that suffices to calibrate a network's body; the shipped fits use it at ratio 1."""
+_LONG_WARMUP = 100
+"""From this ``settle`` on, the user has chosen how long an unbounded state may grow."""
 
 
 @dataclass
@@ -42,6 +52,14 @@ class PreparedData:
     files: CheckedFiles = field(default_factory=CheckedFiles)
     skipped: dict[int, int] | None = None
     """Number of leading frames without people, per evaluation clip; None before the search."""
+    warmup: int = 0
+    """Number of frames that the float network's state needs, if it grows slowly."""
+    zoom: float = 1.0
+    """Factor by which calibration frames are larger than ``size``, for a body that downsamples."""
+    _extra_frames: int = 0
+    """Number of frames that are scored beyond ``eval_frames``."""
+    _settling: dict[str, int | None] = field(default_factory=dict)
+    _chunks: dict[int, scored.EvaluationChunks] = field(default_factory=dict)
 
     @cached_property
     def settings(self) -> DataSettings:
@@ -74,11 +92,68 @@ class PreparedData:
             folders = ["."]
         return assign_roles(self.settings, folders, self.sources)
 
+    def suit(self, teacher: Teacher, *, calibrates: bool, scores_fit: bool) -> None:
+        """Adapt frame size, warm-up and scored frames to the network. All ranks must call this.
+
+        Args:
+            teacher: Float network.
+            calibrates: True if a calibration set is needed.
+            scores_fit: True to score a slow state even beyond a stated ``eval_frames``.
+
+        Raises:
+            PTQ4VMError: The state never stops growing, or the frames would be too large.
+        """
+        forward = teacher.forward
+        if not isinstance(forward, FloatForward):  # a function of the user
+            return
+        if teacher.key not in self._settling:
+            self._settling[teacher.key] = distributed.broadcast_from_main(forward.settling_frames)
+        warmup = self._settling[teacher.key]
+        if warmup is None and calibrates and self.settings.settle < _LONG_WARMUP:
+            raise PTQ4VMError(
+                f"The state of {forward.network.name} still grows after {MOST_FRAMES} frames, so "
+                "no activation range covers it. Bound the state, or set data.settle to the length "
+                f"of your longest clip, at least {_LONG_WARMUP}."
+            )
+        warmup = self.settings.settle if warmup is None else warmup
+        is_news = warmup > max(self.warmup, self.settings.settle)
+        self.warmup = warmup
+        if self.settings.eval_frames and (scores_fit or self.unresolved.eval_frames is None):
+            self._extra_frames = warmup
+        if calibrates:
+            self._zoom_for(forward.network.downsample_ratio)
+        if calibrates and is_news:
+            longest = max(clip.stop for clip in self.chunks().clips())
+            line = f"state       needs {warmup} warm-up frames; scored clips have up to {longest}"
+            print_notes([line if longest >= warmup else f"{line}: hold out a longer one to check"])
+
+    def _zoom_for(self, ratio: float) -> None:
+        """Enlarge the frames until the body sees ``size``, or ``_BODY_PIXELS`` if that is less."""
+        pixels = math.prod(self.settings.size or (_BODY_PIXELS,))
+        zoom = max(1.0, min(1.0, math.sqrt(_BODY_PIXELS / pixels)) / ratio)
+        if zoom == self.zoom or self.settings.size is None:
+            return
+        self.zoom = zoom
+        settings = self._calibration_settings()
+        require_size(*settings.drawn_size)  # type: ignore[misc]
+        height, width = settings.size  # type: ignore[misc]
+        print_notes([f"frames      calibrated at {width}×{height}, for downsample_ratio {ratio:g}"])
+        if self.sources:  # Keep the sampled frames, but read them at the new size.
+            places, self.sources = self._numbered_places(), []
+            self.open_sources()
+            self.places = [SequencePlace(self.sources[number], *place) for number, *place in places]
+
+    def _calibration_settings(self) -> DataSettings:
+        if self.settings.size is None:
+            return self.settings
+        height, width = (round(side * self.zoom) for side in self.settings.size)
+        return replace(self.settings, size=(height, width))
+
     def open_sources(self) -> None:
         """List the clips of the sources, if not done yet."""
         if self.sources:
             return
-        settings = self.settings
+        settings = self._calibration_settings()
         sources = [source.open(settings) for source in settings.sources]
         listed = {name: None for source in sources for name in source.listed}
         require_matches(settings.held_out, list(listed))
@@ -96,26 +171,32 @@ class PreparedData:
 
     def broadcast_places(self) -> None:
         """Broadcast the sequence locations that rank 0 sampled. All ranks must call this."""
-        numbers = {id(source): number for number, source in enumerate(self.sources)}
-        own = [(numbers[id(source)], clip, start) for source, clip, start in self.places]
-        drawn = distributed.gather(own)[0]
+        drawn = distributed.gather(self._numbered_places())[0]
         self.places = [SequencePlace(self.sources[number], *place) for number, *place in drawn]
 
-    @cached_property
-    def _all_chunks(self) -> scored.EvaluationChunks:
-        limits = self.settings.eval_chunk, self.settings.eval_clips, self.settings.eval_frames
-        return scored.EvaluationChunks(self.evaluation_source, *limits)
+    def _numbered_places(self) -> list[tuple[int, int, int]]:
+        numbers = {id(source): number for number, source in enumerate(self.sources)}
+        return [(numbers[id(source)], clip, start) for source, clip, start in self.places]
 
     def chunks(self) -> scored.EvaluationChunks:
         """Split the evaluation clips into chunks, within ``eval_clips`` and ``eval_frames``."""
-        chunks = self._all_chunks.without_mattes()
+        return self._chunks_with(self._extra_frames)
+
+    def _chunks_with(self, extra_frames: int) -> scored.EvaluationChunks:
+        if extra_frames not in self._chunks:
+            settings = self.settings
+            frames = settings.eval_frames and settings.eval_frames + extra_frames
+            self._chunks[extra_frames] = scored.EvaluationChunks(
+                self.evaluation_source, settings.eval_chunk, settings.eval_clips, frames
+            )
+        chunks = self._chunks[extra_frames].without_mattes()
         chunks.skip(self.skipped or {})
         return chunks
 
     @cached_property
     def evaluation_content(self) -> str:
-        """Fingerprint of the evaluation frames in use. Computing it reads their files."""
-        return self.evaluation_source.fingerprint(self.chunks().clips())
+        """Fingerprint of the evaluation frames within ``eval_frames``. This reads their files."""
+        return self.evaluation_source.fingerprint(self._chunks_with(0).clips())
 
     @cached_property
     def held_out_content(self) -> str:
@@ -156,14 +237,15 @@ class PreparedData:
         """Build this rank's shard of the missing calibration sequences."""
         # Only a teacher on a GPU has a cache subfolder.
         workers = choose_workers(self.unresolved.num_workers, on_gpu=bool(teacher.cache_folder))
-        settings = replace(self.settings, num_workers=workers)
+        settle = max(self.settings.settle, self.warmup)
+        settings = replace(self._calibration_settings(), num_workers=workers, settle=settle)
         if settings.num_sequences < distributed.world_size():
             raise PTQ4VMError(
                 f"Expected a calibration sequence for each of {distributed.world_size()} "
                 f"processes, got num_sequences = {settings.num_sequences}. Raise it, or lower "
                 "devices."
             )
-        key = self.calibration_key()
+        key = self.calibration_key() | {"size": settings.size, "settle": settle}
         if other_code := list(filter(None, map(digest_other_code, self.sources))):
             key["other_code"] = distributed.gather(other_code)[0]  # the ranks share a folder
         self.calibration_set = dataset.build_sequences(
@@ -213,7 +295,7 @@ class PreparedData:
         evaluation = self._with_mattes(chunks, content, teacher, cache, progress, limit)
         people = None
         if with_held_out:
-            people = scored.open_other_people(self.settings, self.evaluation_source)
+            people = scored.open_other_people(self.settings, self.evaluation_source, self.warmup)
         if people is not None:
             people.find_people(teacher)
             content = people.source.fingerprint(people.clips())
@@ -232,6 +314,8 @@ class PreparedData:
         """Return the chunks within a limit, with float mattes; ``content`` is their fingerprint."""
         distributed.main_process_first(chunks.source.prepare)
         key: dict[str, Any] = {"teacher": teacher.key, "clips": content, "chunks": chunks.chunks}
+        if self._extra_frames:  # `content` doesn't cover them
+            key["clips"] = chunks.source.fingerprint(chunks.clips())
         key["composed"] = chunks.source.size
         key["ratio"] = chunks.source.downsample_ratio or "auto"
         if isinstance(chunks.source, Videos):

@@ -10,9 +10,11 @@ from torch.utils.data import get_worker_info
 from ptq4vm import types
 from ptq4vm.graph.convert import fold_batch_norm_
 from ptq4vm.graph.probe import take_probe
+from ptq4vm.graph.settling import settling_frames
 from ptq4vm.models import create_model, weights_checksum
-from ptq4vm.models.base import MattingModel, at_scoring_ratio
+from ptq4vm.models.base import MattingModel, at_scoring_ratio, on_cpu
 from ptq4vm.models.devices import full_float32
+from ptq4vm.models.registry import callers_models
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import MattingOutput, RecurrentState, Teacher
 
@@ -54,26 +56,24 @@ def scoring_copy(network: MattingModel) -> MattingModel:
     return folded_copy(network, large_kernel=0)
 
 
-def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
-    """Wrap a copy of the float network as a :class:`~ptq4vm.types.Teacher` for a datamodule.
+class FloatForward:
+    """The ``forward`` of a teacher. It runs a copy of a float network, with BatchNorm folded."""
 
-    BatchNorm is folded in the copy.
-
-    Args:
-        network: float network; the copy stays on its device.
-        key: cache key; by default :func:`teacher_key`.
-    """
-    key = key or teacher_key(network)
-    folded = folded_copy(network)
-    folded_on_cpu = folded if network.runs_on.type == "cpu" else copy.deepcopy(folded).cpu()
+    def __init__(self, network: MattingModel) -> None:
+        self.network = folded_copy(network)
+        self.on_cpu = on_cpu(self.network)
 
     @full_float32()
     @torch.no_grad()
-    def forward(
-        src: Tensor, state: RecurrentState | None = None, downsample_ratio: float | None = None
+    def __call__(
+        self,
+        src: Tensor,
+        state: RecurrentState | None = None,
+        downsample_ratio: float | None = None,
     ) -> MattingOutput:
+        """Matte a clip, (B, T, C, H, W); see :attr:`ptq4vm.types.Teacher.forward`."""
         # DataLoader workers are forked processes, in which CUDA can't be used.
-        network = folded if get_worker_info() is None else folded_on_cpu
+        network = self.network if get_worker_info() is None else self.on_cpu
         src = src.to(next(network.parameters()).device)
         fgr, pha, states = [], [], []
         with at_scoring_ratio(network, downsample_ratio):
@@ -89,11 +89,27 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
         all_states = tuple(torch.stack(steps, 1) for steps in zip(*states, strict=True))
         return MattingOutput(torch.stack(fgr, 1), torch.stack(pha, 1), all_states)
 
+    def settling_frames(self) -> int | None:
+        """Return :func:`settling_frames` of the network. For built-in ones, it is known to be 0."""
+        return settling_frames(self.on_cpu) if self.network.name in callers_models() else 0
+
+
+def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
+    """Wrap a copy of the float network as a :class:`~ptq4vm.types.Teacher` for a datamodule.
+
+    BatchNorm is folded in the copy.
+
+    Args:
+        network: float network; the copy stays on its device.
+        key: cache key; by default :func:`teacher_key`.
+    """
+    key = key or teacher_key(network)
+    forward = FloatForward(network)
     folder = device_folder(network.runs_on)
     finder = None
     if network.mask is not None:
         finder = Teacher(partial(find_people, network.runs_on), _FINDER, folder)
-    probe = cache(partial(take_probe, folded_on_cpu))
+    probe = cache(partial(take_probe, forward.on_cpu))
     return Teacher(forward, key, folder, network.mask, finder, probe, takes_ratio=True)
 
 

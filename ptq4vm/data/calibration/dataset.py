@@ -35,6 +35,8 @@ from ptq4vm.utils.digests import short_hash
 
 _REQUIRED_TENSORS = ("src", "teacher_pha", "flow", "visible")
 """Tensors that every file must contain. pha and fgr are optional; like src, they are uint8."""
+_WARMUP_CHUNK = 16
+"""Warm-up frames per call of the teacher, which returns the states of all frames."""
 
 
 def exact_visibility(pha: Tensor, flow: Tensor) -> Tensor:
@@ -303,17 +305,23 @@ def _with_targets(
     src = stored["src"].float() / 255
     frames = src
     earlier = [ping_pong(step, len(src)) for step in range(settle, 0, -1)]
-    earlier_frames = src[earlier]
+    alpha = None
     if teacher.mask is not None:
         alpha = _find_alpha(stored, teacher)
-        earlier_frames = add_mask(earlier_frames, alpha[earlier], teacher.mask)
         frames = add_mask(src, alpha, teacher.mask, start=settle)
         stored = {**stored, "src": (frames * 255).round().to(torch.uint8)}
     states: dict[str, Tensor] = {}
     first_state = None
-    if settle:
-        for i, steps in enumerate(teacher.forward(earlier_frames[None]).state):
-            states[f"first_state{i}"] = steps[0, -1].half()
+    for start in range(0, settle, _WARMUP_CHUNK):
+        chunk = earlier[start : start + _WARMUP_CHUNK]
+        earlier_frames = src[chunk]
+        if alpha is not None and teacher.mask is not None:
+            earlier_frames = add_mask(earlier_frames, alpha[chunk], teacher.mask, start)
+        warm = teacher.forward(earlier_frames[None], first_state)
+        first_state = tuple(steps[:, -1] for steps in warm.state)
+    if first_state is not None:
+        for i, state in enumerate(first_state):
+            states[f"first_state{i}"] = state[0].half()
         first_state = tuple(state.float()[None] for state in states.values())  # rounded as on disk
     output = teacher.forward(frames[None], first_state)
     for i, steps in enumerate(output.state):
