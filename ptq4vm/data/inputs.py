@@ -1,6 +1,7 @@
 """The calibration sources that users can name, and `Auto`, which finds them in a data folder."""
 
 import glob
+import shlex
 import warnings
 from collections import Counter
 from collections.abc import Sequence
@@ -93,27 +94,13 @@ def _find_videos(settings: DataSettings) -> str | None:
         top, *below = PurePath(clip.name).parts or (".",)
         if top != HELD_OUT_FOLDER or clip.name in named:
             places.add(top if below else ".")
-    _warn_of_results(clips)
     stills = {PurePath(clip.name).parent for clip in clips if clip.kind == "photograph"}
     for folder in stills if len(places) > 1 else ():
         if folder.parts[1:] == ("train",):
-            remedy = f"If it shows backgrounds: --data.source.backgrounds {folder.parent}"
+            option = f"--data.source.backgrounds {shlex.quote(str(folder.parent))}"
+            remedy = f"If it shows backgrounds: {option}"
             warnings.warn(f"{folder.as_posix()} counts as people. {remedy}", stacklevel=2)
     return places.pop() if len(places) == 1 else "."
-
-
-def _warn_of_results(clips: Sequence[Entry]) -> None:
-    """Warn if a video's name suggests that it is the output of `matte` for another video."""
-    videos = {clip.path.with_suffix(""): clip for clip in clips if clip.kind == "video"}
-    for stem, clip in videos.items():
-        above = videos.get(stem.parent.parent / stem.name)
-        if above is not None and above is not clip and not clip.held_out:
-            warnings.warn(
-                f"{clip.path} counts as other people than {above.path}. If its folder has results "
-                "of matting, move it out of the data folder.",
-                stacklevel=2,
-            )
-            return
 
 
 def _find_foregrounds(settings: DataSettings) -> str | None:

@@ -1,5 +1,6 @@
 """Tell the configuration files of `fit`, `quantize` and W&B sweeps apart."""
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -34,5 +35,5 @@ def require_command(command: str, files: Sequence[Path]) -> None:
         if found := [name for name in names if name in keys]:
             raise PTQ4VMError(
                 f"This configuration sets `{found[0]}`, so it is meant for another command. Run "
-                f"`{other} {files[-1]}`."
+                f"`{other} {shlex.quote(str(files[-1]))}`."
             )

@@ -1,6 +1,7 @@
 """Classification of the files in a data folder, by the rules in the table in docs/recipes.md."""
 
 import re
+import shlex
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -10,7 +11,13 @@ from typing import Literal, NamedTuple
 from ptq4vm.data.scan.alpha_folders import SCORED, AlphaFolder, find_alpha, has_word, split_words
 from ptq4vm.data.scan.files import normalize_name
 from ptq4vm.data.scan.listing import Folder, names_by_folder
-from ptq4vm.data.scan.matte_detection import find_mattes, has_color, is_matte, is_matte_image
+from ptq4vm.data.scan.matte_detection import (
+    find_mattes,
+    has_color,
+    is_composite_of,
+    is_matte,
+    is_matte_image,
+)
 from ptq4vm.data.scan.photographs import SHORTEST_SIDE, find_frames, is_intact, is_sticker
 from ptq4vm.errors import PTQ4VMError, reason, remedy
 from ptq4vm.utils.progress import print_notes
@@ -107,6 +114,7 @@ def _list_entries(top: Folder) -> list[Entry]:
         name = entry.name or entry.path.relative_to(top.path).as_posix()
         is_held_out = entry.held_out or not held_out.isdisjoint([entry.folder, entry.data_set])
         entries.append(entry._replace(name=name, held_out=is_held_out))
+    entries = _skip_results(entries)
     taken: dict[Path, list[str]] = defaultdict(list)
     for entry in entries:
         for path, names in names_by_folder(entry.files) + names_by_folder(entry.alpha):
@@ -118,6 +126,19 @@ def _list_entries(top: Folder) -> list[Entry]:
         skipped = dict.fromkeys(unused, "unused part of a data set") | folder.skipped
         entries += [Entry("skipped", path, note=why) for path, why in skipped.items()]
     return entries
+
+
+def _skip_results(entries: list[Entry]) -> list[Entry]:
+    """Skip what `matte` has made of a video one folder up. It would leak held-out people."""
+    videos = {e.path.with_suffix(""): e.path for e in entries if e.kind == "video" and not e.frames}
+    checked = []
+    for entry in entries:
+        source = videos.get(entry.path.parent.parent / entry.path.stem)
+        is_suspect = entry.kind == "video" and not entry.frames and not entry.held_out
+        if is_suspect and source not in (None, entry.path) and is_composite_of(entry.path, source):  # type: ignore[arg-type]
+            entry = entry._replace(kind="skipped", note="a result of matting another video")
+        checked.append(entry)
+    return checked
 
 
 def _is_test(part: Path) -> bool:
@@ -165,7 +186,8 @@ def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
     elif "train" in below and _has_clips_of_images(below["train"]):
         layers |= {"train", *SCORED}
         train = below["train"].path.relative_to(top).as_posix()
-        doubt = f"{train} counts as backgrounds. If it shows people: --data.source.videos {train}"
+        option = f"--data.source.videos {shlex.quote(train)}"
+        doubt = f"{train} counts as backgrounds. If it shows people: {option}"
         yield from (e._replace(note=e.note or doubt) for e in list_backgrounds(folder))
     yield from _people_without_alpha(folder, top, paired)
     for name in below:

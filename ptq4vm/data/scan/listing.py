@@ -7,10 +7,18 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ptq4vm.errors import reason
+from ptq4vm.errors import PTQ4VMError, reason
 from ptq4vm.video.archives import is_archive
+from ptq4vm.video.cuts import show_other_things
 from ptq4vm.video.folders import PROXIES, is_system_name, is_video
-from ptq4vm.video.images import IMAGE_SUFFIXES, UNSUPPORTED, image_size, natural_key
+from ptq4vm.video.images import (
+    IMAGE_SUFFIXES,
+    UNSUPPORTED,
+    image_size,
+    is_photograph,
+    natural_key,
+    read_image,
+)
 
 NO_FOOTAGE = "neither a video nor an image"
 _RAW = (".dng", ".cr2", ".cr3", ".nef", ".arw", ".raf", ".orf", ".rw2")
@@ -106,7 +114,22 @@ class Folder:
     @property
     def has_one_size(self) -> bool:
         """Whether there are images, and all have the same size."""
-        return self._series_size is not None or len(set(self.sizes.values())) == 1
+        if self._series_size is None:
+            return len(set(self.sizes.values())) == 1
+        # Cameras number upright and wide photographs in one series, so three sizes prove nothing.
+        return not self._is_album() or len(set(map(image_size, self.images))) == 1
+
+    def _is_album(self) -> bool:
+        """Return whether the first images are photographs, not successive frames."""
+        first, second = self.images[:2]
+        with suppress(PTQ4VMError):
+            frame, other = read_image(first), read_image(second)
+            return (
+                frame.shape != other.shape
+                or is_photograph(first)
+                or show_other_things(frame, other)
+            )
+        return True
 
     def walk(self) -> Iterator["Folder"]:
         """Yield this folder and all below it, in natural order."""

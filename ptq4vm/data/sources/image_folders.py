@@ -1,6 +1,7 @@
 """Image folder datasets, and the benchmark suites of such datasets that papers use."""
 
 import os
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -149,9 +150,10 @@ class EvaluationTree(ImageClips):
         if not roots:
             raise _explain_missing(top, settings.entries(self.composites, "photograph"))
         if len(roots) > 1:
+            first = Path(self.composites, roots[0].relative_to(top))
             raise PTQ4VMError(
                 f"{top} has several test sets: {', '.join(map(str, roots))}. Choose one: with "
-                f"--data.evaluation {Path(self.composites, roots[0].relative_to(top))} in a fit or "
+                f"--data.evaluation {shlex.quote(str(first))} in a fit or "
                 "`quantize`, and with --data or --suite in `evaluate`."
             )
         self.root = roots[0]

@@ -68,6 +68,15 @@ def test_stills_of_several_sizes_are_no_series(tmp_path):
     assert len(inventory.Inventory().entries(tmp_path, "background")) == 41
 
 
+@pytest.mark.parametrize("upright", [1, 7])
+def test_a_numbered_album_of_backgrounds_is_no_clip(tmp_path, upright):
+    for number in range(40):
+        size = (140, 130) if number == upright else (130, 140)
+        path = tmp_path / f"backgrounds/train/indoor/IMG_{number:04d}.jpg"
+        write(path, picture(number, *size))
+    assert len(inventory.Inventory().entries(tmp_path, "background")) == 40
+
+
 def test_a_large_data_set_shows_progress_and_has_a_row_for_each_folder(
     tmp_path, monkeypatch, capsys
 ):

@@ -38,11 +38,20 @@ def test_mattes_below_the_clips_change_no_role(tmp_path, pattern):
     assert set(after.values()) == {"skipped"}
 
 
-def test_composites_below_the_clips_are_named(tmp_path):
+def test_composites_below_the_clips_are_skipped(tmp_path):
     write_people(tmp_path)
-    write_all(tmp_path / "green" / "anna.avi", shot(5, 8))
-    with pytest.warns(UserWarning, match="anna.avi counts as other people than"):
-        roles(tmp_path)
+    before = roles(tmp_path)
+    pha = alpha(0)[..., None] / 255
+    composite = shot(1, 8) * pha + np.array([0, 255, 0]) * (1 - pha)
+    write_all(tmp_path / "green" / "carla.avi", composite.astype(np.uint8))
+    assert roles(tmp_path) == {**before, "green/carla.avi": "skipped"}
+
+
+@pytest.mark.parametrize(("seed", "frames"), [(5, 8), (0, 9)])
+def test_other_footage_of_the_same_name_is_used(tmp_path, seed, frames):
+    write_people(tmp_path)
+    write_all(tmp_path / "day 2" / "anna.avi", shot(seed, frames))
+    assert roles(tmp_path)["day 2/anna.avi"] != "skipped"
 
 
 @pytest.mark.parametrize("name", ["alpha", "pha"])
