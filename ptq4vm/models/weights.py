@@ -2,7 +2,6 @@
 
 import hashlib
 import re
-import warnings
 from collections.abc import Iterator, Set
 from pathlib import Path
 from typing import Any
@@ -22,8 +21,8 @@ _SAVE_ALONE = (
     "Save only the weights with `torch.save(model.state_dict(), path)`, or use a .safetensors or "
     ".onnx file."
 )
-_FIRST = ("", "state_dict", "model_state_dict", "model")
-"""Preferred keys if a training checkpoint has several matching weight sets, such as averages."""
+_TRAINING_COPY = "current_model_state."
+"""Where Lightning's WeightAveraging keeps the raw weights; ``state_dict`` has their average."""
 _FLOATS = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 _WHOLE_NUMBERS = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
@@ -42,8 +41,8 @@ def load_weights(network: nn.Module, path: str | Path) -> None:
     (:func:`read_onnx`). All other files, such as ``.pth``, ``.ckpt`` and ``.bin``, contain a state
     dict, alone or in a training checkpoint. PyTorch reads them without running pickled code, as
     with ``weights_only=True``. Names may have a
-    prefix, such as a wrapper's ``module.``. If a file has several sets of weights, a warning names
-    the one that is used. If the network's refiner has no parameters, the refiner in the file is
+    prefix, such as a wrapper's ``module.``. A file with several different sets of weights is
+    refused. If the network's refiner has no parameters, the refiner in the file is
     ignored. Counters and indices may be floats, as in averaged or halved checkpoints.
 
     Args:
@@ -139,35 +138,31 @@ def _select(
             prefixes[name[: dot.end()]] = None
     matching: dict[str, dict[str, Tensor]] = {}
     closest: dict[str, Tensor] = {}
-    for prefix in sorted(prefixes, key=_rank):
-        if prefix.startswith(tuple(matching)):
-            continue  # a part of weights that fit
+    for prefix in prefixes:
+        if prefix.startswith((*matching, _TRAINING_COPY)):
+            continue  # a part of weights that fit, or not the result of the training
         state = _behind(prefix, stored, network, expected)
         if expected <= state.keys():
             matching[prefix] = state
         elif len(expected & state.keys()) > len(expected & closest.keys()) or not closest:
             closest = state
     if len(matching) > 1:
-        chosen, *others = (prefix.strip(".") for prefix in matching)
-        other = others[0].partition(".")[0]
-        remedy = "save it alone"
-        if path.suffix.lower() not in (".safetensors", ".onnx"):
-            remedy += (
-                f": `torch.save({{key: value for key, value in torch.load({path.name!r}).items() "
-                f"if key.startswith({other!r})}}, {f'{other}.pth'!r})`"
-            )
-        warnings.warn(
-            f"{path} has several sets of weights. Using {chosen}, not {', '.join(others)}. To use "
-            f"another, {remedy}.",
-            stacklevel=4,
-        )
+        _require_one_set(path, matching, expected)
     return next(iter(matching.values()), closest)
 
 
-def _rank(prefix: str) -> int:
-    """Return the rank of a prefix in the order of preference."""
-    key = prefix.partition(".")[0]
-    return _FIRST.index(key) if key in _FIRST else len(_FIRST)
+def _require_one_set(path: Path, sets: dict[str, dict[str, Tensor]], expected: Set[str]) -> None:
+    """Refuse sets of weights that differ. Nothing in the file says which one is deployed."""
+    first, *others = sets.values()
+    for other in others:
+        _check_kinds(path, first)
+        _check_kinds(path, other)
+        if not all(torch.equal(first[name], other[name]) for name in expected):
+            names = ", ".join(prefix.strip(".") for prefix in sets)
+            raise PTQ4VMError(
+                f"{path} has several different sets of weights: {names}. Save the one that you "
+                "deploy in a file of its own, with `torch.save(model.state_dict(), path)`."
+            )
 
 
 def _behind(

@@ -1,7 +1,6 @@
 """Tests of weights files: those that fit, wherever the weights lie in them, and the others."""
 
 import copy
-import re
 import warnings
 
 import pytest
@@ -46,6 +45,8 @@ CONTENTS = {
         "state_dict": stored("model.") | {"loss.weight": torch.ones(3)},
         "optimizer_states": [{"state": {0: {"exp_avg": torch.ones(3)}}}],
     },
+    "equal sets": {"model": stored(), "ema": stored()},
+    "Lightning's average": {"current_model_state": stored("", 1.0), "state_dict": stored()},
     "deep": {"trainer": {"student": stored("module.net.")}, "epoch": 3},
 }
 
@@ -60,29 +61,25 @@ def test_weights_are_found(tmp_path, content, name):
 
 
 @pytest.mark.parametrize(
-    ("content", "used", "ignored"),
+    ("content", "names"),
     [
-        ({"ema": stored(), "state_dict": stored("", 1.0)}, "state_dict", "ema"),
-        ({"model": stored(), "state_dict": stored("", 1.0)}, "state_dict", "model"),
-        (stored("online_model.", 1.0) | stored("ema_model."), "online_model", "ema_model"),
+        ({"ema": stored(), "state_dict": stored("", 1.0)}, "ema, state_dict"),
+        ({"model": stored(), "state_dict": stored("", 1.0)}, "model, state_dict"),
+        (stored("online_model.", 1.0) | stored("ema_model."), "online_model, ema_model"),
     ],
 )
-def test_a_choice_is_said_with_the_way_to_the_other(tmp_path, monkeypatch, content, used, ignored):
+def test_different_sets_of_weights_are_refused(tmp_path, content, names):
     torch.save(content, tmp_path / "weights.pth")
-    with pytest.warns(UserWarning, match=f"{used}, not {ignored}") as caught:
-        assert value_in(tmp_path / "weights.pth") == 1.0
-    monkeypatch.chdir(tmp_path)
-    command = re.search("`(.*)`", str(caught[0].message))[1]
-    exec(command)
-    assert value_in(tmp_path / f"{ignored}.pth") == 2.0
+    with pytest.raises(PTQ4VMError, match=names):
+        value_in(tmp_path / "weights.pth")
 
 
 def test_safetensors(tmp_path):
     path = save(stored("module."), tmp_path / "weights.SAFETENSORS")
     assert value_in(path) == 2.0
     save(stored("a.", 1.0) | stored("b."), path)
-    with pytest.warns(UserWarning, match="a, not b"):
-        assert value_in(path) == 1.0
+    with pytest.raises(PTQ4VMError, match="a, b"):
+        value_in(path)
 
 
 def test_what_is_missing_behind_a_prefix_is_named(tmp_path):
