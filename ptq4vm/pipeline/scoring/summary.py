@@ -9,7 +9,7 @@ from ptq4vm.reporting.camera_noise import (
     noise_ratio,
     worst_first,
 )
-from ptq4vm.reporting.clip_change import SETS, ClipChange, compare_clips
+from ptq4vm.reporting.clip_change import SETS, ClipChange, compare_clips, is_worse
 from ptq4vm.reporting.results import Scores
 from ptq4vm.reporting.tables import format_number, ratio
 
@@ -67,10 +67,7 @@ class FitScores(NamedTuple):
     @property
     def got_worse(self) -> bool:
         """Whether an interval shows that the initial model is better; held-out people go first."""
-        for change in reversed(self.clip_changes().values()):
-            if change.is_better or change.is_worse:
-                return change.is_worse
-        return False
+        return is_worse(list(self.clip_changes().values()))
 
     def times_noise(self, scores: Scores) -> float | None:
         """Divide a model's mean error by the mean noise floor. Hard clips dominate this ratio."""
