@@ -23,10 +23,13 @@ from ptq4vm.deploy.onnx.any_size import choose_target, export_any_size
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
 from ptq4vm.matting.cache import cache_key, cached_path, remove_oldest_models
+from ptq4vm.matting.cpu import adds_in_16_bits
 from ptq4vm.matting.description import is_exported
+from ptq4vm.matting.integer_faults import pairs_may_saturate
 from ptq4vm.matting.model import (
     Backend,
     ExportedModel,
+    Fault,
     MatteFunction,
     Precision,
     Ratio,
@@ -131,7 +134,8 @@ class ExportingBackend:
         self.mask = network.mask
         self.why = runtime or choose_runtime(choose_target(network))
         if network.qconfig is not None:
-            self.why += float_note(self.why, network.qconfig.placement)
+            fault: Fault | None = "saturation" if _may_saturate(network) else None
+            self.why += float_note(self.why, network.qconfig.placement, fault)
 
     def digest(self) -> str:
         """Return an identifier of the model."""
@@ -178,6 +182,19 @@ class ExportingBackend:
                 export_any_size(network, path, cast(TargetName | None, self._runtime), self._key)
             remove_oldest_models()
         return ExportedModel(path, self._runtime)
+
+
+def _may_saturate(network: MattingModel) -> bool:
+    """Return whether integer sums of a quantized network may saturate on this CPU."""
+    if not adds_in_16_bits():
+        return False
+    for layer in quantized_layers(network).values():
+        quantizer = layer.weight_quantizer
+        codes = quantizer.codes(layer.weight) - quantizer.zero_point
+        is_depthwise = codes.shape[1] == 1
+        if not is_depthwise and pairs_may_saturate(codes.numpy(force=True)):
+            return True
+    return False
 
 
 class PyTorchBackend:
@@ -329,7 +346,9 @@ def network_digest(network: MattingModel) -> str:
     traced = getattr(network, "traced", None)  # by from_module
     parts = [network.name, network.qconfig, dict(network.arguments), traced and traced.graph]
     for name, module in network.named_modules():
-        parts += [name, type(module), module.extra_repr(), *_plain_attributes(module)]
+        parts += [name, type(module), *_plain_attributes(module)]
+        with suppress(AttributeError):  # from_module moved its weights to a layer of their own
+            parts.append(module.extra_repr())
     digest = hashlib.sha256(str([str(part) for part in parts]).encode())
     for name, tensor in (*network.named_parameters(), *network.named_buffers()):
         digest.update(str((name, tensor.dtype, tuple(tensor.shape))).encode())

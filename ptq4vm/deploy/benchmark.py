@@ -37,6 +37,8 @@ from ptq4vm.video import require_size
 if TYPE_CHECKING:
     _Pipe = Connection[object, object]
 
+_MAX_ROUNDS = 1_000_000
+
 
 @dataclass(frozen=True)
 class Speed:
@@ -120,6 +122,8 @@ def measure_speed(
     """
     if rounds < 1:
         raise PTQ4VMError(f"Expected at least one round, got {rounds}. Leave it out for 30.")
+    if rounds > _MAX_ROUNDS:
+        raise PTQ4VMError(f"Expected at most {_MAX_ROUNDS} rounds, got {rounds}. Use fewer.")
     require_size(height, width)
     threads = count_threads(threads)
     plans = []

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,13 +19,13 @@ from ptq4vm.data.masks import with_dummy_mask
 from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.deploy.dry_run import without_output
 from ptq4vm.deploy.executorch_export import export_program
-from ptq4vm.deploy.exported import ExportedNetwork, may_saturate
+from ptq4vm.deploy.exported import ExportedNetwork
 from ptq4vm.deploy.litert.translate import export_litert, with_written_codes
-from ptq4vm.deploy.onnx.compilers import encodings_path, split_encodings
-from ptq4vm.deploy.onnx.export import export_onnx
+from ptq4vm.deploy.onnx.compilers import are_exported_encodings, encodings_path, split_encodings
+from ptq4vm.deploy.onnx.export import export_onnx, require_batch_size
 from ptq4vm.deploy.onnx.operators import describe_float_operations
 from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
-from ptq4vm.deploy.onnx.stateful import StatefulModel, weights_path
+from ptq4vm.deploy.onnx.stateful import StatefulModel, are_exported_weights, weights_path
 from ptq4vm.deploy.parity import (
     NOISE_FLOOR_FACTOR,
     TOLERANCE,
@@ -33,20 +34,25 @@ from ptq4vm.deploy.parity import (
     measure_noise_floor,
     measure_parity,
     require_calibrated_alpha,
+    require_tolerance,
 )
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting.description import Layout
+from ptq4vm.matting.integer_faults import IntegerFaults
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.files import atomic_write, require_writable
-from ptq4vm.video import open_frames, require_size
+from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
+from ptq4vm.video import open_frames
+from ptq4vm.video.images import list_frames
 
 MIN_FRAMES = 30
 """Minimum number of frames of the parity check: drift shows only after the state has settled."""
+_MAX_FRAMES = 10_000
 _WRITERS = {"executorch": export_program, "litert": export_litert}
 """Functions that write files for targets which don't read ONNX."""
 
@@ -115,6 +121,7 @@ def export(
     path = Path(path)
     clip = None if clip is None else Path(clip)
     require_job(height, width, path, options, clip, frames)
+    require_tolerance(tolerance)
     # Compared on the CPU, where the runtime computes: a GPU rounds some values to other codes.
     network = on_cpu(network)
     with atomic_write(path) as temporary:
@@ -161,16 +168,11 @@ def export(
 def _difference(
     exported: ExportedNetwork, parity: Parity, by_noise: float, tolerance: float
 ) -> str:
-    remedy = "Try another --clip, or raise --tolerance"
-    if may_saturate(exported.path):
-        remedy = (
-            "Sums of its weights may saturate on this CPU, which has no VNNI: calibrate with "
-            "--qconfig.weight_range safe"
-        )
     return (
         f"The alpha of {exported.runtime} differs from PyTorch's by {parity.mean:.2g} on average "
         f"over {parity.frames} frames, more than {tolerance:g} (at most {parity.highest:.2g}; "
-        f"invisible noise changes PyTorch's by {by_noise:.2g}). Nothing was written. {remedy}."
+        f"invisible noise changes PyTorch's by {by_noise:.2g}). Nothing was written. "
+        "The runtime computes this model wrongly: try another --target."
     )
 
 
@@ -188,16 +190,21 @@ def require_job(
         PTQ4VMError: as for :func:`export`, except for errors that depend on the network.
     """
     path = Path(path)
-    require_size(height, width)
+    require_batch_size(options.batch, height, width)
     if frames < MIN_FRAMES:
         raise PTQ4VMError(f"The comparison needs at least {MIN_FRAMES} frames, not {frames}.")
+    if frames > _MAX_FRAMES:
+        raise PTQ4VMError(f"The comparison takes at most {_MAX_FRAMES} frames, not {frames}.")
     require_runtime(options.graph_target)
     if clip is not None:
         open_frames(clip)
+        require_not_inputs([path], [clip, *list_frames(Path(clip))])
     require_writable(path)
     if options.target == "aimet":
+        require_replaceable([encodings_path(path)], partial(are_exported_encodings, path=path))
         require_writable(encodings_path(path))
     if options.stateful:
+        require_replaceable([weights_path(path)], are_exported_weights)
         require_writable(weights_path(path))
 
 
@@ -244,7 +251,13 @@ def _storage(exported: ExportedNetwork) -> str:
             stored.add(TensorProto.UINT4)
         bits = {TensorProto.INT4: 4, TensorProto.UINT4: 4, TensorProto.INT8: 8}
         widths = sorted({bits[data_type] for data_type in stored & bits.keys()}) or [32]
-    return (
+    storage = (
         f"weights stored at {' and '.join(map(str, widths))} bits; {exported.runtime} executes "
         f"{counts['int8']} of {sum(counts.values())} layers as int8, the others in float32"
     )
+    if target.saturates and IntegerFaults(exported.path.read_bytes()).saturating_weights():
+        storage += (
+            "; in other programs, its sums may saturate on x86 CPUs without VNNI: for those, "
+            f"quantize with --target {target.name} and --qconfig.weight_range safe"
+        )
+    return storage

@@ -9,7 +9,6 @@ from pathlib import Path
 import numpy as np
 import onnx
 import torch
-from onnx import TensorProto, numpy_helper
 from torch import Tensor
 
 from ptq4vm.deploy.executorch import ProgramModel, is_program
@@ -20,7 +19,6 @@ from ptq4vm.matting.litert import LiteRTModel, is_litert
 from ptq4vm.matting.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames
 from ptq4vm.models.registry import require_own
-from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair
 from ptq4vm.types import MattingOutput, NetworkFacts, RecurrentState
 
 
@@ -34,26 +32,6 @@ def amend_description(model: onnx.ModelProto, **values: object) -> None:
 def add_checksum(model: onnx.ModelProto) -> None:
     """Record the checksum of a finished graph in the model's metadata, in place."""
     model.metadata_props.add(key=CHECKSUM, value=graph_checksum(model.graph.SerializeToString()))
-
-
-def weights_may_saturate(model: onnx.ModelProto) -> bool:
-    """Return whether sums of a model's integer weights may saturate on CPUs without VNNI."""
-    for stored in model.graph.initializer:
-        if stored.data_type != TensorProto.INT8 or len(stored.dims) < 2:
-            continue
-        codes = torch.from_numpy(numpy_helper.to_array(stored).astype("float32"))
-        # Matrices are stored (in, out); one input channel is that of a depthwise convolution.
-        codes = codes.T if codes.dim() == 2 else codes
-        if codes.shape[1] > 1 and largest_pair(codes).amax() > LARGEST_PAIR:
-            return True
-    return False
-
-
-def may_saturate(path: Path) -> bool:
-    """Return whether the kernels of this CPU may saturate on the integer weights of a file."""
-    if integer_instructions() != "AVX2" or is_program(path) or is_litert(path):
-        return False  # XNNPACK's kernels never do
-    return weights_may_saturate(onnx.load(path))
 
 
 @contextmanager
@@ -158,8 +136,6 @@ class ExportedNetwork:
     def facts(self) -> NetworkFacts:
         """Bits, runtime, size and compute, from the file and its metadata."""
         description, kernels = self.description, integer_instructions()
-        if not self.model.exact_sums and may_saturate(self.path):
-            kernels += ", sums may saturate"
         layers = [f"{count} {arithmetic}" for arithmetic, count in self.layers.items() if count]
         if kernels and self.layers.get("int8"):
             layers[0] += f" ({kernels})"  # integers come first

@@ -23,6 +23,12 @@ class ParityError(PTQ4VMError):
     """The mattes of a graph differ too much from PyTorch's."""
 
 
+def require_tolerance(tolerance: float) -> None:
+    """Raise a PTQ4VMError unless the tolerance is a possible difference of alpha."""
+    if not 0 <= tolerance <= 1:
+        raise PTQ4VMError(f"Expected a tolerance from 0 to 1, got {tolerance}. Leave it out.")
+
+
 class Parity(NamedTuple):
     """Difference of two networks' alphas over a clip, each with its own recurrent state.
 
@@ -155,5 +161,5 @@ def require_calibrated_alpha(
         raise ParityError(
             f"The exported alpha differs from the calibrated model's by {difference:.2g} on "
             f"average, while camera noise changes it by {by_noise:.2g}. Nothing was written. "
-            "Calibrate on more varied clips, or raise --tolerance."
+            "Calibrate on more varied clips, or try another --target."
         )

@@ -1,5 +1,6 @@
 """Cores and instructions of this machine's CPU."""
 
+import os
 import platform
 from importlib import import_module
 from pathlib import Path
@@ -9,26 +10,40 @@ import numpy as np
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.machine import available_cores
 
+MAX_THREADS = 4096
+_WITHOUT_VNNI = ("SSE41", "AVX", "AVX2", "AVX512_CORE")
+"""Values of ``ONEDNN_MAX_CPU_ISA`` that keep OpenVINO's kernels from using VNNI."""
+
 
 def count_threads(threads: int | None) -> int:
-    """Return ``threads``, which must be at least 1, or the number of cores if it is None."""
+    """Return ``threads``, which must be in range, or the number of cores if it is None."""
     if threads is None:
         return available_cores()
     if threads < 1:
         raise PTQ4VMError(f"Expected at least one thread, got {threads}. Leave it out for all.")
+    if threads > MAX_THREADS:
+        raise PTQ4VMError(f"Expected at most {MAX_THREADS} threads, got {threads}. Use fewer.")
     return threads
 
 
 def integer_instructions() -> str:
-    """Return the instruction set of this CPU's integer kernels: ``VNNI``, ``AVX2`` or empty.
+    """Return the instruction set of the integer kernels: ``VNNI``, ``AVX2``, ``SSE`` or empty.
 
-    VNNI adds products of 8 bits in 32 bits. Without it, the kernels of ONNX Runtime and OpenVINO
-    add pairs of them in 16 bits first. Empty on other CPUs.
+    It is empty on CPUs other than x86.
     """
     features = cpu_features()
-    if features & {"avx512_vnni", "avx_vnni", "avx512_clx", "avx512_icl", "avx512_spr"}:
+    limit = os.environ.get("ONEDNN_MAX_CPU_ISA") or os.environ.get("DNNL_MAX_CPU_ISA", "")
+    has_vnni = features & {"avx512_vnni", "avx_vnni", "avx512_clx", "avx512_icl", "avx512_spr"}
+    if has_vnni and limit.upper() not in _WITHOUT_VNNI:
         return "VNNI"
-    return "AVX2" if "avx2" in features else ""
+    if "avx2" in features:
+        return "AVX2"
+    return "SSE" if "sse2" in features else ""
+
+
+def adds_in_16_bits() -> bool:
+    """Return whether OpenVINO and ONNX Runtime add pairs of products in 16 bits, not in 32."""
+    return integer_instructions() in ("AVX2", "SSE")
 
 
 def is_arm() -> bool:

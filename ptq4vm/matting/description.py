@@ -2,19 +2,21 @@
 
 import math
 import zlib
-from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
 from typing import Annotated, Any, Literal, NotRequired, cast
 
-from annotated_types import Gt, Interval
+from annotated_types import Interval
 from typing_extensions import TypedDict
 
 from ptq4vm._compat.stored import NUMBER, upgrade
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
+from ptq4vm.matting.protobuf import as_text, read_fields
+from ptq4vm.settings.export import MAX_BATCH
 from ptq4vm.settings.frames import Bits, MaskUse
 from ptq4vm.utils.files import parse_json, validate
+from ptq4vm.video.frames import MAX_SIDE
 
 METADATA = "ptq4vm"
 """Metadata key of the JSON description of an exported model."""
@@ -51,7 +53,7 @@ class Layout:
     states: Annotated[int, Interval(ge=0, le=1000)]
     mattes: Mattes = ("fgr", "pha")
     ignored: tuple[str, ...] = ()
-    batch: Annotated[int, Gt(0)] = 1
+    batch: Annotated[int, Interval(gt=0, le=MAX_BATCH)] = 1
     frame_bits: Bits = 32
     short_start: bool = False
 
@@ -68,6 +70,7 @@ class Layout:
 
 _Operations = Annotated[float, Interval(ge=0, lt=math.inf)]
 _Count = Annotated[int, Interval(gt=0, le=100_000)]
+_Side = Annotated[int, Interval(gt=0, le=MAX_SIDE)]
 
 
 class Description(TypedDict):
@@ -79,7 +82,7 @@ class Description(TypedDict):
     downsample_ratio: Annotated[float, Interval(gt=0, le=1)]
     """If the model accepts any ratio, this is the ratio used for tracing."""
     target: str
-    size: tuple[Annotated[int, Gt(0)], Annotated[int, Gt(0)]] | None
+    size: tuple[_Side, _Side] | None
     """[height, width], as a list in JSON; None for any size."""
     bits: str
     placement: str
@@ -91,12 +94,12 @@ class Description(TypedDict):
     layers: NotRequired[dict[str, int]]
     """Layer counts by arithmetic. For ONNX files, the runtime reports them instead."""
     exact_sums: NotRequired[bool]
-    """Whether runtimes must avoid kernels whose sums may saturate; the default for TensorRT."""
-    saturates: NotRequired[bool]
-    """Whether the sums of its weights may saturate on CPUs without VNNI."""
+    """True to avoid inexact integer kernels on every CPU. Otherwise the graph decides."""
+    fastest_kernels: NotRequired[bool]
+    """True to keep even inexact integer kernels, for measuring the files of other quantizers."""
     any_ratio: NotRequired[bool]
     """Whether the downsample ratio is set when the model is opened."""
-    working_multiple: NotRequired[Annotated[int, Gt(0)]]
+    working_multiple: NotRequired[_Side]
     """Set only if the model downsamples the frame: see :func:`working_size`."""
     refines: NotRequired[bool]
     """Whether it also has the outputs ``fgr_small`` and ``pha_small``, for downsample ratio 1."""
@@ -119,21 +122,17 @@ def read_metadata(path: Path) -> tuple[str, int]:
     Raises:
         ModelError: the file isn't an ONNX model, or is damaged.
     """
-    metadata: dict[str, str] = {}
-    graph = None
     try:
-        for number, field in _fields(memoryview(path.read_bytes())):
-            if number == _GRAPH:
-                graph = field
-            elif number == _METADATA_ENTRY:
-                entry = {inner: bytes(value).decode() for inner, value in _fields(field)}
-                metadata[entry.get(1, "")] = entry.get(2, "")
-        if graph is None:
+        fields = read_fields(memoryview(path.read_bytes()))
+        entries = map(read_fields, fields[_METADATA_ENTRY])
+        metadata = {as_text(entry[1]): as_text(entry[2]) for entry in entries}
+        if not fields[GRAPH]:
             raise ValueError("it has no graph")
-        inputs = sum(number == _INPUT for number, _ in _fields(graph))
+        graph = fields[GRAPH][0]
+        inputs = len(read_fields(graph)[_INPUT])
     except OSError as error:
         raise ModelError(f"Can't read {path}: {reason(error)}. Correct the path.", path) from error
-    except (ValueError, IndexError) as error:
+    except ValueError as error:
         raise ModelError(
             f"Expected an ONNX file, got {path} ({error}). Make one with `ptq4vm export`.", path
         ) from error
@@ -149,42 +148,8 @@ def graph_checksum(graph: bytes | memoryview) -> str:
     return f"{len(graph)}:{zlib.crc32(graph):08x}"
 
 
-_GRAPH, _METADATA_ENTRY, _INPUT = 7, 14, 11
+GRAPH, _METADATA_ENTRY, _INPUT = 7, 14, 11
 """Numbers of fields in onnx.proto: ModelProto.graph, .metadata_props, and GraphProto.input."""
-_NUMBER, _EIGHT_BYTES, _BYTES, _FOUR_BYTES = 0, 1, 2, 5
-"""Kinds of fields in protobuf's encoding."""
-
-
-def _fields(message: memoryview) -> Iterator[tuple[int, memoryview]]:
-    """Yield the number and the content of each field of a protobuf message."""
-    position = 0
-
-    def read_number() -> int:
-        nonlocal position
-        value = shift = 0
-        while True:
-            byte = message[position]
-            position += 1
-            value |= (byte & 0x7F) << shift
-            shift += 7
-            if byte < 0x80:
-                return value
-
-    while position < len(message):
-        number, kind = divmod(read_number(), 8)
-        if kind == _NUMBER:
-            read_number()
-            length = 0
-        elif kind == _BYTES:
-            length = read_number()
-        elif kind in (_EIGHT_BYTES, _FOUR_BYTES):
-            length = 8 if kind == _EIGHT_BYTES else 4
-        else:
-            raise ValueError("it has another format")
-        if position + length > len(message):
-            raise ValueError("it was cut off")
-        yield number, message[position : position + length]
-        position += length
 
 
 def is_exported(path: Path) -> bool:

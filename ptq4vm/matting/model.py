@@ -1,5 +1,6 @@
 """Exported models, opened for frames of one size."""
 
+import math
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -11,7 +12,7 @@ from numpy.typing import NDArray
 
 from ptq4vm._compat.stored import state_shapes_by_network
 from ptq4vm.errors import ModelError, PTQ4VMError
-from ptq4vm.matting.cpu import count_threads, integer_instructions, is_arm
+from ptq4vm.matting.cpu import adds_in_16_bits, count_threads, is_arm
 from ptq4vm.matting.description import (
     REMEDY,
     Description,
@@ -20,6 +21,7 @@ from ptq4vm.matting.description import (
     state_shapes,
     working_size,
 )
+from ptq4vm.matting.integer_faults import IntegerFaults
 from ptq4vm.matting.runtimes import (
     Array,
     ModelSettings,
@@ -34,6 +36,10 @@ from ptq4vm.settings.frames import auto_downsample_ratio as auto_downsample_rati
 from ptq4vm.utils.digests import content_digest
 from ptq4vm.video.frames import Frame
 
+_MAX_STATE_VALUES = 2**32
+_MAX_WORKING_SIZE = 1_000_000
+Fault = Literal["signed", "saturation"]
+"""Why integer kernels would compute a model wrongly: int8 activations, or sums in 16 bits."""
 Ratio = float | Literal["auto"]
 """Downsample ratio in (0, 1], or ``auto`` for :func:`auto_downsample_ratio`."""
 Precision = Literal["float32", "float16"]
@@ -95,13 +101,13 @@ def ratio_for(size: tuple[int, int], ratio: Ratio, working_size: int | None) -> 
     """Return the given downsample ratio, or compute it from the working size.
 
     Raises:
-        PTQ4VMError: both are given, or the working size isn't positive.
+        PTQ4VMError: both are given, or the working size is out of range.
     """
     if working_size is None:
         return ratio
     if ratio != "auto":
         raise PTQ4VMError("A working size sets the downsample ratio. Leave one of them out.")
-    if working_size < 1:
+    if not 1 <= working_size <= _MAX_WORKING_SIZE:
         raise PTQ4VMError(f"Expected a working size in pixels, such as 320, got {working_size}.")
     return min(working_size / max(size), 1.0)
 
@@ -115,14 +121,17 @@ def require_ratio(ratio: float) -> float:
     return ratio
 
 
-def float_note(runtime: str, placement: str, exact_sums: bool = False) -> str:
+def float_note(runtime: str, placement: str, fault: Fault | None = None) -> str:
     """Return a note if the runtime runs a quantized model in float; else an empty string."""
     if runtime == "openvino" and is_arm():
         reason = "OpenVINO has no integer kernels for it on Arm"
         remedy = "Install onnxruntime, leave out --runtime, and quantize with --target onnxruntime"
-    elif runtime == "openvino" and exact_sums:
-        reason = "OpenVINO's integer sums might overflow"
-        remedy = "Quantize with --target openvino"
+    elif runtime == "openvino" and fault == "saturation":
+        reason = "its integer sums could overflow on this CPU, which has no VNNI"
+        remedy = "Quantize with --target openvino and --qconfig.weight_range safe"
+    elif runtime == "openvino" and fault == "signed":
+        reason = "OpenVINO's integer kernels get its signed activations wrong"
+        remedy = "Export it for OpenVINO"
     elif runtime == "onnxruntime" and placement != "full":
         reason = "it was quantized for another runtime"
         remedy = "Quantize with --target onnxruntime"
@@ -163,9 +172,11 @@ class ExportedModel:
     def why(self) -> str:
         """One-line description of the backend."""
         line = f"{self.runtime}: {self.path}"
+        if (batch := self.description["layout"].batch) > 1:
+            line += f", which computes a batch of {batch} for each frame (--batch 1 is faster)"
         if self.description["bits"] == "W32A32":
             return line
-        return line + float_note(self.runtime, self.description["placement"], self.exact_sums)
+        return line + float_note(self.runtime, self.description["placement"], self.fault)
 
     def digest(self) -> str:
         """Return the identifier of the source weights, or else the file's digest."""
@@ -182,12 +193,25 @@ class ExportedModel:
         return self.description.get("any_ratio", False)
 
     @cached_property
+    def fault(self) -> Fault | None:
+        """Why the runtime's usual integer kernels would compute this model wrongly on this CPU."""
+        if self.description["bits"] == "W32A32" or self.description.get("fastest_kernels"):
+            return None
+        may_saturate = self.runtime in ("openvino", "onnxruntime") and adds_in_16_bits()
+        if self.runtime != "openvino" and not may_saturate:
+            return None
+        with naming_model(self.path, self.runtime):
+            faults = IntegerFaults(self.path.read_bytes())
+            if may_saturate and faults.saturating_weights():
+                return "saturation"
+            if self.runtime == "openvino" and faults.has_signed_activations():
+                return "signed"
+        return None
+
+    @property
     def exact_sums(self) -> bool:
-        """Whether to avoid kernels whose sums may saturate on this CPU."""
-        description = self.description
-        if description.get("saturates") and integer_instructions() == "AVX2":
-            return True
-        return description.get("exact_sums", description["target"] == "tensorrt")
+        """Whether to avoid the runtime's usual integer kernels."""
+        return self.fault is not None or self.description.get("exact_sums", False)
 
     def choose_ratio(self, ratio: Ratio, size: tuple[int, int] | None = None) -> float:
         """Return the downsample ratio, resolving ``auto`` for this frame size.
@@ -307,7 +331,11 @@ class ExportedModel:
         shapes = state_shapes(description, size, ratio)
         if shapes is None and layout.states and description["size"] is None:
             return state_shapes_by_network(description, self.path, size)
-        return shapes or []
+        if shapes is None:
+            return []
+        if len(shapes) != layout.states or sum(map(math.prod, shapes)) > _MAX_STATE_VALUES:
+            raise ModelError(f"{self.path} describes impossible states. {REMEDY}", self.path)
+        return shapes
 
 
 class OpenedModel:
@@ -358,10 +386,10 @@ class OpenedModel:
         if state is None:
             state = self.initial_state()
         if self._layout.frame_bits == 8:
-            mattes, state = self.run(np.ascontiguousarray(frame[None]), state)
+            mattes, state = self.run(self._as_batch(frame), state)
             *foreground, alpha = [np.asarray(matte[0], np.uint8) for matte in mattes]
             return foreground[0] if foreground else frame[..., :3], alpha[..., 0], state
-        src: Any = np.stack(cv2.split(frame))[None]
+        src: Any = self._as_batch(np.stack(cv2.split(frame)))
         if not self._takes_bytes:
             src = src * np.float32(1 / 255)
         mattes, state = self.run(src, state)
@@ -370,6 +398,10 @@ class OpenedModel:
         if foreground:
             fgr = np.dstack([to_bytes(plane) for plane in foreground[0]])
         return fgr, to_bytes(alpha[0]), state
+
+    def _as_batch(self, frame: Frame) -> Frame:
+        """Give the frame to each stream of the batch. Only the first one's mattes are used."""
+        return np.ascontiguousarray(np.broadcast_to(frame, (self._layout.batch, *frame.shape)))
 
     def _check_frame(self, frame: Frame) -> None:
         shape = (*self.size, 3 if self.model.mask is None else 4)

@@ -20,7 +20,7 @@ import numpy as np
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting import openvino_graph
 from ptq4vm.matting.cache import remove_oldest_models
-from ptq4vm.matting.cpu import cpu_features, is_arm
+from ptq4vm.matting.cpu import cpu_features, integer_instructions, is_arm
 from ptq4vm.matting.description import REMEDY
 from ptq4vm.matting.session import Array, ModelSettings, Port, Session, require_process
 from ptq4vm.utils.digests import digest_file, short_hash
@@ -35,6 +35,9 @@ _ONNX_RUNTIME_LAYERS = {
 _OPENVINO_LAYERS = ("Convolution", "FullyConnected")
 _ELEMENT_TYPES = {"f32": "float32", "i8": "int8", "u8": "uint8"}
 """NumPy type names by OpenVINO type name."""
+EXACT_FLOATS = {"INFERENCE_PRECISION_HINT": "f32", "DYNAMIC_QUANTIZATION_GROUP_SIZE": 0}
+"""Options that keep OpenVINO's float layers in float32. Depending on the CPU, it would use
+bfloat16, and quantize the inputs of linear layers on grids of its own."""
 
 
 class OpenVINOSession:
@@ -67,9 +70,7 @@ class OpenVINOSession:
             "NUM_STREAMS": 0 if threads == 1 else 1,
             # Pinned threads of two processes share a core, while others are idle.
             "ENABLE_CPU_PINNING": False,
-            # No bfloat16 for float layers, even if the CPU supports it: parity is measured in
-            # float32.
-            "INFERENCE_PRECISION_HINT": "f32",
+            **EXACT_FLOATS,
         }
         if exact_sums:
             # Without these passes all layers run in float32, on the same grids.
@@ -98,7 +99,7 @@ class OpenVINOSession:
                 "byte_frames": settings.byte_frames,
                 "exact_sums": "LP_TRANSFORMS_MODE" in self._options,
                 "openvino": package.get_version(),
-                "cpu": sorted(cpu_features()),
+                "cpu": [*sorted(cpu_features()), integer_instructions()],
                 "code": [digest_file(Path(file)) for file in (__file__, openvino_graph.__file__)],
             }
         )
@@ -224,9 +225,14 @@ class ONNXRuntimeSession:
             options.add_session_config_entry("session.x64quantprecision", "1")
         options.log_severity_level = 3  # hides warnings of initializers left by its own optimizer
         self._path, self._options, self._package = path, options, package
-        self._session = package.InferenceSession(
-            str(path), options, providers=["CPUExecutionProvider"]
-        )
+        try:
+            self._session = self._load()
+        except Exception:  # ONNX Runtime's errors have no common class
+            if not exact_sums:
+                raise
+            # Its exact integer kernels refuse weights that share a zero point. Float is exact too.
+            options.add_session_config_entry("session.disable_quant_qdq", "1")
+            self._session = self._load()
         self._run_options = package.RunOptions()
         # Without it, outputs that nobody asks for are computed too.
         self._run_options.only_execute_path_to_fetches = True
@@ -237,6 +243,11 @@ class ONNXRuntimeSession:
         chosen_outputs = settings.outputs or [port.name for port in ports]
         self.outputs: Sequence[Port] = [port for port in ports if port.name in chosen_outputs]
         self._names = [port.name for port in self.outputs]
+
+    def _load(self) -> Any:
+        return self._package.InferenceSession(
+            str(self._path), self._options, providers=["CPUExecutionProvider"]
+        )
 
     def run(self, feed: Mapping[str, Array]) -> list[Array]:
         """Return the outputs in order for the inputs by name."""
@@ -252,9 +263,7 @@ class ONNXRuntimeSession:
         with TemporaryDirectory() as folder:
             # The executed operators are available only from the optimized model's file.
             self._options.optimized_model_filepath = str(Path(folder) / "optimized.onnx")
-            self._package.InferenceSession(
-                str(self._path), self._options, providers=["CPUExecutionProvider"]
-            )
+            self._load()
             optimized = onnx.load(self._options.optimized_model_filepath)
         executed = Counter(node.op_type for node in optimized.graph.node)
         return {

@@ -17,6 +17,7 @@ OBS_SIZE = "192x320"
 OPSETS = range(13, 21)
 """Supported opsets, from the first with per-channel quantization to the last that torch exports."""
 DEFAULT_OPSET = 17
+MAX_BATCH = 1024
 _HOST = {"outputs": "both", "frame_bits": 32, "state_bits": 32}
 _REQUIRED: Mapping[str, Mapping[str, Any]] = {
     "ptq4vm": {},
@@ -128,7 +129,7 @@ class ExportOptions:
             )
         opset = self.opset
         for value, is_valid, expected in (
-            (self.batch, self.batch > 0, "a batch of at least one frame"),
+            (self.batch, 0 < self.batch <= MAX_BATCH, f"a batch of 1 to {MAX_BATCH} frames"),
             (opset, opset in (None, *OPSETS), f"an opset from {OPSETS[0]} to {OPSETS[-1]}"),
             (opset, opset is None or not self.pack, "no opset with pack, which needs 21"),
         ):

@@ -12,7 +12,7 @@ from torch.nn.functional import interpolate
 
 from ptq4vm.data.masks import with_dummy_mask
 from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
-from ptq4vm.deploy.exported import ExportedNetwork, add_checksum, weights_may_saturate
+from ptq4vm.deploy.exported import ExportedNetwork, add_checksum
 from ptq4vm.deploy.onnx.export import (
     FrameFunction,
     compare_state_shapes,
@@ -34,8 +34,10 @@ from ptq4vm.deploy.parity import (
     measure_noise_floor,
     measure_parity,
     require_calibrated_alpha,
+    require_tolerance,
 )
 from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
+from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
 from ptq4vm.deploy.passes.few_channels import resize
 from ptq4vm.deploy.passes.simplify import drop_unread, share_weights
 from ptq4vm.deploy.targets import target_violations
@@ -83,6 +85,7 @@ def export_any_size(
         ParityError: the mattes differ.
         PTQ4VMError: as for :func:`ptq4vm.deploy.export_onnx`.
     """
+    require_tolerance(tolerance)
     network = on_cpu(network)
     for_tensorrt = target == "tensorrt"
     if target not in _RUNTIMES:
@@ -101,13 +104,11 @@ def export_any_size(
         layout = _trace(body, size, temporary, options, state_sizes is None)
         model = onnx.load(temporary)
         simplify_graph(model, options)
+        if not for_tensorrt:  # which takes only int8
+            store_activations_unsigned(model)
         drop_unread(model)
         share_weights(model)
-        description = describe(network, *size, options, layout)
-        description |= {"saturates": weights_may_saturate(model), "source": source}
-        if for_tensorrt:
-            # OpenVINO's integer kernels get signed codes wrong after a Concat (seen in 2026.5).
-            description["exact_sums"] = True
+        description = describe(network, *size, options, layout) | {"source": source}
         if network.working_multiple is not None:
             description |= {"any_ratio": True, "refines": network.refines}
         if state_sizes is not None:

@@ -15,6 +15,7 @@ from ptq4vm.deploy.onnx.exporters import in_torch_export
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.passes.simplify import Links, drop_unread, set_nodes
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.matting.description import is_exported, read_description
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec, fake_quantize
 from ptq4vm.utils.files import write_json
 
@@ -135,6 +136,13 @@ def encodings_path(path: Path) -> Path:
     if encodings_file == path:
         raise PTQ4VMError(f"The encodings would overwrite {path}. Name it {path.stem}.onnx.")
     return encodings_file
+
+
+def are_exported_encodings(encodings_file: Path, path: Path) -> bool:
+    """Return whether :func:`split_encodings` wrote a file for the graph at ``path``."""
+    if not is_exported(path) or read_description(path).get("encodings") != encodings_file.name:
+        return False
+    return b'"param_encodings"' in encodings_file.read_bytes()
 
 
 def split_encodings(part: Path, path: Path) -> None:

@@ -23,7 +23,7 @@ from ptq4vm.deploy.onnx.layout import (
 from ptq4vm.deploy.onnx.operators import fit_options
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
-from ptq4vm.deploy.passes import simplify
+from ptq4vm.deploy.passes import exact_kernels, simplify
 from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
 from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
 from ptq4vm.deploy.passes.splitting import split_convolutions
@@ -40,6 +40,7 @@ from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.video import require_size
 
+_MAX_PIXELS = 2**27
 _NOT_EXPRESSIBLE = (
     torch.onnx.OnnxExporterError,
     onnx.checker.ValidationError,
@@ -96,6 +97,10 @@ def export_onnx(
             model = onnx.load(temporary)
             declare(model, layout, example, options.dynamic_size)
             simplify_graph(model, options)
+            if options.graph_target in ("openvino", "onnxruntime"):
+                exact_kernels.store_activations_unsigned(model)
+            if options.stateful:  # only other programs open it, and they don't check the CPU
+                exact_kernels.store_saturating_weights_as_floats(model)
             if scale is not None:
                 quantize_states(model, state_names(layout.states), scale)
             if layout.frame_bits == 8:
@@ -156,6 +161,16 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
             simplify.keep_zero_biases(model)
 
 
+def require_batch_size(batch: int, height: int, width: int) -> None:
+    """Raise a PTQ4VMError if the frames of a batch are too large to export."""
+    require_size(height, width)
+    if batch * height * width > _MAX_PIXELS:
+        raise PTQ4VMError(
+            f"A batch of {batch} at {height}x{width} has more than {_MAX_PIXELS:,} pixels. Choose "
+            "a smaller --size or --batch."
+        )
+
+
 def require_exportable(
     network: MattingModel, height: int, width: int, options: ExportOptions
 ) -> None:
@@ -165,7 +180,7 @@ def require_exportable(
         PTQ4VMError: the network isn't calibrated, its weights aren't fixed, the target doesn't
             execute it, or the size isn't supported, by the network or by the layout.
     """
-    require_size(height, width)
+    require_batch_size(options.batch, height, width)
     if not isinstance(network, MattingModel):
         raise PTQ4VMError(
             f"{type(network).__name__} is already exported. Give the model's weights or checkpoint."

@@ -1,6 +1,7 @@
 """OpenVINO models that keep their recurrent state: one frame in, one matte out."""
 
 import importlib
+import re
 from pathlib import Path
 
 import numpy as np
@@ -9,9 +10,9 @@ import torch
 from torch import Tensor
 
 from ptq4vm.deploy.passes.simplify import parse_nodes, rename, store
-from ptq4vm.errors import PTQ4VMError
+from ptq4vm.errors import OutputError, PTQ4VMError
 from ptq4vm.matting.description import Layout, state_names
-from ptq4vm.matting.runtimes import _openvino_core, import_runtime
+from ptq4vm.matting.runtimes import EXACT_FLOATS, _openvino_core, import_runtime
 from ptq4vm.types import MattingOutput, RecurrentState
 from ptq4vm.utils.files import atomic_write
 
@@ -28,6 +29,15 @@ def weights_path(path: Path) -> Path:
     if path.suffix != ".xml":
         raise PTQ4VMError(f"--stateful true writes an .xml file. Name it {path.stem}.xml.")
     return path.with_suffix(".bin")
+
+
+def are_exported_weights(weights: Path) -> bool:
+    """Return whether a file is the FILE.bin of a FILE.xml that :class:`StatefulModel` saved."""
+    path = weights.with_suffix(".xml")
+    content = path.read_bytes() if path.is_file() else b""
+    constants = re.findall(rb'offset="(\d+)" size="(\d+)"', content)
+    ends = [int(offset) + int(size) for offset, size in constants]
+    return b"pha_values" in content and weights.stat().st_size == max(ends, default=None)
 
 
 def fit_ffmpeg(model: onnx.ModelProto, layout: Layout) -> None:
@@ -83,14 +93,18 @@ class StatefulModel:
         manager = passes.Manager()
         manager.register_pass(passes.MakeStateful(states))
         manager.run_passes(self._model)
-        # Parity is measured in float32, also on CPUs with bfloat16.
-        settings = {"INFERENCE_PRECISION_HINT": "f32"}
-        self._request = core.compile_model(self._model, "CPU", settings).create_infer_request()
+        self._request = core.compile_model(self._model, "CPU", EXACT_FLOATS).create_infer_request()
 
     def save(self, part: Path, path: Path) -> None:
         """Write the model to the temporary file ``part``, and its weights next to ``path``."""
         with atomic_write(weights_path(path)) as weights:
-            import_runtime("openvino").serialize(self._model, part, weights)
+            try:
+                import_runtime("openvino").serialize(self._model, part, weights)
+            except RuntimeError as error:  # which doesn't tell the system's reason
+                raise OutputError(
+                    f"Can't write {path} and {weights_path(path)}. Check that the disk has room.",
+                    path,
+                ) from error
 
     def initial_state(self, src: Tensor) -> RecurrentState:
         """Reset the recurrent state."""

@@ -216,6 +216,8 @@ def add_layers(traced: FrameGraph) -> dict[str, str]:
     for module in root.modules():
         if isinstance(module, nn.MultiheadAttention):
             # It only holds its projections here. Quantization rejects attention modules that run.
+            if not hasattr(module.out_proj, "weight"):  # an emptied nn.Linear can't be printed
+                module.out_proj.__class__ = nn.Module  # type: ignore[assignment]
             module.__class__ = nn.Module  # type: ignore[assignment]
     if float_layers:
         warnings.warn(

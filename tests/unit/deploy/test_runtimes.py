@@ -20,10 +20,10 @@ from ptq4vm.deploy import (
     is_exported,
     measure_parity,
 )
-from ptq4vm.deploy.exported import may_saturate
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts
 from ptq4vm.matting import cpu, matte
+from ptq4vm.matting.integer_faults import IntegerFaults
 from ptq4vm.matting.runtimes import open_session
 from ptq4vm.phases import MattingModule
 from ptq4vm.quantizers import QConfig
@@ -315,19 +315,21 @@ def test_sums_of_any_codes_are_exact_where_that_is_asked_for(tmp_path, runtime):
 @pytest.mark.parametrize(("features", "instructions", "saturates"), [
     (["avx2"], "AVX2", True), (["avx2", "avx512_vnni"], "VNNI", False),
     (["avx2", "avx_vnni"], "VNNI", False), (["neon", "dot"], "", False),
+    (["sse2"], "SSE", True),
 ])  # fmt: skip
 def test_graphs_that_may_saturate(tmp_path, monkeypatch, features, instructions, saturates):
     on_a_cpu_with(monkeypatch, *features)
     assert cpu.integer_instructions() == instructions
     path = tmp_path / "layer.onnx"
     write_layer(path, np.array([64, 64], np.int8).reshape(1, 2, 1, 1))
-    assert not may_saturate(path)
+    assert not IntegerFaults(path.read_bytes()).saturating_weights()
     write_layer(path, np.array([-64, -65], np.int8).reshape(1, 2, 1, 1))
-    assert may_saturate(path) == saturates
+    assert IntegerFaults(path.read_bytes()).saturating_weights() == ["w"]
+    assert cpu.adds_in_16_bits() == saturates
 
 
 @pytest.mark.parametrize(("weight_range", "kernels"), [
-    ("safe", "int8 (AVX2)"), ("full", "int8 (AVX2, sums may saturate)"),
+    ("safe", "int8 (AVX2)"), ("full", "float32"),
 ])  # fmt: skip
 def test_an_exported_network_names_its_kernels(tmp_path, monkeypatch, weight_range, kernels):
     on_a_cpu_with(monkeypatch, "avx2")

@@ -16,8 +16,7 @@ from ptq4vm.deploy import as_network, backends, export_onnx
 from ptq4vm.deploy.onnx import any_size
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.errors import ModelError, PTQ4VMError
-from ptq4vm.matting import ExportedModel, matte_video, open_model
-from ptq4vm.matting import model as matting_model
+from ptq4vm.matting import ExportedModel, cpu, matte_video, open_model
 from ptq4vm.model_files import find_checkpoint
 from ptq4vm.quantizers import QConfig
 from ptq4vm.utils import machine
@@ -131,7 +130,7 @@ def test_weights_whose_sums_would_saturate_run_as_floats(tmp_path, monkeypatch, 
     path = any_size.export_any_size(network, tmp_path / "model.onnx", "openvino")
     layers = []
     for instructions in ("AVX2", "VNNI"):
-        monkeypatch.setattr(matting_model, "integer_instructions", lambda name=instructions: name)
+        monkeypatch.setattr(cpu, "integer_instructions", lambda name=instructions: name)
         layers.append(ExportedModel(path).open(SIZE).session.count_layers())
     assert layers == [{"int8": 0, "float32": 1}, {"int8": 1, "float32": 0}]
 

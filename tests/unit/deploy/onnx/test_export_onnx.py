@@ -83,7 +83,7 @@ def test_network_without_a_state(tmp_path):
     ({"target": "qonnx", "state_bits": 8}, "qonnx .*state_bits"),
     ({"state_bits": 16}, "16, not 8 or 32, for state_bits"),
     ({"frame_bits": 16}, "16, not 8 or 32, for frame_bits"),
-    ({"batch": 0}, "batch of at least one frame"),
+    ({"batch": 0}, "batch of 1 to"),
     ({"layout": "zoom"}, "'zoom', not 'ptq4vm', 'rvm' or 'obs'"),
     ({"layout": "obs", "outputs": "alpha"}, "obs .*outputs both"),
     ({"layout": "rvm", "state_bits": 8}, "rvm .*state_bits 32"),
