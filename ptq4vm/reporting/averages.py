@@ -14,6 +14,8 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import NamedTuple
 
+from ptq4vm.reporting.cells import escape_csv, escape_latex, one_line
+from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.repetitions import Group, label_clips, telling_settings
 from ptq4vm.reporting.results import FLOAT, flat_rows
 from ptq4vm.reporting.run_folder import RunFolder
@@ -33,19 +35,6 @@ _HEADINGS = {
 """Headings of the columns that LaTeX shows."""
 MAIN_COLUMNS = ("mad", "dtssd", "mad_to_float", "held_out_mad", "held_out_noise_ratio", "size_mb")
 """Columns that fit into a terminal."""
-_LATEX = {
-    **{symbol: rf"\{symbol}" for symbol in "&%$#_{}"},
-    "\\": r"\textbackslash{}",
-    "~": r"\textasciitilde{}",
-    "^": r"\textasciicircum{}",
-    "<": r"\textless{}",
-    ">": r"\textgreater{}",
-    "×10³": r"$\times 10^3$",
-    "×10²": r"$\times 10^2$",
-    "×noise": r"$\times$ noise",
-    "×": r"$\times$",
-    "–": "--",
-}
 
 
 class AverageRow(NamedTuple):
@@ -219,10 +208,13 @@ def write_csv(path: Path, rows: Sequence[AverageRow]) -> None:
     Raises:
         PTQ4VMError: the file can't be written.
     """
+    rows = _without_paths(rows)
     lines = []
     for row in rows:
         line: dict[str, object] = {"runs": row.runs, "method": row.name, "bits": row.bits}
-        line |= {key: _setting(row, key) for key in _setting_names(rows)}
+        for key in _setting_names(rows):
+            setting = row.settings.get(key)
+            line[key] = setting if type(setting) in (int, float) else _setting(row, key)
         if row.clips:
             line["clips"] = row.clips
         line["seeds"] = row.seeds
@@ -236,9 +228,10 @@ def write_csv(path: Path, rows: Sequence[AverageRow]) -> None:
     for line, row in zip(lines, rows, strict=True):
         line["scored"] = "; ".join(row.coverage)
     text = io.StringIO()
-    writer = csv.DictWriter(text, list(names), lineterminator="\n")
-    writer.writeheader()
-    writer.writerows(lines)
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(map(_csv_cell, names))
+    for line in lines:
+        writer.writerow(_csv_cell(line.get(name)) for name in names)
     _write(path, text.getvalue())
 
 
@@ -248,34 +241,41 @@ def write_latex(path: Path, rows: Sequence[AverageRow]) -> None:
     Raises:
         PTQ4VMError: the file can't be written.
     """
+    rows = _without_paths(rows)
     headings, body = average_cells(rows, sign=r"\pm ")
     names = headings[: headings.index("bits") + 1]
     alignment = "l" * len(names) + "r" * (len(headings) - len(names))
     lines = [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
     settings = _setting_names(rows)
-    titles = [_escape(name) if name in settings else name.capitalize() for name in names]
-    titles += [_escape(heading) for heading in headings[len(names) :]]
+    titles = [escape_latex(name) if name in settings else name.capitalize() for name in names]
+    titles += [escape_latex(heading) for heading in headings[len(names) :]]
     lines.append(" & ".join(titles) + r" \\")
     bits = ""
     for row, cells in zip(rows, body, strict=True):
         if row.bits != bits:
             lines.append(r"\midrule")
             bits = row.bits
-        texts = [f"${cell}$" if r" \pm " in cell else _escape(cell) for cell in cells]
+        texts = [escape_latex(cell) for cell in cells[: len(names)]]
+        for number in cells[len(names) :]:
+            texts.append(f"${number}$" if r" \pm " in number else escape_latex(number))
         lines.append(" & ".join(texts) + r" \\")
     lines.append(r"\bottomrule")
     for caption in captions(rows):  # as notes: the user's table environment has the \caption
-        note = rf"\footnotesize {_escape(caption)}"
+        note = rf"\footnotesize {escape_latex(caption)}"
         lines.append(rf"\multicolumn{{{len(headings)}}}{{l}}{{{note}}} \\")
     lines += [r"\end{tabular}", ""]
     _write(path, "\n".join(lines))
 
 
-def _escape(text: str) -> str:
-    pattern = "|".join(map(re.escape, _LATEX))
-    return re.sub(pattern, lambda match: _LATEX[match[0]], text)
+def _csv_cell(value: object) -> object:
+    return escape_csv(one_line(value)) if isinstance(value, str) else value
+
+
+def _without_paths(rows: Sequence[AverageRow]) -> list[AverageRow]:
+    shorten = PathShortener(rows)
+    return [AverageRow(*map(shorten, row)) for row in rows]
 
 
 def _write(path: Path, text: str) -> None:
     with atomic_write(path) as part:
-        part.write_text(text, encoding="utf-8")
+        part.write_text(text, encoding="utf-8", errors="backslashreplace")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +25,11 @@ from ptq4vm.reporting.coverage import coverage_values
 from ptq4vm.reporting.paired import paired_cells
 from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
 from ptq4vm.reporting.results import ResultRow, row_values
+from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, find_runs, read_run, require_finished
 from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, render_cells, table_cells
 from ptq4vm.utils.files import write_json
+from ptq4vm.utils.overwrite import require_not_inputs
 from ptq4vm.utils.terminal import plain_console
 
 _SIDE_BY_SIDE = 3
@@ -115,6 +118,8 @@ def compare_runs(
     Raises:
         PTQ4VMError: a run isn't finished, or a file can't be written.
     """
+    sources = [f"{run.folder}.json" if run.is_evaluation else run.folder for run in runs]
+    require_not_inputs([path, csv, latex], chain.from_iterable(map(run_files, sources)))
     for run in runs:
         require_finished(run)
     console = console or plain_console()
@@ -146,13 +151,13 @@ def compare_runs(
 
 
 def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
-    """Print the last rows, the settings that differ, and all rows."""
+    """Print the resulting rows, the settings that differ, and all rows."""
     names = _run_names(runs)
     final_rows = []
     for name, run in zip(names, runs, strict=True):
         final_rows += [row._replace(name=f"{name}: {row.name}") for row in run.final.values()]
     headings, body = table_cells(final_rows)
-    _print_across("Last rows", headings, body, console)
+    _print_across("Results", headings, body, console)
     differing, settings = _compare_settings(runs)
     if differing:
         cells = [

@@ -26,6 +26,7 @@ from ptq4vm.reporting.charts import (
 from ptq4vm.reporting.coverage import caption
 from ptq4vm.reporting.layers import Layer, Signal
 from ptq4vm.reporting.pictures import ERROR_MAX, Strip
+from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_losses, read_timings, row_files, values_by_frame
 from ptq4vm.reporting.run_folder import NOISE, SHEET, RunFolder
@@ -113,9 +114,13 @@ def write_page(
     Raises:
         PTQ4VMError: a file in the run folder is damaged, or the report can't be written.
     """
+    timings = {title: speed_cells(speeds) for title, speeds in read_timings(run).items()}
+    command = next_command(run)
+    shorten = PathShortener(run.settings, run.record, run.folder.resolve(), command, timings)
     environment = Environment(
         loader=PackageLoader("ptq4vm.reporting", "page"),
         autoescape=True,
+        finalize=shorten,  # applies to every value in the page
         undefined=StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
@@ -132,13 +137,14 @@ def write_page(
         name=run.name,
         summaries=summarise_run(run),
         caption=caption(run.coverage),
-        next_command=next_command(run),
+        next_command=command,
+        settings=shorten(run.effective_settings),
         noise_details={bits: _compare_with_noise(run, row) for bits, row in run.final.items()},
         headings=headings,
         body=body,
         bold=[index for index, row in enumerate(run.rows) if row in bold_rows],
-        timings={title: speed_cells(speeds) for title, speeds in read_timings(run).items()},
-        clips=[_pictures(clip) for clip in clips],
+        timings=timings,
+        clips=shorten([_pictures(clip) for clip in clips]),
         videos=[_encode_video(clip) for clip in clips],
         sheet=_encode_file(run.folder / SHEET),
         verdicts={bits: read_verdict(run.folder / bits.lower()) for bits in run.bits},
@@ -161,7 +167,7 @@ def write_page(
         format=format_number,
     )
     with atomic_write(path) as temporary:
-        temporary.write_text(html, encoding="utf-8")
+        temporary.write_text(html, encoding="utf-8", errors="backslashreplace")
 
 
 def _compare_with_noise(run: RunFolder, row: ResultRow) -> str:

@@ -40,6 +40,7 @@ from ptq4vm._compat.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT
 from ptq4vm.reporting.camera_noise import noise_ratio
+from ptq4vm.reporting.cells import escape_csv, unescape_csv
 from ptq4vm.reporting.coverage import SCORED, read_coverage
 from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
 from ptq4vm.settings.scoring import Coverage
@@ -135,6 +136,8 @@ class Record(TypedDict, total=False):
     """File that a fit has written."""
     better_start: str
     """Model that a fit started from, if that is clearly closer to float."""
+    result_rows: dict[str, str]
+    """Key of the row whose model is a run's result, by bits. Without it, that is the last row."""
     changes: dict[str, dict[str, Any]]
     """Fields of ``ClipChange`` for each set of clips, if a fit started from a quantized model."""
     slurm_job: str | None
@@ -217,8 +220,10 @@ class RunFolder:
 
     @property
     def final(self) -> dict[str, ResultRow]:
-        """Last row of the table for each of the bits."""
-        return {row.plan: row for row in self.rows if row.plan}
+        """Row of the resulting model for each of the bits: the last, unless its start is better."""
+        chosen = self.record.get("result_rows", {})
+        rows = [row for row in self.rows if row.plan]
+        return {row.plan: row for row in rows if chosen.get(row.plan, row.method) == row.method}
 
     @property
     def when(self) -> str:
@@ -323,7 +328,7 @@ def write_roles(folder: Path, root: Path, roles: Roles) -> None:
         table.writerow(["file", "role", "reason"])
         for path, role in sorted(rows.items()):
             name = path.relative_to(root) if root in path.parents else path
-            table.writerow([name.as_posix(), *role])
+            table.writerow(map(escape_csv, [name.as_posix(), *role]))
 
 
 def read_calibration_files(folder: Path) -> set[Path]:
@@ -333,7 +338,7 @@ def read_calibration_files(folder: Path) -> set[Path]:
     root = Path(read_run_settings(folder)["data"]["root"])
     with (folder / ROLES).open(encoding="utf-8", newline="") as file:
         names = [row["file"] for row in csv.DictReader(file) if row["role"] == "calibration"]
-    return {root / name for name in names} if root.is_dir() else {root}
+    return {root / unescape_csv(name) for name in names} if root.is_dir() else {root}
 
 
 def is_run(folder: Path) -> bool:

@@ -13,6 +13,8 @@ from rich.table import Table
 from rich.text import Text
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.reporting.cells import escape_markdown
+from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.results import FLOAT, ResultRow, Scores
 from ptq4vm.utils.terminal import plain_console
 
@@ -102,7 +104,7 @@ def markdown_table(rows: Sequence[ResultRow], noise: Scores | None = None) -> st
     """
     table = markdown_cells(table_cells(rows, noise))
     sentence = beside_noise(rows, noise)
-    return f"{table}\n{sentence}\n" if sentence else table
+    return f"{table}\n{escape_markdown(sentence)}\n" if sentence else table
 
 
 def beside_noise(rows: Sequence[ResultRow], noise: Scores | None) -> str:
@@ -126,9 +128,10 @@ def markdown_cells(cells: Cells) -> str:
     """Return headings and cells as a table in Markdown, ending in a newline."""
     headings, body = cells
     rules = ["---" if column < _NAMES else "---:" for column in range(len(headings))]
-    lines = [headings, rules]
+    shorten = PathShortener(body)
+    lines = [[escape_markdown(heading) for heading in headings], rules]
     for row in body:
-        lines.append([cell.replace("|", r"\|") for cell in row])
+        lines.append([escape_markdown(shorten(cell)) for cell in row])
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 

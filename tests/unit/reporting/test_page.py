@@ -158,7 +158,8 @@ def test_the_report_begins_with_speed_size_and_difference(tmp_path):
     assert "3.80 MB" in figures[1]
     assert "less than camera noise" in figures[2]
     assert f"{2 * FRAMES} frames of 2 clips" in html
-    assert f"ptq4vm matte CLIP --model {run}" in html
+    assert "ptq4vm matte CLIP --model run " in html
+    assert str(run.parent) not in html
 
 
 def test_each_clip_has_a_video_of_all_models_side_by_side(tmp_path):

@@ -1,0 +1,71 @@
+"""Tests that names become no formulas or markup in tables, and that paths stay private."""
+
+import csv
+import shlex
+from pathlib import Path
+
+import pytest
+from markdown_it import MarkdownIt
+
+from ptq4vm.reporting.averages import AverageRow, write_csv, write_latex
+from ptq4vm.reporting.cells import escape_csv, unescape_csv
+from ptq4vm.reporting.private_paths import PathShortener
+from ptq4vm.reporting.tables import markdown_cells
+
+
+def row(name, **settings):
+    return AverageRow("runs", name, "W8A8", 1, {"mad": -1.5}, {}, settings)
+
+
+@pytest.mark.parametrize("name", ["=1+1", "+a", "-take 2", "@x", " =1", "\t1", "'=1", "'a", "a=b"])
+def test_names_in_csv_are_no_formulas_and_are_read_back(name):
+    cell = escape_csv(name)
+    assert not cell.lstrip(" ").startswith(tuple("=+-@\t"))
+    assert unescape_csv(cell) == name
+
+
+def test_a_csv_table_escapes_text_but_not_numbers(tmp_path):
+    write_csv(tmp_path / "t.csv", [row("=A1", shift=-2, note="@x\r=1")])
+    (line,) = csv.DictReader((tmp_path / "t.csv").read_text().splitlines())
+    cells = [line[key] for key in ("method", "shift", "note", "mad")]
+    assert cells == ["'=A1", "-2", "'@x =1", "-1.5"]
+
+
+@pytest.mark.parametrize("name", ["<img src=x>", "![a](b)", r"a\|b", "*a* _b_ `c` ~~d~~", "&lt;"])
+def test_markdown_shows_names_as_they_are(name):
+    table = markdown_cells(([name, "b"], [[name, "two\nlines"]]))
+    tokens = MarkdownIt().enable(["table", "strikethrough"]).parse(table)
+    cells = [token.children for token in tokens if token.type == "inline"]
+    shown = [[(child.type, child.content) for child in cell] for cell in cells]
+    assert shown == [[("text", text)] for text in (name, "b", name, "two lines")]
+
+
+def test_latex_runs_no_command_of_a_name(tmp_path):
+    write_latex(tmp_path / "t.tex", [row(r"a \pm \input{x}"), row("[b]\n\nc")])
+    text = (tmp_path / "t.tex").read_text()
+    assert r"a \textbackslash{}pm \textbackslash{}input\{x\} &" in text
+    assert "\n{[}b]  c &" in text
+
+
+@pytest.mark.parametrize("write", [write_csv, write_latex])
+def test_tables_tell_folders_apart_without_their_paths(tmp_path, write):
+    write(tmp_path / "t", [row("x", root=f"/home/ann/Big Client/{day}/clips") for day in "ab"])
+    text = (tmp_path / "t").read_text()
+    assert "a/clips" in text
+    assert "b/clips" in text
+    assert "Client" not in text
+
+
+def test_paths_are_shortened_in_commands_and_sentences(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    clips, run = "/home/ann/Bob's film/clips", Path.cwd() / "runs/a"
+    command = shlex.join(["ptq4vm", "quantize", f"--data={clips}", "--output", str(run)])
+    shorten = PathShortener({"command": command})
+    assert shlex.split(shorten(command))[2:] == ["--data=clips", "--output", "runs/a"]
+    assert shorten(f"Can't read {clips}/a.mp4 or /mnt/b.mp4.") == "Can't read clips/a.mp4 or b.mp4."
+    assert shorten({"weights": [r"C:\Users\ann\w.pth"]}) == {"weights": ["w.pth"]}
+    monkeypatch.setenv("HOME", "/home/ann")
+    twins = ["/home/ann/clips", "/mnt/clips"]
+    assert PathShortener(twins)(twins) == ["~/clips", "mnt/clips"]
+    for text in ("1/200", "a / b", "runs/a/b", "https://example.org/a/b"):
+        assert shorten(text) == text
