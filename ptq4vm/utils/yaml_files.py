@@ -14,6 +14,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.files import decode_text
 
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+_MAX_BYTES = 10_000_000
+_MAX_VALUES = 100_000
+_MAX_DEPTH = 50
 _NAME_OF_DIGITS = re.compile(r"0\d+|(?<!\d)\d+([_:T -]\d+)+")
 """Names such as 0012, 20250101_120000 and 2025-01-01, which YAML reads as 10, 20250101120000 and a
 date."""
@@ -38,7 +41,7 @@ def read_yaml(path: Path) -> Any:
 
     Raises:
         OSError: The file can't be read.
-        PTQ4VMError: Its encoding is unknown.
+        PTQ4VMError: Its encoding is unknown, or it is too large.
         yaml.YAMLError: It isn't YAML.
     """
     return parse_yaml(_read_text(path))
@@ -55,10 +58,12 @@ def parse_yaml(text: str, load: Callable[[str], Any] | None = None) -> Any:
         load: parser to use; by default PyYAML's.
 
     Raises:
-        PTQ4VMError: A key is given twice.
+        PTQ4VMError: A key is given twice, or the settings are too large.
         yaml.YAMLError: It isn't YAML.
     """
     text = _MARGIN.sub(_with_plain_spaces, text)
+    with suppress(yaml.YAMLError):  # reported below
+        _require_limits(text)
     text = quote_names(text)
     root = None
     with suppress(yaml.YAMLError):  # reported below, in the words of its parser
@@ -69,6 +74,38 @@ def parse_yaml(text: str, load: Callable[[str], Any] | None = None) -> Any:
     settings = expand_paths(yaml.load(text, _LOADER) if load is None else load(text))
     _drop_empty_sections_(settings, root)
     return settings
+
+
+def _require_limits(text: str) -> None:
+    """Refuse too many values or levels, counted with aliases expanded, before any is built."""
+    values = 0
+    anchors: dict[str | None, tuple[int, int]] = {}  # values and levels of each
+    groups: list[tuple[str | None, int]] = []  # anchor and preceding values of each open group
+    deepest = [0]  # deepest level so far: in the document, and in each open group
+    for event in yaml.parse(text, _LOADER):
+        if isinstance(event, yaml.CollectionStartEvent):
+            anchors[event.anchor] = (0, _MAX_DEPTH)  # an alias inside its own anchor never ends
+            groups.append((event.anchor, values))
+            deepest.append(len(groups))
+            values += 1
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, before = groups.pop()
+            level = deepest.pop()
+            anchors[anchor] = (values - before, level - len(groups))
+            deepest[-1] = max(deepest[-1], level)
+        elif isinstance(event, yaml.ScalarEvent):
+            count = 1 + len(event.value) // 100  # a long text counts as several values
+            anchors[event.anchor] = (count, 0)
+            values += count
+        elif isinstance(event, yaml.AliasEvent):
+            count, levels = anchors.get(event.anchor, (0, 0))
+            values += count
+            deepest[-1] = max(deepest[-1], len(groups) + levels)
+        if values > _MAX_VALUES or deepest[-1] > _MAX_DEPTH:
+            raise PTQ4VMError(
+                f"A configuration has more than {_MAX_VALUES:,} values or {_MAX_DEPTH} levels, "
+                "with its aliases expanded. Make it smaller."
+            )
 
 
 def _drop_empty_sections_(settings: Any, node: yaml.Node | None, prefix: str = "") -> None:
@@ -119,7 +156,10 @@ def _with_plain_spaces(margin: re.Match[str]) -> str:
 
 def _read_text(path: Path) -> str:
     """Read text in any Unicode encoding, or in the system's own, in which Windows saves it."""
-    data = path.read_bytes()
+    with path.open("rb") as file:
+        data = file.read(_MAX_BYTES + 1)
+    if len(data) > _MAX_BYTES:
+        raise PTQ4VMError(f"{path} has more than {_MAX_BYTES:,} bytes. Name a configuration.")
     try:
         return decode_text(data)
     except ValueError:
