@@ -1,6 +1,7 @@
 """Names of the files of a quantized model, and how they are found in a folder."""
 
 import json
+import warnings
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
@@ -8,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import ModelError
+from ptq4vm.utils.terminal import format_command
 
 FINAL_CHECKPOINT = "quantized.safetensors"
 """Name of the finished quantized checkpoint in a run folder."""
@@ -15,6 +17,8 @@ MODEL_FILE = "model.onnx"
 """Name of the exported model next to it."""
 SLIM_CHECKPOINT = "slim.safetensors"
 """Name of the float model with a slim decoder."""
+START_CHECKPOINT = "start.safetensors"
+"""Name of the copy of its start that a fit keeps if it made the model worse."""
 RECORD = "run.json"
 """Name of the record of a fit or run."""
 
@@ -50,6 +54,49 @@ def _recorded_time(record: dict[str, Any]) -> float | None:
 
 
 def find_checkpoint(path: str | Path) -> Path:
+    """Return the model to use from a folder; any other path unchanged.
+
+    This is the result of :func:`find_fitted`, unless its fit made the model worse. Then it is the
+    model that the fit started from, and a warning says so.
+
+    Raises:
+        ModelError: the folder has no model or several, or the better model is gone.
+    """
+    fitted = find_fitted(path)
+    return fitted if fitted == Path(path) else choose_better(fitted)
+
+
+def choose_better(fitted: Path) -> Path:
+    """Return a fit's model, or the fit's start if the record calls the model worse.
+
+    Raises:
+        ModelError: The start is better, but it is gone or has changed.
+    """
+    record = record_of(fitted) if fitted.with_name(RECORD).is_file() else {}
+    if not record.get("better_start"):
+        return fitted
+    problem = f"The fit in {fitted.parent} made its model worse"
+    start = fitted.with_name(START_CHECKPOINT)
+    if not start.is_file():
+        start = Path(str(record["better_start"]))
+        if not _is_unchanged(start, since=_recorded_time(record) or 0.0):
+            raise ModelError(
+                f"{problem}, and its start {start} is gone or has changed. Name a model file: "
+                f"the start, or {fitted}.",
+                fitted,
+            )
+    warnings.warn(
+        f"{problem}, so its start {start} is used. For the fit's own model, name {fitted}.",
+        stacklevel=1,
+    )
+    return start
+
+
+def _is_unchanged(path: Path, since: float) -> bool:
+    return path.is_file() and max(path.stat().st_mtime, path.stat().st_ctime) <= since
+
+
+def find_fitted(path: str | Path) -> Path:
     """Return the finished checkpoint or slim model in a folder; any other path unchanged.
 
     Earlier fits wrote it into the folder itself, today's into one for each start: the path of a
@@ -83,8 +130,5 @@ def refuse_slim(path: Path) -> None:
         ModelError: The path is that of a slim model.
     """
     if path.name == SLIM_CHECKPOINT and path.is_file():
-        raise ModelError(
-            f"{path} is a slim model in float. Quantize it with `ptq4vm fit --config "
-            f"fit/biq_w8a8.yaml --model.slim {path}`.",
-            path,
-        )
+        fit = format_command("ptq4vm", "fit", "--config", "fit/biq_w8a8.yaml", "--model.slim", path)
+        raise ModelError(f"{path} is a slim model in float. Quantize it with `{fit}`.", path)

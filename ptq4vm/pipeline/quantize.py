@@ -2,7 +2,7 @@
 
 import math
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
+from ptq4vm.graph.convert import check_qconfig
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, SLIM_CHECKPOINT
@@ -42,7 +43,9 @@ from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.recipes import DEFAULT_RECIPE
-from ptq4vm.reporting.run_folder import CODE_ORIGIN, read_record, read_run, record_end
+from ptq4vm.reporting import ResultRow
+from ptq4vm.reporting.best_row import choose_row
+from ptq4vm.reporting.run_folder import CODE_ORIGIN, read_record, read_run, record_end, record_facts
 from ptq4vm.settings.explicit import Source
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.notices import chosen_keys
@@ -141,6 +144,10 @@ def quantize(
     teacher = on_cpu(float_network(network, weights, downsample_ratio))
     probe = take_probe(teacher)
     require_alpha(probe, teacher.name)
+    for method in settings.methods.values():
+        if method.start is None and method.checkpoint is None:
+            for plan in settings.plans(method).values():
+                check_qconfig(teacher, plan)
     origin = str(weights) if isinstance(network, str) else None
     if settings.slim_steps:
         require_slimmable(teacher, settings.slim)
@@ -209,7 +216,7 @@ def quantize(
                     )
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
-            distributed.run_on_main(atomic_copy, path, folder / FINAL_CHECKPOINT)
+            distributed.run_on_main(_write_result, run.folder, rows, settings)
             run.progress.announce(f"ready       {folder / FINAL_CHECKPOINT}")
         result = describe_result(run.folder, list(plans), rows, noise, models={})
 
@@ -302,6 +309,15 @@ def _choose_bits(run: Run, teacher: MattingModel, plan: QConfig, budget: float) 
         )[0]
     # Bits set by the user take precedence.
     return replace(plan, layer_bits={**choose_bits(sensitivity, budget=budget), **plan.layer_bits})
+
+
+def _write_result(folder: Path, rows: Sequence[ResultRow], settings: QuantizeSettings) -> None:
+    """Copy the model of the best row to the final checkpoint of the last row's bits."""
+    row = choose_row(folder, rows, settings.methods)
+    model = folder / row.plan.lower() / f"{row.method}.safetensors"
+    atomic_copy(model, model.with_name(FINAL_CHECKPOINT))
+    result_rows = read_record(folder).get("result_rows", {})
+    record_facts(folder, {"result_rows": {**result_rows, row.plan: row.method}})
 
 
 def _float_arguments(teacher: MattingModel, weights: str | None) -> dict[str, Any]:

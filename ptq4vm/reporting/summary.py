@@ -6,7 +6,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.matting.description import is_exported, read_description
+from ptq4vm.model_files import START_CHECKPOINT
 from ptq4vm.recipes import read_settings
+from ptq4vm.reporting.best_row import has_no_gain
 from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio, worst_first
 from ptq4vm.reporting.clip_change import SETS, ClipChange
 from ptq4vm.reporting.results import ResultRow
@@ -186,9 +188,18 @@ def _changes(run: RunFolder) -> list[Fact]:
 
 
 def _no_gain(run: RunFolder, row: ResultRow) -> list[Fact]:
-    """Say so if fine-tuning hasn't improved the model that the user has given."""
-    if "better_start" in run.record:
-        return [Fact("no gain", "keep the original model", run.record["better_start"])]
+    """Say so if fine-tuning hasn't improved the model that it started from."""
+    if run.record.get("better_start"):
+        detail = f"this fit made it worse; its own model is {run.checkpoint(row.plan).name}"
+        return [Fact("no gain", "keep the original model", detail)]
+    *_, last = (each for each in run.rows if each.plan == row.plan)
+    if last.method != row.method:
+        detail = f"{last.name} made it worse"
+        if row.noise_ratio and last.noise_ratio:
+            before, after = format_number(row.noise_ratio), format_number(last.noise_ratio)
+            detail += f", from {before} to {after} times camera noise"
+        detail += f"; that model is {row.plan.lower()}/{last.method}.safetensors"
+        return [Fact("no gain", f"the result is the start, {row.name}", detail)]
     start = _better_start(run, row)
     if start is None:
         return []
@@ -203,10 +214,7 @@ def _better_start(run: RunFolder, row: ResultRow) -> ResultRow | None:
     start = next((each for each in run.rows if (each.plan, each.method) == (row.plan, name)), None)
     if start is None or _checkpoint_of(run, start) is None:
         return None
-    if start.noise_ratio is not None and row.noise_ratio is not None:
-        return start if start.noise_ratio <= row.noise_ratio else None
-    before, after = (each.fidelity and each.fidelity.mad for each in (start, row))
-    return start if before is not None and after is not None and before <= after else None
+    return start if has_no_gain(row, start) else None
 
 
 def _checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:
@@ -251,9 +259,17 @@ def next_command(run: RunFolder, clip: str | None = None) -> str:
     if row is not None and (start := _better_start(run, row)) is not None:
         model = Path(str(_checkpoint_of(run, start)))
     if run.is_fit:
-        model = run.record.get("better_start") or run.checkpoint(run.bits[0])
+        model = fit_model(run)
     options = ["--model", model, *network_option(run), *_mask_option(run), "--alpha", "alpha.mp4"]
     return format_command("ptq4vm", "matte", clip or _example_clip(run), *options)
+
+
+def fit_model(run: RunFolder) -> Path:
+    """Return the model to use after a fit: its own, or its start if the fit made it worse."""
+    if not run.record.get("better_start"):
+        return run.checkpoint(run.bits[0])
+    start = run.folder / START_CHECKPOINT
+    return start if start.is_file() else run.folder
 
 
 def network_option(run: RunFolder) -> list[str]:

@@ -1,7 +1,7 @@
 """Settings that accept either a built-in name or the path of a custom class."""
 
 import sys
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from importlib import import_module
 from inspect import signature
 from pkgutil import resolve_name
@@ -14,6 +14,8 @@ from ptq4vm.errors import PTQ4VMError
 Choice = str | dict[str, Any]
 """Name of a built-in choice; or the path of a class, such as ``my_file.MyClass``, alone or as
 ``{class_path: my_file.MyClass, init_args: {...}}``."""
+_CHOICES = ("rounding", "solver", "range_method")
+"""Settings of a phase that take a :data:`Choice`."""
 
 
 def require_choice(setting: str, choice: object, known: Collection[str]) -> None:
@@ -99,6 +101,45 @@ def find_imported(choice: Choice, base: type) -> tuple[type, dict[str, Any]] | N
     if isinstance(found, type) and issubclass(found, base):
         return found, dict(arguments)
     return None
+
+
+def require_known_classes(stored: Any, given: Any, file: object) -> None:
+    """Refuse stored settings that would import a class which the user hasn't named or imported.
+
+    Args:
+        stored: settings from a checkpoint or a run folder, nested in any way.
+        given: the user's own settings.
+        file: where the stored settings come from, for the message.
+
+    Raises:
+        PTQ4VMError: The stored settings name such a class.
+    """
+    named = {path for _, path in _list_class_paths(given)}
+    for setting, path in _list_class_paths(stored):
+        # Our own code checks the base class of a choice. A parser would create any other class.
+        if path in named or (setting in _CHOICES and find_imported(path, object)):
+            continue
+        raise PTQ4VMError(
+            f"{file} names the class {path!r} as {setting}, and stored files never import code. "
+            "If you trust the class, name it in your own settings."
+        )
+
+
+def _list_class_paths(value: Any, setting: str = "a setting") -> Iterator[tuple[str, str]]:
+    """Yield each class path in nested settings, after the name of its setting."""
+    if isinstance(value, str) and setting in _CHOICES and "." in value:
+        yield setting, value
+    elif isinstance(value, Mapping):
+        if "class_path" in value:
+            yield setting, str(value["class_path"])
+            for _, path in _list_class_paths(list(value.values())):
+                yield f"an argument of {setting}", path
+        else:
+            for key, item in value.items():
+                yield from _list_class_paths(item, key)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _list_class_paths(item)
 
 
 def custom_parameters(created: type) -> set[str]:

@@ -20,6 +20,7 @@ from ptq4vm.phases.fitting.initial_model import (
 from ptq4vm.pipeline.run.row_config import CONFIG
 from ptq4vm.recipes import read_settings
 from ptq4vm.reporting.run_folder import read_record
+from ptq4vm.utils.terminal import format_command
 
 
 def given_seed(given: Namespace) -> Seed:
@@ -52,7 +53,8 @@ def choose_start(
     start = start or latest_checkpoint(places, seed)
     line = describe_start(start, seed)
     newer = list_checkpoints(places)[:1]
-    if not is_resumed and newer not in ([], [start]):
+    is_newest = newer in ([], [start], [start.with_name(FINAL_CHECKPOINT)])
+    if not is_resumed and not is_newest:
         line += f"; {describe_newer(start, newer[0])}"
     return start, [line]
 
@@ -105,9 +107,10 @@ def refuse_model_as_checkpoint(path: str | None, command: str) -> None:
     """Raise a PTQ4VMError if ``--ckpt_path`` names a model instead of a Lightning checkpoint."""
     if path is None or Path(path).suffix != ".safetensors":
         return
-    remedy = f"Score it with `ptq4vm evaluate {path}`."
+    remedy = f"Score it with `{format_command('ptq4vm', 'evaluate', path)}`."
     if command == "fit":
         remedy = "Resume with --ckpt_path last, or start GAC from it with --model.checkpoint."
     elif command == "predict":
-        remedy = f"Use it with `ptq4vm matte VIDEO --model {path}`, or `ptq4vm evaluate`."
+        matte = format_command("ptq4vm", "matte", "VIDEO", "--model", path)
+        remedy = f"Use it with `{matte}`, or `ptq4vm evaluate`."
     raise PTQ4VMError(f"{path} is a finished model, not a Lightning checkpoint. {remedy}")

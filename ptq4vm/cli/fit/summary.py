@@ -15,7 +15,7 @@ from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
-from ptq4vm.reporting.summary import network_option, next_command
+from ptq4vm.reporting.summary import fit_model, network_option, next_command
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.terminal import format_command, plain_console
 
@@ -54,16 +54,14 @@ class FitSummary(L.Callback):
         # No command can open a network that only this process knows.
         needs_python = self.in_python and name in callers_models() and origin_of(name) is None
         usage = next_command(run, "VIDEO")
+        got_worse = bool(run.record.get("better_start"))
         if needs_python:
-            usage = f"ptq4vm.load_model({str(run.record.get('better_start', pl_module.output))!r})"
+            model = fit_model(run) if got_worse else pl_module.output
+            usage = f"ptq4vm.load_model({str(model)!r})"
         elif scores:
             report = format_command("ptq4vm", "report", run.folder, *network_option(run))
             files.append(f"for a report     {report}")
-        advice = (
-            "Use the model that this fit started from"
-            if "better_start" in run.record
-            else "To use the model"
-        )
+        advice = "Use the model that this fit started from" if got_worse else "To use the model"
         lines = [*scores, *files, f"{advice}: {usage}"]
         plain_console().print("\n".join(lines), soft_wrap=True)
 

@@ -3,6 +3,8 @@
 import io
 import shutil
 import warnings
+from collections.abc import Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +12,8 @@ import torch
 from lightning.fabric.plugins import TorchCheckpointIO
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph.loading import drop_unused_layer_bits_
+from ptq4vm.settings.choices import require_known_classes
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.torch_files import load_plain
 
@@ -27,6 +31,45 @@ INTERRUPTED = "ptq4vm_interrupted"
 """Key that marks a checkpoint saved by user code after an exception, possibly mid-step."""
 FORMAT_VERSION = 3
 """Format version of the resume fingerprint."""
+_ARGUMENTS = ("hyper_parameters", "hparams", "module_arguments")
+"""Checkpoint keys from which Lightning takes the arguments of a module."""
+
+
+def without_imports(source: Any, given: Mapping[str, Any]) -> Any:
+    """Return a checkpoint whose hyperparameters import nothing, for ``load_from_checkpoint``.
+
+    Args:
+        source: path or open file of a Lightning checkpoint.
+        given: the caller's arguments, which replace stored ones.
+
+    Raises:
+        PTQ4VMError: The checkpoint names a class that isn't imported.
+    """
+    if isinstance(source, str | Path):
+        content = WholeCheckpoints().load_checkpoint(source)
+    else:
+        start = source.tell()
+        content = torch.load(source, "cpu", weights_only=True)
+        source.seek(start)
+    before = deepcopy([content.get(key) for key in _ARGUMENTS])
+    drop_unused_layer_bits_(content, CONTRACT)
+    for key in _ARGUMENTS:
+        stored = content.get(key, {})
+        # With these two, Lightning has jsonargparse import and create the classes in the others.
+        stored.pop("_instantiator", None)
+        stored.pop("_class_path", None)
+        used = {name: value for name, value in stored.items() if name not in given}
+        require_known_classes(used, given, source)
+    is_unchanged = before == [content.get(key) for key in _ARGUMENTS]
+    return source if is_unchanged else in_memory(content)
+
+
+def in_memory(checkpoint: Mapping[str, Any]) -> io.BytesIO:
+    """Return a checkpoint as an open file."""
+    buffer = io.BytesIO()
+    torch.save(checkpoint, buffer)
+    buffer.seek(0)
+    return buffer
 
 
 class WholeCheckpoints(TorchCheckpointIO):
@@ -56,10 +99,8 @@ class WholeCheckpoints(TorchCheckpointIO):
             return
         # Serialize in memory, because torch.save reports a full disk with its own exception type.
         # Avoid getbuffer(): with it, Python 3.12.1 crashes if the write fails.
-        buffer = io.BytesIO()
-        torch.save(checkpoint, buffer)
         with atomic_write(Path(path)) as part:
-            part.write_bytes(buffer.getvalue())
+            part.write_bytes(in_memory(checkpoint).getvalue())
         if "optimizer_states" in checkpoint:
             self.last_good, self.last_step = Path(path), checkpoint.get("global_step", 0)
 

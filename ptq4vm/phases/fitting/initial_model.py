@@ -1,24 +1,29 @@
 """Finds and loads the model that a phase starts from, in the folders of previous fits."""
 
-import io
 import os
+import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
-
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, read_header
+from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, read_header, save_quantized
 from ptq4vm.graph.loading import load_fit
 from ptq4vm.graph.slim_checkpoint import load_slim
-from ptq4vm.model_files import SLIM_CHECKPOINT, newest_first, record_of
+from ptq4vm.model_files import (
+    SLIM_CHECKPOINT,
+    START_CHECKPOINT,
+    choose_better,
+    newest_first,
+    record_of,
+)
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting.checkpoints import CONTRACT, RETRAINED, WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import CONTRACT, RETRAINED, WholeCheckpoints, in_memory
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.quantizers import QConfig
+from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.progress import print_notes
 
 Places = str | Path | Sequence[str | Path]
@@ -89,7 +94,8 @@ def latest_checkpoint(path: Places | None, seed: Seed | None = None) -> Path:
         )
     checkpoints = list_checkpoints(path)
     if checkpoints:
-        return _choose(checkpoints, seed)
+        chosen = _choose(checkpoints, seed)
+        return chosen if chosen in _as_paths(path) else choose_better(chosen)
     first, *others = places = _as_paths(path)
     if first.suffix and not others:
         return first  # the loader will report the missing file
@@ -109,6 +115,16 @@ def load_initial_model(path: Path) -> tuple[MattingModel, QConfig]:
     if network is not None and network.qconfig is not None:
         return network, network.qconfig
     return load_quantized(path)
+
+
+def copy_initial_model(path: Path, target: Path) -> None:
+    """Write an initial model to ``target`` as a quantized checkpoint."""
+    if path.suffix == ".ckpt":
+        origin = {"solved": is_solved(path), "retrained_blocks": retrained_blocks(path)}
+        save_quantized(*load_initial_model(path), target, origin)
+        return
+    with atomic_write(target) as part:
+        shutil.copyfile(path, part)
 
 
 def initial_bits(path: Path) -> str:
@@ -161,10 +177,7 @@ def with_start(fit: Any, start: str | Path | None) -> Any:
     elif "start" in content.get(CONTRACT, {}) and find_start(start, content) is None:
         raise PTQ4VMError(f"{start} is not the start of {fit}. Correct it, or leave it out.")
     content["hyper_parameters"] = {**arguments, "checkpoint": str(start)}
-    buffer = io.BytesIO()
-    torch.save(content, buffer)
-    buffer.seek(0)
-    return buffer
+    return in_memory(content)
 
 
 def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
@@ -177,9 +190,10 @@ def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
         resumed: content of the Lightning checkpoint from which the fit is resumed.
     """
     start = (resumed.get(CONTRACT) or {}).get("start")
-    for path in list_checkpoints(folder) if start is not None else ():
-        if start == weights_checksum(load_initial_model(path)[0]):
-            return path
+    for fitted in list_checkpoints(folder) if start is not None else ():
+        for path in (fitted, fitted.with_name(START_CHECKPOINT)):
+            if path.is_file() and start == weights_checksum(load_initial_model(path)[0]):
+                return path
     return None
 
 

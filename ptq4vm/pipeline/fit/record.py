@@ -13,11 +13,12 @@ from ptq4vm.data.coverage import cost_on
 from ptq4vm.data.sources.roles import fingerprint_calibration
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import bits_label, read_header
+from ptq4vm.model_files import START_CHECKPOINT
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import wandb_run_id
 from ptq4vm.phases.fitting.folding import ReportingCallback
-from ptq4vm.phases.fitting.initial_model import sweep_trial
+from ptq4vm.phases.fitting.initial_model import copy_initial_model, sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.fit.resume import Experiment, avoid_finished, claim_folder
@@ -36,6 +37,7 @@ from ptq4vm.reporting.run_folder import (
     METRICS,
     NOISE,
     now,
+    read_record,
     read_run,
     record_facts,
     record_start,
@@ -292,7 +294,11 @@ def _record_model(
     if scores is not None and (changes := scores.clip_changes()):
         facts["changes"] = {name: change._asdict() for name, change in changes.items()}
     if scores is not None and scores.got_worse:
+        # The copy moves with the folder, and outlives the original.
+        copy_initial_model(Path(phase.hparams["checkpoint"]), folder / START_CHECKPOINT)
         facts["better_start"] = phase.hparams["checkpoint"]
+    elif "better_start" in read_record(folder):  # the verdict of an earlier fit in this folder
+        facts["better_start"] = ""
     record_facts(folder, {**facts, "finished": now()})
 
 

@@ -1,14 +1,17 @@
 """Rows that take their model from an existing checkpoint, such as the output of a custom phase."""
 
+import json
 import shutil
 from pathlib import Path
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import find_checkpoint, load_quantized
+from ptq4vm.graph import load_quantized
+from ptq4vm.model_files import find_fitted
 from ptq4vm.models import weights_checksum
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.quantize import AUTO, QuantizeSettings
 from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.terminal import format_command
 
 
 def check_checkpoints(settings: QuantizeSettings) -> None:
@@ -21,7 +24,7 @@ def check_checkpoints(settings: QuantizeSettings) -> None:
     for method in settings.methods.values():
         if method.checkpoint is None:
             continue
-        path = find_checkpoint(method.checkpoint)
+        path = find_fitted(method.checkpoint)
         _, qconfig = load_quantized(path)
         for bits, plan in settings.plans(method).items():
             if bits != AUTO:
@@ -37,7 +40,11 @@ def _require_quantizers(path: Path, qconfig: QConfig, plan: QConfig) -> None:
         )
     changed = [name for name in here if here[name] != there.get(name)]
     if changed:
-        options = " ".join(f"--model.init_args.qconfig.{name} {here[name]}" for name in changed)
+        words = []
+        for name in changed:
+            value = here[name] if isinstance(here[name], str) else json.dumps(here[name])
+            words += [f"--model.init_args.qconfig.{name}", value]
+        options = format_command(*words)
         raise PTQ4VMError(
             f"{path} has other quantizers than this run, so that they can't be compared. Fit it "
             f"again with {options}, or set the run's qconfig and target to those of the fit."
@@ -46,7 +53,7 @@ def _require_quantizers(path: Path, qconfig: QConfig, plan: QConfig) -> None:
 
 def take_checkpoint(source: str | Path, output: Path) -> None:
     """Copy a quantized checkpoint into the run, or check that the existing copy matches it."""
-    source = find_checkpoint(source)
+    source = find_fitted(source)
     network, _ = load_quantized(source)
     if not output.is_file():
         atomic_copy(source, output)

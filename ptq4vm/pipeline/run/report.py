@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from copy import copy
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -33,10 +34,13 @@ from ptq4vm.reporting.page import (
     PlayedClip,
     write_page,
 )
+from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
 from ptq4vm.reporting.summary import rank_clips
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import FrameModel, MattingClip
+from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
+from ptq4vm.video.folders import media_files
 
 _MEASURED = 4
 """Number of frames on which per-layer quantization noise is measured."""
@@ -57,6 +61,11 @@ def report_run(folder: str | Path, out: str | Path | None = None) -> tuple[Path,
     """
     run = read_run(Path(folder))
     require_finished(run)
+    path = Path(out or run.folder / REPORT)
+    clip_files = media_files(Path(run.settings["data"]["root"]))
+    require_not_inputs([path], chain(run_files(run.folder), [run.settings["weights"]], clip_files))
+    if out is None:
+        require_replaceable([path], _is_report)
     networks = load_networks(run)
     clips: list[PlayedClip] = []
     teacher = problem = None
@@ -72,9 +81,13 @@ def report_run(folder: str | Path, out: str | Path | None = None) -> tuple[Path,
         clips = play_clips(data, run.folder, teacher, networks)
     except PTQ4VMError as error:  # data or float weights were moved; report the rest
         problem = str(error)
-    path = Path(out or run.folder / REPORT)
     write_page(run, clips, analyze_layers(networks, teacher, clips), path, problem)
     return path, problem
+
+
+def _is_report(path: Path) -> bool:
+    page = path.read_bytes()
+    return page.lstrip().lower().startswith(b"<!doctype html") and b"ptq4vm" in page
 
 
 def write_report(
@@ -202,7 +215,7 @@ def play_clips(
     float_model = _open_exported(folder, "W32A32", teacher)
     models = {bits: _open_exported(folder, bits, network) for bits, network in networks.items()}
     run = read_run(folder)
-    differences = rank_clips(run, run.rows[-1])
+    differences = rank_clips(run, run.final[run.rows[-1].plan])
     chunks = data.evaluation_set
     if differences.keys() - set(chunks.source.names):  # the scored clips aren't all in this set
         chunks = _held_out_at_working_size(data, teacher)

@@ -169,7 +169,10 @@ def test_scores_and_pictures_are_of_the_written_model_on_held_out_people(process
 def test_a_fit_that_got_worse_names_its_start_also_in_its_report(capsys):
     assert execute(BIQ, *DATA) == 0
     assert execute(GAC, *DATA, "--model.lr=1", "--model.output=elsewhere.safetensors") == 0
-    start = str(folder_of("biq_w4a4") / "quantized.safetensors")
+    start = str(folder_of("gac_w4a4") / "start.safetensors")
+    assert (
+        Path(start).read_bytes() == (folder_of("biq_w4a4") / "quantized.safetensors").read_bytes()
+    )
     said = capsys.readouterr().out
     assert start in said.splitlines()[-1]
     evidence = re.search("held-out people  (.* clips improved): worse", said)[1]
