@@ -32,8 +32,9 @@ from ptq4vm.phases.fitting.initial_model import (
     load_initial_model,
 )
 from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
+from ptq4vm.phases.fitting.seeds import SEEDS
 from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.settings.choices import import_class
+from ptq4vm.settings.choices import import_class, require_known_classes
 from ptq4vm.settings.decide import (
     Job,
     Values,
@@ -105,7 +106,9 @@ def decide_fit(
             return None
         stored = _stored_values(stopped, values)
         stated = explicit_keys(sources) - formerly_overridden(sources, stored["model"])
-        return resumed, keep_stored(values, stored, stated)
+        kept = keep_stored(values, stored, stated)
+        require_known_classes(kept, values, resumed)
+        return resumed, kept
 
     # Don't adapt the settings to the network when resuming without a matching resume fingerprint:
     # nothing would restore the fit's original data settings.
@@ -175,9 +178,16 @@ def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
 
 
 def join_seeds(settings: Namespace, given: Namespace) -> None:
-    """If only one of ``seed_everything`` and ``data.seed`` is set, copy it to the other."""
+    """If only one of ``seed_everything`` and ``data.seed`` is set, copy it to the other.
+
+    Raises:
+        PTQ4VMError: ``seed_everything`` is outside of the range that Lightning takes.
+    """
+    seed = given.get("seed_everything")
+    if isinstance(seed, int) and not 0 <= seed < SEEDS:
+        raise PTQ4VMError(f"Expected seed_everything from 0 to {SEEDS - 1}, got {seed}.")
     if "seed_everything" not in given:
-        settings.seed_everything = settings.data.seed % 2**32  # Lightning needs a 32-bit seed
+        settings.seed_everything = settings.data.seed % SEEDS
     elif "data.seed" not in given and not isinstance(settings.seed_everything, bool):
         settings.data.seed = settings.seed_everything
 

@@ -1,7 +1,7 @@
 """LightningModules that score matting networks on evaluation clips."""
 
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, Self
 
 import lightning.pytorch as L
 import torch
@@ -13,6 +13,7 @@ from ptq4vm.graph import quantized_layers
 from ptq4vm.metrics import Protocol, Scoring, fidelity_metrics, matting_metrics
 from ptq4vm.models.base import at_scoring_ratio
 from ptq4vm.models.devices import full_float32
+from ptq4vm.phases.fitting.checkpoints import without_imports
 from ptq4vm.phases.fitting.pictures import worst_frame
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.scoring import FLOAT_ALPHA
@@ -65,6 +66,15 @@ class MattingModule(L.LightningModule):
         """Values of each frame in the last test or validation, by clip and metric."""
         self.pictures: dict[str, bytes] | None = None
         """Side-by-side image of each scored clip and its float alpha; None disables them."""
+
+    @classmethod
+    def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:  # type: ignore[override]
+        """Load a module as Lightning does, but import nothing that the checkpoint names.
+
+        Import your own classes first, or pass them as arguments.
+        """
+        checked = without_imports(checkpoint_path, kwargs)
+        return super().load_from_checkpoint(checked, *args, **kwargs)
 
     def use_protocol(self, protocol: Protocol) -> None:
         """Use this protocol for the ground-truth metrics, in both test and validation."""

@@ -4,6 +4,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+SEEDS = 2**32
+"""Number of seeds that ``lightning.seed_everything`` takes."""
 _NAMES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
 
 

@@ -10,6 +10,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
+from ptq4vm.phases.fitting.seeds import SEEDS
 from ptq4vm.utils import distributed
 from ptq4vm.utils.files import atomic_write
 
@@ -49,7 +50,15 @@ def write_fit_config(
         del arguments["weights"]  # a custom network brings its own weights
     model = {"class_path": f"ptq4vm.phases.{type(phase).__name__}", "init_args": arguments}
     clips = {name: value for name, value in data.hparams.items() if name != "seed"}
-    config = {"seed_everything": data.seed, "model": model, "data": clips, "trainer": trainer}
+    seed = data.seed % SEEDS
+    if seed != data.seed:
+        clips["seed"] = data.seed
+    config = {
+        "seed_everything": seed,
+        "model": model,
+        "data": clips,
+        "trainer": trainer,
+    }
     if origin is not None:
         config["network"] = origin
     with atomic_write(folder / CONFIG) as part:

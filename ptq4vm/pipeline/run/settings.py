@@ -14,6 +14,7 @@ from ptq4vm.pipeline.run.resume import has_same_clips, is_alike, list_runs
 from ptq4vm.pipeline.stored_settings import as_json
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.batches import GLOBAL_BATCHES
+from ptq4vm.settings.choices import require_known_classes
 from ptq4vm.settings.decide import Job, Values, changed, data_arguments, decide, keep_stored
 from ptq4vm.settings.explicit import chosen_recipe, is_explicit
 from ptq4vm.settings.quantize import Method, QuantizeSettings
@@ -95,9 +96,10 @@ def _resumed_settings(
                     key: begun["rows"].get(key, x) for key, x in values["rows"].items()
                 }
             begun["rows"] = with_earlier_gac(begun["rows"], stored["rows"])
+            require_known_classes(begun, values, folder)
             run = _with_values(recipe, begun)
             now = stored | _values_of(run) | {"data": as_json(run.data.settings())}
-        except PTQ4VMError:  # the stored values conflict with the explicit settings
+        except PTQ4VMError:  # the stored values conflict with the user's settings
             continue
         is_changed = begun != values and is_alike(stored, now)
         if is_changed and (not numbered or has_same_clips(stored, run.data)):
