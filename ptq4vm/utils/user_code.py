@@ -27,6 +27,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from ptq4vm.utils.digests import digest_file
+
 _LIBRARIES = ("ptq4vm", "torch", "lightning")
 """These are never custom code, even if they are installed from a clone."""
 _SCALARS = (type(None), bool, int, float, complex, str, bytes, range, Enum, np.generic)
@@ -56,6 +58,22 @@ def digest_files(classes: Iterable[type]) -> tuple[dict[str, str], list[str]]:
         if file_of(kind.__module__) is None:
             cells.append(name)
     return digests, cells
+
+
+def edited_modules(record: Mapping[str, Any]) -> list[str]:
+    """Return the user's imported modules whose files have changed since a fit with custom code.
+
+    Args:
+        record: content of the fit's ``run.json``.
+    """
+    if not record.get("settings", {}).get("fit", {}).get("code") or not record.get("starts"):
+        return []
+    edited = []
+    for name, digest in record["starts"][-1].get("own_modules", {}).items():
+        file = file_of(name)
+        if file is not None and digest_file(file) != digest:
+            edited.append(name)
+    return edited
 
 
 def file_of(module: str) -> Path | None:

@@ -10,12 +10,13 @@ from torch import Tensor, nn
 from ptq4vm._compat.stored import NUMBER, former_contract, upgrade, with_linear_scales
 from ptq4vm.errors import PTQ4VMError, differences, flat_settings
 from ptq4vm.graph.probe import require_same_network
+from ptq4vm.model_files import record_of
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, INTERRUPTED, RETRAINING, TEACHER
 from ptq4vm.phases.fitting.resume_position import reached
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
 from ptq4vm.settings.phases import RETRAINING_RATES
-from ptq4vm.utils.user_code import describe_edits
+from ptq4vm.utils.user_code import describe_edits, edited_modules
 
 
 def require_same_fit(
@@ -103,7 +104,7 @@ def require_contract(
             f"{path} was made with other settings, data or weights ({changed}). Use the same ones, "
             "or start again without a checkpoint."
         )
-    _warn_of_edits(before, now, path)
+    _check_edits(before, now, path, fitting)
 
 
 def _without_code(contract: Mapping[str, Any]) -> dict[str, Any]:
@@ -112,13 +113,22 @@ def _without_code(contract: Mapping[str, Any]) -> dict[str, Any]:
     return {key: x for key, x in settings.items() if not key.startswith(("code.", "data.code."))}
 
 
-def _warn_of_edits(
-    before: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None
+def _check_edits(
+    before: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None, fitting: bool
 ) -> None:
+    """Warn if custom code has changed. Refuse to pass a finished fit off as the new code's."""
     edits = describe_edits(before.get("code"), now.get("code", {}))
     stored, sources = ((each.get("data") or {}).get("code", {}) for each in (before, now))
     if not edits and stored != sources:
         edits = f"the files of {', '.join(sorted(stored | sources))}"
+    record = record_of(Path(path)) if fitting and path is not None else {}
+    if record.get("finished"):
+        edits = edits or ", ".join(edited_modules(record))
+        if edits:
+            raise PTQ4VMError(
+                f"{path} is from a finished fit, and {edits} changed since then. Start again "
+                "without a checkpoint."
+            )
     if edits:
         warnings.warn(
             f"Since {path} was saved, {edits} changed. If that affects the model, start again "

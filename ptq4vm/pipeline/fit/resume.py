@@ -2,27 +2,29 @@
 
 import os
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import lightning.pytorch as L
-from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.model_files import newest_first
+from ptq4vm.model_files import START_CHECKPOINT, newest_first
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 from ptq4vm.phases.fitting.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.recipes import recipes_folder
-from ptq4vm.reporting.run_folder import RECORD, Record, read_record
+from ptq4vm.reporting.run_folder import METRICS, NOISE, RECORD, ROLES, Record, read_record
 from ptq4vm.settings.explicit import Source
 from ptq4vm.utils.digests import short_hash
+from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
-from ptq4vm.utils.user_code import describe_edits
+from ptq4vm.utils.user_code import describe_edits, edited_classes, edited_modules
 
 _CHECKPOINT_GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Glob pattern under ``default_root_dir`` for each of Lightning's special checkpoint names."""
@@ -54,8 +56,15 @@ def claim_folder(trainer: L.Trainer) -> Path:
 
 
 def avoid_finished(folder: Path) -> Path:
-    """Return ``folder``, or create one next to it if it has the record of an existing model."""
+    """Return ``folder``, or create one next to it if it has the record of an existing model.
+
+    Raises:
+        OutputError: The folder isn't a fit's, and has files that a fit would replace.
+    """
     record = _read_if_intact(folder)
+    if "settings" not in record:
+        files = [folder / name for name in (RECORD, METRICS, NOISE, ROLES, START_CHECKPOINT)]
+        require_replaceable(files, lambda _: False)
     if not record.get("finished") or not Path(record.get("model", "")).is_file():
         return folder
     free = next(sibling for sibling in _siblings(folder.resolve()) if _create(sibling))
@@ -67,14 +76,31 @@ def _siblings(folder: Path) -> Iterator[Path]:
     return (folder.with_name(f"{folder.name}_{number}") for number in count(1))
 
 
-def claim_version(trainer: L.Trainer) -> None:
-    """Create the logger's folder, switching to a free version if another fit has taken it.
+def claim_logs(loggers: Iterable[Logger]) -> list[Logger]:
+    """Create a free version folder for each logger without a version; return those loggers.
 
-    Under SLURM, Lightning uses the job ID as the version of every fit in the job. Without SLURM,
-    two fits that start together may pick the same number.
+    Lightning counts the folders first and creates its own later, so jobs that start together
+    would pick the same number.
     """
+    claimed: list[Logger] = []
+    for logger in loggers:
+        # The loggers have no public way to tell whether the version is set, or to change it.
+        is_open = isinstance(logger, CSVLogger | TensorBoardLogger) and logger._version is None
+        if is_open and "://" not in str(logger.save_dir):
+            while not _create(Path(logger.log_dir)):  # type: ignore[arg-type]
+                logger._version = int(logger.version) + 1  # type: ignore[attr-defined,arg-type]
+            claimed.append(logger)
+    return claimed
+
+
+def claim_version(trainer: L.Trainer) -> None:
+    """Create the loggers' folders, switching to a free version if another fit has taken one.
+
+    Under SLURM, Lightning uses the job ID as the version of every fit in the job.
+    """
+    claimed = claim_logs(trainer.loggers)
     logger = _folder_logger(trainer)
-    if logger is None or _create(Path(logger.log_dir)):
+    if logger is None or logger in claimed or _create(Path(logger.log_dir)):
         return
     taken = Path(logger.log_dir)
     if isinstance(logger.version, str) or logger.version == SLURMEnvironment.job_id():
@@ -82,7 +108,8 @@ def claim_version(trainer: L.Trainer) -> None:
     else:
         folders = (taken.with_name(f"version_{number}") for number in count(int(logger.version)))
     free = next(folder for folder in folders if _create(folder))
-    renamed = type(logger)(logger.save_dir, logger.name, free.name)
+    renamed = copy(logger)
+    renamed._version, renamed._experiment = free.name, None
     trainer.loggers = [renamed if each is logger else each for each in trainer.loggers]
 
 
@@ -295,7 +322,8 @@ def find_finished(
         root: folder of the fits.
         settings: settings of the command's fit.
         can_resume: whether the job has an unfinished checkpoint of this command. A finished fit
-            with other code is then an earlier fit of the script. Otherwise it counts, and warns.
+            with other variables is then an earlier fit of the script. Otherwise it counts, and
+            warns. A fit from before an edit never counts.
     """
     edits = {}
     for path in Path(root).rglob(RECORD):
@@ -305,7 +333,9 @@ def find_finished(
         stored = record["settings"]
         if _comparable(stored) == _comparable(settings) and Path(record["model"]).is_file():
             code = settings["fit"].get("code", {})
-            edits[path.parent] = describe_edits(stored["fit"].get("code"), code)
+            before = stored["fit"].get("code")
+            if not edited_classes(before, code, with_values=False) and not edited_modules(record):
+                edits[path.parent] = describe_edits(before, code)
     folder = min(edits, key=edits.__getitem__, default=None)  # the same code comes first
     if folder is not None and edits[folder]:
         if can_resume:

@@ -28,20 +28,27 @@ def describe_change(stored: Settings, now: Settings) -> str:
     """Return what has changed, such as ``the code of Mine``; empty if nothing is known to have."""
     if edits := describe_edits(stored.get("code"), now.get("code", {})):
         return edits
-    before, files = (each.get(CODE_ORIGIN, {}).get("files", {}) for each in (stored, now))
-    edited = [name for name in files if before.get(name, files[name]) != files[name]]
+    edited = _with_edited_files(stored, now)
     return f"the files of {', '.join(edited)}" if edited else ""
 
 
+def _with_edited_files(stored: Settings, now: Settings) -> list[str]:
+    before, files = (each.get(CODE_ORIGIN, {}).get("files", {}) for each in (stored, now))
+    return [name for name in files if before.get(name, files[name]) != files[name]]
+
+
 def needs_new_run(folder: Path, stored: Settings, now: Settings) -> bool:
-    """Return whether a job without an explicit output passes over this run for its code."""
+    """Return whether a change of custom code keeps a job from reusing or resuming this run."""
     if not describe_change(stored, now):
         return False
+    is_edited = edited_classes(stored.get("code"), now["code"], with_values=False)
+    # In a cell, an edited constant looks like any other variable.
+    if is_edited or _with_edited_files(stored, now) or now[CODE_ORIGIN]["cells"]:
+        return True
     job = stored.get(CODE_ORIGIN, {}).get("slurm_job") or ""
     if is_restarted() and job == slurm_job():
         return False
-    is_edited = edited_classes(stored.get("code"), now["code"], with_values=False)
-    if is_edited or read_record(folder).get("finished"):
+    if read_record(folder).get("finished"):
         return True
     # A variable such as the start time differs in every job, and must not keep one from resuming.
     # But jobs that run side by side may differ in nothing else, and each needs its own folder.
@@ -51,9 +58,9 @@ def needs_new_run(folder: Path, stored: Settings, now: Settings) -> bool:
 
 
 def keep_stored_code(folder: Path, stored: Settings, now: Settings) -> dict[str, Any]:
-    """Return the settings to store in a run's folder, and warn if its code has changed.
+    """Return the settings to store in a run's folder, and warn if its variables have changed.
 
-    The run keeps its first digests, since the old code did part of its work.
+    The run keeps its first digests, since the old values did part of its work.
     """
     changed = describe_change(stored, now)
     if not changed:

@@ -16,6 +16,9 @@ from ptq4vm.reporting.summary import summary_lines
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.files import atomic_write
 
+TABLE = "table.md"
+PICTURES = "pictures.png"
+
 
 @dataclass(frozen=True)
 class QuantizeResult:
@@ -74,8 +77,8 @@ def describe_result(
     return QuantizeResult(
         folder,
         list(rows),
-        table=folder / "table.md",
-        pictures=folder / "pictures.png",
+        table=folder / TABLE,
+        pictures=folder / PICTURES,
         metrics=folder / METRICS,
         report=folder / REPORT,
         checkpoints={name: folder / name.lower() / FINAL_CHECKPOINT for name in bits},

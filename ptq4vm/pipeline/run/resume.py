@@ -16,7 +16,7 @@ from ptq4vm._compat.stored_runs import with_later_rates
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
-from ptq4vm.errors import PTQ4VMError, differences
+from ptq4vm.errors import OutputError, PTQ4VMError, differences
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.graph.probe import Probe, probes_match
 from ptq4vm.models import weights_checksum
@@ -28,12 +28,25 @@ from ptq4vm.pipeline.run.custom_code import (
     needs_new_run,
 )
 from ptq4vm.pipeline.run.progress import RunProgress
+from ptq4vm.pipeline.run.result import PICTURES, TABLE
 from ptq4vm.pipeline.run.trainers import list_callbacks
 from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.coverage import SCORED
+from ptq4vm.reporting.page import REPORT
 from ptq4vm.reporting.results import FLOAT
-from ptq4vm.reporting.run_folder import CODE_ORIGIN, METRICS, NOISE, RECORD, SETTINGS, read_record
+from ptq4vm.reporting.run_folder import (
+    CODE_ORIGIN,
+    FRAMES,
+    HELD_OUT_FRAMES,
+    METRICS,
+    NOISE,
+    RECORD,
+    ROLES,
+    SETTINGS,
+    SHEET,
+    read_record,
+)
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.choices import Choice, import_choices
 from ptq4vm.settings.phases import BlockReconstructionSettings
@@ -149,8 +162,7 @@ def choose_folder(
 
     Args:
         output: the folder that was asked for.
-        numbered: if ``output`` has another run, try ``output_2``, ``output_3`` and so on. If False,
-            a change of custom code only warns.
+        numbered: if ``output`` has another run, try ``output_2``, ``output_3`` and so on.
         settings: settings of the run, from :func:`describe_run`.
         weights: checksum of the float weights.
         data: calibration and evaluation clips.
@@ -210,7 +222,7 @@ def find_interrupted(output: Path, numbered: bool, settings: Mapping[str, Any]) 
         return same
     for folder, stored in list_runs(output, numbered):
         is_stopped = is_alike(stored, settings) and not read_record(folder).get("finished")
-        if is_stopped and not (numbered and needs_new_run(folder, stored, settings)):
+        if is_stopped and not needs_new_run(folder, stored, settings):
             return folder
     return None
 
@@ -249,21 +261,42 @@ def _find_folder(
     """
     note = None
     for folder in _candidates(output, numbered):
+        stored = _read_settings(folder)
         changed = _find_changes(folder, settings) or _network_mismatch(folder, probe)
+        if not changed and needs_new_run(folder, stored, settings):
+            changed = f"{describe_change(stored, settings)} changed"
+            note = f"new run     {changed} since {folder}"
+        if not stored and (taken := _find_foreign_file(folder, settings)):
+            if not numbered:
+                raise OutputError(
+                    f"{taken} would be replaced, but {folder} is no run of `ptq4vm quantize`. "
+                    "Choose another --output.",
+                    taken,
+                )
+            continue
         if changed and not numbered:
             raise PTQ4VMError(
                 f"{folder} has another run: {changed}. Choose another --output, or leave it out "
                 "to get a folder for each run."
             )
-        if changed:
-            continue
-        stored = _read_settings(folder)
-        if not (numbered and needs_new_run(folder, stored, settings)):
+        if not changed:
             break
-        note = f"new run     {describe_change(stored, settings)} changed since {folder}"
     if note is not None and not stored:
-        print_notes([f"{note}. To use that run, add --output with its folder."])
+        print_notes([note])
     return folder
+
+
+def _find_foreign_file(folder: Path, settings: Mapping[str, Any]) -> Path | None:
+    """Return a file or folder that a new run would write to, if one exists already."""
+    names = [RECORD, METRICS, NOISE, ROLES, SHEET, REPORT, TABLE, PICTURES, f"{FLOAT}.json"]
+    names += [f"{name}{end}" for name in (FLOAT, "noise") for end in (FRAMES, HELD_OUT_FRAMES)]
+    for name in names:
+        if os.path.lexists(folder / name):
+            return folder / name
+    for bits in ("W32A32", *settings["bits"]):
+        for path in folder.glob(f"{bits.lower()}/*"):
+            return path
+    return None
 
 
 def _network_mismatch(folder: Path, probe: Probe | None) -> str:

@@ -29,9 +29,9 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule, PTQPhase
 from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run, wandb_run_id
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
-from ptq4vm.phases.fitting.seeds import isolated_seed
+from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
 from ptq4vm.pipeline.fit.record import FitRecord
-from ptq4vm.pipeline.fit.resume import find_resumable, remove_hpc_checkpoints
+from ptq4vm.pipeline.fit.resume import claim_logs, find_resumable, remove_hpc_checkpoints
 from ptq4vm.pipeline.run.batches import with_batches
 from ptq4vm.pipeline.run.progress import (
     EXPORT_IN_FRAMES,
@@ -142,6 +142,7 @@ class Run:
         }
         record = read_record(self.folder)
         facts["stated"] = record.get("stated", sorted(stated))  # keep the first launch's keys
+        claim_logs(self.tracking.loggers)
         continue_wandb_run(self.tracking.loggers, record.get("wandb_run"))
         facts["wandb_run"] = wandb_run_id(self.tracking.loggers)
         record_start(self.folder, as_json(facts), self._began)
@@ -289,7 +290,7 @@ class Run:
             self.progress.skip(work)
             return
         self.progress.say(title)
-        L.seed_everything(self.data.seed, verbose=False)
+        L.seed_everything(self.data.seed % SEEDS, verbose=False)
         data = with_batches(self.data, batch, steps)
         if distributed.world_size() > 1 and data.global_batch_size is not None:
             self.progress.announce(data.describe_batch(distributed.world_size()))

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 import tiny
-from jobs import SMALL, execute, flags, make_data
+from jobs import SMALL, execute, flags, make_data, refused
 from slurm import use_slurm
 
 import ptq4vm
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.pipeline import Method
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.reporting import read_run
@@ -104,16 +105,24 @@ def quantize(cache, stop=False, numbered=True):
 
 
 @pytest.mark.usefixtures("_no_report")
-@pytest.mark.parametrize(
-    ("change", "numbered", "changed"),
-    [(TIME, True, "variables"), (SHRINK, True, "files"), (EDIT, False, "code")],
-)
-def test_a_stopped_run_resumes_but_never_passes_for_the_new_code(cache, change, numbered, changed):
+@pytest.mark.parametrize("numbered", [True, False])
+def test_a_stopped_run_resumes_with_other_variables_but_never_passes_for_them(cache, numbered):
+    write(*TIME)
+    quantize(cache, stop=True)
+    write(*TIME)
+    with pytest.warns(UserWarning, match="variables of Shrunk"):
+        assert quantize(cache, numbered=numbered) == "run"
+    assert quantize(cache) == "run_2"
+
+
+@pytest.mark.usefixtures("_no_report")
+@pytest.mark.parametrize(("change", "changed"), [(SHRINK, "files"), (EDIT, "code")])
+def test_a_stopped_run_is_not_resumed_after_an_edit(cache, change, changed):
     write()
     quantize(cache, stop=True)
     write(*change)
-    with pytest.warns(UserWarning, match=f"{changed} of Shrunk"):
-        assert quantize(cache, numbered=numbered) == "run"
+    with pytest.raises(PTQ4VMError, match=f"{changed} of Shrunk"):
+        quantize(cache, numbered=False)
     assert quantize(cache) == "run_2"
 
 
@@ -121,7 +130,7 @@ def test_a_stopped_run_resumes_but_never_passes_for_the_new_code(cache, change, 
 def test_a_stopped_run_is_passed_over_after_an_edit_or_if_it_is_another_jobs(cache, monkeypatch):
     monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "7")
     monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
-    write()
+    write(*TIME)
     quantize(cache, stop=True)
     write(*EDIT)
     assert quantize(cache) == "run_2"
@@ -140,9 +149,8 @@ def test_a_finished_run_is_reused_only_with_the_same_files(cache, capsys):
     assert quantize(cache) == "run"
     assert "cell" not in capsys.readouterr().out
     write(*SHRINK)
-    for _ in range(2):
-        with pytest.warns(UserWarning, match="files of Shrunk"):
-            assert quantize(cache, numbered=False) == "run"
+    with pytest.raises(PTQ4VMError, match="files of Shrunk"):
+        quantize(cache, numbered=False)
     assert quantize(cache) == "run_2"
     assert "files of Shrunk changed since run" in capsys.readouterr().err
     models = {Path(name, "w8a8/mine.safetensors").read_bytes() for name in ("run", "run_2")}
@@ -174,6 +182,8 @@ def test_a_requeued_job_keeps_its_own_finished_run(cache, monkeypatch):
     write(*TIME)
     with pytest.warns(UserWarning, match="variables of Shrunk"):
         assert quantize(cache) == "run_2"
+    write(*EDIT)
+    assert quantize(cache) == "run_3"
 
 
 def test_a_requeued_job_skips_its_finished_fit(monkeypatch, capsys):
@@ -186,6 +196,17 @@ def test_a_requeued_job_skips_its_finished_fit(monkeypatch, capsys):
         assert execute(BIQ, *DATA, UNSCORED) == 0
     assert "skipped" in capsys.readouterr().err
     assert len(list(Path("runs").rglob("run.json"))) == 1
+    write("START = 0.0", "START = 1.0")
+    assert execute(BIQ, *DATA, UNSCORED) == 0
+    assert len(list(Path("runs").rglob("quantized.safetensors"))) == 2
+
+
+@pytest.mark.parametrize("change", [SHRINK, ("print(time.time() - START)", "print(START)")])
+def test_a_finished_fit_is_not_resumed_after_an_edit(capsys, change):
+    write()
+    assert execute(BIQ, *DATA, UNSCORED) == 0
+    write(*change)
+    assert "finished fit" in refused(capsys, BIQ, *DATA, UNSCORED, "--ckpt_path=last")
 
 
 def test_a_requeued_job_resumes_a_second_fit_with_other_variables(monkeypatch):
