@@ -18,7 +18,8 @@ from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, save_quantized
-from ptq4vm.graph.loading import fold_learned_, restore_ranges
+from ptq4vm.graph.convert import describe_bits
+from ptq4vm.graph.loading import drop_unused_layer_bits_, fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Protocol, Scoring
@@ -34,7 +35,7 @@ from ptq4vm.phases.fitting.checkpoints import (
 )
 from ptq4vm.phases.fitting.data_progress import DataProgress
 from ptq4vm.phases.fitting.folding import FoldingModule
-from ptq4vm.phases.fitting.gradients import average_gradients_
+from ptq4vm.phases.fitting.gradients import average_step_
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
@@ -56,11 +57,13 @@ from ptq4vm.phases.fitting.trainer_checks import (
     require_unused,
 )
 from ptq4vm.phases.fitting.wandb_options import drop_anonymous
+from ptq4vm.phases.loggers import wants_pictures
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
+from ptq4vm.utils.progress import print_notes
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 
@@ -111,6 +114,9 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     output_name = FINAL_CHECKPOINT
     """Name of the model that a fit writes, if it is given no ``output``."""
 
+    _shown_loss = "loss"
+    """Name of the loss in the progress bar. The plain ``loss`` goes to no logger."""
+
     bits = Alias("model_bits")
     data = Alias("matting_data")
 
@@ -142,6 +148,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         """Result of :func:`retrained_blocks`; checkpoints pass it on to later phases."""
         self._as_written: dict[str, MattingModel] = {}
         """The folded network that replaces ``network`` during the last validation."""
+        self._losses: dict[str, torch.Tensor] = {}
+        """This rank's losses of the step, until the ranks average them."""
         self._trainer_id: int | None = None
         """Identity of the Trainer that has last fitted this phase."""
 
@@ -159,7 +167,16 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
         resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
         ending = [LastValidation(), unfinished, FreeOnException()]
-        return [*super().configure_callbacks(), *resuming, *ending, progress, ProgressLines()]
+        showing = [progress, ProgressLines(), *self._picture_callbacks()]
+        return [*super().configure_callbacks(), *resuming, *ending, *showing]
+
+    def _picture_callbacks(self) -> list[L.Callback]:
+        from ptq4vm.phases.callbacks import default_picture_callbacks  # it imports this module
+
+        is_row = bool(self.log_prefix)  # a run logs its pictures once, at its end
+        if is_row or not self._has_trainer or not any(map(wants_pictures, self.trainer.loggers)):
+            return []
+        return default_picture_callbacks(self.trainer)
 
     def setup(self, stage: str) -> None:
         """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
@@ -186,22 +203,41 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self.fit_clips = self._prepare_scoring(teacher, stage)
 
     def on_fit_start(self) -> None:
-        """Disable DDP's gradient synchronization, see :meth:`on_before_optimizer_step`.
+        """Print the bits, and disable DDP's gradient synchronization.
 
         DDP waits for every parameter that was trainable at startup, but a phase trains only a few
-        at a time.
+        at a time. See :meth:`on_before_optimizer_step`.
         """
         # Lightning has no ckpt_path yet in `setup`. A phase may continue with its own Trainer.
         if self._trainer_id != id(self.trainer):
             require_unused(self.trainer)
         self._trainer_id = id(self.trainer)
+        if self.qconfig is not None:
+            print_notes([describe_bits(self.network)])
         if isinstance(self.trainer.strategy, DDPStrategy):
             self._fit.enter_context(self.trainer.strategy.block_backward_sync())
 
     def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Average the gradients over all ranks."""
+        """Average the gradients and the logged losses over all ranks."""
         if self.trainer.world_size > 1:
-            average_gradients_(optimizer, self.trainer.strategy)
+            losses, self._losses = self._losses, {}
+            self._log_means(average_step_(optimizer, losses))
+
+    def _report_losses(self, losses: dict[str, torch.Tensor]) -> None:
+        """Log scalars of a step. Several ranks exchange them after the backward pass."""
+        values = torch.stack(list(losses.values())).detach()
+        named = dict(zip(losses, values, strict=True))
+        if self.trainer.world_size > 1:
+            self._losses = named
+        else:
+            self._log_means(named)
+
+    def _log_means(self, means: dict[str, torch.Tensor]) -> None:
+        for name, mean in means.items():
+            if name != "loss":
+                self.log(name, mean, prog_bar=name == self._shown_loss)
+            elif self.trainer.progress_bar_callback is not None:  # reading the loss syncs the GPU
+                self.log(name, mean, prog_bar=True, logger=False)
 
     def configure_gradient_clipping(
         self,
@@ -221,10 +257,12 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         """After the last step, validate the model as it will be written, and keep its scores."""
         super().on_validation_epoch_start()
         if self.is_fitting and has_taken_last_step(self.trainer):
-            written = snapshot(self.network)
+            # Fold on the CPU, as `on_fit_end` does: a GPU's exp may differ in the last bit.
+            written = snapshot(self.network).cpu()
             fold_learned_(written)
-            self._as_written = {"network": written}
+            self.network.to(self.device)  # the copy has shared its roundings
             self.validated_model = weights_checksum(written)
+            self._as_written = {"network": written.to(self.device)}
             self.pictures = {}
 
     def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
@@ -342,6 +380,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         data: VideoMattingDataModule | None,
         stage: str,
     ) -> None:
+        drop_unused_layer_bits_(checkpoint, CONTRACT)
         self._upgrade_(checkpoint)
         self._fingerprint.uses_data_seed = "seed" not in (checkpoint.get(CONTRACT) or {})
         contract = self.contract(trainer, data, stage)

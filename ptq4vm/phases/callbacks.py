@@ -11,22 +11,31 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import cv2
 import lightning.pytorch as L
 import numpy as np
 import torch
 import yaml
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
+from PIL import Image
 
+from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.masks import frames_for
 from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models.base import at_scoring_ratio
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.fitting.pictures import PANELS, last_step, log_picture, side_by_side
+from ptq4vm.phases.fitting.pictures import (
+    PANELS,
+    last_step,
+    log_picture,
+    picture_loggers,
+    side_by_side,
+)
+from ptq4vm.phases.fitting.saved_mattes import require_matte_folders, save_matte
 from ptq4vm.phases.fitting.wandb_options import drop_anonymous
+from ptq4vm.phases.loggers import wants_pictures
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
@@ -45,7 +54,8 @@ def frame_names(chunk: MattingClip) -> Sequence[str]:
 class AlphaWriter(L.Callback):
     """Writes scored or predicted mattes as 8-bit PNGs to ``<set>/<clip>/pha/<frame>.png``.
 
-    Alpha is rounded to the nearest of the 256 levels.
+    Alpha is rounded to 256 levels, or truncated with ``png8`` scoring. Only ptq4vm's own mattes
+    are replaced.
 
     Args:
         folder: output folder.
@@ -54,23 +64,24 @@ class AlphaWriter(L.Callback):
     def __init__(self, folder: PathOption) -> None:
         self.folder = Path(folder)
 
+    def _check(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
+        if isinstance(data := getattr(trainer, "datamodule", None), VideoMattingDataModule):
+            require_matte_folders(self.folder, data.evaluation_set)
+
+    on_test_start = on_predict_start = _check
+
     def _write(
         self,
         trainer: L.Trainer,
-        pl_module: L.LightningModule,
+        pl_module: Any,
         outputs: MattingOutput | None,
         batch: MattingClip,
         *_: Any,
     ) -> None:
         if outputs is None:
             return
-        alphas = outputs.pha[0, :, 0].cpu().numpy()
-        folder = self.folder / batch.name / "pha"
-        folder.mkdir(parents=True, exist_ok=True)
-        for name, alpha in zip(frame_names(batch), alphas, strict=True):
-            levels = np.rint(alpha * 255).astype(np.uint8)
-            png = cv2.imencode(".png", levels)[1]
-            (folder / f"{name}.png").write_bytes(png.tobytes())
+        for name, alpha in zip(frame_names(batch), outputs.pha[0, :, 0], strict=True):
+            save_matte(self.folder / batch.name / "pha" / f"{name}.png", alpha, pl_module.scoring)
 
     on_test_batch_end = on_predict_batch_end = _write  # type: ignore[assignment]
 
@@ -181,7 +192,26 @@ class WorkProgress(L.Callback):
         self.advance(self.scored_frame * batch.src.shape[1] * trainer.world_size)
 
 
-class AlphaStrips(L.Callback):
+class _PictureCallback(L.Callback):
+    is_default = False
+    """True if ptq4vm added this callback. One that the user lists logs to every logger."""
+
+    def _loggers(self, trainer: L.Trainer) -> list[Logger]:
+        return picture_loggers(trainer) if self.is_default else trainer.loggers
+
+
+def default_picture_callbacks(trainer: L.Trainer) -> list[L.Callback]:
+    """Return the picture callbacks that a trainer lacks. They skip plain trackers."""
+    callbacks: list[L.Callback] = []
+    for kind in (AlphaStrips, CalibrationSheet):
+        if not any(isinstance(listed, kind) for listed in trainer.callbacks):  # type: ignore[attr-defined]
+            callback = kind()
+            callback.is_default = True
+            callbacks.append(callback)
+    return callbacks
+
+
+class AlphaStrips(_PictureCallback):
     """Logs images and videos of the first clips: source, float and quantized alpha, difference.
 
     Each clip has its own key, ``val/alpha/<set>/<clip>``. Weights & Biases also gets videos, under
@@ -225,19 +255,22 @@ class AlphaStrips(L.Callback):
         """Gather the clips of all ranks and log them on rank 0."""
         strips, self._strips = distributed.merge(self._strips), {}
         for name, frames in strips.items() if trainer.is_global_zero else ():
-            log_picture(trainer, f"val/alpha/{name}", frames[-1], PANELS)
-            for logger in trainer.loggers:
+            loggers = self._loggers(trainer)
+            log_picture(loggers, f"val/alpha/{name}", frames[-1], last_step(trainer), PANELS)
+            for logger in loggers:
                 if isinstance(logger, WandbLogger) and self.video:
                     _log_video(logger, f"val/video/{name}", frames, last_step(trainer), [PANELS])
 
 
-class CalibrationSheet(L.Callback):
+class CalibrationSheet(_PictureCallback):
     """Logs the first frames of the calibration set as a contact sheet, ``calibration/sheet``."""
 
     def on_train_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
         data = pl_module.matting_data if isinstance(pl_module, PTQPhase) else None
-        if data is not None and trainer.is_global_zero and trainer.loggers:
-            log_picture(trainer, "calibration/sheet", data.calibration_set.sheet(), "first frames")
+        loggers = self._loggers(trainer)
+        if data is not None and trainer.is_global_zero and loggers:
+            sheet = data.calibration_set.sheet()
+            log_picture(loggers, "calibration/sheet", sheet, last_step(trainer), "first frames")
 
 
 def _log_video(
@@ -290,7 +323,7 @@ class CalibrationHistograms(L.Callback):
 
 
 class ResultLog(L.Callback):
-    """Logs quantized models as artifacts, and the `quantize` report, to Weights & Biases."""
+    """Logs quantized models as artifacts, and the table of `quantize`, to Weights & Biases."""
 
     def teardown(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
         """Log the quantized model that a fit has written."""
@@ -309,26 +342,34 @@ class ResultLog(L.Callback):
         """Log the results; called by `quantize` at the end of a run.
 
         Args:
-            loggers: loggers; only Weights & Biases loggers are used.
+            loggers: the run's loggers.
             cells: table cells, numbers as float, with the column names in the first row.
-            pictures: .png and .html files by name.
+            pictures: images and .html files by name, for :func:`log_run_pictures`.
             models: quantized checkpoints, in folders named for their bits.
         """
+        log_run_pictures(loggers, pictures)
         for logger in loggers:
             if isinstance(logger, WandbLogger):
                 import wandb  # optional dependency
 
-                shown: dict[str, Any] = {}
-                for name, path in pictures.items():
-                    if path.suffix == ".html":
-                        shown[name] = wandb.Html(path.read_text(encoding="utf-8"))
-                    else:
-                        shown[name] = wandb.Image(str(path))
                 rows = [list(row) for row in cells[1:]]
-                shown["table"] = wandb.Table(columns=list(cells[0]), data=rows)
-                logger.experiment.log(shown)
+                logger.experiment.log({"table": wandb.Table(columns=list(cells[0]), data=rows)})
         for path in models:
             _log_model(loggers, path, path.parent.name)
+
+
+def log_run_pictures(loggers: Sequence[Logger], pictures: Mapping[str, Path]) -> None:
+    """Log images and .html files by name, to the trackers that ask for pictures."""
+    for logger in filter(wants_pictures, loggers):
+        for name, path in pictures.items():
+            if path.suffix != ".html":
+                with Image.open(path) as image:
+                    log_picture([logger], name, np.array(image.convert("RGB")), 0, name)
+            elif isinstance(logger, WandbLogger):
+                import wandb  # optional dependency
+
+                logger.experiment.log({name: wandb.Html(path.read_text(encoding="utf-8"))})
+        logger.save()
 
 
 def _log_model(loggers: Sequence[Logger], path: Path, bits: str) -> None:

@@ -36,12 +36,11 @@ from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import GACModule, PTQPhase
 from ptq4vm.phases.callbacks import (
-    AlphaStrips,
     CalibrationHistograms,
-    CalibrationSheet,
     LoggedConfig,
     PromptStop,
     continue_wandb_run,
+    default_picture_callbacks,
 )
 from ptq4vm.phases.fitting.data_progress import data_progress
 from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal
@@ -57,6 +56,7 @@ from ptq4vm.pipeline.fit.resume import (
     Experiment,
     avoid_finished,
     claim_folder,
+    claim_logs,
     claim_version,
     find_finished,
     find_requeued,
@@ -64,6 +64,7 @@ from ptq4vm.pipeline.fit.resume import (
     find_stopped,
     remove_requeued,
 )
+from ptq4vm.pipeline.run.row_config import CONFIG
 from ptq4vm.pipeline.run.trainers import start_other_ranks, trainer_settings
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.reporting.run_folder import read_record
@@ -73,6 +74,7 @@ from ptq4vm.settings.explicit import read_sources
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.notices import chosen_keys
 from ptq4vm.utils.files import owned
+from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.utils.progress import print_notes
 
 
@@ -87,6 +89,7 @@ class PhaseCLI(LightningCLI):
 
     def __init__(self, args: list[str], configurations: Sequence[Path]) -> None:
         self.command = args[0]
+        self._configurations = configurations
         self.saved_fit = find_saved_fit(configurations)
         """Folder of the fit whose ``config.yaml`` the command names."""
         self.result: Path | None = None
@@ -189,8 +192,8 @@ class PhaseCLI(LightningCLI):
             trainer = super().instantiate_trainer(**kwargs)
         callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
         # Skip callbacks that the config already lists, possibly with custom settings.
-        pictures = (AlphaStrips, CalibrationHistograms, CalibrationSheet)
-        for kind in (PromptStop, *pictures, FitRecord, FitSummary):
+        callbacks += default_picture_callbacks(trainer)
+        for kind in (PromptStop, CalibrationHistograms, FitRecord, FitSummary):
             if not any(isinstance(callback, kind) for callback in callbacks):
                 callbacks.append(kind())
         return trainer
@@ -252,6 +255,9 @@ class PhaseCLI(LightningCLI):
                 self._start_ranks()
             if self.trainer.is_global_zero:
                 self._prepare(locks)
+            else:
+                # Draw the sequences too. Waiting for rank 0 could exceed the group's timeout.
+                self.model.check(self.trainer, self.datamodule, self.command, self.resumed)
         self._call_trainer(**{**arguments, "ckpt_path": self.resumed})
 
     def _call_trainer(self, **arguments: Any) -> None:
@@ -280,6 +286,8 @@ class PhaseCLI(LightningCLI):
         loggers = configured_loggers(self.config[self.command])
         if all(logger.get("version") is None for logger in loggers):
             claim_version(self.trainer)
+        else:
+            claim_logs(self.trainer.loggers)
         self._use_folder(claim_folder(self.trainer))
         if self.command == "fit":
             self._try_export()
@@ -327,6 +335,9 @@ class PhaseCLI(LightningCLI):
             require_new_output(self.model, self.trainer)
         if self.command == "fit":
             folder = avoid_finished(folder)
+        if "settings" not in read_record(folder):
+            require_not_inputs([folder / CONFIG], self._configurations)
+            require_replaceable([folder / CONFIG], _is_saved_config)
         self.model.requeue_folder = folder / "checkpoints"
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LoggedConfig | FitRecord) and callback.folder is None:
@@ -337,6 +348,10 @@ class PhaseCLI(LightningCLI):
                 callback._experiment = self.experiment
             if isinstance(callback, ModelCheckpoint) and callback.dirpath is None:
                 callback.dirpath = str(folder / "checkpoints")
+
+
+def _is_saved_config(path: Path) -> bool:
+    return path.read_bytes().startswith(b"# lightning.pytorch==")
 
 
 def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:

@@ -4,38 +4,72 @@ DDP's own all-reduce waits for every trainable parameter, but a phase learns onl
 """
 
 from collections import defaultdict
+from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
-from lightning.pytorch.strategies import Strategy
 from torch import Tensor
 
 from ptq4vm.utils import distributed
 
+_CPU_GROUPS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""A Gloo group for each process group of another backend."""
 
-def average_gradients_(optimizer: torch.optim.Optimizer, strategy: Strategy) -> None:
+
+def average_step_(optimizer: torch.optim.Optimizer, losses: dict[str, Tensor]) -> dict[str, Tensor]:
     """Replace the gradients by their means over all ranks; a collective call.
 
     Ranks may have different loss terms, so a parameter may have a gradient on only some of them.
     The other ranks contribute zeros.
+
+    Args:
+        optimizer: optimizer of the parameters.
+        losses: this rank's scalars to log, by name.
+
+    Returns:
+        Each scalar's mean over the ranks that have its name. Lightning's ``sync_dist`` would need
+        the same names in the same order on all ranks.
     """
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    has_gradient = [int(parameter.grad is not None) for parameter in parameters]
-    counts = torch.tensor(has_gradient, device=strategy.root_device)
-    torch.distributed.all_reduce(counts)  # strategy.reduce would add a barrier
+    has_gradient = [parameter.grad is not None for parameter in parameters]
+    numbers = torch.stack(list(losses.values())).tolist() if losses else []
+    own = has_gradient, dict(zip(losses, numbers, strict=True))
+    shares: list[Any] = [None] * distributed.world_size()
+    torch.distributed.all_gather_object(shares, own, group=_cpu_group())
+
     gradients = []
-    for parameter, count in zip(parameters, counts.tolist(), strict=True):
-        if count > 0:
+    for index, parameter in enumerate(parameters):
+        if any(flags[index] for flags, _ in shares):
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
             gradients.append(parameter.grad)
-    if not gradients:
-        return
+    if gradients:
+        _average_(gradients)
+
+    by_name = defaultdict(list)
+    for _, of_rank in shares:
+        for name, value in of_rank.items():
+            by_name[name].append(value)
+    return {name: torch.tensor(values).mean() for name, values in by_name.items()}
+
+
+def _average_(gradients: list[Tensor]) -> None:
     joined = torch.cat([grad.flatten() for grad in gradients])
-    torch.distributed.all_reduce(joined)
+    torch.distributed.all_reduce(joined)  # strategy.reduce would add a barrier
     joined /= distributed.world_size()
     parts = joined.split([grad.numel() for grad in gradients])
     means = [part.view_as(grad) for grad, part in zip(gradients, parts, strict=True)]
     torch._foreach_copy_(gradients, means)
+
+
+def _cpu_group() -> Any:
+    """Return a Gloo group of all ranks. NCCL would send objects through the GPU, and block it."""
+    world = torch.distributed.group.WORLD
+    if torch.distributed.get_backend() == "gloo":
+        return world
+    if world not in _CPU_GROUPS:
+        _CPU_GROUPS[world] = torch.distributed.new_group(backend="gloo")
+    return _CPU_GROUPS[world]
 
 
 def mean_over_ranks(values: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -1,13 +1,17 @@
 """Comparison images of mattes, and image logging for each kind of logger."""
 
+from collections.abc import Iterable
 from pathlib import Path
 
 import cv2
 import lightning.pytorch as L
 import numpy as np
 import torch
-from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger, WandbLogger
+from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger, WandbLogger
 from torch import Tensor
+
+from ptq4vm.phases.loggers import wants_pictures
+from ptq4vm.utils.files import atomic_write
 
 _GAIN = 4
 PANELS = f"source, float, quantized, difference ×{_GAIN}"
@@ -32,16 +36,23 @@ def decode_picture(jpeg: bytes) -> np.ndarray:
     return np.array(cv2.imdecode(np.frombuffer(jpeg, np.uint8), cv2.IMREAD_COLOR))[..., ::-1]
 
 
-def log_picture(trainer: L.Trainer, name: str, picture: np.ndarray, caption: str) -> None:
+def picture_loggers(trainer: L.Trainer) -> list[Logger]:
+    """Return the loggers that may get pictures: trackers that ask for them, and local CSV logs."""
+    return [x for x in trainer.loggers if wants_pictures(x) or isinstance(x, CSVLogger)]
+
+
+def log_picture(
+    loggers: Iterable[Logger], name: str, picture: np.ndarray, step: int, caption: str
+) -> None:
     """Log an (H, W, 3) RGB image; with a CSV logger, save it in the log folder."""
-    step = last_step(trainer)
-    for logger in trainer.loggers:
+    for logger in loggers:
         if isinstance(logger, TensorBoardLogger):
             logger.experiment.add_image(name, picture, step, dataformats="HWC")
         elif isinstance(logger, CSVLogger):
             path = Path(logger.log_dir, f"{name}.png")
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(cv2.imencode(".png", picture[..., ::-1])[1].tobytes())
+            with atomic_write(path) as part:
+                part.write_bytes(cv2.imencode(".png", picture[..., ::-1])[1].tobytes())
         elif isinstance(logger, WandbLogger):
             logger.log_image(name, [picture], step, caption=[caption])
 

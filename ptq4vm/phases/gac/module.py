@@ -24,7 +24,6 @@ from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.custom_loader import with_targets
-from ptq4vm.phases.fitting.gradients import mean_over_ranks
 from ptq4vm.phases.fitting.initial_model import (
     is_solved,
     latest_checkpoint,
@@ -119,6 +118,7 @@ class GACModule(PTQPhase):
     """
 
     settings: GACSettings
+    _shown_loss = "gac/loss"
     takes_loader = True
 
     def __init__(
@@ -275,9 +275,8 @@ class GACModule(PTQPhase):
             )
             terms = self.losses(values, states, window)
         loss = sum_terms(terms)
-        means = mean_over_ranks({**terms, "loss": loss})
-        self.log("gac/loss", means.pop("loss"), prog_bar=True)
-        self.log_dict({f"gac/{name}": term for name, term in means.items()})
+        named = {f"gac/{name}": term for name, term in terms.items()}
+        self._report_losses({**named, "gac/loss": loss})
         return loss
 
     def _clip_seeds(self, count: int, batch_idx: int) -> list[int]:

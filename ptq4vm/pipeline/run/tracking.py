@@ -7,7 +7,7 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.loggers import Logger
 
-from ptq4vm.phases.callbacks import ResultLog
+from ptq4vm.phases.callbacks import ResultLog, log_run_pictures
 from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.reporting import ResultRow
 from ptq4vm.reporting.results import FLOAT, flat_rows, scores_of
@@ -24,7 +24,7 @@ class Tracking:
 
     Args:
         loggers: the user's loggers.
-        callbacks: the user's callbacks. Any :class:`ResultLog` receives the table and report.
+        callbacks: the user's callbacks. Any :class:`ResultLog` receives the table and models.
     """
 
     def __init__(self, loggers: Sequence[Logger], callbacks: Iterable[L.Callback]) -> None:
@@ -74,6 +74,8 @@ class Tracking:
         cells: list[list[Any]] = [list(rows[0]), *(list(row.values()) for row in rows)]
         for callback in self.result_logs:
             callback.on_run_end(self.loggers, cells, pictures, models)
+        if not self.result_logs:
+            log_run_pictures(self.loggers, pictures)
 
 
 class _WithPrefix:

@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,9 @@ import lightning.pytorch as L
 import torch
 from lightning.fabric import Fabric
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
+from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities import rank_zero_only
 
 from ptq4vm.errors import PTQ4VMError
@@ -47,12 +50,26 @@ class Trainers:
                 self._devices[name] = self.options[name]
         self._reject_fork_and_spawn()
 
+    def _fabric(self) -> Fabric:
+        """Return a Fabric on the Trainer's devices. It refuses the Trainer's strategy objects."""
+        strategy = self._devices.get("strategy", "auto")
+        if isinstance(strategy, DDPStrategy):
+            # Lightning has no public names for the timeout and the start method.
+            strategy = FabricDDPStrategy(
+                cluster_environment=strategy.cluster_environment,
+                process_group_backend=strategy.process_group_backend,
+                timeout=strategy._timeout,
+                start_method=strategy._start_method,
+            )
+        return Fabric(**{**self._devices, "strategy": strategy})
+
     def _reject_fork_and_spawn(self) -> None:
         """Reject fork and spawn strategies: their workers last for one fit, not the whole run."""
         with trainer_settings():
-            launcher = Fabric(**self._devices).strategy.launcher
+            launcher = self._fabric().strategy.launcher
         is_forked = launcher is not None and launcher.is_interactive_compatible
-        if is_forked or "spawn" in str(self._devices.get("strategy")):
+        strategy = self._devices.get("strategy")
+        if is_forked or "spawn" in str(getattr(strategy, "_start_method", strategy)):
             raise PTQ4VMError(
                 "quantize can't use several devices in a notebook, nor with ddp_spawn. Run it as a "
                 "command, also from a cell: !ptq4vm quantize --data CLIPS --trainer.devices "
@@ -62,7 +79,7 @@ class Trainers:
     def launch(self) -> None:
         """Start the other ranks if the options ask for several; each runs the whole command."""
         with trainer_settings((ValueError, TypeError)):
-            Fabric(**self._devices).launch()
+            self._fabric().launch()
         distributed.introduce()
 
     def loggers(self) -> list[Any]:
@@ -100,6 +117,8 @@ class Trainers:
             "default_root_dir": folder,
             "callbacks": [*users_callbacks, *callbacks],
         }
+        if "strategy" in settings:
+            settings["strategy"] = deepcopy(settings["strategy"])  # a Trainer takes it over
         with trainer_settings():
             return L.Trainer(**settings)
 

@@ -18,7 +18,13 @@ from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import GACModule, MattingModule, PTQPhase
 from ptq4vm.phases.fitting.initial_model import load_initial_model
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
-from ptq4vm.phases.fitting.pictures import PANELS, decode_picture, log_picture
+from ptq4vm.phases.fitting.pictures import (
+    PANELS,
+    decode_picture,
+    last_step,
+    log_picture,
+    picture_loggers,
+)
 from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
 from ptq4vm.pipeline.scoring.summary import FitScores
 from ptq4vm.reporting.camera_noise import PerFrameScores
@@ -90,7 +96,8 @@ def _log_pictures(trainer: L.Trainer, ranked: list[str], pictures: dict[str, byt
     pictures = distributed.merge({name: pictures[name] for name in shown.keys() & pictures.keys()})
     for name, jpeg in pictures.items() if trainer.is_global_zero else ():
         key = f"result/alpha/{shown[name]}"
-        log_picture(trainer, key, decode_picture(jpeg), f"{name}: {PANELS}")
+        picture, caption = decode_picture(jpeg), f"{name}: {PANELS}"
+        log_picture(picture_loggers(trainer), key, picture, last_step(trainer), caption)
 
 
 class _Scorer:

@@ -9,7 +9,7 @@ import pytest
 import tiny
 import torch
 from jobs import SMALL, end_wandb, execute, flags, make_data, quantize
-from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger, WandbLogger
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import Generator
 
@@ -22,6 +22,7 @@ from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases.biq import module as block_reconstruction
 from ptq4vm.phases.callbacks import ResultLog
 from ptq4vm.phases.gac import module as gac
+from ptq4vm.phases.loggers import WandbPictureLogger
 from ptq4vm.pipeline import DEFAULT_ROWS, Method
 from ptq4vm.pipeline.run import report
 from ptq4vm.pipeline.run.progress import RunProgress
@@ -308,7 +309,7 @@ def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys):
 
 
 def test_a_run_hands_its_results_to_weights_and_biases(small, go, tmp_path):
-    logger = WandbLogger(save_dir=tmp_path, offline=True)
+    logger = WandbPictureLogger(save_dir=tmp_path, offline=True, log_pictures=True)
     trainer = {**OPTIONS["trainer"], "logger": logger, "callbacks": [ResultLog()]}
     result = go(small.folder, trainer=trainer)
     summary = logger.experiment.summary
