@@ -110,11 +110,13 @@ def matte_clips(
         The results, in the order of the clips.
 
     Raises:
-        OutputError: an output is the mask, the model, or an input or output of another clip.
+        OutputError: an output is the model, the file of cuts, or an input or output of another clip.
     """
     jobs = [ClipJob(Path(source), outputs) for source, outputs in clips]
     for job in jobs:
         with job.recording_errors():
+            if settings.mask is not None:
+                require_not_inputs(job.outputs.paths.values(), with_frames(settings.mask))
             job.open_source(settings.strict, settings.max_pixels)
     readable = [job for job in jobs if job.error is None]
     if not readable:  # which takes less time than a model
@@ -155,8 +157,6 @@ def _input_files(model: Any, jobs: Sequence[ClipJob], settings: MatteSettings) -
     for job in jobs:
         # The folder of a failed clip may be unreadable.
         yield from [job.source] if job.error else job.outputs.input_files(job.source)
-    if settings.mask is not None:
-        yield from with_frames(settings.mask)
     if settings.cuts not in ("auto", "off"):
         yield Path(settings.cuts)
     if isinstance(model, str | Path):

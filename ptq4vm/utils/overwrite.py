@@ -24,13 +24,16 @@ def require_not_inputs(outputs: Paths, inputs: Paths) -> None:
             and names that aren't paths, such as ``official``, are skipped.
 
     Raises:
-        OutputError: an output is an input, contains an input, or overlaps another output.
+        OutputError: an output is an input, contains an input, overlaps another output, or is
+            Python code.
     """
     places: dict[Path, str | Path] = {}
     for output in filter(None, outputs):
         place = Path(os.path.realpath(output))
         if place in places:
             raise OutputError(f"{output} is named for two outputs. Choose another name.", output)
+        if place.suffix == ".py" and place.is_file():  # which networks and sources are made from
+            raise OutputError(f"{output} is Python code. Choose another output.", output)
         places[place] = output
     for place, output in places.items():
         for folder in places.keys() & place.parents:

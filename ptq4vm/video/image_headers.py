@@ -45,9 +45,7 @@ def check_header(path: Path, data: NDArray[np.uint8], max_pixels: int) -> str | 
             mode = image.mode
     except Image.DecompressionBombError as error:
         raise SourceError(
-            f"{path} is too large ({error}): an image has at most {max_pixels} pixels. Scale it "
-            "down.",
-            path,
+            f"{path} is too large: an image has at most {max_pixels} pixels. Scale it down.", path
         ) from error
     except UNREADABLE:
         return None  # leave it to others, which may support the file

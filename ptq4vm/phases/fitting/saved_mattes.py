@@ -14,12 +14,14 @@ from ptq4vm.video.signature import is_signed, sign
 
 
 def require_matte_folders(folder: Path, clips: EvaluationChunks) -> None:
-    """Raise an OutputError if a clip's ``pha`` folder holds an input, or an image of the user's."""
+    """Raise an OutputError if mattes would land among the inputs, or among the user's images."""
     source = clips.source
-    places = {folder / source.names[chunk.clip] / "pha" for chunk in clips.clips()}
-    inputs = (path for chunk in clips.clips() for _, path in source.files(*chunk))
-    require_not_inputs(sorted(places), inputs)
-    for place in sorted(places):
+    places = sorted({folder / source.names[chunk.clip] / "pha" for chunk in clips.clips()})
+    inputs = [path for chunk in clips.clips() for _, path in source.files(*chunk)]
+    require_not_inputs(places, inputs)
+    # Next to a clip's frames, mattes would later be read as its true alpha.
+    require_not_inputs([place.parent for place in places if place.parent != folder], inputs)
+    for place in places:
         require_replaceable(list_frames(place), is_signed)
 
 

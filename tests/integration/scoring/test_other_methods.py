@@ -11,6 +11,10 @@ from layouts import alpha, picture, write, write_video
 from PIL import Image
 from scored_data import FIT, FLOAT, SMALL, evaluated, write_test_set, write_training_data
 
+from ptq4vm.cli.commands.evaluate_job import open_clips
+from ptq4vm.errors import OutputError
+from ptq4vm.phases.fitting.saved_mattes import require_matte_folders
+
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SET = "data/evaluation/videomatte_512x288"
 
@@ -138,3 +142,13 @@ def test_no_output_replaces_an_input_or_the_mattes_of_another_method(capsys):
     assert "input" in refused(capsys, f"{line} --clips 1 --json {SET}/static/0001/pha/0000.png")
     assert "input" in refused(capsys, "compare theirs.json --json ./theirs.json")
     assert {file: file.read_bytes() for file in before} == before
+
+
+def test_mattes_are_not_saved_where_they_would_become_true_alpha():
+    data = open_clips(Path("data"), {})
+    data.setup("test")
+    clips = data.evaluation_set
+    for folder in [*Path(SET).rglob("pha")]:
+        shutil.rmtree(folder)
+    with pytest.raises(OutputError, match="holds the input"):
+        require_matte_folders(Path(SET), clips)

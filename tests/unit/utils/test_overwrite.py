@@ -25,6 +25,12 @@ def test_an_input_is_refused_under_any_name(output):
     require_not_inputs(["in/other"], ["in", "in/clip"])
 
 
+def test_the_code_of_a_network_is_refused():
+    Path("mine.py").write_text("def make(): ...")
+    with pytest.raises(OutputError, match=r"mine\.py"):
+        require_not_inputs(["mine.py"], [])
+
+
 @pytest.mark.parametrize("second", ["./a", "a/b"])
 def test_outputs_that_overlap_are_refused(second):
     with pytest.raises(OutputError, match="output"):
