@@ -110,7 +110,7 @@ def matte_clips(
         The results, in the order of the clips.
 
     Raises:
-        OutputError: an output is the model, the file of cuts, or an input or output of another clip.
+        OutputError: an output is the model, the file of cuts, or a file of another clip.
     """
     jobs = [ClipJob(Path(source), outputs) for source, outputs in clips]
     for job in jobs:
