@@ -193,7 +193,7 @@ def _no_gain(run: RunFolder, row: ResultRow) -> list[Fact]:
         detail = f"this fit made it worse; its own model is {run.checkpoint(row.plan).name}"
         return [Fact("no gain", "keep the original model", detail)]
     *_, last = (each for each in run.rows if each.plan == row.plan)
-    if last.method != row.method:
+    if run.record.get("result_rows", {}).get(row.plan, last.method) != last.method:
         detail = f"{last.name} made it worse"
         if row.noise_ratio and last.noise_ratio:
             before, after = format_number(row.noise_ratio), format_number(last.noise_ratio)
