@@ -40,7 +40,6 @@ from ptq4vm.phases.biq.plan import (
     warn_of_settings,
 )
 from ptq4vm.phases.biq.stages import AnyStage, RetrainingStage
-from ptq4vm.phases.fitting.gradients import mean_over_ranks
 from ptq4vm.phases.fitting.initial_model import latest_slim, load_slim_of
 from ptq4vm.phases.fitting.snapshot import substituted
 from ptq4vm.phases.optimizers import (
@@ -367,11 +366,7 @@ class BlockReconstructionModule(PTQPhase):
     def _log_losses(self, prefix: str, terms: dict[str, Tensor], total: Tensor) -> None:
         """Log the terms, and show the total in the progress bar, as means over the ranks."""
         named = {f"{prefix}/{name}": term for name, term in terms.items()}
-        means = mean_over_ranks({**named, "loss": total})
-        mean_total = means.pop("loss")
-        self.log_dict(means)
-        if self.trainer.progress_bar_callback is not None:  # reading the loss syncs the GPU
-            self.log("loss", mean_total, prog_bar=True, logger=False)
+        self._report_losses({**named, "loss": total})
 
     def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
         """End a stage together with its last step, so that no checkpoint comes between them."""

@@ -22,7 +22,6 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.edge_crops import draw_crop
-from ptq4vm.phases.fitting.gradients import mean_over_ranks
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
@@ -67,6 +66,7 @@ class SlimModule(PTQPhase):
     logged = ("slim/loss", "slim/teacher", "slim/margin", "slim/fgr", "slim/coherence")
     keeps_sequences = True
     output_name = SLIM_CHECKPOINT
+    _shown_loss = "slim/loss"
 
     def __init__(
         self,
@@ -171,9 +171,8 @@ class SlimModule(PTQPhase):
             targets = slimming.decode(self.teacher, self._learned, features, settle)
         terms = self.losses(slimming.decode(self.network, self._learned, features, settle), targets)
         loss = sum_terms(terms)
-        means = mean_over_ranks({**terms, "loss": loss})
-        self.log("slim/loss", means.pop("loss"), prog_bar=True)
-        self.log_dict({f"slim/{name}": term for name, term in means.items()})
+        named = {f"slim/{name}": term for name, term in terms.items()}
+        self._report_losses({**named, "slim/loss": loss})
         return loss
 
     def losses(
