@@ -6,7 +6,7 @@ It loads the authors' checkpoints.
 import reprlib
 from collections.abc import Sequence
 from functools import partial
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 import torch
 from torch import Tensor
@@ -113,7 +113,7 @@ class RobustVideoMatting(MattingModel):
 
     def _require_expansions(self, expansions: Sequence[int]) -> None:
         blocks = expanding_blocks(self.backbone) if self.variant == "mobilenetv3" else []
-        published = [block[0].out_channels for block in blocks]
+        published: list[Any] = [block[0].out_channels for block in blocks]
         pairs = zip(expansions, published, strict=False)
         if len(expansions) != len(published) or not all(1 <= n <= most for n, most in pairs):
             raise PTQ4VMError(
