@@ -35,9 +35,8 @@ def has_no_gain(row: ResultRow, start: ResultRow) -> bool:
     """Return whether a row is at least as far from the float model as its start."""
     if start.noise_ratio is not None and row.noise_ratio is not None:
         return start.noise_ratio <= row.noise_ratio
-    if start.fidelity is None or row.fidelity is None:
-        return False
-    return start.fidelity.mad <= row.fidelity.mad
+    before, after = (each.fidelity and each.fidelity.mad for each in (start, row))
+    return before is not None and after is not None and before <= after
 
 
 def _got_worse(folder: Path, row: ResultRow, start: ResultRow) -> bool:

@@ -70,18 +70,3 @@ def _cpu_group() -> Any:
     if world not in _CPU_GROUPS:
         _CPU_GROUPS[world] = torch.distributed.new_group(backend="gloo")
     return _CPU_GROUPS[world]
-
-
-def mean_over_ranks(values: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return each scalar's mean over the ranks that have its name, for logging; a collective call.
-
-    Lightning's ``sync_dist`` would need the same names in the same order on all ranks.
-    """
-    joined = torch.stack(list(values.values())).detach()
-    if distributed.world_size() == 1:
-        return dict(zip(values, joined, strict=True))
-    by_name = defaultdict(list)
-    for of_rank in distributed.gather(dict(zip(values, joined.tolist(), strict=True))):
-        for name, value in of_rank.items():
-            by_name[name].append(value)
-    return {name: torch.tensor(numbers).mean() for name, numbers in by_name.items()}

@@ -151,7 +151,7 @@ def run(cache, source=None, **row):
 
 
 @pytest.mark.parametrize("name", ["Stochastic", "Codes", "Range", "Gray"])
-def test_a_run_with_an_explicit_output_warns_of_edited_code(cache, cells, monkeypatch, name):
+def test_a_run_with_an_explicit_output_refuses_edited_code(cache, cells, monkeypatch, name):
     settings = {
         "Stochastic": {"options": {"rounding": "solved", "solver": cells.Stochastic}},
         "Codes": {"options": {"rounding": cells.Codes}},
@@ -160,7 +160,7 @@ def test_a_run_with_an_explicit_output_warns_of_edited_code(cache, cells, monkey
     }[name]
     run(cache, **settings)
     run_cell(monkeypatch, EDIT)
-    with pytest.warns(UserWarning, match=f"code of {name}"):
+    with pytest.raises(PTQ4VMError, match=f"code of {name}"):
         run(cache, **settings)
 
 

@@ -17,6 +17,7 @@ from pretend_device import pretend_gpus
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 from ptq4vm.deploy.backends import PyTorchBackend, to_float16
+from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.registry import callers_models
 from ptq4vm.phases import BlockReconstructionModule, GACModule
@@ -101,6 +102,26 @@ class SecondSteps(L.Callback):
         self.context.__exit__(None, None, None)
         if batch_idx == 1:
             self.works.append(self.work)
+
+
+def test_the_last_validation_folds_on_the_cpu_as_the_end_of_the_fit_does(tmp_path, monkeypatch):
+    devices = []
+
+    def fold(network):
+        devices.append(network.runs_on.type)
+        fold_learned_(network)
+
+    for module in ("base", "fitting.folding"):
+        monkeypatch.setattr(f"ptq4vm.phases.{module}.fold_learned_", fold)
+    data = make_data(tmp_path / "cache")
+    trainer = {**QUIET, "accelerator": "gpu", "limit_val_batches": 1, "default_root_dir": tmp_path}
+    with pretend_gpus():
+        qconfig = QConfig(range_method="minmax")
+        phase = BlockReconstructionModule(
+            tiny.TinyMatting().eval(), qconfig=qconfig, affine_lr=1e-3
+        )
+        L.Trainer(**trainer).fit(phase, data)
+    assert devices == ["cpu", "cpu"]
 
 
 def test_a_step_takes_few_kernels_and_waits(tmp_path):
