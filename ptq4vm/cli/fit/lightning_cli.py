@@ -1,5 +1,6 @@
 """Lightning's subcommands: fit, validate, test and predict."""
 
+import os
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -76,6 +77,9 @@ from ptq4vm.settings.notices import chosen_keys
 from ptq4vm.utils.files import owned
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.utils.progress import print_notes
+
+_DRAWN = "PTQ4VM_PARENT_DRAWS"
+"""Environment variable that marks the ranks which Lightning launches after the draw."""
 
 
 class _Parser(ShortErrors, LightningArgumentParser):
@@ -250,13 +254,17 @@ class PhaseCLI(LightningCLI):
 
     def _run(self, locks: ExitStack, arguments: dict[str, Any]) -> None:
         self.config[self.command].ckpt_path = self.resumed
+        parent_draws = _DRAWN in os.environ
+        if not parent_draws:
+            os.environ[_DRAWN] = "1"
+            locks.callback(os.environ.pop, _DRAWN)
         with data_progress(self.trainer, self.datamodule):
             if self._runs_command_in_each_rank():
                 self._start_ranks()
             if self.trainer.is_global_zero:
                 self._prepare(locks)
-            else:
-                # Draw the sequences too. Waiting for rank 0 could exceed the group's timeout.
+            elif not parent_draws:
+                # Under srun and torchrun, waiting for rank 0 could exceed the group's timeout.
                 self.model.check(self.trainer, self.datamodule, self.command, self.resumed)
         self._call_trainer(**{**arguments, "ckpt_path": self.resumed})
 

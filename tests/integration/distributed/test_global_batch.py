@@ -85,7 +85,7 @@ def test_two_processes_take_the_same_steps_with_their_shares(total, share, gac_s
     output, seen = run(2, f"{BIQ} {batch} --data.steps_per_epoch 2")
     assert "device      cpu, 2 processes with 1 thread" in output
     assert told in output
-    assert [rank["draws"] for rank in seen] == [1, 0]
+    assert [rank["draws"] for rank in seen] == [1, 1]  # both were started from outside
     assert [rank["batches"] for rank in seen] == [[share] * 6] * 2
     assert [rank["retrained"] for rank in seen] == [[share] * 4] * 2
     _, seen = run(2, f"fit --config fit/gac_w4a4.yaml {batch} --trainer.max_epochs 1")

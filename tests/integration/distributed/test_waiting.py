@@ -1,6 +1,9 @@
 """Ranks wait for each other as little as they can."""
 
 import os
+import shutil
+import subprocess
+import sys
 import time
 
 import pytest
@@ -41,6 +44,31 @@ def test_launched_ranks_do_not_wait_for_the_data_in_the_process_group(tmp_path, 
     ]
     run(tmp_path, fit_with_slow_data, *line.split(), *options)
     assert list(tmp_path.rglob("quantized.safetensors"))
+
+
+COUNTING = """
+import os, sys, tiny
+from ptq4vm.cli import main
+from ptq4vm.data import prepared
+
+draw = prepared.draw_from_all
+def noted_draw(*arguments):
+    open(f"drawn by {os.environ.get('LOCAL_RANK', 0)}", "w").close()
+    return draw(*arguments)
+prepared.draw_from_all = noted_draw
+sys.exit(main())
+"""
+
+
+def test_a_rank_that_lightning_launches_gets_the_sequences_of_its_parent(tmp_path, cache):
+    tiny.save_weights(tmp_path / "tiny.pth")
+    shutil.copy(tiny.__file__, tmp_path)
+    (tmp_path / "counting.py").write_text(COUNTING)
+    line = "fit --config fit/biq_w8a8.yaml --model.network tiny --model.weights tiny.pth"
+    options = [*TWO, "--trainer.limit_val_batches=0", *flags("data.", **SMALL, cache_dir=cache)]
+    command = [sys.executable, "counting.py", *line.split(), *options]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=200)
+    assert [path.name for path in tmp_path.glob("drawn by *")] == ["drawn by 0"]
 
 
 def test_quantize_takes_a_timeout(tmp_path, cache):
