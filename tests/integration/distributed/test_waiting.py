@@ -65,7 +65,11 @@ def test_a_rank_that_lightning_launches_gets_the_sequences_of_its_parent(tmp_pat
     shutil.copy(tiny.__file__, tmp_path)
     (tmp_path / "counting.py").write_text(COUNTING)
     line = "fit --config fit/biq_w8a8.yaml --model.network tiny --model.weights tiny.pth"
-    options = [*TWO, "--trainer.limit_val_batches=0", *flags("data.", **SMALL, cache_dir=cache)]
+    options = [
+        *TWO,
+        "--trainer.strategy.timeout=0:05:00",
+        *flags("data.", **SMALL, cache_dir=cache),
+    ]
     command = [sys.executable, "counting.py", *line.split(), *options]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=200)
     assert [path.name for path in tmp_path.glob("drawn by *")] == ["drawn by 0"]

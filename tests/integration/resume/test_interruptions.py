@@ -255,8 +255,8 @@ def count_collectives(cache):
     callbacks.append(LambdaCallback(on_train_batch_start=begin_step))
     with pytest.raises(MemoryError):
         fit(make_biq(), cache, devices=2, enable_checkpointing=True, callbacks=callbacks)
-    assert (steps[1:], calls) == ([4, 4], [])  # one of them averages all logged losses
+    assert (steps[1:], calls) == ([3, 3], [])  # one of them averages all logged losses
 
 
-def test_a_step_has_four_collectives_and_an_exception_none(cache, monkeypatch):
+def test_a_step_has_three_collectives_and_an_exception_none(cache, monkeypatch):
     run_two_tasks(count_collectives, cache, monkeypatch)
