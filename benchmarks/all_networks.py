@@ -96,6 +96,8 @@ def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str
             cost = output.with_suffix(".json")
             if not cost.is_file():
                 method = ["--config" if Path(recipe).suffix else "--recipe", recipe]
+                if recipe == "onnxruntime":  # the default recipe, for that target
+                    method = ["--target", recipe]
                 data = ["--data", args.root.resolve(), "--data.seed", str(seed)]
                 seconds = time_job(Path.cwd(), ["--network", choice, *method, *data], output)
                 cost.write_text(json.dumps(seconds))
@@ -103,7 +105,7 @@ def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str
             models[f"ptq4vm, `{Path(recipe).stem}`"].append(made)
         for peer, made in run_peers(network, seed, folder / f"peers_{seed}", args).items():
             models[PEERS[peer]].append(made)
-    if "w8a8_onnxruntime" in args.recipes:
+    if "onnxruntime" in args.recipes:
         floats = export_onnx(network, *size, folder / "ort.onnx", ExportOptions("onnxruntime"))
         models["– (float, for ONNX Runtime)"].append(Made(floats))
     return models

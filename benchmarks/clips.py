@@ -25,7 +25,7 @@ from ptq4vm.utils.files import cache_folder
 from ptq4vm.video import open_frames, open_writer
 from ptq4vm.video.frames import Frame
 
-PROGRAM = (sys.executable, "-m", "ptq4vm.cli")
+PROGRAM = (sys.executable, "-m", "ptq4vm")
 MATTE = (*PROGRAM, "matte")
 FOLDER_SIZE = (1080, 1920)
 """Height and width of the clips of a folder."""

@@ -24,7 +24,7 @@ CONSOLE = Console(highlight=False)
 CORES = available_cores()
 RUN_BYTES = 8 * 10**9
 """Memory that is set aside for a run of `quantize`."""
-QUANTIZE = ("-m", "ptq4vm.cli", "quantize")
+QUANTIZE = ("-m", "ptq4vm", "quantize")
 
 
 def make_parser(description: str | None) -> ArgumentParser:

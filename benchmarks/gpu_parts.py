@@ -20,7 +20,7 @@ from ptq4vm.utils import distributed
 
 SCRIPTS = Path(__file__).parent
 CONFIGS = SCRIPTS.parent / "lightning_configs"
-PTQ4VM = ("-m", "ptq4vm.cli")
+PTQ4VM = ("-m", "ptq4vm")
 SHORT = ("--scale=1/20000", "--data.num_sequences=2", "--data.eval_clips=1", "--data.eval_frames=4")
 """Settings of a run in which each phase takes a step."""
 

@@ -29,14 +29,15 @@ from torch import Tensor
 from ptq4vm import types
 from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.data.sources.builtin import read_bundled
-from ptq4vm.deploy import Precision, auto_downsample_ratio
 from ptq4vm.deploy.backends import to_float16, to_frame, to_tensor
 from ptq4vm.matting import MatteOutputs, MatteSettings, matte, matte_clips
+from ptq4vm.matting.model import Precision
 from ptq4vm.metrics.functional import mad
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.reporting import measured
+from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.utils.files import write_json
 from ptq4vm.video import open_writer
 from ptq4vm.video.frames import Frame

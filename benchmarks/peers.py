@@ -34,8 +34,9 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.cli.parsing.options import parse_settings
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy import METADATA, ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.matting.description import METADATA
 from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
@@ -255,6 +256,7 @@ def quantize(
     description = json.loads(metadata[METADATA])
     target = "openvino" if peer.startswith("nncf") and not exact_sums else "onnxruntime"
     description |= {"bits": "W8A8", "target": target, "exact_sums": exact_sums}
+    description["fastest_kernels"] = not exact_sums
     description.pop("effective_flops", None)  # it is the float model's
     onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
     path = graph.with_name(f"{peer}.onnx")

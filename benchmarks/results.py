@@ -52,7 +52,7 @@ from ptq4vm.utils.digests import short_hash
 NOT_RETRAINED = "w4a4_not_retrained"
 """Stands for the recipe `w4a4` with a `retrain_factor` of 0."""
 RECIPES = {
-    "quick": 3, "w8a8": 3, "w8a8_onnxruntime": 1, "w4a8": 3, "w4a4_mixed": 1, "w4a4": 3,
+    "quick": 3, "w8a8": 3, "w4a8": 3, "w4a4_mixed": 1, "w4a4": 3,
     NOT_RETRAINED: 1,
 }  # fmt: skip
 """Number of seeds by recipe."""

@@ -28,14 +28,7 @@ from common import make_parser, print_table
 from torch import Tensor
 
 from ptq4vm.data import Builtin
-from ptq4vm.deploy import (
-    TARGETS,
-    ExportOptions,
-    TargetName,
-    export_onnx,
-    export_program,
-    measure_speed,
-)
+from ptq4vm.deploy import ExportOptions, export_onnx, export_program, measure_speed
 from ptq4vm.deploy.onnx.layout import OutputNames
 from ptq4vm.graph import load_model, quantize_network, quantized_layers
 from ptq4vm.models.base import MattingModel
@@ -43,6 +36,8 @@ from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_sca
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 from ptq4vm.reporting import WorkBar, speed_cells, write_speeds
 from ptq4vm.reporting.tables import markdown_cells
+from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.targets import TARGETS
 
 SIZES = {
     "288x512": (288, 512, 1.0),

@@ -31,12 +31,13 @@ import torch
 from common import make_parser, markdown, measured, publish, seed_cells
 from matplotlib.figure import Figure
 
-from ptq4vm.deploy import ExportOptions, TargetName, export_onnx
+from ptq4vm.deploy import ExportOptions, export_onnx
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.pipeline.scoring.exported import ClipErrors
 from ptq4vm.reporting.camera_noise import noise_ratio
+from ptq4vm.settings.export import TargetName
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips
 

@@ -1,9 +1,6 @@
 """Sphinx: `make docs` builds these pages, and the API reference from the docstrings, into site/."""
 
 from ptq4vm import __version__
-from ptq4vm._compat import changes
-
-changes.in_signatures = False
 
 project = "ptq4vm"
 author = "ptq4vm maintainers"

@@ -5,8 +5,6 @@ from importlib.util import find_spec
 
 import lazy_loader
 
-from ptq4vm._compat.finder import install
-
 # Read when torch is first imported. By default its threads wait in a loop for each other, on cores
 # that other processes need: beside a busy one, calibration took ten times as long. Without any loop
 # two threads are no faster than one; this one takes some microseconds.
@@ -24,4 +22,3 @@ if "inline" in os.environ.get("MPLBACKEND", "") and find_spec("matplotlib_inline
 
 __version__ = "0.9.0"
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-install()

@@ -99,15 +99,10 @@ def _is_unchanged(path: Path, since: float) -> bool:
 def find_fitted(path: str | Path) -> Path:
     """Return the finished checkpoint or slim model in a folder; any other path unchanged.
 
-    Earlier fits wrote it into the folder itself, today's into one for each start: the path of a
-    missing one is that of the newest below its folder.
-
     Raises:
         ModelError: the folder has none, or several.
     """
     path = Path(path)
-    if path.name == FINAL_CHECKPOINT and not path.exists():
-        return next(iter(newest_first(path.parent.rglob(FINAL_CHECKPOINT))), path)
     if not path.is_dir():
         return path
     checkpoints = sorted(path.rglob(FINAL_CHECKPOINT))

@@ -2,14 +2,15 @@
 
 import codecs
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import yaml
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.utils.yaml_files import read_yaml
+from ptq4vm.migrations.configs import upgrade_config
+from ptq4vm.utils.yaml_files import parse_yaml, read_yaml
 
 DEFAULT_RECIPE = "w8a8"
 _HERE = Path(__file__).parent
@@ -130,10 +131,26 @@ def is_empty(path: str) -> bool:
     return all(line.strip()[:1] in (b"", b"#") for line in lines)
 
 
-def is_plain(path: Path) -> bool:
-    """Return whether a file is in ASCII, which parsers read alike on every system."""
-    data = path.read_bytes()
-    return data.isascii() and b"\0" not in data  # which UTF-16 has
+def with_decoded_files(argv: Iterable[str]) -> list[str]:
+    """Replace each YAML file that isn't ASCII by its settings, since encodings differ."""
+    decoded: list[str] = []
+    for arg in argv:
+        option, equals, value = arg.partition("=") if arg.startswith("--") else ("", "", arg)
+        name = option or (decoded[-1] if decoded else "")
+        is_yaml = name == "--config" or (
+            name.startswith("--") and value.endswith((".yaml", ".yml"))
+        )
+        data = Path(value).read_bytes() if is_yaml and _is_file(value) else b""
+        is_plain = data.isascii() and b"\0" not in data  # which UTF-16 has
+        if not is_plain and (settings := read_settings(Path(value))):
+            value = yaml.safe_dump(settings, sort_keys=False)
+        decoded.append(f"{option}{equals}{value}")
+    return decoded
+
+
+def parse_config(text: str, load: Callable[[str], Any]) -> Any:
+    """Parse a configuration or the value of an option, for jsonargparse and with its ``load``."""
+    return upgrade_config(parse_yaml(text, load))
 
 
 def read_settings(path: Path) -> dict[str, Any]:
@@ -143,7 +160,7 @@ def read_settings(path: Path) -> dict[str, Any]:
         PTQ4VMError: Its encoding is unknown.
     """
     try:
-        settings = read_yaml(path)
+        settings = upgrade_config(read_yaml(path))
     except (OSError, ValueError, RecursionError, yaml.YAMLError):
         return {}
     return settings if isinstance(settings, dict) else {}
@@ -211,5 +228,4 @@ def names_sources(files: Iterable[Path]) -> bool:
         data = read_settings(file).get("data")
         source = data.get("source", source) if isinstance(data, dict) else source
     name = source.get("class_path") if isinstance(source, dict) else source
-    # An earlier name of Builtin was all in lower case.
-    return not (isinstance(name, str) and name.rpartition(".")[2] in ("Auto", "Builtin", "builtin"))
+    return not (isinstance(name, str) and name.rpartition(".")[2] in ("Auto", "Builtin"))

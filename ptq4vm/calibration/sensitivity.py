@@ -11,13 +11,11 @@ import torch
 from torch import Tensor
 from typing_extensions import TypedDict
 
-from ptq4vm._compat.stored import read_stored
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import Progress
 from ptq4vm.data.teacher_keys import PROBED
 from ptq4vm.errors import PTQ4VMError, differences
-from ptq4vm.flow import create_flow
 from ptq4vm.graph import (
     SequenceStore,
     block_layers,
@@ -28,9 +26,10 @@ from ptq4vm.graph import (
     trace,
 )
 from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
-from ptq4vm.graph.teacher import make_teacher, teacher_key
+from ptq4vm.graph.teacher import teacher_key
 from ptq4vm.graph.trace import example_frame
 from ptq4vm.metrics import dtssd, mad
+from ptq4vm.migrations.formats import read_stored
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
 from ptq4vm.quantizers import (
@@ -156,9 +155,6 @@ def measure_sensitivity(
             f"Expected at least one sequence to measure on, got {sequences}. Raise it."
         )
     options = [canonical_bits(label) for label in bits]
-    if path is not None and _has_legacy_framing(path) and "framing" in data.settings():
-        data.keep_earlier_framing()
-        data.attach(make_teacher(network), create_flow("dis"))
     count = len(data.calibration_set)
     if sequences is not None:
         count = min(count, sequences)
@@ -362,22 +358,12 @@ class SensitivityFile(TypedDict):
     layers: list[_FileLayer]
 
 
-def _has_legacy_framing(path: Path) -> bool:
-    """Return whether a sensitivity file uses the legacy clip framing of versions up to 0.2."""
-    if not path.is_file():
-        return False
-    content = read_stored("sensitivity", path, SensitivityFile, "a sensitivity file")
-    return "framing" not in content["settings"]
-
-
 def read_errors(path: Path, settings: dict[str, Any], found: Sensitivity) -> None:
     """Load previously measured errors into ``found``. Raise if the settings differ."""
     if not path.is_file():
         return
     content = read_stored("sensitivity", path, SensitivityFile, "a sensitivity file")
     stored_settings = content["settings"]
-    if "calibration" in stored_settings and stored_settings["calibration"] is None:  # not known
-        settings = {**settings, "calibration": None}
     changed = differences(stored_settings, json.loads(json.dumps(settings)))
     if changed:
         raise PTQ4VMError(

@@ -15,7 +15,6 @@ from pathlib import Path
 from types import FrameType
 
 from ptq4vm import __version__
-from ptq4vm._compat.command_line import help_on_earlier, translate
 from ptq4vm.cli.memory import explain_memory
 from ptq4vm.cli.parsing.argv import (
     configurations_first,
@@ -32,6 +31,7 @@ from ptq4vm.cli.parsing.argv import (
 )
 from ptq4vm.cli.parsing.short_help import SHORT_HELP
 from ptq4vm.errors import PTQ4VMError, remedy
+from ptq4vm.recipes import with_decoded_files
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 
 _LIGHTNING = ("fit", "validate", "test", "predict")
@@ -175,8 +175,8 @@ def _run(args: list[str]) -> None:
         else:
             command(argv)
     except SystemExit as end:
-        if not end.code and {"-h", "--help"} & set(argv):  # a parser has printed its help
-            sys.stdout.write(network_option.HELP if opens_model else help_on_earlier(args[0]))
+        if opens_model and not end.code and {"-h", "--help"} & set(argv):
+            sys.stdout.write(network_option.HELP)  # after the parser's own help
         raise
 
 
@@ -190,28 +190,9 @@ def normalize_arguments(command: str, argv: list[str]) -> tuple[list[str], list[
     configurations = list_configurations(argv)
     if command in _LIGHTNING:
         argv = with_base_configurations(argv)
-    if command != "quantize":  # quantize translates its options together with its recipe
-        argv = translate_legacy_options(command, argv)
+    if command != "quantize":  # quantize orders its files together with its recipe
+        argv = with_decoded_files(configurations_first(argv))
     return argv, configurations
-
-
-def translate_legacy_options(command: str, argv: list[str]) -> list[str]:
-    """Return argv with legacy options renamed, and print a note for each of them.
-
-    Config files are moved to the front, so that options override them regardless of position.
-    """
-    argv, notes = translate(command, configurations_first(argv))
-    tell_notes(notes)
-    return argv
-
-
-def tell_notes(notes: list[str]) -> None:
-    """Print notes about legacy names, in the main process only."""
-    if notes:
-        from ptq4vm.utils import distributed
-
-        for note in notes if distributed.is_main_process() else ():
-            _tell(note, "yellow")
 
 
 # ---- exit status ---------------------------------------------------------------------------------

@@ -12,13 +12,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from ptq4vm._compat.stored import saved_framing
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.calibration import dataset
 from ptq4vm.data.calibration.loader import ShuffledPasses, clip_loader
 from ptq4vm.data.calibration.people import describe_sequences
 from ptq4vm.data.fit_clips import FitClips
-from ptq4vm.data.hyperparameters import open_sources, plain_arguments
+from ptq4vm.data.hyperparameters import open_sources, plain_arguments, stored_arguments
 from ptq4vm.data.inputs import Auto, Builtin, SourceSettings, default_source, list_sources
 from ptq4vm.data.prepared import PreparedData
 from ptq4vm.data.sources.base import DataSettings, Framing, Progress, check_numbers
@@ -100,9 +99,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
         cache_dir: Cache folder; by default $PTQ4VM_CACHE, $XDG_CACHE_HOME/ptq4vm, ~/.cache/ptq4vm.
         public_people: Also calibrate on about 35 openly licensed people, downloaded once (35 MB).
         framing: ``whole`` keeps whole frames, with black bars if the aspect ratio differs.
-            ``center`` reproduces runs up to version 0.2: it crops frames, mirrors their edges in
-            augmentation, skips photographs, uses other built-in backgrounds and weights all sources
-            equally. By default ``whole``, except to resume such a run.
+            ``center`` crops frames, mirrors their edges in augmentation, skips photographs, uses
+            other built-in backgrounds and weights all sources equally. By default ``whole``.
         colored_light: Fraction of the sequences that ``augment`` tints with a random color, so that
             activation ranges cover saturated scenes.
         val_clips: Number of clips for quick validation during a fit: held-out videos, plus one clip
@@ -158,7 +156,6 @@ class VideoMattingDataModule(pl.LightningDataModule):
             root, source = None, _without_auto(source)
         arguments = to_builtin(dict(locals()))
         check_numbers(arguments)
-        self._is_source_default = source is None
         if source is None:
             source = Builtin() if framing == "center" else default_source(root, evaluation)
         super().__init__()
@@ -257,13 +254,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     @classmethod
     def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:  # type: ignore[override]
-        """Load the datamodule from a checkpoint, keeping the framing that the fit used."""
-        # A stored instantiator would import the classes that the checkpoint names.
-        kwargs["_instantiator"] = None
-        data = super().load_from_checkpoint(checkpoint_path, *args, **kwargs)
-        if not saved_framing(checkpoint_path, cls.CHECKPOINT_HYPER_PARAMS_KEY):
-            data.keep_earlier_framing()
-        return data
+        """Load the datamodule as Lightning does, but import nothing that the checkpoint names."""
+        kwargs = {**stored_arguments(checkpoint_path), **kwargs, "_instantiator": None}
+        return super().load_from_checkpoint(checkpoint_path, *args, **kwargs)
 
     def settings(self) -> dict[str, Any]:
         """Return the JSON-serializable settings that affect the result, with `Auto` resolved.
@@ -310,16 +303,6 @@ class VideoMattingDataModule(pl.LightningDataModule):
         """Return the role of each file, with the reason if it is skipped."""
         self.setup("fit")
         return self._prepared.roles
-
-    def keep_earlier_framing(self) -> None:
-        """Use the legacy framing to resume a version 0.2 fit, unless the user set a framing."""
-        if self.hparams["framing"] is None:
-            sources = [Builtin()] if self._is_source_default else self.sources
-            self._arguments = replace(self._arguments, framing="center", sources=sources)
-            self._prepared = PreparedData(self._arguments)
-            self.hparams.update(
-                plain_arguments({**self.hparams, "framing": "center"}, self._arguments)
-            )
 
     def attach(
         self, teacher: Teacher, flow: FlowEstimator | None = None, progress: Progress | None = None
@@ -404,7 +387,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         """Return the resume fingerprint: the data settings and hashes that affect a fit."""
         self._draw()
         batches = {"batch_size": self.batch_size, "steps_per_epoch": self.steps_per_epoch}
-        if self.global_batch_size is not None:  # omit if unset, so fits without the key can resume
+        if self.global_batch_size is not None:
             batches["global_batch_size"] = self.global_batch_size
         return {**self._prepared.calibration_key(), **batches}
 

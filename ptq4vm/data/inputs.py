@@ -329,8 +329,7 @@ def default_source(root: str | Path | None, evaluation: str | None) -> SourceSet
 def _limit_scored(clips: int | None, held_out: int) -> int | None:
     """Return ``eval_clips`` for ``held_out`` videos, given the user's limit ``clips``.
 
-    With more than ``SCORED_VIDEOS`` videos, a limit that covers them all becomes None. This matches
-    the stored settings of legacy runs, which scored all videos by default.
+    With more than ``SCORED_VIDEOS`` videos, a limit that covers them all becomes None.
     """
     if held_out <= SCORED_VIDEOS:
         return clips

@@ -17,7 +17,7 @@ from ptq4vm.data.sources.base import FOLDERS, ClipSource, DataSettings, Progress
 from ptq4vm.data.sources.public import open_public_people, warn_if_incomplete
 from ptq4vm.data.sources.roles import Roles, assign_roles
 from ptq4vm.data.sources.videos import Videos
-from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles
+from ptq4vm.data.storage import FORMAT_VERSION, MATTES_FORMAT, CheckedFiles
 from ptq4vm.data.workers import choose_workers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.settling import MOST_FRAMES
@@ -320,7 +320,7 @@ class PreparedData:
         key["ratio"] = chunks.source.downsample_ratio or "auto"
         if isinstance(chunks.source, Videos):
             key |= {"size": chunks.source.kept_size, "skipped": chunks.skipped}
-        name = short_hash(key | {"format": FORMAT_VERSION} | self.settings.framing_key())
+        name = short_hash(key | {"format": MATTES_FORMAT} | self.settings.framing_key())
         folder = cache / "references" / teacher.cache_folder / name
         limited = within_limit(chunks, limit)
         distributed.together(lambda: limited.add_mattes(teacher, folder, self.files, progress))

@@ -16,6 +16,8 @@ from ptq4vm.utils.torch_files import load_safetensors
 
 FORMAT_VERSION = 7
 """Part of every cache key; increment when the content of the cache or its computation changes."""
+MATTES_FORMAT = 8
+"""Replaces it for the float mattes of scored clips, which must follow any change of decoding."""
 
 
 def make_folder(folder: Path) -> Path:

@@ -6,7 +6,7 @@ import json
 import sys
 import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, cast
@@ -40,6 +40,7 @@ from ptq4vm.matting.model import (
 from ptq4vm.matting.runtimes import choose_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import pick_device
+from ptq4vm.models.registry import create_described
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.frames import WORKING_SIDE, MaskUse, OutputNames, auto_downsample_ratio
 from ptq4vm.types import FrameModel, MattingOutput
@@ -368,3 +369,13 @@ def _plain_attributes(module: nn.Module) -> Iterator[str]:
         if name not in _OF_MODULES and name != "_downsample_ratio":
             with suppress(TypeError, ValueError):
                 yield f"{name}={json.dumps(value)}"
+
+
+def list_state_shapes(
+    description: Mapping[str, Any], path: Path, size: tuple[int, int]
+) -> list[tuple[int, ...]]:
+    """Return the shapes of the states of an exported model, by creating its network."""
+    arguments = {**description["arguments"], "downsample_ratio": description["downsample_ratio"]}
+    network = create_described(description["network"], arguments, path)
+    src = torch.zeros(1).expand(description["layout"].batch, 3, *size)  # which takes no memory
+    return [tuple(state.shape) for state in network.initial_state(src)]

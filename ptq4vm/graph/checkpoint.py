@@ -7,7 +7,6 @@ import copy
 import dataclasses
 import json
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NotRequired
 
@@ -18,21 +17,21 @@ from safetensors.torch import save
 from torch import Tensor
 from typing_extensions import TypedDict
 
-from ptq4vm._compat.stored import complete_tensors, upgrade, without_wrappers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.convert import layer_bits, quantize_network, quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
 from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
 from ptq4vm.graph.trace import example_frame, trace
+from ptq4vm.migrations.formats import upgrade
+from ptq4vm.migrations.models import complete_tensors, without_wrappers
 from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import FixedRounding, QConfig, QuantSpec
-from ptq4vm.settings.qconfig import canonical_bits
 from ptq4vm.utils.files import atomic_write, parse_json, validate
 from ptq4vm.utils.torch_files import load_safetensors
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 _HEADER = "ptq4vm"
 _REFINER = "refiner_ranges"
 
@@ -217,28 +216,13 @@ def load_quantized(path: str | Path) -> tuple[MattingModel, QConfig]:
     return network.eval().requires_grad_(False), qconfig
 
 
-def stored_qconfig(header: Mapping[str, Any]) -> QConfig:
-    """Return the qconfig of a header, without the settings that had no effect on its model.
-
-    Up to version 0.9, only the keys of ``layer_bits`` that named a layer had an effect. The table
-    of layers shows whether a file was written that way.
-    """
-    qconfig, layers = QConfig(**header["qconfig"]), header["layers"]
-    with suppress(PTQ4VMError):
-        resolved = qconfig.bits_by_layer(layers)
-        if all(canonical_bits(bits) == layers[name] for name, bits in resolved.items()):
-            return qconfig.used()
-    named = {key: bits for key, bits in qconfig.layer_bits.items() if key in layers}
-    return dataclasses.replace(qconfig, layer_bits=named).used()
-
-
 def quantize_described(
     plain: MattingModel, header: dict[str, Any], tensors: Mapping[str, Tensor]
 ) -> tuple[MattingModel, QConfig]:
     """Quantize a float network as a header describes, without loading the stored weights."""
-    qconfig = stored_qconfig(header)
-    # Read from the file which layer outputs are quantized. With placement full, this depends on the
-    # version that wrote it.
+    qconfig = QConfig(**header["qconfig"]).used()
+    # Read from the file which layer outputs are quantized. The file also decides which layers are
+    # quantized, and which BatchNorms are folded.
     suffix = ".output_quantizer.ready"
     outputs = [name.removesuffix(suffix) for name in tensors if name.endswith(suffix)]
     # The file replaces weights and scales, so the cheapest range method suffices.
@@ -246,12 +230,11 @@ def quantize_described(
     bits = qconfig.bits_by_layer(header["layers"])
     fast_qconfig = dataclasses.replace(qconfig, range_method="minmax", layer_bits=bits)
     network = quantize_network(plain, fast_qconfig, outputs)
-    if folded := _norms_folded_by_0_5(network, plain, tensors):
+    if folded := _folded_norms(network, plain, tensors):
         plain = copy.deepcopy(plain)
         for name in folded:
             plain.set_submodule(name, torch.nn.Identity())
         network = quantize_network(plain, fast_qconfig, outputs)
-    # The set of quantized layers in a custom network also depends on the version.
     float_layers = quantized_layers(network).keys() - header["layers"].keys()
     if float_layers:
         ignored = (*fast_qconfig.ignored_modules, *sorted(float_layers))
@@ -262,10 +245,10 @@ def quantize_described(
     return network, qconfig
 
 
-def _norms_folded_by_0_5(
+def _folded_norms(
     network: MattingModel, plain: MattingModel, tensors: Mapping[str, Tensor]
 ) -> list[str]:
-    """Return the BatchNorms that are folded in a legacy file, but not in ``network``.
+    """Return the BatchNorms that are folded in the file, but not in ``network``.
 
     They follow layers whose weights other operations read.
     """

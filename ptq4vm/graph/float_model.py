@@ -47,8 +47,8 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
 
     Args:
         name: registry name of the network.
-        recorded: ``float_model`` of the quantized model. Files from version 0.1 lack it, and are
-            assumed to use the official weights.
+        recorded: ``float_model`` of the quantized model. Without it, the official weights are
+            assumed.
         weights: explicit weights, which take precedence. A warning is issued if they differ from
             the recorded weights.
 

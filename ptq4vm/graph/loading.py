@@ -16,7 +16,6 @@ from ptq4vm.graph.checkpoint import (
     load_quantized,
     quantize_described,
     require_calibrated,
-    stored_qconfig,
 )
 from ptq4vm.graph.convert import quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
@@ -28,6 +27,8 @@ from ptq4vm.graph.slim_checkpoint import (
     is_slim_checkpoint,
     load_slim,
 )
+from ptq4vm.migrations.checkpoints import describe_network
+from ptq4vm.migrations.models import complete_tensors
 from ptq4vm.model_files import FINAL_CHECKPOINT, find_checkpoint
 from ptq4vm.models import create_model, float_network, list_models, weights_checksum
 from ptq4vm.models.base import MattingModel
@@ -117,21 +118,6 @@ def restore_ranges(checkpoint: Mapping[str, Any], network: MattingModel) -> None
     network.refiner_ranges = checkpoint.get(_KEY, {}).get("refiner_ranges")
 
 
-def drop_unused_layer_bits_(checkpoint: dict[str, Any], fingerprint_key: str) -> None:
-    """Remove the keys of ``layer_bits`` that had no effect from a Lightning checkpoint's settings.
-
-    They would now change the bits of its layers; see :func:`stored_qconfig`.
-    """
-    description = checkpoint.get(_KEY)
-    if description is None or not description["qconfig"].get("layer_bits"):
-        return
-    qconfig = stored_qconfig(checked_header(description, Path("the checkpoint")))
-    for key in (fingerprint_key, "hyper_parameters"):
-        stored = checkpoint.get(key, {}).get("qconfig")
-        if stored is not None:
-            stored.update(layer_bits=qconfig.layer_bits, weight_grid=qconfig.weight_grid)
-
-
 def load_fit(path: str | Path) -> MattingModel | None:
     """Load the network of a Lightning checkpoint, quantized as the fit would have saved it.
 
@@ -147,7 +133,7 @@ def load_fit(path: str | Path) -> MattingModel | None:
     path = Path(path)
     remedy = "Use another checkpoint, or run the fit again."
     checkpoint = load_plain(path, "a checkpoint", remedy)
-    if not isinstance(checkpoint, dict) or not checkpoint.keys() & {_KEY, SLIM_HEADER}:
+    if not isinstance(checkpoint, dict) or not isinstance(checkpoint.get("state_dict"), dict):
         return None
     tensors = {
         name.removeprefix(_PREFIX): value
@@ -156,7 +142,10 @@ def load_fit(path: str | Path) -> MattingModel | None:
     }
     if SLIM_HEADER in checkpoint:
         return build_slim(checkpoint[SLIM_HEADER], tensors, path)
-    description = dict(checkpoint[_KEY])
+    stored = checkpoint.get(_KEY) or describe_network(checkpoint, tensors, path)
+    if stored is None:
+        return None
+    description = dict(stored)
     custom_rounding = _find_rounding(description.pop(_ROUNDING, None), path)
     scale_bias = bool(description.pop("scale_bias", False))
     header = checked_header(description, path)
@@ -168,7 +157,7 @@ def load_fit(path: str | Path) -> MattingModel | None:
     for name, layer in layers.items():
         _add_learned(layer, f"{name}.", tensors, custom_rounding, scale_bias=scale_bias)
     try:
-        network.load_state_dict(tensors)
+        network.load_state_dict(complete_tensors(tensors, network.state_dict()))
     except RuntimeError as error:
         raise PTQ4VMError(
             f"{path} is damaged: its tensors don't fit its description ({error}). {remedy}"

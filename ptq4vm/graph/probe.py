@@ -23,7 +23,7 @@ from ptq4vm.models.registry import callers_models, origin_of
 Probe = dict[str, Any]
 """Frame ``size``, downsample ``ratio``, pooled output ``means``, and the ``range`` of alpha."""
 PROBE = "probe"
-"""Key of the probe in stored files. It is absent for built-in networks and in legacy files."""
+"""Key of the probe in stored files. It is optional, and absent for built-in networks."""
 _ALPHA_CELLS, _COLOR_CELLS, _TOLERANCE = 8, 2, 2e-4
 _MOST_PIXELS = 2**25
 """Limit on the frame size of a stored probe; an 8K frame fits."""

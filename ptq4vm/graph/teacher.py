@@ -31,10 +31,7 @@ def teacher_key(network: MattingModel) -> str:
 
 
 def device_folder(device: torch.device) -> str:
-    """Return the cache subfolder for outputs computed on a device; empty for the CPU.
-
-    In legacy caches, the CPU folder may also hold outputs that a GPU computed in TF32.
-    """
+    """Return the cache subfolder for outputs computed on a device; empty for the CPU."""
     return "" if device.type == "cpu" else device.type
 
 

@@ -10,9 +10,9 @@ from typing import Annotated, Any, Literal, NotRequired, cast
 from annotated_types import Interval
 from typing_extensions import TypedDict
 
-from ptq4vm._compat.stored import NUMBER, upgrade
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
 from ptq4vm.matting.protobuf import as_text, read_fields
+from ptq4vm.migrations.formats import NUMBER, upgrade
 from ptq4vm.settings.export import MAX_BATCH
 from ptq4vm.settings.frames import Bits, MaskUse
 from ptq4vm.utils.files import parse_json, validate
@@ -23,7 +23,7 @@ METADATA = "ptq4vm"
 CHECKSUM = "ptq4vm_checksum"
 """Metadata key of the :func:`graph_checksum` of an ONNX file."""
 FORMAT_VERSION = 4
-"""Format of models that take a mask. Other models use format 3, which earlier versions can read."""
+"""Format of models that take a mask. Other models use format 3."""
 REMEDY = "Export it again."
 
 Mattes = tuple[Literal["fgr"], Literal["pha"]] | tuple[Literal["pha"]]

@@ -10,7 +10,6 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
-from ptq4vm._compat.stored import state_shapes_by_network
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting.cpu import adds_in_16_bits, count_threads, is_arm
 from ptq4vm.matting.description import (
@@ -22,6 +21,7 @@ from ptq4vm.matting.description import (
     working_size,
 )
 from ptq4vm.matting.integer_faults import IntegerFaults
+from ptq4vm.matting.pytorch import state_shapes_by_network
 from ptq4vm.matting.runtimes import (
     Array,
     ModelSettings,

@@ -282,7 +282,7 @@ _SESSIONS: dict[str, Callable[..., Session]] = {
     "openvino": OpenVINOSession,
     "onnxruntime": ONNXRuntimeSession,
 }
-_EXTRAS = {"onnxruntime": "onnx"}
+_PACKAGES = {"openvino": "openvino", "onnxruntime": '"ptq4vm[onnx]"'}
 """Extras of ptq4vm that aren't named after the runtime that they install."""
 # executorch itself is a namespace, which exists even where its files are gone.
 _MODULES = {"executorch": "executorch.runtime", "litert": "ai_edge_litert.interpreter"}
@@ -341,7 +341,7 @@ def import_runtime(runtime: str) -> Any:
     try:
         package = importlib.import_module(_MODULES.get(runtime, runtime))
     except ImportError as error:
-        command = f'pip install "ptq4vm[{_EXTRAS.get(runtime, runtime)}]"'
+        command = "pip install " + _PACKAGES.get(runtime, f'"ptq4vm[{runtime}]"')
         raise ModelError(f"{runtime} isn't installed. Install it with {command}.") from error
     if runtime == "onnxruntime" and sys.platform == "win32":
         package.disable_telemetry_events()  # elsewhere an environment variable does it

@@ -11,7 +11,6 @@ import torch
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
-from ptq4vm._compat.alias import Alias
 from ptq4vm.calibration import make_teacher, teacher_key
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
@@ -19,7 +18,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, save_quantized
 from ptq4vm.graph.convert import describe_bits
-from ptq4vm.graph.loading import drop_unused_layer_bits_, fold_learned_, restore_ranges
+from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Protocol, Scoring
@@ -39,11 +38,7 @@ from ptq4vm.phases.fitting.gradients import average_step_
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
-from ptq4vm.phases.fitting.resume_checks import (
-    describe_resumption,
-    has_legacy_framing,
-    require_same_fit,
-)
+from ptq4vm.phases.fitting.resume_checks import describe_resumption, require_same_fit
 from ptq4vm.phases.fitting.resume_fingerprint import ResumeFingerprint, own_settings, to_jsonable
 from ptq4vm.phases.fitting.resume_position import reached, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
@@ -117,9 +112,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     _shown_loss = "loss"
     """Name of the loss in the progress bar. The plain ``loss`` goes to no logger."""
 
-    bits = Alias("model_bits")
-    data = Alias("matting_data")
-
     def __init__(
         self,
         network: MattingModel,
@@ -144,7 +136,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self._fit = ExitStack()
         self.reached = (0, 0)
         """Resume position: the epoch and the number of batches finished in it."""
-        self._retrained: list[str] | bool = []
+        self._retrained: list[str] = []
         """Result of :func:`retrained_blocks`; checkpoints pass it on to later phases."""
         self._as_written: dict[str, MattingModel] = {}
         """The folded network that replaces ``network`` during the last validation."""
@@ -194,7 +186,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         distributed.introduce(jointly=stage != "predict")  # in predict, ranks finish independently
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
         self.reached = (0, 0)
-        self._fingerprint.uses_data_seed = False
         if self.matting_data is None and (self.takes_loader or stage != "fit"):
             return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
@@ -304,9 +295,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self._unfold()
         restore_ranges(checkpoint, self.network)
         if self.is_fitting:
-            if self.matting_data is not None and has_legacy_framing(checkpoint):
-                self.matting_data.keep_earlier_framing()
-                self.setup("fit")  # Lightning's own call came before the checkpoint was read
             self._require_same(
                 checkpoint, self.trainer.ckpt_path, self.trainer, self.matting_data, "fit"
             )
@@ -362,15 +350,10 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             data.setup(stage)
             return None
         content = trainer.strategy.load_checkpoint(checkpoint, weights_only=True)
-        if stage == "fit" and has_legacy_framing(content):
-            data.keep_earlier_framing()
         data.setup(stage)
         self._require_same(content, checkpoint, trainer, data, stage)
         epochs = max_epochs(trainer) if stage == "fit" else None
         return describe_resumption(content, checkpoint, self.epoch_is, epochs)
-
-    def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
-        """Upgrade a legacy checkpoint in place; a hook for phase-specific conversions."""
 
     def _require_same(
         self,
@@ -380,9 +363,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         data: VideoMattingDataModule | None,
         stage: str,
     ) -> None:
-        drop_unused_layer_bits_(checkpoint, CONTRACT)
-        self._upgrade_(checkpoint)
-        self._fingerprint.uses_data_seed = "seed" not in (checkpoint.get(CONTRACT) or {})
         contract = self.contract(trainer, data, stage)
         require_same_fit(checkpoint, path, self, self._teacher[0], contract, fitting=stage == "fit")
 
@@ -402,11 +382,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     def epochs(self) -> int | None:
         """Number of epochs that a fit must have; None if the trainer may choose."""
         return None
-
-    @property
-    def accepted_epochs(self) -> Collection[int | None]:
-        """Values of ``max_epochs`` that are accepted and replaced by :attr:`epochs`."""
-        return {self.epochs}
 
     @property
     def seed(self) -> int:
@@ -502,8 +477,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     def _save(self, origin: dict[str, Any]) -> None:
         """Fold the learned parameters, and write the quantized checkpoint from rank 0."""
         if self._retrained:
-            key = "retrained" if self._retrained is True else "retrained_blocks"
-            origin = {**origin, key: self._retrained}
+            origin = {**origin, "retrained_blocks": self._retrained}
         self._finish(save_quantized, self.network, self.qconfig, self.output, origin)
 
 

@@ -5,8 +5,6 @@ A job works in one run folder:
 * The same settings resume a run. Different settings are rejected, and the folder stays unchanged.
 * A step whose result is in the folder is not repeated.
 * Resuming compares ``settings.json``. ``run.json`` (versions, code, trainer) is only a record.
-* Runs from older versions can be read, compared, used for matting and exported, even if they can't
-  be resumed.
 """
 
 from ptq4vm.pipeline.adapt import adapt

@@ -37,7 +37,7 @@ from ptq4vm.pipeline.run.checkpoint_rows import atomic_copy, check_checkpoints, 
 from ptq4vm.pipeline.run.export import choose_size, export_and_benchmark
 from ptq4vm.pipeline.run.report import load_networks, write_report
 from ptq4vm.pipeline.run.result import QuantizeResult, describe_result, read_result, write_table
-from ptq4vm.pipeline.run.resume import choose_folder, claim, describe_run, has_outdated_scores
+from ptq4vm.pipeline.run.resume import choose_folder, claim, describe_run
 from ptq4vm.pipeline.run.settings import decide_run, stated_options
 from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
@@ -170,7 +170,7 @@ def quantize(
             f"edits of {', '.join(cells)} in a cell can be missed; for a new run, choose another "
             "output"
         )
-    if finished is not None and not run.has_loggers and not has_outdated_scores(folder, data):
+    if finished is not None and not run.has_loggers:
         claim(run.folder, described)  # the clips may have moved
         run.progress.announce(f"{run.folder} was finished on {read_run(run.folder).when} UTC")
         return finished

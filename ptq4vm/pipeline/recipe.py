@@ -1,6 +1,5 @@
 """Load recipes into `Recipe` objects, with the same parser as `ptq4vm quantize`."""
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cache, cached_property
@@ -13,7 +12,7 @@ from jsonargparse import ArgumentError, ArgumentParser, Namespace, get_loader, s
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import find_configuration, read_settings
+from ptq4vm.recipes import find_configuration, parse_config, read_settings
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import changed
@@ -23,11 +22,10 @@ from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.resolve import add_job_settings, resolve
 from ptq4vm.settings.sizes import parse_size
-from ptq4vm.utils.yaml_files import parse_yaml
 
 # Register the loader under a separate name, to leave the calling program's parsers unaffected.
 _load_yaml = get_loader("yaml")
-set_loader("ptq4vm", lambda text: parse_yaml(text, _load_yaml), (yaml.YAMLError, UnicodeError))
+set_loader("ptq4vm", lambda text: parse_config(text, _load_yaml), (yaml.YAMLError, UnicodeError))
 
 
 @dataclass(frozen=True)
@@ -86,9 +84,7 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
         PTQ4VMError: There is no such recipe, or it has invalid settings.
     """
     path = find_configuration(str(recipe))
-    words, notes = resolve([path], None if clips is None else str(clips))
-    for note in notes:
-        warnings.warn(note, DeprecationWarning, stacklevel=2)
+    words = resolve([path], None if clips is None else str(clips))
     parser = _parser()
     try:
         parsed = parser.parse_args(words)

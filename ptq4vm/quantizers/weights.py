@@ -293,7 +293,7 @@ class WeightQuantizer(nn.Module):
             weight: the quantized weight.
             floats: the float network's weight, same shape. Each latent starts at its code, shifted
                 toward this weight. There is no shift if this is None, or if the absorbed γ are
-                unknown, as in some legacy checkpoints.
+                unknown.
 
         Raises:
             RuntimeError: the weight is not fixed.

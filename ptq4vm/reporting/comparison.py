@@ -179,7 +179,7 @@ def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
 
 def _compare_settings(runs: Sequence[RunFolder]) -> tuple[list[str], list[dict[str, Any]]]:
     """Return the keys of the settings in which runs differ, and all settings of each run."""
-    # Earlier versions didn't record what the target changed. Then compare the settings as given.
+    # Unless all runs record what the target changed, compare the settings as given.
     is_recorded = all("qconfig" in run.record for run in runs)
     settings = [
         flat_settings(run.effective_settings if is_recorded else run.settings) for run in runs

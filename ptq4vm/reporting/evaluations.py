@@ -27,7 +27,7 @@ def read_evaluations(path: Path) -> list[RunFolder]:
     rows = read_rows(path)
     if "conditions" not in meta:
         return [_as_run(path, row, meta) for row in rows]
-    totals = [row for row in rows if "/" not in row.name]  # version 0.8 has only a suite's parts
+    totals = [row for row in rows if "/" not in row.name]
     return [_as_run(path, row, meta | meta["conditions"][row.name]) for row in totals or rows]
 
 

@@ -104,7 +104,7 @@ def measure_signal(teacher: MattingModel, network: MattingModel, src: Tensor) ->
 
     Returns:
         Signal-to-quantization-noise ratios by layer name; None for layers whose scale is not known,
-        as in some checkpoints of earlier versions, and for the narrower ones of a slim model.
+        as with an unknown γ, and for the narrower ones of a slim model.
         Layers that read chosen pixels have none for their output.
     """
     twin = fold_batch_norm_(copy.deepcopy(teacher))

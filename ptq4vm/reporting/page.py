@@ -14,7 +14,6 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from matplotlib import colormaps
 from torch import Tensor
 
-from ptq4vm.deploy import TARGETS
 from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio
 from ptq4vm.reporting.charts import (
     block_charts,
@@ -33,6 +32,7 @@ from ptq4vm.reporting.run_folder import NOISE, SHEET, RunFolder
 from ptq4vm.reporting.summary import next_command, summarise_run
 from ptq4vm.reporting.tables import format_number, ratio, speed_cells, table_cells
 from ptq4vm.reporting.verdict import read_verdict
+from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import CAMERA_NOISE
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.video import open_writer

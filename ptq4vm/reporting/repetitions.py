@@ -7,14 +7,11 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations
-from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import differences, flat_settings
-from ptq4vm.model_files import record_of
 from ptq4vm.reporting.coverage import SCORED
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder
-from ptq4vm.utils.digests import short_hash
 
 Group = Sequence[RunFolder]
 """Runs that differ only in their seed."""
@@ -81,16 +78,15 @@ def _are_same(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Compare settings, but not the variables of custom classes."""
     first, second = dict(first), dict(second)
     for key in filter(_CODE.match, first.keys() | second.keys()):
-        is_known = key in first and key in second  # versions up to 0.7 have no digest of the code
+        is_known = key in first and key in second
         for settings in (first, second):
             settings[key] = settings[key].rpartition(":")[0] if is_known else None
-    # Older records lack the optional settings of later versions, which counts as None.
     return not differences(first, second)
 
 
 def _draws(run: RunFolder) -> tuple[object, object]:
     """Return the seed of a run's steps, and its sequences, which ``data.seed`` alone may change."""
-    content = run.settings.get("content") or {}  # None in runs of format 1
+    content = run.settings.get("content") or {}
     return run.settings["data"].get("seed"), content.get("calibration")
 
 
@@ -114,14 +110,14 @@ def _without_draws(run: RunFolder) -> dict[str, Any]:
 def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
     """Return whether two runs differ at most in their seeds and in variables of their code."""
     first, second = without_seed(run), without_seed(other)
-    if (_FILES in first) != (_FILES in second):  # versions up to 0.6 know only the folder
+    if (_FILES in first) != (_FILES in second):  # one of them records only the folder
         for settings, each in ((first, run), (second, other)):
             settings |= {_FILES: None, _ROOT: each.settings["data"]["root"]}
-    is_same_start = _start_of(run) == _start_of(other)  # version 0.2 knows only its checksum
+    is_same_start = _start_of(run) == _start_of(other)
     start, other_start = (_start_settings(each.record.get("start")) for each in (run, other))
     if start and other_start and _are_same(start, other_start):  # their hashes cover variables too
         is_same_start = True
-    if is_same_start or _repeats_legacy_start(run, other) or _repeats_legacy_start(other, run):
+    if is_same_start:
         second |= {key: first[key] for key in first.keys() & _STARTS}
     if not _are_same(first, second):
         return False
@@ -129,26 +125,9 @@ def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
 
 
 def _ratios(run: RunFolder) -> tuple[float, ...]:
-    """Return the downsample ratios of a run's scores. Version 0.8 always used the network's."""
+    """Return the downsample ratios of a run's scores; by default that of its network."""
     scored = run.coverage.get(SCORED)
     return (run.settings.get("downsample_ratio", 1.0),) if scored is None else scored.ratios
-
-
-def _repeats_legacy_start(run: RunFolder, legacy: RunFolder) -> bool:
-    """Return whether a run's start is another seed of a start that version 0.6 has recorded.
-
-    That version hashed the start's settings with the folder of the clips, not their fingerprint.
-    """
-    start = run.record.get("start") or {}
-    settings = dict(start.get("settings") or {})
-    files = settings.pop(_FILES, None)
-    if files is None:
-        return False
-    roots = [flat_settings(record_of(Path(start["model"]))).get(f"settings.{_ROOT}")]
-    if files == run.record.get("calibration_files"):  # works even if the start has been removed
-        roots.append(run.settings["data"]["root"])
-    hashes = [short_hash({**settings, _ROOT: root}) for root in roots]
-    return legacy.record.get("start_experiment") in hashes
 
 
 def _start_of(run: RunFolder) -> list[object]:
@@ -162,7 +141,7 @@ def have_same_clips(run: RunFolder, other: RunFolder) -> bool:
     if "scored_clips" in first and "scored_clips" in second:
         shared = first.keys() & second.keys() & {"scored_clips", "held_out_clips"}
         return all(first[name] == second[name] for name in shared)
-    # Versions up to 0.6 have no fingerprint. One float model reacts alike to noise on equal clips.
+    # Without a fingerprint: one float model reacts alike to noise on equal clips.
     noises = [each.noise.fidelity for each in (run, other) if each.noise and each.noise.fidelity]
     if len(noises) < 2 or _float_model(run) != _float_model(other):
         return True
@@ -219,7 +198,7 @@ def _differs(key: str, peers: Sequence[Mapping[str, Any]]) -> bool:
     if key.startswith("rows."):  # a row that only some runs have is told by its title
         row = ".".join(key.split(".")[:2])
         peers = [values for values in peers if f"{row}.title" in values]
-    if key.startswith("start."):  # versions up to 0.6 don't record the settings of a start
+    if key.startswith("start."):  # the settings of a start may be unknown
         peers = [values for values in peers if "start.network" in values]
     if key == _ROOT and all(_FILES in values for values in peers):
         key = _FILES

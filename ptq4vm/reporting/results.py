@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from typing_extensions import TypedDict
 
-from ptq4vm._compat.stored import NUMBER, read_stored
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.migrations.formats import NUMBER, read_stored
 from ptq4vm.utils.files import parsed, write_json
 
 if TYPE_CHECKING:  # results are read without torch
@@ -272,7 +272,7 @@ def read_scores(path: Path, network: str | None = None) -> Scores:
     expected = "the scores of a network"
     remedy = "Remove the file, and the network is scored again."
     content = read_stored("scores", path, dict[str, Any], expected, remedy)
-    measured = content.pop("network", None)  # unknown in runs of the first release
+    measured = content.pop("network", None)
     if network is not None and measured not in (None, network):
         raise PTQ4VMError(
             f"{path} has the scores of another model: a file of this run was replaced. Put it "

@@ -8,8 +8,8 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ptq4vm._compat.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.migrations.formats import read_stored, upgrade
 from ptq4vm.reporting.results import FLOAT, is_timing, read_speeds
 from ptq4vm.reporting.run_folder import METRICS, SPEED, USAGE, RunFolder, _read
 from ptq4vm.reporting.run_folder import values_by_frame as values_by_frame
@@ -100,8 +100,7 @@ def _add_losses(line: dict[str, str], losses: Losses) -> None:
     if line.get("biq/block"):
         block = int(parse_number(line["biq/block"]))
         losses.hard[block] = parse_number(line["biq/hard"])
-        # A fit that resumes within a block lacks it. For a retrained block, version 0.4 has logged
-        # the loss after learning.
+        # A fit that resumes within a block lacks it. If it equals the result, it tells nothing.
         if line.get("biq/nearest") and line["biq/nearest"] != line["biq/hard"]:
             losses.nearest[block] = parse_number(line["biq/nearest"])
     if line.get("gac/loss"):

@@ -36,8 +36,8 @@ from typing import TYPE_CHECKING, Any, NotRequired
 from typing_extensions import TypedDict
 
 from ptq4vm import __version__
-from ptq4vm._compat.stored import read_stored, upgrade
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.migrations.formats import read_stored, upgrade
 from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.cells import escape_csv, unescape_csv
@@ -175,7 +175,7 @@ class RunFolder:
     rows: tuple[ResultRow, ...]
     """Result table; empty if the run isn't finished."""
     noise: Scores | None = None
-    """How far camera noise moves the float network's alpha; None in runs of earlier versions."""
+    """How far camera noise moves the float network's alpha; None if it wasn't measured."""
     coverage: Mapping[str, Coverage] = field(default_factory=dict)
     """What the scores cover, by the keys of :mod:`ptq4vm.reporting.coverage`."""
 
@@ -231,7 +231,7 @@ class RunFolder:
         time = self.record.get("finished")
         if time is None and self.record.get("starts"):
             time = self.record["starts"][-1]["time"]
-        if time is None:  # a run of the first release
+        if time is None:
             changed = (self.folder / (METRICS if self.rows else SETTINGS)).stat().st_mtime
             time = datetime.fromtimestamp(changed, UTC).isoformat()
         date, _, clock = time.partition("T")
@@ -359,7 +359,7 @@ def find_runs(folder: Path) -> list[Path]:
 
 
 def read_run_settings(folder: Path) -> _Settings:
-    """Read the settings of a run; those of earlier versions get their current names.
+    """Read the settings of a run.
 
     Raises:
         PTQ4VMError: the file is missing, damaged, or of a later version.

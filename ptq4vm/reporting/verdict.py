@@ -8,7 +8,7 @@ from pathlib import Path
 
 from typing_extensions import TypedDict
 
-from ptq4vm._compat.stored import NUMBER, latest, read_stored
+from ptq4vm.migrations.formats import NUMBER, latest, read_stored
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.files import parsed, write_json
 
@@ -30,7 +30,7 @@ class ClipScore:
     fog: float | None = None
     """In a clip without people: MAD to the float model, ×10³."""
     downsample_ratio: float | None = None
-    """Ratio at which it was matted; None in the files of version 0.8 and older."""
+    """Ratio at which it was matted; None if it is unknown."""
 
 
 class _File(TypedDict):

@@ -8,7 +8,6 @@ from pkgutil import resolve_name
 from traceback import extract_tb
 from typing import Any
 
-from ptq4vm._compat.names import relocated_path
 from ptq4vm.errors import PTQ4VMError
 
 Choice = str | dict[str, Any]
@@ -96,7 +95,7 @@ def find_imported(choice: Choice, base: type) -> tuple[type, dict[str, Any]] | N
     This function never imports anything. Unlike a configuration, a stored model is untrusted.
     """
     path, arguments = _path_and_arguments(choice)
-    module_name, _, name = relocated_path(path).rpartition(".")
+    module_name, _, name = path.rpartition(".")
     found = getattr(sys.modules.get(module_name), name, None)
     if isinstance(found, type) and issubclass(found, base):
         return found, dict(arguments)

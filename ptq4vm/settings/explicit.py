@@ -15,9 +15,9 @@ import yaml
 from jsonargparse import get_loader
 
 from ptq4vm.errors import flat_settings
-from ptq4vm.recipes import recipes_folder
+from ptq4vm.recipes import parse_config, recipes_folder
 from ptq4vm.settings.batches import BATCH_PATHS
-from ptq4vm.utils.yaml_files import SECTIONS, parse_yaml
+from ptq4vm.utils.yaml_files import SECTIONS
 
 _RECIPE = "recipe."
 
@@ -58,7 +58,7 @@ def read_sources(argv: Sequence[str]) -> list[Source]:
         file = Path(value) if name in ("config", "model") and isfile(value) else None  # noqa: PTH113  # takes any text
         with suppress(OSError, ValueError, RecursionError, yaml.YAMLError):
             text = value if file is None else file.read_text(encoding="utf-8")
-            value = parse_yaml(text, get_loader("yaml"))
+            value = parse_config(text, get_loader("yaml"))
         for key in () if name == "config" else reversed(name.split(".")):
             value = {key: value}
         if isinstance(value, dict):

@@ -308,13 +308,16 @@ class QuantizeSettings:
         return DEFAULT_BUDGET if self.budget is None else self.budget
 
     def plain(self) -> dict[str, Any]:
-        """Return all settings, including the methods, as nested dictionaries."""
+        """Return all settings, including the methods, as nested dictionaries.
+
+        Unused optional settings are left out.
+        """
         budget = self.auto_budget if AUTO in self.bits else None
         rows = {key: self._plain_method(method) for key, method in self.methods.items()}
         plain = {**asdict(self), "budget": budget, "rows": rows}
-        if self.slim_steps == 0:  # Omit unused settings, to match stored runs that lack them.
+        if self.slim_steps == 0:
             del plain["slim"], plain["slim_steps"], plain["slim_batch_size"]
-        for name in GLOBAL_BATCHES:  # Legacy runs lack these settings too.
+        for name in GLOBAL_BATCHES:
             if plain[name] is None:
                 del plain[name]
         if self.block_reconstruction.solver is None:
@@ -328,10 +331,10 @@ class QuantizeSettings:
         plain = asdict(method)
         if plain.pop("method") is not None:
             plain["options"] = asdict(self.options(method))
-            for name in ("solver", "authors_code"):  # Stored runs lack these settings.
+            for name in ("solver", "authors_code"):
                 if plain["options"].get(name) is None:
                     plain["options"].pop(name, None)
-        for name in _ROW_COUNTS:  # Omit unused settings, to match stored runs that lack them.
+        for name in _ROW_COUNTS:
             if plain[name] is None:
                 del plain[name]
         return plain

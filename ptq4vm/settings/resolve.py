@@ -2,21 +2,22 @@
 
 import json
 from collections.abc import Sequence
-from graphlib import CycleError, TopologicalSorter
+from graphlib import CycleError
 from pathlib import Path
 from typing import Any
 
 from jsonargparse import ArgumentParser
 
-from ptq4vm._compat.command_line import translate
-from ptq4vm._compat.stored import upgrade
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.migrations.formats import upgrade
+from ptq4vm.migrations.runs import row_order
 from ptq4vm.recipes import (
     find_classes_beside,
     names_sources,
     read_settings,
     settings_of_run,
     with_bases,
+    with_decoded_files,
 )
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.decide import add_rule_keys
@@ -29,7 +30,7 @@ _BUILTIN = "builtin"
 
 def resolve(
     configurations: Sequence[Path], clips: str | None = None, options: Sequence[str] = ()
-) -> tuple[list[str], list[str]]:
+) -> list[str]:
     """Build the argv of a job, from lowest to highest precedence: bases, files, clips, options.
 
     Args:
@@ -38,8 +39,7 @@ def resolve(
         options: command-line arguments, such as ``--block_steps=8``.
 
     Returns:
-        The argv for a parser set up by :func:`add_job_settings`, and a note for each legacy option.
-        The argv uses the current option names.
+        The argv for a parser set up by :func:`add_job_settings`.
 
     Raises:
         PTQ4VMError: A base is missing, a file is meant for another command, or the settings of a
@@ -61,7 +61,7 @@ def resolve(
     elif clips is not None:
         argv += [] if names_sources(files) else ["--data.source=Auto"]
         argv.append(f"--data.root={clips}")
-    return translate("quantize", [*argv, *options])
+    return with_decoded_files([*argv, *options])
 
 
 def add_job_settings(parser: ArgumentParser) -> None:
@@ -96,35 +96,15 @@ def _read_run(path: Path, own_clips: bool) -> dict[str, Any] | None:
         if settings is None:
             return None
         if AUTO not in settings["bits"]:
-            settings["budget"] = None  # Legacy runs may store a budget that had no effect.
+            settings["budget"] = None  # it has no effect
         if isinstance(settings["budget"], str):
             raise PTQ4VMError(
                 f"{path} has a budget of {settings['budget']}, which this version can't express. "
                 "Use the run's recipe, with a --budget above the operations of W4A4."
             )
-        order = _row_order(stored, path.with_name("metrics.json"))
+        table = path.with_name("metrics.json")
+        results = upgrade("results", read_settings(table), table, settings=stored)
+        order = row_order(stored["rows"], results, list(DEFAULT_ROWS))
         return {**settings, "rows": {name: stored["rows"][name] for name in order}}
     except (AttributeError, CycleError, LookupError, TypeError, ValueError) as error:
         raise PTQ4VMError(f"{path} is damaged ({error!r}). Use the run's recipe.") from error
-
-
-def _row_order(stored: dict[str, Any], table: Path) -> list[str]:
-    """Return the names of a run's rows in execution order. The last row is the result.
-
-    Versions up to 0.1 stored the rows alphabetically. For a finished run, the order is recovered
-    from its results table.
-    """
-    rows = stored["rows"]
-    names = list(rows)
-    if names != sorted(names):
-        return names
-    results = upgrade("results", read_settings(table), table, settings=stored)
-    scored = [row.get("method") for row in results.get("rows", ())]
-    for known in (scored, DEFAULT_ROWS):
-        order = [name for name in dict.fromkeys(known) if name in rows]
-        if len(order) == len(rows) and (known is scored or len(known) == len(rows)):
-            return order
-    starts = {name: [row["start"]] if row["start"] else [] for name, row in rows.items()}
-    if all(start < name for name in names for start in starts[name]):
-        return names
-    return list(TopologicalSorter(starts).static_order())

@@ -25,7 +25,7 @@ _EXPECTED_WARNINGS = (
     "recommended to use .self.log",  # metrics are those of all processes already
     "compute.. method of metric .* was called before",  # on a rank without a clip
     "AccumulateGrad node's stream does not match",  # Lightning builds DDP on a side stream
-    "LightningCLI's args parameter is intended",  # it always gets them, by today's names
+    "LightningCLI's args parameter is intended",  # it always gets them
 )
 
 

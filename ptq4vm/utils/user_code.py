@@ -108,7 +108,7 @@ def edited_classes(
     A class can't be compared if it lacks a digest, or has the bytecode of another Python version.
 
     Args:
-        before: stored result of :func:`digest_classes`; None up to version 0.7.
+        before: stored result of :func:`digest_classes`; None if there is none.
         now: current result.
         with_values: also compare the variables, class attributes and default arguments.
     """

@@ -4,7 +4,6 @@ import argparse
 import sys
 from pathlib import Path
 
-from ptq4vm.cli import tell_notes
 from ptq4vm.cli.parsing.early_check import check_options
 from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.cli.parsing.options import TRUST, parse_size
@@ -69,27 +68,23 @@ def run_quantize(args: list[str]) -> None:
         return
     files = [] if named.recipe is None else [find_recipe(named.recipe)]
     files += map(Path, named.config)
-    without_recipe = None
-    keys = {key for source in read_sources(resolve(files)[0]) for key in source.settings}
+    keys = {key for source in read_sources(resolve(files)) for key in source.settings}
     if named.data is not None and keys <= _NO_METHOD:
-        if files:
-            without_recipe, _ = resolve(files, named.data, _as_options(named, rest))
         files = [find_recipe(DEFAULT_RECIPE), *files]
     if named.size is not None:
         parse_size(named.size)  # report an invalid size before the slow imports
     if named.help:
-        argv, notes = resolve(files)
+        argv = resolve(files)
     else:
-        argv, notes = resolve(files, named.data, _as_options(named, rest))
+        argv = resolve(files, named.data, _as_options(named, rest))
         _require_runtime(argv)
-    tell_notes(notes)
     check_options(make_options(), argv)
     from ptq4vm.cli.commands import quantize_job
 
     if named.help:
         quantize_job.print_settings(named.help, argv)
     else:
-        quantize_job.run_job(argv, named.verbose, without_recipe)
+        quantize_job.run_job(argv, named.verbose)
 
 
 def make_options() -> ArgumentParser:

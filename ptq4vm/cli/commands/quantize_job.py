@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
-from ptq4vm._compat.command_line import help_on_earlier
 from ptq4vm.cli.commands.quantize import GROUPS, make_options
 from ptq4vm.cli.commands.row_options import join_row_options
 from ptq4vm.cli.devices import print_device, trainer_device
@@ -61,31 +60,20 @@ def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
     for values in (defaults, *groups.values()):
         parser.set_defaults(values)
     parser.print_help()
-    sys.stdout.write(help_on_earlier("quantize"))
 
 
-def run_job(
-    args: list[str], verbose: bool = False, without_recipe: list[str] | None = None
-) -> None:
+def run_job(args: list[str], verbose: bool = False) -> None:
     """Quantize a model and print the summary of the run.
 
     Args:
         args: command line arguments. Without ``--output``, a run with different settings gets a new
             folder.
         verbose: also print the table and the paths of all files.
-        without_recipe: the same arguments without the default recipe, as version 0.5 read them.
-            They are used to resume a run that was started that way.
     """
     parser = _settings()
     argv, printing = split_print_config(args)
     numbered = not any(arg.partition("=")[0] == "--output" for arg in argv)
     job, interrupted = _decide(parser, argv, numbered)
-    legacy_output = Recipe.output if numbered else job.output
-    if without_recipe and interrupted is None and (legacy_output / SETTINGS).is_file():
-        legacy_argv, _ = split_print_config(without_recipe)
-        earlier, folder = _decide(parser, legacy_argv, numbered)
-        if folder is not None and not (numbered and read_record(folder).get("finished")):
-            argv, job, interrupted = legacy_argv, earlier, folder
     print_notes(job.notes)
     if printing:
         parser.parse_args([*join_row_options(parser, argv), *_as_options(job), *printing])

@@ -155,7 +155,7 @@ class PhaseCLI(LightningCLI):
         scored = None if self.command == "fit" else self.resumed or self.result
         # Open the network first, since loading a checkpoint needs it.
         self.network = open_given_network(given, sources)
-        recipe_notes, defaults, of_recipe = recipe_argv(given, self.resumed, scored, sources)
+        recipe_notes, defaults, of_recipe = recipe_argv(given, scored, sources)
         sources = [*of_recipe, *sources]
         self.stated = chosen_keys(sources)
         super().parse_arguments(parser, [self.command, *defaults, *argv[1:]])
@@ -299,8 +299,6 @@ class PhaseCLI(LightningCLI):
         self._use_folder(claim_folder(self.trainer))
         if self.command == "fit":
             self._try_export()
-            # Save the framing in use, since a fit resumed from version 0.2 keeps its old framing.
-            self.config["fit"].data.framing = self.datamodule.hparams["framing"]
             for line in self.datamodule.describe(self.model.needs_many_people):
                 console.print(line, soft_wrap=True)
         if message is not None:

@@ -3,7 +3,6 @@
 import json
 import warnings
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
 from ptq4vm.phases.fitting.initial_model import initial_bits
 from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
-from ptq4vm.pipeline.fit.recipe import Phase, choose_recipe, recipe_arguments, rows_of
+from ptq4vm.pipeline.fit.recipe import Phase, choose_recipe, recipe_arguments
 from ptq4vm.pipeline.recipe import Recipe, open_recipe
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.explicit import Source, last_source
@@ -32,10 +31,7 @@ _NONE: tuple[list[str], list[str], list[Source]] = ([], [], [])
 
 
 def recipe_argv(
-    given: Namespace,
-    resumed: str | None,
-    scored: str | Path | None = None,
-    given_sources: Sequence[Source] = (),
+    given: Namespace, scored: str | Path | None = None, given_sources: Sequence[Source] = ()
 ) -> tuple[list[str], list[str], list[Source]]:
     """Return messages about the recipe, a ``--config`` to put first, and its sources.
 
@@ -43,7 +39,6 @@ def recipe_argv(
 
     Args:
         given: the user's settings, without defaults.
-        resumed: Lightning checkpoint that the command resumes from.
         scored: the checkpoint or the result that the command scores; None for a fit.
         given_sources: the config files and options behind ``given``.
 
@@ -71,8 +66,6 @@ def recipe_argv(
         arguments = recipe_arguments(recipe, name, phase)
         if "target" in arguments and _is_for_another_runtime(stated, arguments["target"]):
             del arguments["target"]
-    elif resumed is not None and phase != "slim" and len(rows_of(recipe.settings, phase)) > 1:
-        arguments = _without_rows(recipe, name, phase)
     else:
         arguments = _named_recipe(recipe, name, phase, stated, bits)
     notes = [f"recipe      {name}, for the method alone"]
@@ -112,9 +105,7 @@ def _as_fit(source: Source, phase: Phase) -> Source:
         if row.get("method"):  # a published method has its own learning rates
             model["affine_lr"] = None
         model |= row.get("options", {})
-    # Recipes copied from version 0.5 lack follow_rounding, but their learning rates are also meant
-    # for `rounding: solved`.
-    follows = source.settings.get("follow_rounding", model.get("rounding") == "solved" or None)
+    follows = source.settings.get("follow_rounding")
     return Source({"model": model, "follow_rounding": follows}, source.file)
 
 
@@ -123,17 +114,6 @@ def _is_for_another_runtime(stated: dict[str, Any], target: str) -> bool:
     placement = stated.get("qconfig.placement", QConfig().placement)
     is_symmetric = stated.get("qconfig.activation_grid") == "symmetric"
     return is_symmetric or placement not in find_target(target).placements
-
-
-def _without_rows(recipe: Recipe, name: str, phase: Phase) -> dict[str, Any]:
-    """Return a recipe's arguments without its rows, so that fits from version 0.2 can resume."""
-    warnings.warn(
-        f"This fit runs the general settings of the recipe {name}, and none of its rows.",
-        stacklevel=1,
-    )
-    return recipe_arguments(
-        replace(recipe, settings=replace(recipe.settings, rows=None)), name, phase
-    )
 
 
 def _named_recipe(

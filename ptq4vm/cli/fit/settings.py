@@ -9,11 +9,10 @@ from typing import Any
 
 from jsonargparse import ArgumentParser, Namespace
 
-from ptq4vm._compat.retrained_fits import missing_rates
-from ptq4vm._compat.shipped_files import formerly_overridden
 from ptq4vm.cli.fit.checkpoints import choose_start, describe_start
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.custom_network import is_path, open_network, with_any_weights
 from ptq4vm.models.registry import origin_of
@@ -87,6 +86,8 @@ def decide_fit(
             model.network = network
     is_file = resumed is not None and Path(resumed).is_file()
     stopped = WholeCheckpoints().load_checkpoint(resumed) if is_file else {}
+    if is_file and scored is None:
+        require_resumable(stopped, resumed)
     contract = stopped.get(CONTRACT)
     start: list[str] = []
     # The phase reports a missing model later, and --print_config works without a model.
@@ -104,9 +105,7 @@ def decide_fit(
     def resumed_settings(values: Values) -> tuple[object, Values] | None:
         if not is_same:  # the fit is new, or the phase will report the mismatch
             return None
-        stored = _stored_values(stopped, values)
-        stated = explicit_keys(sources) - formerly_overridden(sources, stored["model"])
-        kept = keep_stored(values, stored, stated)
+        kept = keep_stored(values, _stored_values(stopped, values), explicit_keys(sources))
         require_known_classes(kept, values, resumed)
         return resumed, kept
 
@@ -148,13 +147,14 @@ def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
 
     The overrides cover every setting that recipes and shipped config files provide.
     """
-    contract = checkpoint[CONTRACT] | missing_rates(checkpoint[CONTRACT])
+    contract = checkpoint[CONTRACT]
     model = {"qconfig": today["model"].get("qconfig", {}) | contract["qconfig"]}
     for kind in (BlockReconstructionSettings, GACSettings, SlimSettings):
         for field in fields(kind):
-            # An optional setting that is newer than the checkpoint becomes None.
-            is_later = field.default is None
-            if field.name not in ("flow", "flow_weights") and (field.name in contract or is_later):
+            is_optional = field.default is None
+            if field.name not in ("flow", "flow_weights") and (
+                field.name in contract or is_optional
+            ):
                 model[field.name] = contract.get(field.name)
     if contract.get("flow") == "dis":  # for RAFT, the fingerprint lacks the path of the weights
         model |= {"flow": "dis", "flow_weights": None}

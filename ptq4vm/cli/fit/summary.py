@@ -7,7 +7,6 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.models.registry import callers_models, origin_of
 from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
@@ -47,9 +46,6 @@ class FitSummary(L.Callback):
                 scores = [] if callback.scores is None else callback.scores.lines()
             if isinstance(callback, LoggedConfig):
                 files.append(f"configuration    {callback.path}")
-        former = Path(trainer.default_root_dir, FINAL_CHECKPOINT)  # where version 0.1 saved it
-        if former.is_file() and former.resolve() != Path(pl_module.output).resolve():
-            files.append(f"{former} is the model of an earlier fit")
         name = pl_module.network.name
         # No command can open a network that only this process knows.
         needs_python = self.in_python and name in callers_models() and origin_of(name) is None

@@ -14,10 +14,10 @@ from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
+from ptq4vm.recipes import parse_config
 from ptq4vm.settings.frames import WORKING_SIDE
 from ptq4vm.settings.sizes import parse_size as parse_size
 from ptq4vm.utils.terminal import plain_console, text_column
-from ptq4vm.utils.yaml_files import parse_yaml
 
 console = plain_console()
 COLUMNS = (
@@ -38,7 +38,7 @@ TRUST = (
 
 _load_yaml = get_loader("yaml")
 # Linux file names may use an encoding unknown to YAML. On UnicodeError, treat them as plain text.
-set_loader("yaml", lambda text: parse_yaml(text, _load_yaml), (yaml.YAMLError, UnicodeError))
+set_loader("yaml", lambda text: parse_config(text, _load_yaml), (yaml.YAMLError, UnicodeError))
 
 
 def command(function: Callable[..., None]) -> Callable[[list[str]], None]:

@@ -160,7 +160,6 @@ class DataSettings:
         names = ("labels", "num_sequences", "seq_length", "size", "enlarge", "settle", "augment")
         sources = [source.plain() for source in self.sources]
         values = {"sources": sources, **{name: getattr(self, name) for name in (*names, "seed")}}
-        # Include these keys only if set, so that stored runs without them still match.
         optional = {"public_people": self.public_people, "colored_light": self.colored_light}
         return values | self.framing_key() | {name: x for name, x in optional.items() if x}
 
@@ -204,11 +203,10 @@ def check_numbers(values: Mapping[str, Any]) -> None:
 def without_folders(plain: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of :meth:`DataSettings.plain` without paths, to compare two runs."""
     kept = {name: value for name, value in plain.items() if name not in ("root", "evaluation")}
-    kept["sources"] = []
-    for source in plain.get("sources", []):
-        if isinstance(source, Mapping):  # legacy runs store sources in another form
-            source = {name: value for name, value in source.items() if name not in FOLDERS}
-        kept["sources"].append(source)
+    kept["sources"] = [
+        {name: value for name, value in source.items() if name not in FOLDERS}
+        for source in plain["sources"]
+    ]
     return kept
 
 

@@ -62,8 +62,6 @@ _COPIED = {"clip": "user_clips", "calibrate": "people", "judge": HELD_OUT_FOLDER
 """Destination folder for each ``use`` whose files are copied unchanged."""
 _CREDITS, _MISSING = "CREDITS.md", "MISSING_DOWNLOADS.txt"
 _HEADING = "# Credits\n\nMade by `ptq4vm data` from these files"
-_LIST_OF_0_3 = "d1aad3c61def177cff6165b426ce3caa"
-"""Digest of the version 0.3 file list. Its people are reused if cached, so legacy runs resume."""
 _SIZE, _LARGE = (512, 288), (640, 360)
 """Frame sizes as (width, height).
 
@@ -135,9 +133,7 @@ def open_public_people(settings: DataSettings) -> list[ClipSource]:
         PTQ4VMError: A file can't be fetched.
     """
     cache = settings.cache_dir or cache_folder()
-    folder = make_folder(cache / "public_people") / _LIST_OF_0_3
-    if not folder.is_dir():
-        folder = folder.with_name(digest_file(LIST))
+    folder = make_folder(cache / "public_people") / digest_file(LIST)
     listed = [file for file in _read_list(LIST) if file.use in ("calibrate", "background")]
     with FileLock(folder.with_suffix(".lock")):  # every rank runs this code
         _write_folder(folder, listed, ADDRESS, cache, report=None)

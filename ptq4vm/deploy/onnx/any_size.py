@@ -130,8 +130,8 @@ def choose_target(network: MattingModel) -> TargetName:
 def _constant_state_sizes(network: MattingModel) -> list[tuple[int, ...]] | None:
     """Return channels, height and width of states that don't depend on the frame size.
 
-    None if they do, and for networks without a mask: earlier versions read their files, and know
-    only states that grow with the frame.
+    None if they do, and for networks without a mask, whose format has only states that grow with
+    the frame.
     """
     shapes = None if network.mask is None else compare_state_shapes(network)
     if shapes is None:

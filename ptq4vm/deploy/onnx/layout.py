@@ -42,7 +42,7 @@ def make_layout(
     if name == "obs" and network.relearned:
         raise PTQ4VMError(
             "OBS background removal allocates RVM's recurrent states itself, and a slim model has "
-            "smaller ones. Export a model of recipe w8a8_onnxruntime."
+            "smaller ones. Quantize without a slim decoder, for the target onnxruntime."
         )
     if name == "obs" and [tuple(tensor.shape) for tensor in example] != _OBS_SHAPES:
         raise PTQ4VMError(

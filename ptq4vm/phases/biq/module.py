@@ -13,7 +13,6 @@ import lightning.pytorch as L
 import torch
 from torch import Tensor, nn
 
-from ptq4vm._compat.retrained_fits import add_groups, place_in_plan
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
@@ -176,7 +175,7 @@ class BlockReconstructionModule(PTQPhase):
         for stage in self._stages:
             if isinstance(stage, RetrainingStage):
                 self.retrainings[stage.part.name] = Retraining(stage.part, stage.layers(self))
-        self._retrained: list[str] = [name for part in parts for name in part.blocks]
+        self._retrained = [name for part in parts for name in part.blocks]
         if parts:
             self.epoch_is = "epoch"
 
@@ -208,11 +207,6 @@ class BlockReconstructionModule(PTQPhase):
     def epochs(self) -> int:
         """Number of epochs: one for each block that learns, or several for a retrained part."""
         return sum(len(stage.epochs) for stage in self._stages)
-
-    @property
-    def accepted_epochs(self) -> set[int]:
-        """Accepted ``max_epochs``: :attr:`epochs` or, with any settings, the number of blocks."""
-        return {self.epochs, len(self.learned_blocks)}
 
     @property
     def learns(self) -> bool:
@@ -258,8 +252,6 @@ class BlockReconstructionModule(PTQPhase):
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
         contract = super().contract(trainer, data, stage)
-        if self.settings.solver is None:  # omit it, to match stored fits that lack it
-            del contract["solver"]
         if self._slim_model:
             contract["slim"] = weights_checksum(self._slim_model[0])
         return contract
@@ -314,9 +306,7 @@ class BlockReconstructionModule(PTQPhase):
             )
         super().on_fit_start()
         if self.retrainings:
-            optimizer = self.trainer.optimizers[0]
-            complete_optimizer_(optimizer, self._retrained_groups())
-            optimizer.register_load_state_dict_pre_hook(add_groups)
+            complete_optimizer_(self.trainer.optimizers[0], self._retrained_groups())
         clips = self.calibration.calibration_set
         share = distributed.shard(range(len(clips)))
         store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
@@ -429,10 +419,6 @@ class BlockReconstructionModule(PTQPhase):
 
     # ---- resuming --------------------------------------------------------------------------------
 
-    def _upgrade_(self, checkpoint: dict[str, Any]) -> None:
-        if self.retrainings:
-            place_in_plan(checkpoint, self._stages)
-
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Omit the rounding parameters of blocks that are finished or not yet started."""
         super().on_save_checkpoint(checkpoint)
@@ -444,7 +430,7 @@ class BlockReconstructionModule(PTQPhase):
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Harden the rounding of finished blocks, or of all blocks outside a fit."""
         super().on_load_checkpoint(checkpoint)
-        self._moved_weights = checkpoint.get(_MOVED_WEIGHTS, True)
+        self._moved_weights = checkpoint.get(_MOVED_WEIGHTS, False)
         epoch = self.reached[0] if self.is_fitting else self.epochs
         for stage in self._stages:
             if stage.epochs[-1] < epoch:

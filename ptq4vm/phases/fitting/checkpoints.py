@@ -12,7 +12,7 @@ import torch
 from lightning.fabric.plugins import TorchCheckpointIO
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph.loading import drop_unused_layer_bits_
+from ptq4vm.migrations.checkpoints import upgrade_layer_bits_
 from ptq4vm.settings.choices import require_known_classes
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.torch_files import load_plain
@@ -52,7 +52,7 @@ def without_imports(source: Any, given: Mapping[str, Any]) -> Any:
         content = torch.load(source, "cpu", weights_only=True)
         source.seek(start)
     before = deepcopy([content.get(key) for key in _ARGUMENTS])
-    drop_unused_layer_bits_(content, CONTRACT)
+    upgrade_layer_bits_(content)
     for key in _ARGUMENTS:
         stored = content.get(key, {})
         # With these two, Lightning has jsonargparse import and create the classes in the others.

@@ -11,6 +11,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, read_header, save_quantized
 from ptq4vm.graph.loading import load_fit
 from ptq4vm.graph.slim_checkpoint import load_slim
+from ptq4vm.migrations.models import name_retrained_blocks
 from ptq4vm.model_files import (
     SLIM_CHECKPOINT,
     START_CHECKPOINT,
@@ -142,15 +143,13 @@ def is_solved(path: Path) -> bool:
     return settings.get("rounding") == "solved" and settings["learn_rounding"]
 
 
-def retrained_blocks(path: Path) -> list[str] | bool:
-    """Return the names of the retrained blocks of an initial model.
-
-    Files from version 0.4 store only True, which means that the whole encoder was retrained.
-    """
+def retrained_blocks(path: Path, network: MattingModel) -> list[str]:
+    """Return the names of the retrained blocks of ``network``, the initial model in ``path``."""
     if path.suffix == ".ckpt":
-        return WholeCheckpoints().load_checkpoint(path).get(RETRAINED) or []
-    made = read_header(path)["made"] or {}
-    return made.get("retrained_blocks") or made.get("retrained") or []
+        made = {"retrained_blocks": WholeCheckpoints().load_checkpoint(path).get(RETRAINED)}
+    else:
+        made = read_header(path)["made"] or {}
+    return name_retrained_blocks(made, network)
 
 
 def with_start(fit: Any, start: str | Path | None) -> Any:
@@ -247,9 +246,7 @@ def list_checkpoints(places: Places) -> list[Path]:
         if place.is_file():
             checkpoints.append(place)
         else:
-            # Legacy (0.1) paths such as runs/qdrop/quantized.safetensors mean the parent folder.
-            folder = place.parent if place.name == FINAL_CHECKPOINT else place
-            checkpoints += folder.rglob(FINAL_CHECKPOINT)
+            checkpoints += place.rglob(FINAL_CHECKPOINT)
     return newest_first(checkpoints)
 
 

@@ -1,21 +1,23 @@
 """Checks that a checkpoint belongs to the fit that resumes from it, or that scores it."""
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
-from ptq4vm._compat.stored import NUMBER, former_contract, upgrade, with_linear_scales
 from ptq4vm.errors import PTQ4VMError, differences, flat_settings
 from ptq4vm.graph.probe import require_same_network
+from ptq4vm.migrations.checkpoints import upgrade_layer_bits_
+from ptq4vm.migrations.formats import NUMBER, upgrade
+from ptq4vm.migrations.jobs import require_resumable
+from ptq4vm.migrations.models import upgrade_state
 from ptq4vm.model_files import record_of
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, INTERRUPTED, RETRAINING, TEACHER
 from ptq4vm.phases.fitting.resume_position import reached
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
-from ptq4vm.settings.phases import RETRAINING_RATES
 from ptq4vm.utils.user_code import describe_edits, edited_modules
 
 
@@ -30,45 +32,34 @@ def require_same_fit(
 ) -> None:
     """Check a checkpoint's settings, float network and tensor shapes against a phase.
 
-    A legacy checkpoint is upgraded in place.
+    The checkpoint is upgraded in place.
 
     Raises:
         PTQ4VMError: The checkpoint belongs to another fit.
     """
+    upgrade_layer_bits_(checkpoint)
     initial = phase.state_dict()
-    learned = [name for name, value in phase.named_parameters() if value.requires_grad]
-    require_contract(checkpoint, contract, path, fitting=fitting, initial=initial, learned=learned)
+    require_contract(checkpoint, contract, path, fitting=fitting)
     require_same_network(teacher, checkpoint.get(TEACHER), path)
     for key in checkpoint.keys() & {"state_dict", "current_model_state"}:
-        checkpoint[key] = with_linear_scales(checkpoint[key], initial)
+        checkpoint[key] = upgrade_state(checkpoint[key], initial)
     require_shapes(checkpoint, initial, path, type(phase).__name__)
 
 
 def require_contract(
-    checkpoint: Mapping[str, Any],
-    now: Mapping[str, Any],
-    path: str | Path | None,
-    *,
-    fitting: bool,
-    initial: Mapping[str, Tensor] | None = None,
-    learned: Sequence[str] = (),
+    checkpoint: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None, *, fitting: bool
 ) -> None:
     """Check that a checkpoint matches this fit's resume fingerprint: settings, data and weights.
-
-    Checkpoints of the first release have no fingerprint. They are upgraded in place, and resuming
-    from them requires the same float weights.
 
     Args:
         checkpoint: content of the checkpoint.
         now: expected fingerprint.
         path: path of the checkpoint, for messages.
-        fitting: True to resume the fit; False to evaluate its network, where only the keys of
-            ``now`` are compared.
-        initial: tensors of the module before it loads the checkpoint.
-        learned: names of the module's trainable parameters.
+        fitting: True to resume the fit; False to evaluate its network, where only the keys that
+            both fingerprints have are compared.
 
     Raises:
-        PTQ4VMError: the fingerprint differs or is missing.
+        PTQ4VMError: the fingerprint differs, or the fit can't be resumed.
     """
     if fitting and INTERRUPTED in checkpoint:  # written by another plugin
         raise PTQ4VMError(
@@ -79,26 +70,15 @@ def require_contract(
             f"{path} can't be resumed: it was saved with save_weights_only, and lacks the state of "
             "the optimizer. Resume from another checkpoint, or start again without one."
         )
-    contract = checkpoint.get(CONTRACT)
-    if contract is None and initial is not None:
-        contract = former_contract(checkpoint, now, initial, learned, path if fitting else None)
-    if not isinstance(contract, dict):
-        raise PTQ4VMError(
-            f"{path} can't be resumed: it comes from an early version or from another program, and "
-            "lacks the settings of its fit. Start again without a checkpoint."
-        )
-    # max_epochs may differ: a finished fit can be trained longer.
-    ignored = {NUMBER, "max_epochs"}
-    # Legacy checkpoints lack these keys. Compare them only if present.
-    unknown = {"own_settings", *(f"retrain_{name}" for name in RETRAINING_RATES)}
-    if "hyper_parameters" not in checkpoint:
-        unknown |= {"callbacks", "one_batch", "optimizer", "lr_scheduler"}
-    now = {name: value for name, value in now.items() if name in contract or name not in unknown}
-    before = {}
-    for name, value in upgrade("fit", contract, str(path)).items():
-        if name not in ignored and (fitting or name in now):
-            before[name] = value
-    changed = differences(_without_code(before), _without_code({**now, "max_epochs": None}))
+    before = upgrade("fit", checkpoint.get(CONTRACT) or {}, str(path))
+    del before[NUMBER]
+    if fitting:
+        require_resumable(checkpoint, path)
+    else:
+        shared = before.keys() & now.keys()
+        before, now = ({name: each[name] for name in shared} for each in (before, now))
+    free = {"max_epochs": None}  # a finished fit can be trained longer
+    changed = differences(_without_code({**before, **free}), _without_code({**now, **free}))
     if changed:
         raise PTQ4VMError(
             f"{path} was made with other settings, data or weights ({changed}). Use the same ones, "
@@ -135,13 +115,6 @@ def _check_edits(
             "without a checkpoint.",
             stacklevel=1,
         )
-
-
-def has_legacy_framing(checkpoint: Mapping[str, Any]) -> bool:
-    """Return whether the checkpoint's fit uses the clip framing of versions up to 0.2."""
-    contract = checkpoint.get(CONTRACT)
-    data = contract.get("data") if isinstance(contract, dict) else None
-    return not isinstance(data, dict) or "framing" not in data
 
 
 def require_shapes(
@@ -181,8 +154,7 @@ def describe_resumption(
     place = f"{epoch_is} {epoch}, batch {batch}, step {checkpoint.get('global_step')}"
     if epochs is None:
         return f"weights of {path} ({place})"
-    # Missing in legacy checkpoints.
-    planned = checkpoint.get(CONTRACT, {}).get("max_epochs", epochs)
+    planned = checkpoint[CONTRACT]["max_epochs"]
     if 0 <= epochs < epoch:
         raise PTQ4VMError(
             f"{path} already has {epoch} epochs, max_epochs is {epochs}. "

@@ -49,8 +49,6 @@ class ResumeFingerprint:
 
     def __init__(self, teacher_key: str) -> None:
         self.teacher_key = teacher_key
-        self.uses_data_seed = False
-        """True when resuming a legacy fit, which uses the data seed for all sampling."""
         self._code: dict[str, str] | None = None
         """Digests of the phase's custom classes, from before the fit could change their state."""
 
@@ -81,15 +79,12 @@ class ResumeFingerprint:
             contract["data"] = {} if data is None else data.contract()
             if code := self._digest_code(phase, data):
                 contract["code"] = code
-            if not self.uses_data_seed:
-                contract["seed"] = self.seed(data)
+            contract["seed"] = self.seed(data)
         return to_jsonable(contract)  # type: ignore[no-any-return]
 
     def seed(self, data: VideoMattingDataModule | None) -> int:
         """Return the seed of ``lightning.seed_everything``, or else the seed of the data."""
         data_seed = 0 if data is None else data.seed
-        if self.uses_data_seed:
-            return data_seed
         return int(os.environ.get("PL_GLOBAL_SEED", data_seed))
 
     def _digest_code(

@@ -205,9 +205,7 @@ def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.check_val_every_n_epoch = epochs
         trainer.fit_loop.max_epochs = epochs
-    elif max_epochs(trainer) in (-1, _DEFAULT_MAX_EPOCHS, *phase.accepted_epochs):
-        if max_epochs(trainer) not in (-1, _DEFAULT_MAX_EPOCHS, epochs):
-            _note(f"max_epochs is {epochs}, not {trainer.max_epochs}: retrained parts take several")
+    elif max_epochs(trainer) in (-1, _DEFAULT_MAX_EPOCHS, epochs):
         trainer.fit_loop.max_epochs = epochs
     else:
         require_unused(trainer)  # an earlier fit may have set max_epochs

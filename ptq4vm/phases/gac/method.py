@@ -17,7 +17,6 @@ from itertools import takewhile
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm._compat.retrained_fits import ENCODER_SHARE
 from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.graph.trace import example_frame, trace
@@ -94,13 +93,11 @@ def keep_authors_parameters_(network: MattingModel, unfolded: MattingModel) -> N
                 quantizer.log_scale.requires_grad_(False)
 
 
-def retrained_encoder(network: MattingModel, retrained: Collection[str] | bool) -> float:
+def retrained_encoder(network: MattingModel, retrained: Collection[str]) -> float:
     """Return the encoder's fraction of the quantized blocks if its end is retrained, else 0.
 
     The encoder consists of all blocks before the first recurrent block.
     """
-    if isinstance(retrained, bool):
-        return ENCODER_SHARE if retrained else 0.0
     encoder = list(takewhile(lambda block: block.state is None, network.blocks()))
     if not encoder or encoder[-1].name not in retrained:
         return 0.0

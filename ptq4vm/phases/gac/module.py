@@ -159,7 +159,7 @@ class GACModule(PTQPhase):
         self.logged = ("gac/loss", *(f"gac/{name}" for name in terms))
         self.stated = set(settings)
         self._trains = False
-        self._retrained = retrained_blocks(checkpoint)
+        self._retrained = retrained_blocks(checkpoint, network)
         self._encoder_share = retrained_encoder(network, self._retrained)
         begin_global_calibration(
             network,
@@ -204,8 +204,6 @@ class GACModule(PTQPhase):
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
         contract = super().contract(trainer, data, stage)
-        if not self.settings.authors_code:  # omit it, to match stored fits that lack it
-            del contract["authors_code"]
         # A checkpoint has all tensors, so it can be scored without the initial model.
         return {**contract, "start": self._start} if stage == "fit" else contract
 

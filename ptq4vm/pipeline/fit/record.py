@@ -158,7 +158,7 @@ def describe_fit(
         contract[name] = calibration.get(name)
     if "global_batch_size" in calibration:
         contract["global_batch_size"] = calibration["global_batch_size"]
-    # Omit default values, so that fits from version 0.1 still count as the same experiment.
+    # These are stored only if they aren't the defaults.
     if phase.scoring != "float":
         contract["scoring"] = phase.scoring
     if not isinstance(trainer.limit_val_batches, float) or trainer.limit_val_batches != 1:

@@ -147,7 +147,7 @@ class Experiment(NamedTuple):
     """Identifies a fit among the fits in one folder. Both fields are stored in ``run.json``."""
 
     key: str
-    """Hash of the explicit model and data settings. Version 0.6 records only this field."""
+    """Hash of the explicit model and data settings."""
     options: dict[str, Any]
     """Explicit model, data and trainer settings by dotted key, plus the shipped config names."""
 
@@ -169,13 +169,12 @@ class Experiment(NamedTuple):
 
     def has_model_of(self, record: Record) -> bool:
         """Return whether a fit began with the same model and data; its trainer may differ."""
-        shipped = (record.get("options") or self.options)[_SHIPPED]
+        shipped = (record.get("options") or {}).get(_SHIPPED)
         return record.get("experiment") == self.key and shipped == self.options[_SHIPPED]
 
     def matches_record(self, record: Record) -> bool:
         """Return whether a fit began with the same settings."""
-        options = record.get("options") or self.options
-        return record.get("experiment") == self.key and options == self.options
+        return record.get("options") == self.options
 
     def can_resume(self, record: Record) -> bool:
         """Return True if a fit has all these options, and resuming restores any others it has."""
@@ -303,8 +302,6 @@ def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -
     if slurm_job() is None:
         return None
     own = _list_job_checkpoints(root, experiment, "hpc", *["last"] * is_restarted())
-    if not own and is_restarted():  # version 0.5 saved requeue checkpoints in the root
-        return next(map(str, newest_first(Path(root).glob(REQUEUED))), None)
     # Prefer the same data folder, since a script may run one command on several datasets. Don't
     # require it, since a node-local copy of the data may have moved.
     folder = str(Path(data or ".").resolve())

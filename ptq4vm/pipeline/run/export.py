@@ -11,15 +11,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from ptq4vm.deploy import (
-    ExportOptions,
-    Speed,
-    TargetName,
-    auto_downsample_ratio,
-    export,
-    find_target,
-    measure_speed,
-)
+from ptq4vm.deploy import ExportOptions, Speed, export, measure_speed
 from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.targets import target_violations
@@ -29,6 +21,9 @@ from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.devices import usable_gpus
 from ptq4vm.reporting import write_speeds
 from ptq4vm.reporting.run_folder import GPU, SPEED
+from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.frames import auto_downsample_ratio
+from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.digests import digest_file
 
 _HD = (720, 1280)

@@ -22,7 +22,6 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import GACSettings
 from ptq4vm.phases.biq.plan import choose_parts
 from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work
-from ptq4vm.pipeline.run.batches import with_batches
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.utils import distributed
@@ -64,7 +63,8 @@ def work_of_rows(
         elif isinstance(options, GACSettings):
             work = frames * settings.scaled(settings.gac_epochs)
         elif options.learns:
-            batch_size = with_batches(data, settings.batch("block", method)).local_batch_size
+            size, total = settings.batch("block", method)
+            batch_size = data.batches(size, None, total).local_batch_size
             samples = settings.steps(method) * batch_size
             work, share = BLOCKWISE_WORK * frames, 1.0
             for part in choose_parts(teacher, settings.plans(method)[bits], options):

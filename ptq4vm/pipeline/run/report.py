@@ -12,7 +12,7 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
-from ptq4vm.deploy import TARGETS, as_network, is_exported
+from ptq4vm.deploy import as_network, is_exported
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
@@ -38,6 +38,7 @@ from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
 from ptq4vm.reporting.summary import rank_clips
 from ptq4vm.settings.frames import auto_downsample_ratio
+from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import FrameModel, MattingClip
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.video.folders import media_files

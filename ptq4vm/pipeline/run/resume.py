@@ -1,9 +1,8 @@
 """Choose the folder of a run, and check that existing files in it belong to the same run."""
 
 import os
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from datetime import datetime
 from itertools import count, takewhile
 from pathlib import Path
@@ -11,14 +10,14 @@ from typing import Any
 
 from filelock import FileLock
 
-from ptq4vm._compat.stored import upgrade
-from ptq4vm._compat.stored_runs import with_later_rates
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import FOLDERS, without_folders
 from ptq4vm.data.storage import FORMAT_VERSION as DATA_FORMAT
 from ptq4vm.errors import OutputError, PTQ4VMError, differences
 from ptq4vm.graph import load_quantized, read_header
 from ptq4vm.graph.probe import Probe, probes_match
+from ptq4vm.migrations.formats import upgrade
+from ptq4vm.migrations.jobs import why_not_resumable
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.resume_fingerprint import describe_callbacks
 from ptq4vm.pipeline.run.custom_code import (
@@ -32,7 +31,6 @@ from ptq4vm.pipeline.run.result import PICTURES, TABLE
 from ptq4vm.pipeline.run.trainers import list_callbacks
 from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.quantizers import QConfig
-from ptq4vm.reporting.coverage import SCORED
 from ptq4vm.reporting.page import REPORT
 from ptq4vm.reporting.results import FLOAT
 from ptq4vm.reporting.run_folder import (
@@ -51,7 +49,6 @@ from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.choices import Choice, import_choices
 from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import QuantizeSettings
-from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.files import read_json, write_json
 from ptq4vm.utils.progress import print_notes
 
@@ -134,18 +131,15 @@ def is_alike(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
 
 
 def _compare(stored: Mapping[str, Any], now: Mapping[str, Any], ignored: Sequence[str]) -> str:
-    stored = with_later_rates(stored, now)
     return differences(_without_paths(stored, ignored), _without_paths(now, ignored))
 
 
 def has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
-    """Return True if a run used these clips. First-release runs are compared by path only."""
-    if not stored.get("content"):
-        return stored["data"].get("root") == str(data.root.resolve()) or _is_builtin(stored["data"])
+    """Return True if a run used these clips."""
     try:
         data.setup("fit")
-        return data.content().items() <= stored["content"].items()
-    except PTQ4VMError:  # e.g. due to photographs, which older versions didn't use
+        return data.content().items() <= (stored.get("content") or {}).items()
+    except PTQ4VMError:
         return False
 
 
@@ -207,6 +201,7 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
     names = {*settings, "trainer", "callbacks", "slim_steps", *GLOBAL_BATCHES} - {CODE_ORIGIN}
     for folder, stored in list_runs(output, numbered):
         is_same = all(stored.get(name) == settings.get(name) for name in names)
+        is_same = is_same and not why_not_resumable(read_record(folder))
         if is_same and not describe_change(stored, settings):
             return folder
     return None
@@ -221,8 +216,13 @@ def find_interrupted(output: Path, numbered: bool, settings: Mapping[str, Any]) 
     if same is not None:
         return same
     for folder, stored in list_runs(output, numbered):
-        is_stopped = is_alike(stored, settings) and not read_record(folder).get("finished")
-        if is_stopped and not needs_new_run(folder, stored, settings):
+        record = read_record(folder)
+        is_stopped = not record.get("finished") and not why_not_resumable(record)
+        if (
+            is_stopped
+            and is_alike(stored, settings)
+            and not needs_new_run(folder, stored, settings)
+        ):
             return folder
     return None
 
@@ -281,6 +281,9 @@ def _find_folder(
             )
         if not changed:
             break
+        record = read_record(folder)
+        if why_not_resumable(record) and not record.get("finished"):
+            note = f"new run     {folder} stays unfinished: {changed}"
     if note is not None and not stored:
         print_notes([note])
     return folder
@@ -320,19 +323,9 @@ def claim(folder: Path, settings: Mapping[str, Any], probe: Probe | None = None)
 
 
 def _read_settings(folder: Path) -> dict[str, Any]:
-    """Read a run's settings and upgrade legacy names; empty if the folder has no settings."""
+    """Read a run's settings; empty if the folder has none."""
     path = folder / SETTINGS
-    if not path.is_file():
-        return {}
-    # Version 0.1 stored the trainer options only in run.json.
-    trainer = _describe_trainer(read_record(folder).get("trainer", {}))
-    stored = {**trainer, **upgrade("run", read_json(path), path)}
-    # Versions up to 0.5 stored the qconfig without the target's adjustments.
-    if stored.get("target") is not None:
-        # Damaged settings count as a different run.
-        with suppress(KeyError, TypeError, PTQ4VMError):
-            stored["qconfig"] = find_target(stored["target"]).fitted(stored["qconfig"])
-    return stored
+    return upgrade("run", read_json(path), path) if path.is_file() else {}
 
 
 def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
@@ -340,21 +333,17 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
     before = _read_settings(folder)
     if not before:
         return ""
-    # Version 0.1 stored only the callback names, in run.json.
-    recorded = str(read_record(folder).get("trainer", {}).get("callbacks"))
-    if "callbacks" in now and all(name in recorded for name in now["callbacks"]):
-        before.setdefault("callbacks", now["callbacks"])
-    content = before.get("content")  # None in a run of the first release
+    if reason := why_not_resumable(read_record(folder)):
+        return reason
+    content = before.get("content") or {}
     root_before, root_now = before["data"].get("root"), now["data"].get("root")
     has_moved = root_before != root_now
 
     # If the clips differ, don't report the settings derived from them: the user never set these.
-    ignored = _AUTO_DATA_KEYS if has_moved and content else ()
+    ignored = _AUTO_DATA_KEYS if has_moved else ()
     changed = _compare(before, now, ignored)
     if changed:
         return changed
-    if content is None:
-        return _compare_legacy_run(folder, before, now)
 
     kinds = [kind for key, kind in _KINDS.items() if content.get(key) != now["content"].get(key)]
     if not kinds:
@@ -362,21 +351,6 @@ def _find_changes(folder: Path, now: Mapping[str, Any]) -> str:
     if has_moved and any("clips" in kind for kind in kinds):
         return f"it was made from the clips of {root_before}, not of {root_now}"
     return f"since then, the {' and the '.join(kinds)} have changed"
-
-
-def _compare_legacy_run(folder: Path, before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Compare the weights and data paths of a first-release run, which has no clip fingerprint."""
-    weights = read_record(folder).get("weights_checksum")
-    changed = differences(
-        _places(before["data"], weights), _places(now["data"], now["content"]["weights"])
-    )
-    if not changed:
-        warnings.warn(
-            f"{folder} was started with an earlier version. Its finished rows are kept, and the "
-            "others are calibrated on clips as this version prepares them.",
-            stacklevel=2,
-        )
-    return changed
 
 
 def _without_paths(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict[str, Any]:
@@ -391,31 +365,6 @@ def _without_paths(settings: Mapping[str, Any], ignored: Sequence[str]) -> dict[
     for name in ("weights", "content", "code", CODE_ORIGIN):
         without.pop(name, None)
     return without
-
-
-def _places(data: Mapping[str, Any], weights: str | None) -> dict[str, Any]:
-    """Return the settings that identify weights and clips. Built-in clips need no settings."""
-    return {"weights": weights, "data": {} if _is_builtin(data) else data}
-
-
-def _is_builtin(data: Mapping[str, Any]) -> bool:
-    return data.get("evaluation") is None and data.get("sources") == [{"source": "Builtin"}]
-
-
-def has_outdated_scores(folder: Path, data: VideoMattingDataModule) -> bool:
-    """Return True if version 0.8 or older has scored large frames without downsampling."""
-    if SCORED in read_record(folder) or not (folder / f"{FLOAT}.json").is_file():
-        return False
-    clips = data._prepared.chunks()
-    return any(clips.downsample_ratio(*size) < 1 for size in clips.sizes)
-
-
-def remove_scores(folder: Path) -> None:
-    """Remove the scores of a run, so that its models are scored again."""
-    models = folder.glob("*/*.safetensors")
-    scores = [folder / METRICS, folder / NOISE, *(model.with_suffix(".json") for model in models)]
-    for path in (*scores, folder / f"{FLOAT}.json"):  # last, since it marks them as outdated
-        path.unlink(missing_ok=True)
 
 
 def read_facts(folder: Path) -> dict[str, Any]:
@@ -441,6 +390,6 @@ def require_row(path: Path, start: Path | None, qconfig: QConfig, plan: QConfig)
         if changed:
             raise PTQ4VMError(f"{path} was made with other settings ({changed}). {remedy}")
         return
-    checksum = read_header(path)["made"].get("start")  # None in a file of the first release
-    if checksum is not None and checksum != weights_checksum(load_quantized(start)[0]):
+    checksum = read_header(path)["made"].get("start")
+    if checksum != weights_checksum(load_quantized(start)[0]):
         raise PTQ4VMError(f"{path} was made from another checkpoint than {start} is now. {remedy}")

@@ -5,9 +5,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from ptq4vm._compat.retrained_fits import missing_rates
-from ptq4vm._compat.stored_runs import is_from_other_files, stated_in_command, with_earlier_gac
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.migrations.jobs import why_not_resumable
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.recipe import Recipe
 from ptq4vm.pipeline.run.resume import has_same_clips, is_alike, list_runs
@@ -76,11 +75,10 @@ def _resumed_settings(
     """
     for folder, stored in list_runs(recipe.output, numbered):
         record = read_record(folder)
-        stored_explicit = record["stated"] if "stated" in record else stated_in_command(record)
+        stored_explicit = record.get("stated", ())
         is_other_recipe = chosen_recipe(stored_explicit) not in (None, chosen_recipe(recipe.stated))
-        files = [source.file for source in recipe.sources]
         is_other_network = stored.get("network") != network
-        if is_other_recipe or is_other_network or is_from_other_files(record, files):
+        if is_other_recipe or is_other_network or why_not_resumable(record):
             continue
         kept = {*recipe.stated, *stored_explicit}
         # A published method is stored as its options, so these count as explicit too.
@@ -95,7 +93,6 @@ def _resumed_settings(
                 begun["rows"] = {
                     key: begun["rows"].get(key, x) for key, x in values["rows"].items()
                 }
-            begun["rows"] = with_earlier_gac(begun["rows"], stored["rows"])
             require_known_classes(begun, values, folder)
             run = _with_values(recipe, begun)
             now = stored | _values_of(run) | {"data": as_json(run.data.settings())}
@@ -112,9 +109,6 @@ def _stored_values(stored: Values, recipe: Recipe, values: Values) -> Values:
     today = data_arguments(values["data"] | _with_values(recipe, values).data.settings())
     data = values["data"] | changed(today, data_arguments(stored["data"]))
     stored = {**dict.fromkeys(GLOBAL_BATCHES), **stored}
-    group = stored.get("block_reconstruction")
-    if isinstance(group, dict):
-        stored["block_reconstruction"] = group | missing_rates(group)
     return {name: stored[name] for name in vars(recipe.settings) if name in stored} | {"data": data}
 
 

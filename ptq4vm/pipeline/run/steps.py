@@ -32,7 +32,6 @@ from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
 from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.pipeline.fit.resume import claim_logs, find_resumable, remove_hpc_checkpoints
-from ptq4vm.pipeline.run.batches import with_batches
 from ptq4vm.pipeline.run.progress import (
     EXPORT_IN_FRAMES,
     WORK_IN_FRAMES,
@@ -42,7 +41,7 @@ from ptq4vm.pipeline.run.progress import (
     work_of_rows,
 )
 from ptq4vm.pipeline.run.result import QuantizeResult
-from ptq4vm.pipeline.run.resume import has_outdated_scores, read_facts, remove_scores, require_row
+from ptq4vm.pipeline.run.resume import read_facts, require_row
 from ptq4vm.pipeline.run.row_config import write_fit_config
 from ptq4vm.pipeline.run.tracking import Tracking
 from ptq4vm.pipeline.run.trainers import Trainers
@@ -183,8 +182,6 @@ class Run:
         self._scoring_work = scored_frames * self._scored_frame
 
     def _record_clips(self) -> None:
-        if has_outdated_scores(self.folder, self.data):
-            remove_scores(self.folder)
         facts: dict[str, Any] = coverage_values(self.coverage)
         self.tracking.log_settings(dict(facts))
         facts["scored_clips"] = self.data.evaluation_set.fingerprint()
@@ -291,7 +288,8 @@ class Run:
             return
         self.progress.say(title)
         L.seed_everything(self.data.seed % SEEDS, verbose=False)
-        data = with_batches(self.data, batch, steps)
+        batch_size, total = batch
+        data = self.data.batches(batch_size, steps, total)
         if distributed.world_size() > 1 and data.global_batch_size is not None:
             self.progress.announce(data.describe_batch(distributed.world_size()))
         # save_last with save_top_k=0 writes nothing since Lightning 2.6.

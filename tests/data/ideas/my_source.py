@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from ptq4vm.data.sources import ClipSource
+from ptq4vm.data import ClipSource
 from ptq4vm.types import MattingClip
 
 

@@ -74,7 +74,7 @@ SlimSettings:
 data:
   root: null
   source:
-    class_path: ptq4vm.data.builtin.Builtin
+    class_path: ptq4vm.data.Builtin
     init_args: {}
   held_out: null
   labels: true

@@ -38,7 +38,7 @@ def gpu(script, tmp_path, monkeypatch):
         every = parts.list_parts(*arguments)
         (whole,) = every["whole-w8a8"].commands
         return {
-            "broken": parts.Part([("-m", "ptq4vm.cli", "matte", "missing.mp4", "--alpha=a.mp4")]),
+            "broken": parts.Part([("-m", "ptq4vm", "matte", "missing.mp4", "--alpha=a.mp4")]),
             "two-gpus": every["two-gpus"],
             "speed-192x320": every["speed-192x320"],
             "whole-w8a8": parts.Part([(*whole, *parts.SHORT, *flags("data.", **SMALL, settle=0))]),

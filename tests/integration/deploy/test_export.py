@@ -12,13 +12,14 @@ import torch
 from jobs import execute, make_data, quantize, refused
 from skimage.data import astronaut
 
-from ptq4vm.deploy import ExportedNetwork, Parity, export, export_onnx, find_target, measure_parity
+from ptq4vm.deploy import ExportedNetwork, Parity, export, export_onnx, measure_parity
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantize_network, quantized_layers
 from ptq4vm.metrics import mad
 from ptq4vm.models import create_model
 from ptq4vm.pipeline import DEFAULT_ROWS
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
+from ptq4vm.settings.targets import find_target
 from ptq4vm.video import open_frames, open_writer
 from ptq4vm.video.images import read_image
 

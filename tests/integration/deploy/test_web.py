@@ -14,11 +14,11 @@ import torch
 from jobs import execute
 from skimage.data import astronaut
 
-from ptq4vm.deploy import find_target
 from ptq4vm.deploy.web import fetch_web_runtime, web_runtime_archive
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantize_network, quantized_layers, save_quantized
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
+from ptq4vm.settings.targets import find_target
 
 CHROMIUM, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 pytestmark = [

@@ -13,8 +13,9 @@ from networks import calibrated
 from skimage.data import astronaut
 
 from ptq4vm import QConfig, load_model
-from ptq4vm.deploy import ExportOptions, export, export_onnx, export_program, find_target
+from ptq4vm.deploy import ExportOptions, export, export_onnx, export_program
 from ptq4vm.deploy.onnx.any_size import export_any_size
+from ptq4vm.settings.targets import find_target
 from ptq4vm.video import open_writer
 
 PAGE = (Path(__file__).parents[3] / "docs" / "runtimes.md").read_text()

@@ -16,15 +16,9 @@ from torch import nn
 from torchvision.models import mobilenetv3
 from transformer import PatchMatting
 
-from ptq4vm.deploy import (
-    ExportedNetwork,
-    ExportOptions,
-    export,
-    export_onnx,
-    matte_video,
-    measure_parity,
-)
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx, measure_parity
 from ptq4vm.graph import load_model, quantized_layers, read_header
+from ptq4vm.matting import matte_video
 from ptq4vm.models import create_model, registry
 from ptq4vm.pipeline import Method, report_run
 from ptq4vm.quantizers import QConfig, QuantizedLinear

@@ -16,7 +16,6 @@ from jobs import SMALL, contents, end_wandb, execute, flags, make_data, refused
 
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.fitting.initial_model import latest_checkpoint
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
@@ -217,10 +216,6 @@ def test_global_calibration_is_resumed_from_its_own_start(folder):
         )
         start = Path(saved["model"]["init_args"]["checkpoint"])
         assert start == RUN / "quantized.safetensors"
-
-
-def test_a_start_is_found_where_earlier_versions_wrote_it(folder):
-    assert latest_checkpoint(Path("quantized.safetensors")) == RUN / "quantized.safetensors"
 
 
 def test_last_is_the_newest_checkpoint_of_all_versions(folder, capsys):

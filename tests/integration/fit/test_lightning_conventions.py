@@ -15,7 +15,6 @@ from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, TensorDataset
 
 from ptq4vm import QConfig, VideoMattingDataModule
-from ptq4vm._compat.functions import measure_noise
 from ptq4vm.calibration import make_teacher
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
@@ -23,7 +22,9 @@ from ptq4vm.graph import load_model
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.pipeline import FitRecord, evaluate
+from ptq4vm.pipeline.evaluation import cache_noise
 from ptq4vm.reporting import read_run
+from ptq4vm.reporting.results import read_scores
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -127,7 +128,7 @@ def test_scores_are_those_of_the_written_model(cache):
     _, second = fit(gac, data, "gac", max_epochs=1)
     teacher = create_model("tiny", "tiny.pth")
     data.add_references(make_teacher(teacher), create_flow("dis"))
-    noise = measure_noise(teacher, data, accelerator="cpu").fidelity.mad
+    noise = read_scores(cache_noise(teacher, data, "float", "cpu")).fidelity.mad
     for phase, record in ((biq, first), (gac, second)):
         expected = evaluate(load_model(phase.output), data, accelerator="cpu")["mad_to_float"]
         assert read_run(record.folder).rows[-1].fidelity.mad == pytest.approx(expected, rel=1e-2)

@@ -16,7 +16,6 @@ from safetensors.torch import load_file
 from torch import nn
 
 from ptq4vm import evaluate
-from ptq4vm._compat.functions import measure_noise
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportOptions, backends, export
 from ptq4vm.deploy.benchmark import _Plan, _serve
@@ -27,6 +26,7 @@ from ptq4vm.models import from_module, weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import BlockReconstructionModule, GACModule, MattingModule
 from ptq4vm.pipeline import Method
+from ptq4vm.pipeline.evaluation import cache_noise
 from ptq4vm.quantizers import QConfig, observers
 from ptq4vm.reporting import measured
 from ptq4vm.types import FlowEstimator
@@ -202,7 +202,7 @@ def test_noise_is_cached_for_the_device_that_measures_it(tmp_path):
     data.add_references(teacher, create_flow("dis"))
     with pretend_gpus():
         for accelerator in ("gpu", "cpu"):
-            measure_noise(network, data, accelerator=accelerator)
+            cache_noise(network, data, "float", accelerator)
     folder = data.cache_dir / "references"
     assert len(list(folder.glob("*/cuda/*.frames.json"))) == 1
     assert len(list(folder.glob("*/*.frames.json"))) == 1

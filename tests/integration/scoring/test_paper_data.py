@@ -1,9 +1,7 @@
 """`paper/` and `published/` on the data sets as they unpack, and what their scores cover."""
 
 import csv
-import json
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -22,7 +20,6 @@ from scored_data import (
 )
 
 from ptq4vm import recipes
-from ptq4vm.settings.published import METHODS
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -111,23 +108,3 @@ def test_a_fit_that_began_with_photographs_resumes_with_them(tmp_path, monkeypat
     assert "other settings" in refused(capsys, stated, *SMALL)
     assert execute(f"{line} --ckpt_path last", *SMALL) == 0
     assert "built-in" in capsys.readouterr().out
-
-
-def test_a_row_of_the_earlier_published_gac_keeps_its_model(monkeypatch):
-    write_training_data()
-    write_test_set("data/evaluation/set")
-    line = f"{PAPER} --gac.authors_code null"
-    rows = "{a: {title: a, method: qdrop}, b: {title: b, start: a, method: gac}}"
-    with monkeypatch.context() as earlier:
-        earlier.setitem(
-            METHODS, "gac", replace(METHODS["gac"], authors_code=None, scale_bias=False)
-        )
-        assert execute(line, f"--rows={rows}", *SMALL) == 0
-    model = Path("paper/w4a4/b.safetensors")
-    expected = model.read_bytes()
-    model.unlink()
-    stored = read("paper/settings.json")
-    del stored["rows"]["b"]["options"]["vary"]  # early versions lack the optional settings
-    Path("paper/settings.json").write_text(json.dumps(stored))
-    assert execute(line, f"--rows={rows}", *SMALL) == 0
-    assert model.read_bytes() == expected

@@ -13,14 +13,12 @@ from scored_data import (
     FLOAT,
     SMALL,
     evaluated,
-    read,
     results_of,
     write_test_set,
     write_training_data,
 )
 
 from ptq4vm.models import create_model
-from ptq4vm.utils.files import write_json
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -133,22 +131,3 @@ def test_a_model_keeps_the_ratio_at_which_it_was_calibrated():
     assert scores["meta"]["downsample_ratio"] == 0.5
     expected = results_of("runs")["rows"][-1]["metrics"]
     assert scores["rows"][0]["metrics"] == pytest.approx(expected, rel=1e-3)
-
-
-def test_scores_of_version_0_8_on_large_frames_are_not_reused():
-    write_training_data()
-    write_test_set("data/evaluation/set", [(16, 1024)])
-    line = f"{QUANTIZE} --recipe nearest --data.source.photographs false"
-    assert execute(line, *SMALL) == 0
-    expected = results_of("run")["rows"]
-    record = read("run/run.json")
-    del record["scored"]
-    write_json(Path("run/run.json"), record)
-    for name in ("report.html", "pictures.png"):  # so that the run counts as finished
-        Path("run", name).touch()
-    for path in (Path("run/float.json"), *Path("run").glob("w8a8/*.safetensors")):
-        if (scores := path.with_suffix(".json")).is_file():
-            write_json(scores, read(scores) | {"metrics": {"mad": -1.0}})
-    Path("run/metrics.json").write_text(Path("run/metrics.json").read_text().replace("mse", "old"))
-    assert execute(line, *SMALL) == 0
-    assert results_of("run")["rows"] == expected

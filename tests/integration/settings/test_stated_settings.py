@@ -9,9 +9,8 @@ import yaml
 from jobs import SMALL, execute, flags, refused
 
 from ptq4vm import QConfig, load_model
-from ptq4vm._compat.functions import published_qconfig
 from ptq4vm.errors import flat_settings
-from ptq4vm.settings.published import METHODS
+from ptq4vm.settings.published import _PAPER, METHODS
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 RECIPES = [
@@ -127,7 +126,7 @@ def test_the_published_settings_override_an_earlier_file(name, method, is_stored
     arguments = model["init_args"]
     assert kind(**{key: arguments[key] for key in asdict(METHODS[method])}) == METHODS[method]
     if name != "gac":
-        assert QConfig(**arguments["qconfig"]) == published_qconfig("W4A8")
+        assert QConfig(**arguments["qconfig"]) == QConfig("W4A8", **_PAPER["qconfig"])
         assert arguments["target"] is None
 
 
@@ -147,21 +146,6 @@ def test_a_recipe_of_the_users_gives_its_network_and_weights(printed, capsys):
 def test_a_slim_fit_says_that_its_recipe_has_no_slim_decoder(printed):
     with pytest.warns(UserWarning, match="no slim decoder"):
         printed("fit --config fit/slim.yaml --recipe w8a8")
-
-
-@pytest.mark.parametrize(("option", "earlier_meaning"), [
-    ("--model.qconfig.activation_grid symmetric", "--model.target openvino"),
-    ("--recipe compare/methods.yaml", "--recipe quick"),
-])  # fmt: skip
-def test_a_fit_of_version_0_2_resumes_by_its_command(option, earlier_meaning, cache, tmp_path):
-    line = f"fit --config fit/biq.yaml {TINY} {option} --trainer.default_root_dir {tmp_path}"
-    data = flags("data.", **SMALL, cache_dir=cache, steps_per_epoch=1)
-    keep_all = ["--trainer.callbacks.save_top_k=-1", "--trainer.callbacks.filename={epoch}"]
-    assert execute(f"{line} {earlier_meaning}", *data, *keep_all) == 0
-    (first_block,) = tmp_path.rglob("epoch=0.ckpt")
-    assert execute(line, *data, "--ckpt_path", first_block) == 0
-    whole, resumed = tmp_path.rglob("quantized.safetensors")
-    assert whole.read_bytes() == resumed.read_bytes()
 
 
 @pytest.mark.parametrize(("command", "name"), [("fit", "fit/biq"), ("quantize", "paper/base")])

@@ -157,7 +157,7 @@ def test_a_runtime_that_is_not_installed_is_named_with_its_extra(graph, monkeypa
         raise ImportError(name)
 
     monkeypatch.setattr(importlib, "import_module", no_module)
-    with pytest.raises(PTQ4VMError, match=r'openvino .* pip install "ptq4vm\[openvino\]"'):
+    with pytest.raises(PTQ4VMError, match=r"openvino .* pip install openvino"):
         ExportedNetwork(graph, "openvino")
 
 

@@ -12,7 +12,8 @@ from ptq4vm import QConfig, load_model
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import add_description, quantize_network, quantized_layers, save_quantized
 from ptq4vm.graph.convert import describe_bits
-from ptq4vm.graph.loading import drop_unused_layer_bits_, fold_learned_
+from ptq4vm.graph.loading import fold_learned_
+from ptq4vm.migrations.checkpoints import upgrade_layer_bits_
 from ptq4vm.quantizers import Observer, QuantSpec, activation_quantizers, observing
 
 LAYERS = ["stem", "decoder.a.conv", "decoder.a.gru.0", "decoder.b.conv", "decoder2", "head[0]"]
@@ -70,20 +71,21 @@ def test_parents_and_patterns_survive_saving(tmp_path):
 
 
 @pytest.mark.parametrize("key", ["gate", "gate.1", "refiner"])
-def test_stored_keys_that_had_no_effect_are_dropped(tmp_path, key):
+def test_stored_keys_that_had_no_effect_are_dropped(tmp_path, monkeypatch, key):
+    monkeypatch.setattr("ptq4vm.graph.checkpoint.FORMAT_VERSION", 3)
     real = QConfig("W4A8", layer_bits={"candidate.0": "W6A8"})
     stated = QConfig("W4A8", layer_bits={key: "W8A8", **real.layer_bits})
     network = calibrated(real)
     save_quantized(network, stated, tmp_path / "model.safetensors", {})
     state = {f"network.{name}": value for name, value in network.state_dict().items()}
-    checkpoint = {"state_dict": state, "fingerprint": {"qconfig": stated.to_dict()}}
+    checkpoint = {"state_dict": state, "ptq4vm": {"qconfig": stated.to_dict()}}
     add_description(checkpoint, network, stated)
     torch.save(checkpoint, tmp_path / "last.ckpt")
     for name in ("model.safetensors", "last.ckpt"):
         loaded = load_model(tmp_path / name)
         assert (weight_bits(loaded), loaded.qconfig) == ([8, 4, 6, 8], real)
-    drop_unused_layer_bits_(checkpoint, "fingerprint")
-    assert checkpoint["fingerprint"]["qconfig"] == real.to_dict()
+    upgrade_layer_bits_(checkpoint)
+    assert checkpoint["ptq4vm"]["qconfig"] == real.to_dict()
 
 
 @pytest.mark.parametrize("setting", ["activation_grid", "weight_grid"])

@@ -7,12 +7,12 @@ import pytest
 import torch
 from small_network import make_batch, make_network
 
-from ptq4vm._compat.functions import vary_clips
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import warp
 from ptq4vm.graph import run_blocks
 from ptq4vm.models.base import Block
 from ptq4vm.phases import GACSettings
+from ptq4vm.phases.augmentation import augment_clips, with_teacher_outputs
 from ptq4vm.phases.gac.method import loss_terms
 
 SPLIT = Block("split", ("src",), ("fgr", "pha"), lambda src: (src[:, :3], src[:, 3:]))
@@ -20,6 +20,10 @@ MASK_AS_ALPHA = SimpleNamespace(mask=None, blocks=lambda: [SPLIT])
 
 
 @pytest.mark.parametrize("time", [1, 3])
+def vary_clips(clips, teacher, random):
+    return with_teacher_outputs(augment_clips(clips, teacher, random), teacher)
+
+
 def test_the_targets_are_the_float_networks_on_the_new_frames(time):
     network = make_network()
     clips = make_batch(network, time=time)

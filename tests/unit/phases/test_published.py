@@ -2,11 +2,10 @@
 
 from pathlib import Path
 
-from ptq4vm._compat.functions import published_qconfig
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.quantizers import QConfig
 from ptq4vm.recipes import read_recipe
-from ptq4vm.settings.published import METHODS
+from ptq4vm.settings.published import _PAPER, METHODS
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 
@@ -14,7 +13,7 @@ CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 def test_rows_of_the_papers_comparison():
     for path in (CONFIGS / "paper").glob("*.yaml"):
         run = read_recipe(path)
-        assert QConfig(**run["qconfig"]) == published_qconfig("W8A8")
+        assert QConfig(**run["qconfig"]) == QConfig(**_PAPER["qconfig"])
         for name, row in run.get("rows", {}).items():
             kind, group = BlockReconstructionSettings, "block_reconstruction"
             if "start" in row:

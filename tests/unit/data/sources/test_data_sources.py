@@ -314,14 +314,3 @@ def test_alpha_saved_in_three_channels_is_read_alike(tmp_path):
     cv2.imwrite(str(root / "s/c/pha/0000.png"), three_channels)
     clip = EvaluationTree(root).open().read(0, 0, 1)
     torch.testing.assert_close(clip.pha[0], to_unit(alpha(0)))
-
-
-def test_methods_of_earlier_versions_still_find_and_take_clips(tmp_path):
-    sets = write_evaluation(tmp_path / "small")
-    assert EvaluationTree.find_root(tmp_path) == sets
-    assert EvaluationTree.find_root(sets / "set_a") == sets / "set_a"
-    source = Videos()
-    paths = [write_video(tmp_path / "a.avi"), sets / "set_a/one/com"]
-    source.take(["video", "frames"], paths, DataSettings())
-    assert [source.num_frames(0), source.num_frames(1)] == [8, 5]
-    assert source.read(1, 0, 1).name == "frames"

@@ -7,9 +7,10 @@ import torch
 from networks import Small, calibrated, graph_of
 from onnx import TensorProto
 
-from ptq4vm.deploy import ExportOptions, export_onnx, find_target, measure_parity
+from ptq4vm.deploy import ExportOptions, export_onnx, measure_parity
 from ptq4vm.deploy.passes import simplify
 from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.targets import find_target
 
 SIZE = (16, 24)
 

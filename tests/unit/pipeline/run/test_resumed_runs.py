@@ -1,7 +1,6 @@
 """Tests of runs that began with another version of their recipe."""
 
 import json
-import re
 import shutil
 from contextlib import suppress
 
@@ -15,7 +14,7 @@ from ptq4vm.cli import main
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.pipeline import QuantizeSettings
 from ptq4vm.pipeline.recipe import Recipe
-from ptq4vm.pipeline.run.resume import claim, describe_run
+from ptq4vm.pipeline.run.resume import describe_run
 from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.settings.explicit import read_sources
 
@@ -226,27 +225,3 @@ data: {{colored_light: 0.0, {data}}}
     stored = begin(tmp_path, "0.3.0", earlier)
     today = decided(recipe)
     assert described(*resumed_settings(tmp_path, True, today.settings, today.data)) == stored
-
-
-@pytest.mark.parametrize("options", [[], ["--block_reconstruction.retrain_scale_lr=0.01"]])
-@pytest.mark.filterwarnings("ignore:This configuration was saved")
-def test_a_run_of_version_0_4_keeps_its_rates_of_retraining(tmp_path, options):
-    today = decided("full")
-    now = begin(tmp_path, "0.4.0", "base: full") | {"content": {}}
-    group = {k: x for k, x in now["block_reconstruction"].items() if not re.match("retr.*_lr", k)}
-    (tmp_path / "settings.json").write_text(json.dumps(now | {"block_reconstruction": group}))
-    same = resumed_settings(tmp_path, False, today.settings, today.data, read_sources(options))
-    assert same == (today.settings, today.data)
-    repeated = decided(tmp_path / "settings.json").settings
-    assert repeated.block_reconstruction == today.settings.block_reconstruction
-    claim(tmp_path, now)  # raises for another run
-
-
-def test_a_run_of_version_0_4_does_not_get_the_rates_for_larger_batches(tmp_path):
-    today = decided("w4a4")
-    now = begin(tmp_path, "0.4.0", "base: w4a4\nblock_batch_size: 1")
-    group = {k: x for k, x in now["block_reconstruction"].items() if not re.match("retr.*_lr", k)}
-    (tmp_path / "settings.json").write_text(json.dumps(now | {"block_reconstruction": group}))
-    settings, _ = resumed_settings(tmp_path, False, today.settings, today.data)
-    assert settings.batch("block") == (1, None)
-    assert settings.block_reconstruction.retraining_speed("scale_lr") == 1

@@ -1,15 +1,13 @@
-"""Files in the run folders of the first release, translated to format 2.
+"""Migrations of the files in the run folders of the first release, to format 2.
 
 Those of the second have its names already, and pass as they are.
 """
 
-import re
-from collections.abc import Iterable, Mapping
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from graphlib import TopologicalSorter
 from typing import Any
 
-from ptq4vm._compat.settings import BESIDE_SOURCE, SOURCES, current_qconfig
-from ptq4vm.errors import differences
+from ptq4vm.migrations.configs import BESIDE_SOURCE, SOURCES, current_qconfig
 
 Content = Mapping[str, Any]
 
@@ -43,7 +41,7 @@ _METHOD: dict[str, Any] = {"start": None, "options": {}, "qconfig": {}, "checkpo
 
 
 def run_settings(settings: Content) -> dict[str, Any]:
-    """Translate the settings of a run, ``settings.json``."""
+    """Migrate the settings of a run, ``settings.json``."""
     if "edge_bits" not in settings["qconfig"]:
         return dict(settings)
     phases = {name: every | (settings[name] or {}) for name, every in _PHASES.items()}
@@ -51,13 +49,13 @@ def run_settings(settings: Content) -> dict[str, Any]:
     # With a target, the present default widens the range of weights whose sums may saturate.
     added = {"small_layers": 0.0, "weight_range": "full" if settings["target"] else "auto"}
     qconfig = current_qconfig(settings["qconfig"]) | added
-    translated = {**settings, **phases, "rows": rows, "qconfig": qconfig, "scale": 1.0}
-    translated["content"] = None  # fingerprints of weights and clips, which aren't known
-    translated["data"] = _data(settings["data"])
+    migrated = {**settings, **phases, "rows": rows, "qconfig": qconfig, "scale": 1.0}
+    migrated["content"] = None  # fingerprints of weights and clips, which aren't known
+    migrated["data"] = _data(settings["data"])
     # A share of all operations, not of those above W4A4: no present value equals it.
     budget = settings.get("budget")
-    translated["budget"] = None if budget is None else f"{budget} of all operations"
-    return translated | ({"equalized": True} if settings["qconfig"]["equalize"] else {})
+    migrated["budget"] = None if budget is None else f"{budget} of all operations"
+    return migrated | ({"equalized": True} if settings["qconfig"]["equalize"] else {})
 
 
 def _data(data: Content) -> dict[str, Any]:
@@ -70,8 +68,31 @@ def _data(data: Content) -> dict[str, Any]:
     return {**others, "sources": sources, "settle": 0, "score_held_out": False}
 
 
+def row_order(rows: Content, table: Content, default: Sequence[str]) -> list[str]:
+    """Return the names of a run's rows in the order in which they run.
+
+    Versions up to 0.1 stored the rows alphabetically.
+
+    Args:
+        rows: the rows in the settings of the run.
+        table: its upgraded table of results; empty if the run isn't finished.
+        default: names of the default rows.
+    """
+    names = list(rows)
+    if names != sorted(names):
+        return names
+    scored = dict.fromkeys(row.get("method") for row in table.get("rows", ()))
+    for order in ([name for name in scored if name in rows], list(default)):
+        if sorted(order) == names:
+            return order
+    starts = {name: [row["start"]] if row["start"] else [] for name, row in rows.items()}
+    if all(start < name for name in names for start in starts[name]):
+        return names
+    return list(TopologicalSorter(starts).static_order())
+
+
 def results(table: Content, *, settings: Content | None = None) -> dict[str, Any]:
-    """Translate a table of results or of a benchmark.
+    """Migrate a table of results or of a benchmark.
 
     Args:
         table: content of the file.
@@ -83,11 +104,11 @@ def results(table: Content, *, settings: Content | None = None) -> dict[str, Any
         return dict(table)
     if any("fps" in (row["extra"] or {}) for row in rows):
         return {**table, "rows": [_speed(row) for row in rows]}
-    translated = [_row(row) for row in rows]
+    migrated = [_row(row) for row in rows]
     if settings is not None:
-        translated[0]["method"] = "float"
-        _name_methods(translated[1:], settings)
-    return {**table, "rows": translated}
+        migrated[0]["method"] = "float"
+        _name_methods(migrated[1:], settings)
+    return {**table, "rows": migrated}
 
 
 def _row(row: Content) -> dict[str, Any]:
@@ -132,7 +153,7 @@ def _speed(row: Content) -> dict[str, Any]:
 
 
 def scores(values: Content) -> dict[str, Any]:
-    """Translate the scores of one network; of which one, the file doesn't say."""
+    """Migrate the scores of one network; of which one, the file doesn't say."""
     if "metrics" in values:
         return dict(values)
     truth = {
@@ -144,51 +165,9 @@ def scores(values: Content) -> dict[str, Any]:
 
 
 def sensitivity(file: Content) -> dict[str, Any]:
-    """Translate the errors of single layers; on which sequences, the file doesn't say."""
+    """Migrate the errors of single layers; on which sequences, the file doesn't say."""
     settings = file["settings"]
     if "float_modules" not in settings["qconfig"]:
         return dict(file)
     qconfig = current_qconfig(settings["qconfig"]) | {"small_layers": 0.0, "weight_range": "auto"}
     return {**file, "settings": {**settings, "calibration": None, "qconfig": qconfig}}
-
-
-def stated_in_command(record: Mapping[str, Any]) -> set[str]:
-    """Return the paths of the options that began a run of up to version 0.4, if it names them."""
-    first, *_ = record.get("starts") or [{}]
-    command = first.get("command", "")
-    stated = {name.replace("-", "_") for name in re.findall(r"\s['\"]?--([\w.-]+)", command)}
-    if "config" not in stated and (recipe := re.search(r"--recipe[ =](\w+)", command)):
-        stated.add(f"recipe.{recipe[1]}")
-    return stated - {"data", "recipe"}  # these options name no group of settings
-
-
-def is_from_other_files(record: Mapping[str, Any], files: Iterable[Path | None]) -> bool:
-    """Return whether a run of up to version 0.4 began with a file that isn't among these.
-
-    Such a run hasn't recorded what the file stated.
-    """
-    first, *_ = record.get("starts") or [{}]
-    named = re.findall(r"--config[ =].*?([^/\\'\"]+?\.ya?ml)", first.get("command", ""))
-    return "stated" not in record and bool(set(named) - {file.name for file in files if file})
-
-
-def with_later_rates(stored: Mapping[str, Any], today: Mapping[str, Any]) -> dict[str, Any]:
-    """Let a run of version 0.4 match any rates of retraining, since it stored none."""
-    group = stored.get("block_reconstruction")
-    if not isinstance(group, dict) or not group.get("retrain_factor"):
-        return dict(stored)
-    options = today["block_reconstruction"]
-    rates = {name: options[name] for name in options if re.fullmatch("retrain_.*_lr", name)}
-    return {**stored, "block_reconstruction": rates | group}
-
-
-def with_earlier_gac(rows: Content, stored: Content) -> dict[str, Any]:
-    """Keep stored rows of ``method: gac``, which had other options up to version 0.8."""
-    kept = dict(rows)
-    for name in rows.keys() & stored.keys():
-        options, before = dict(rows[name]["options"]), stored[name].get("options", {})
-        if options.get("scale_bias") and not before.get("scale_bias"):
-            options["scale_bias"] = False
-        if options.pop("authors_code", None) and not differences(before, options):
-            kept[name] = rows[name] | {"options": before}
-    return kept

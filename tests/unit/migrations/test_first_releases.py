@@ -1,4 +1,4 @@
-"""What two earlier versions stored (see tests/data/earlier/make.py), and today's readers."""
+"""What the first two releases stored; see tests/data/earlier/make.py."""
 
 import gzip
 import json
@@ -12,17 +12,16 @@ import pytest
 import torch
 
 from ptq4vm import load_model
-from ptq4vm._compat.stored import latest
 from ptq4vm.calibration import sensitivity
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import checkpoint
 from ptq4vm.matting import description
-from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.migrations.formats import latest, read_stored
+from ptq4vm.phases import GACModule
 from ptq4vm.phases.fitting import checkpoints
-from ptq4vm.pipeline import Method, QuantizeSettings, folder, quantize, report_run
-from ptq4vm.quantizers import QConfig
+from ptq4vm.pipeline import report_run, stored_settings
 from ptq4vm.reporting import compare_runs, list_runs, read_run, results
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"
@@ -45,7 +44,7 @@ def stored(request, tmp_path, monkeypatch):
     ("kind", "writer"),
     {
         "checkpoint": checkpoint, "fit": checkpoints, "graph": description, "results": results,
-        "run": folder, "scores": results, "sensitivity": sensitivity,
+        "run": stored_settings, "scores": results, "sensitivity": sensitivity,
     }.items(),
 )  # fmt: skip
 def test_earlier_formats_are_translated_to_the_one_that_is_written(kind, writer):
@@ -99,36 +98,6 @@ def test_run_folders_are_listed_compared_and_reported(stored, capsys):
     assert "BIQ + GAC" in report.read_text()
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("_forked_benchmarks")
-def test_a_run_goes_on_from_its_finished_rows(stored):
-    """The second release looks for the same clips, the first for the same folder."""
-    data = make_data()
-    run = stored / "run"
-    rows = {"biq": Method("BIQ"), "gac": Method("BIQ + GAC", start="biq")}
-    settings = QuantizeSettings(("W4A4",), rows=rows, block_steps=2, gac_epochs=1)
-
-    def resume():
-        return quantize("stored", data, settings, run, weights="float.pth")
-
-    before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
-    if stored.joinpath("equalized.safetensors").is_file():
-        with pytest.raises(PTQ4VMError, match="--output"):
-            resume()
-        assert all(path.read_bytes() == content for path, content in before.items())
-        for path in (run / "settings.json", run / "run.json"):
-            path.write_text(path.read_text().replace("/home/user", str(Path.cwd())))
-    biq, gac = run / "w4a4/biq.safetensors", run / "w4a4/gac.safetensors"
-    gac.unlink()
-    gac.with_suffix(".json").unlink()
-    result = resume()
-    assert gac.is_file()
-    assert biq.read_bytes() == before[biq]
-    stored_rows = json.loads(before[run / "metrics.json"])["rows"]
-    assert result.rows[1].metrics == stored_rows[1]["metrics"]
-    assert json.loads((run / "settings.json").read_text())["format_version"] == latest("run")
-
-
 def trainer(epochs=None):
     return L.Trainer(
         accelerator="cpu", logger=False, max_epochs=epochs, limit_val_batches=0,
@@ -136,35 +105,21 @@ def trainer(epochs=None):
     )  # fmt: skip
 
 
-def test_fits_go_on_and_are_scored(stored):
-    for path in stored.glob("*.ckpt.gz"):
-        path.with_suffix("").write_bytes(gzip.decompress(path.read_bytes()))
-    data = make_data(batch_size=1, steps_per_epoch=2)
-    start, end = stored / "run/w4a4/biq.safetensors", stored / "end.safetensors"
-    biq = BlockReconstructionModule("stored", "float.pth", qconfig=QConfig("W4A8"), output=end)
-    gac = GACModule(start, "float.pth", output=end)
-    for phase, path in ((biq, stored / "biq.ckpt"), (gac, stored / "gac.ckpt")):
-        resumed = trainer(phase.epochs or 2)
-        assert "1, batch 0, step 2" in phase.check(resumed, data, "fit", path)
-        resumed.fit(phase, datamodule=data, ckpt_path=path)
-        assert resumed.global_step == 2 * resumed.max_epochs
-        load_model(end)
-        end.unlink()
-    scored = GACModule(start, "float.pth")
-    (scores,) = trainer().test(scored, data, stored / "gac.ckpt", verbose=False)
-    assert 0 < scores["test/mad"] < 1000
-
-
-def test_sensitivity_files_are_read_on(stored):
-    from ptq4vm.calibration import make_teacher
-    from ptq4vm.calibration.sensitivity import measure_sensitivity
-    from ptq4vm.flow import create_flow
-
-    network = load_model("float.pth", "stored")
+def test_checkpoints_open_as_models_and_are_scored_alike(stored):
+    start, path = stored / "run/w4a4/biq.safetensors", stored / "run/w4a4/gac.ckpt"
+    path.write_bytes(gzip.decompress((stored / "gac.ckpt.gz").read_bytes()))
     data = make_data()
-    data.attach(make_teacher(network), create_flow("dis"))
+    (scores,) = trainer().test(GACModule(start, "float.pth"), data, path, verbose=False)
+    (of_model,) = trainer().test(GACModule(path, "float.pth"), data, verbose=False)
+    (of_start,) = trainer().test(GACModule(start, "float.pth"), data, verbose=False)
+    assert scores["test/mad"] == pytest.approx(of_model["test/mad"], rel=1e-3)
+    assert scores["test/mad"] != of_start["test/mad"]
+    with pytest.raises(PTQ4VMError, match=r"before 0\.9\.0"):
+        trainer(2).fit(GACModule(start, "float.pth"), datamodule=data, ckpt_path=path)
+
+
+def test_sensitivity_files_keep_their_errors(stored):
     path = stored / "sensitivity.json"
-    stored_layers = json.loads(path.read_text())["layers"]
-    layers = measure_sensitivity(network, data, ["W4A4"], QConfig(), path=path).layers
-    for layer, stored_layer in zip(layers, stored_layers, strict=True):
-        assert layer.errors["W4A4"].mad == stored_layer["errors"]["W4A4"]["mad"]
+    content = read_stored("sensitivity", path, sensitivity.SensitivityFile, "a sensitivity file")
+    assert content["layers"] == json.loads(path.read_text())["layers"]
+    assert "ignored_modules" in content["settings"]["qconfig"]

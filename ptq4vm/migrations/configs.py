@@ -1,0 +1,81 @@
+"""Migrations of the ``config.yaml`` that a fit has saved, and of the class paths in checkpoints."""
+
+from collections.abc import Mapping
+from typing import Any
+
+SOURCES = {
+    "builtin": ("Builtin", ()),
+    "videomatte": ("Composites", ("foregrounds", "backgrounds", "photographs")),
+    "video": ("Videos", ("videos",)),
+    "cutout": ("CutOuts", ("videos", "backgrounds", "photographs")),
+    "evaluation": ("EvaluationTree", ("composites",)),
+}
+"""The sources of the first release: their classes, and their arguments among ``data``."""
+BESIDE_SOURCE = {name for _, names in SOURCES.values() for name in names}
+
+_RENAMED = {"edge_bits": "first_last_bits", "float_modules": "ignored_modules"}
+_PUBLIC = {
+    "ptq4vm.data": "Auto Builtin Composites CutOuts EvaluationTree Videos",
+    "ptq4vm.phases": "BlockReconstructionModule GACModule SlimModule",
+    "ptq4vm.phases.callbacks": "AlphaStrips AlphaWriter CalibrationHistograms",
+    "ptq4vm.pipeline": "FitRecord",
+}
+"""Classes that were stored with the path of a module that has moved, by their public module."""
+_MODULES = {name: module for module, names in _PUBLIC.items() for name in names.split()}
+_ALWAYS_SAVED = {"eval_chunk", "num_workers", "cache_dir", "augment", "labels"}
+"""Settings of ``data`` that every saved configuration has, and hardly any written by hand."""
+_RETRAINING_RATES = {
+    "retrain_rounding_lr": 0.015,
+    "retrain_scale_lr": 1e-2,
+    "retrain_affine_lr": 5e-3,
+}
+"""Constants in version 0.4."""
+
+
+def upgrade_config(config: Any) -> Any:
+    """Return a saved configuration as this version saves it; any other YAML value unchanged."""
+    data = config.get("data") if isinstance(config, dict) else None
+    if not isinstance(data, dict) or not data.keys() >= _ALWAYS_SAVED:
+        return config
+    config = with_public_paths({**config, "data": upgrade_data(data)})
+    model = config.get("model")
+    arguments = model.get("init_args") if isinstance(model, dict) else None
+    if not isinstance(arguments, dict):
+        return config
+    if isinstance(arguments.get("qconfig"), dict):
+        arguments["qconfig"] = current_qconfig(arguments["qconfig"])
+    if arguments.get("retrain_factor") and "retrain_scale_lr" not in arguments:
+        arguments |= _RETRAINING_RATES
+    return config
+
+
+def upgrade_data(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the saved arguments of the datamodule with their current names and meaning."""
+    upgraded = {name: value for name, value in data.items() if name not in BESIDE_SOURCE}
+    if data.keys() >= _ALWAYS_SAVED:
+        upgraded.setdefault("framing", "center")  # the only one up to version 0.2
+    if data.keys() >= BESIDE_SOURCE:
+        names = data["source"] if isinstance(data["source"], list) else [data["source"]]
+        upgraded["source"] = []
+        for kind, keys in (SOURCES.get(str(name), (name, ())) for name in names):
+            arguments = {key: data[key] for key in keys}
+            upgraded["source"].append({"class_path": f"ptq4vm.data.{kind}", "init_args": arguments})
+    return upgraded
+
+
+def with_public_paths(settings: Any) -> Any:
+    """Return a copy of settings in which ptq4vm's classes have their public paths."""
+    if isinstance(settings, list):
+        return [with_public_paths(item) for item in settings]
+    if not isinstance(settings, Mapping):
+        return settings
+    settings = {key: with_public_paths(value) for key, value in settings.items()}
+    module, _, name = str(settings.get("class_path")).rpartition(".")
+    if module.startswith("ptq4vm.") and name in _MODULES:
+        settings["class_path"] = f"{_MODULES[name]}.{name}"
+    return settings
+
+
+def current_qconfig(qconfig: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a ``QConfig`` by their current names, without ``equalize``."""
+    return {_RENAMED.get(name, name): x for name, x in qconfig.items() if name != "equalize"}
