@@ -31,6 +31,8 @@ QUIET = {
     "enable_model_summary": False, "enable_checkpointing": False, "limit_val_batches": 0,
 }  # fmt: skip
 """Settings of a trainer that only trains."""
+NEAREST = Path(__file__).parent / "data" / "trials" / "nearest.yaml"
+"""Configuration of a fit that rounds to nearest, in runs/nearest."""
 
 
 def stress(*values):
