@@ -146,6 +146,6 @@ END
 cmd "$quantize $small --output runs\\two --trainer.devices 2 --export false"
 test -s runs/two/w8a8/quantized.safetensors
 
-cmd "lightning fit --config lightning_configs\\fit\\biq.yaml $small --data.steps_per_epoch 1"
-test -n "$(find runs/biq -name quantized.safetensors)"
+cmd "lightning fit --config lightning_configs\\fit\\biq_w4a8.yaml $small --data.steps_per_epoch 1"
+test -n "$(find runs/biq_w4a8 -name quantized.safetensors)"
 echo "The checks on Windows passed."

@@ -1,4 +1,4 @@
-"""The short trials and the main commands, once, with the tiny network and outside a checkout."""
+"""The main commands, once, with the tiny network and outside a checkout."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
     pytest.mark.usefixtures("_coarse_ranges"),
 ]
-BASELINES = ("rtn", "adaround", "brecq", "qdrop")
 VERSION = "lightning_logs/version_0"
 
 
@@ -31,14 +30,13 @@ def data(tmp_path, monkeypatch, cache):
 
 def fit(name, data, *more):
     line = f"fit --config fit/{name}.yaml --data.steps_per_epoch 2"
-    network = [] if name == "gac" else ["--model.network=tiny", "--model.weights=tiny.pth"]
+    network = [] if name.startswith("gac") else ["--model.network=tiny", "--model.weights=tiny.pth"]
     assert execute(line, *network, *data, *more) == 0
     return Path("runs", name, VERSION)
 
 
-@pytest.mark.parametrize("name", ["biq", *BASELINES])
-def test_block_reconstruction_has_the_quantizers_of_the_recipe(name, data, capsys):
-    folder = fit(name, data)
+def test_block_reconstruction_has_the_quantizers_of_the_recipe(data, capsys):
+    folder = fit("biq_w4a8", data)
     qconfig = load_model(folder).qconfig
     recipe = yaml.safe_load((recipes_folder() / "w4a8.yaml").read_text())["qconfig"]
     assert {key: getattr(qconfig, key) for key in recipe} == recipe
@@ -47,11 +45,11 @@ def test_block_reconstruction_has_the_quantizers_of_the_recipe(name, data, capsy
     assert json.loads((folder / "run.json").read_text())["finished"]
 
 
-@pytest.mark.parametrize(("start", "bits"), [("biq", "W8A8"), ("qdrop", "W4A4")])
-def test_global_calibration_continues_with_the_same_float_model(start, bits, data, capsys):
-    first = fit(start, data, f"--model.qconfig.bits={bits}")
+@pytest.mark.parametrize("start", ["biq_w8a8", "qdrop_w4a4"])
+def test_global_calibration_continues_with_the_same_float_model(start, data, capsys):
+    first = fit(start, data)
     score = capsys.readouterr().out.partition("MAD to float")[2].splitlines()[0].strip()
-    second = fit("gac", data, "--trainer.max_epochs=1")
+    second = fit("gac_ofa_w4a4", data, f"--model.checkpoint=runs/{start}", "--trainer.max_epochs=1")
     assert f"before this fit  {score}" in capsys.readouterr().out
     origins = [read_header(folder / "quantized.safetensors") for folder in (first, second)]
     assert origins[0]["float_model"] == origins[1]["float_model"]
@@ -77,7 +75,7 @@ def test_the_configuration_of_each_row_gives_the_same_model(data):
 
 
 def test_a_fit_is_exported_and_mattes_a_clip(data, tmp_path):
-    folder = fit("biq", data)
+    folder = fit("biq_w4a8", data)
     assert execute(f"export {folder} --size 32x48 --out model.onnx") == 0
     assert ExportedModel(Path("model.onnx")).description["bits"].startswith("W")
     assert str(tmp_path).encode() not in Path("model.onnx").read_bytes()

@@ -26,12 +26,11 @@ TINY = {"model.network": "tiny", "model.weights": "tiny.pth"}
 PIPELINES = [
     ("W8A8", ["fit/biq_w8a8"]),
     ("W4A8", ["fit/biq_w4a8"]),
-    ("W4A4", ["fit/biq_w4a4", "fit/gac_w4a4"]),
+    ("W4A4", ["fit/biq_w4a4"]),
     ("W4A4", ["fit/qdrop_w4a4", "fit/gac_ofa_w4a4"]),
     ("W4A4", ["fit/brecq_w4a4"]),
     ("W4A4", ["demo/biq", "demo/gac"]),
 ]
-IN_TEST_MAIN_COMMANDS = ("biq", "gac", "rtn", "adaround", "brecq", "qdrop", "slim")
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +55,7 @@ def test_every_file_is_run():
     folders = [ROOT / "lightning_configs" / name for name in ("fit", "demo")]
     files = {f"{folder.name}/{path.stem}" for folder in folders for path in folder.glob("*.yaml")}
     tested = {name for _, names in PIPELINES for name in names}
-    assert files == tested | {f"fit/{name}" for name in IN_TEST_MAIN_COMMANDS}
+    assert files == tested | {"fit/slim"}  # which test_main_commands.py runs
 
 
 @pytest.mark.parametrize(("bits", "names"), PIPELINES, ids=[names[0] for _, names in PIPELINES])

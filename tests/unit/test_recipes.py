@@ -25,12 +25,13 @@ def test_an_unknown_recipe_is_refused_with_the_names_there_are():
 
 def test_a_shipped_file_is_found_unless_the_user_has_one(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    shipped = ROOT / "lightning_configs/fit/gac.yaml"
-    assert find_shipped("fit/gac.yaml") == find_shipped("lightning_configs/fit/gac.yaml") == shipped
+    shipped = ROOT / "lightning_configs/demo/gac.yaml"
+    assert find_shipped("demo/gac.yaml") == shipped
+    assert find_shipped("lightning_configs/demo/gac.yaml") == shipped
     assert find_shipped("fit/missing.yaml") is find_shipped("../setup.cfg") is None
-    (tmp_path / "fit").mkdir()
-    (tmp_path / "fit/gac.yaml").touch()
-    assert find_shipped("fit/gac.yaml") is None
+    (tmp_path / "demo").mkdir()
+    (tmp_path / "demo/gac.yaml").touch()
+    assert find_shipped("demo/gac.yaml") is None
 
 
 def test_a_base_can_be_a_shipped_file(tmp_path):

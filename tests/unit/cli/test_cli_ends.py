@@ -201,7 +201,7 @@ class MissingLogger(CSVLogger):
 
 def test_a_logger_in_a_list_that_cant_be_made_is_an_error_without_traceback(tmp_path, capsys):
     loggers = f"[{{class_path: {__name__}.MissingLogger}}]"
-    words = ["--config=fit/qdrop.yaml", "--model.network=tiny", f"--trainer.logger={loggers}"]
+    words = ["--config=demo/biq.yaml", "--model.network=tiny", f"--trainer.logger={loggers}"]
     weights = tiny.save_weights(tmp_path / "tiny.safetensors")
     assert cli.main(["fit", *words, f"--model.weights={weights}"]) == 2
     assert "package isn't installed" in capsys.readouterr().err

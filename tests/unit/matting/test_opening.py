@@ -1,6 +1,5 @@
 """Tests of exported models: made once, found again, and opened for any size."""
 
-import os
 import subprocess
 import sys
 from unittest.mock import Mock
@@ -17,7 +16,6 @@ from ptq4vm.deploy.onnx import any_size
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting import ExportedModel, cpu, matte_video, open_model
-from ptq4vm.model_files import find_checkpoint
 from ptq4vm.quantizers import QConfig
 from ptq4vm.utils import machine
 
@@ -202,17 +200,6 @@ def test_without_pytorch_a_wrong_model_is_told(cache, tmp_path):
     assert "torch isn't installed" in name
     assert "torch isn't installed" in weights
     assert "run has no finished quantized.safetensors" in run
-
-
-def test_a_checkpoint_is_found_where_todays_fits_write_it(tmp_path):
-    missing = tmp_path / "quantized.safetensors"
-    assert find_checkpoint(missing) == missing
-    for number in range(2):
-        path = tmp_path / f"lightning_logs/version_{number}/quantized.safetensors"
-        path.parent.mkdir(parents=True)
-        path.touch()
-        os.utime(path, (number, number))
-    assert find_checkpoint(missing) == path
 
 
 @pytest.mark.parametrize(("files", "limit"), [

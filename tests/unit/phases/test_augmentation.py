@@ -19,11 +19,11 @@ SPLIT = Block("split", ("src",), ("fgr", "pha"), lambda src: (src[:, :3], src[:,
 MASK_AS_ALPHA = SimpleNamespace(mask=None, blocks=lambda: [SPLIT])
 
 
-@pytest.mark.parametrize("time", [1, 3])
 def vary_clips(clips, teacher, random):
     return with_teacher_outputs(augment_clips(clips, teacher, random), teacher)
 
 
+@pytest.mark.parametrize("time", [1, 3])
 def test_the_targets_are_the_float_networks_on_the_new_frames(time):
     network = make_network()
     clips = make_batch(network, time=time)

@@ -64,11 +64,10 @@ def test_python_merges_a_source_and_reads_the_options_of_the_job(tmp_path):
     write_clips(tmp_path)
     path = tmp_path / "mine.yaml"
     path.write_text(
-        "base: quick\nexport: false\ntrainer: {accelerator: cpu}\nqconfig: {edge_bits: 6}\n"
+        "base: quick\nexport: false\ntrainer: {accelerator: cpu}\nqconfig: {first_last_bits: 6}\n"
         "data: {source: {init_args: {photographs: false}}}"
     )
-    with pytest.warns(DeprecationWarning, match="edge_bits"):
-        recipe = open_recipe(path, tmp_path)
+    recipe = open_recipe(path, tmp_path)
     (source,) = recipe.data.sources
     assert (type(source).__name__, source.photographs) == ("Auto", False)
     assert (recipe.export, recipe.trainer) == (False, {"accelerator": "cpu"})

@@ -88,11 +88,11 @@ def test_the_short_form_of_config_becomes_the_long_one():
 
 
 def test_an_option_of_fit_wins_over_a_configuration_behind_it(capsys):
-    path = Path(__file__).parents[4] / "lightning_configs/fit/qdrop.yaml"
+    path = Path(__file__).parents[4] / "lightning_configs/fit/qdrop_w4a4.yaml"
     with pytest.raises(SystemExit):
         cli.main(["fit", "--data.seq_length=9", "-c", str(path), "--print_config"])
     data = yaml.safe_load(capsys.readouterr().out)["data"]
-    assert (data["seq_length"], data["num_sequences"]) == (9, 8)
+    assert (data["seq_length"], data["num_sequences"]) == (9, 96)
 
 
 def test_the_package_is_the_program():
@@ -173,7 +173,7 @@ def test_further_ranks_can_be_started_from_the_windows_launcher(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "typed", ["--config fit/qdrop.yaml", "-c=lightning_configs/fit/qdrop.yaml"]
+    "typed", ["--config fit/qdrop_w4a4.yaml", "-c=lightning_configs/fit/qdrop_w4a4.yaml"]
 )
 def test_fit_finds_a_shipped_configuration_outside_a_checkout(typed, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

@@ -32,7 +32,7 @@ gac: {lr: 2.0e-3, feature_weight: 1.0, flow_weight: 0.05,
   fixed_blocks: null, average: 0.98}
 data: {num_sequences: 192, framing: center}
 """
-W4A4_OF_0_3 = """
+W4A4_EARLIER = """
 base: base.yaml
 bits: [W4A4]
 qconfig: {weight_grid: affine}
@@ -42,19 +42,19 @@ gac_epochs: 3
 gac: {lr: 1.0e-3, feature_weight: 10.0}
 data: {num_sequences: 384}
 """
-W6A6_OF_0_3 = """
+W6A6_EARLIER = """
 base: base.yaml
 bits: [W6A6]
 gac_epochs: 3
 gac: {lr: 1.0e-3, weight_lr: 5.0e-4}
 """
-W4A4_MIXED_OF_0_3 = """
+W4A4_MIXED_EARLIER = """
 base: base.yaml
 bits: [auto]
 qconfig: {weight_grid: affine}
 gac_epochs: 1
 """
-FULL_OF_0_3 = """
+FULL_EARLIER = """
 base: base.yaml
 bits: [W8A8, W4A8, W4A4]
 qconfig: {weight_grid: affine}
@@ -81,32 +81,37 @@ def resumed_settings(folder, numbered, settings, data, sources=(), name="tiny"):
     return job.settings, job.data
 
 
-def begin(folder, version, earlier=EARLIER):
+def store(folder, settings, data):
+    """Write the settings of a run with the fingerprint of its clips; return them without it."""
+    data.setup("fit")
+    stored, content = described(settings, data), {"weights": "0", **data.content()}
+    (folder / "settings.json").write_text(json.dumps(stored | {"content": content}))
+    return stored
+
+
+def begin(folder, earlier=EARLIER):
     """Write what a run of the earlier recipe leaves at its start; return its settings."""
     (folder / "earlier.yaml").write_text(earlier)
     recipe = decided(folder / "earlier.yaml")
-    stored = described(recipe.settings, recipe.data)
-    (folder / "settings.json").write_text(json.dumps(stored))
-    start = {"time": "2026-12-23T05:53:50+00:00", "versions": {"ptq4vm": version}}
+    stored = store(folder, recipe.settings, recipe.data)
+    start = {"time": "2026-12-23T05:53:50+00:00", "versions": {"ptq4vm": "0.9.0"}}
     (folder / "run.json").write_text(json.dumps({"starts": [start]}))
     return stored
 
 
 @pytest.mark.parametrize("numbered", [False, True])
 @pytest.mark.parametrize(
-    ("recipe", "version", "earlier"),
+    ("recipe", "earlier"),
     [
-        ("w4a4", "0.1.0", EARLIER),
-        ("w4a4", "0.3.0", W4A4_OF_0_3),
-        ("w6a6", "0.3.0", W6A6_OF_0_3),
-        ("w4a4_mixed", "0.3.0", W4A4_MIXED_OF_0_3),
-        ("full", "0.3.0", FULL_OF_0_3),
+        ("w4a4", EARLIER),
+        ("w4a4", W4A4_EARLIER),
+        ("w6a6", W6A6_EARLIER),
+        ("w4a4_mixed", W4A4_MIXED_EARLIER),
+        ("full", FULL_EARLIER),
     ],
 )
-def test_the_same_command_gets_the_settings_of_the_start(
-    tmp_path, numbered, recipe, version, earlier
-):
-    stored = begin(tmp_path, version, earlier)
+def test_the_same_command_gets_the_settings_of_the_start(tmp_path, numbered, recipe, earlier):
+    stored = begin(tmp_path, earlier)
     today = decided(recipe)
     assert described(today.settings, today.data) != stored
     settings, data = resumed_settings(tmp_path, numbered, today.settings, today.data)
@@ -117,18 +122,12 @@ def test_the_same_command_gets_the_settings_of_the_start(
     ("record", "recipe"),
     [
         ({}, "w6a6"),
-        (
-            {"starts": [{"time": "", "command": "ptq4vm quantize --recipe full --data builtin"}]},
-            "w4a4",
-        ),
-        ({"starts": [{"time": "", "command": "ptq4vm quantize --gac-epochs 5"}]}, "w4a4"),
-        ({"starts": [{"time": "", "command": "ptq4vm quantize --config 'a b/few.yaml'"}]}, "w4a4"),
         ({"stated": ["recipe.full"]}, "w4a4"),
         ({"stated": ["recipe.w4a4", "gac.lr"]}, "w4a4"),
     ],
 )
 def test_the_run_of_another_command_is_left_alone(tmp_path, record, recipe):
-    begin(tmp_path, "0.1.0")
+    begin(tmp_path)
     (tmp_path / "run.json").write_text(json.dumps(record))
     today = decided(recipe)
     same = resumed_settings(tmp_path, True, today.settings, today.data, today.sources)
@@ -136,7 +135,7 @@ def test_the_run_of_another_command_is_left_alone(tmp_path, record, recipe):
 
 
 def test_the_run_of_another_network_is_left_alone(tmp_path):
-    begin(tmp_path, "0.1.0")
+    begin(tmp_path)
     today = decided("w4a4")
     same = resumed_settings(tmp_path, True, today.settings, today.data, today.sources, "modnet")
     assert same == (today.settings, today.data)
@@ -144,7 +143,7 @@ def test_the_run_of_another_network_is_left_alone(tmp_path):
 
 @pytest.mark.parametrize("option", ["--gac.flow_weight=0", "--data.framing=whole"])
 def test_a_typed_option_is_not_replaced(tmp_path, option):
-    begin(tmp_path, "0.1.0")
+    begin(tmp_path)
     today = decided("w4a4")
     data = today.data
     if "framing" in option:
@@ -159,10 +158,8 @@ def test_a_run_keeps_its_framing_for_clips_that_have_moved_but_not_for_others(tm
         return make_data(tmp_path / "cache", root=tmp_path / root, **clips)
 
     write_clips(tmp_path / "here")
-    settings, earlier = QuantizeSettings(), data_of("here", framing="center")
-    earlier.setup("fit")
-    stored = described(settings, earlier) | {"content": {"weights": "0", **earlier.content()}}
-    (tmp_path / "settings.json").write_text(json.dumps(stored))
+    settings = QuantizeSettings()
+    store(tmp_path, settings, data_of("here", framing="center"))
     (tmp_path / "here").rename(tmp_path / "there")
     _, data = resumed_settings(tmp_path, True, settings, data_of("there"))
     assert data.hparams["framing"] == "center"
@@ -179,8 +176,7 @@ def test_a_datamodule_with_its_own_constructor_resumes(tmp_path):
             super().__init__(num_sequences=3)
 
     settings, data = QuantizeSettings(), MyData()
-    stored = described(settings, VideoMattingDataModule(num_sequences=3, framing="center"))
-    (tmp_path / "settings.json").write_text(json.dumps(stored))
+    stored = store(tmp_path, settings, VideoMattingDataModule(num_sequences=3, framing="center"))
     _, resumed = resumed_settings(tmp_path, True, settings, data)
     assert isinstance(resumed, MyData)
     for name in ("code", "code_origin"):  # the run began without the subclass
@@ -190,6 +186,8 @@ def test_a_datamodule_with_its_own_constructor_resumes(tmp_path):
 
 @pytest.mark.parametrize(("saved", "framing"), [({}, None), ({"framing": None}, "whole")])
 def test_the_datamodule_of_a_checkpoint_keeps_its_framing(tmp_path, saved, framing):
+    others = VideoMattingDataModule().hparams
+    saved = {name: value for name, value in others.items() if name != "framing"} | saved
     content = {"datamodule_hyper_parameters": saved, "pytorch-lightning_version": "2.6.0"}
     torch.save(content, tmp_path / "last.ckpt")
     data = VideoMattingDataModule.load_from_checkpoint(tmp_path / "last.ckpt")
@@ -198,7 +196,7 @@ def test_the_datamodule_of_a_checkpoint_keeps_its_framing(tmp_path, saved, frami
 
 @pytest.mark.slow
 def test_an_appended_source_joins_the_built_in_clips(capsys):
-    line = "fit --config fit/biq.yaml --data.source+ Videos --data.root clips --print_config"
+    line = "fit --config demo/biq.yaml --data.source+ Videos --data.root clips --print_config"
     with suppress(SystemExit):
         main(line.split())
     sources = yaml.safe_load(capsys.readouterr().out)["data"]["source"]
@@ -222,6 +220,6 @@ block_steps: {steps}
 block_reconstruction: {{rounding: codes, affine_lr: 1.0e-3}}
 data: {{colored_light: 0.0, {data}}}
 """
-    stored = begin(tmp_path, "0.3.0", earlier)
+    stored = begin(tmp_path, earlier)
     today = decided(recipe)
     assert described(*resumed_settings(tmp_path, True, today.settings, today.data)) == stored
