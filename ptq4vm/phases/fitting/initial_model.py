@@ -121,8 +121,9 @@ def load_initial_model(path: Path) -> tuple[MattingModel, QConfig]:
 def copy_initial_model(path: Path, target: Path) -> None:
     """Write an initial model to ``target`` as a quantized checkpoint."""
     if path.suffix == ".ckpt":
-        origin = {"solved": is_solved(path), "retrained_blocks": retrained_blocks(path)}
-        save_quantized(*load_initial_model(path), target, origin)
+        network, qconfig = load_initial_model(path)
+        origin = {"solved": is_solved(path), "retrained_blocks": retrained_blocks(path, network)}
+        save_quantized(network, qconfig, target, origin)
         return
     with atomic_write(target) as part:
         shutil.copyfile(path, part)

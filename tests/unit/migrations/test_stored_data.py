@@ -16,6 +16,7 @@ from PIL import Image
 from ptq4vm import GACModule, VideoMattingDataModule, load_model
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import registry
+from ptq4vm.phases.fitting.initial_model import copy_initial_model
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"
 sys.path.insert(0, str(STORED / "common"))
@@ -114,6 +115,13 @@ def test_a_first_checkpoint_is_described_by_its_model_if_it_has_no_configuration
     shutil.copy(STORED / "e33ed53/runs/gac/quantized.safetensors", "runs/qdrop")
     with pytest.raises(PTQ4VMError, match=r"config\.yaml"):
         load_model(path)
+
+
+def test_a_checkpoint_that_a_fit_started_from_is_kept_as_a_model(enter):
+    enter("7eb4e27")
+    path, copy = f"runs/biq_w4a8/{LAST}", Path("start.safetensors")
+    copy_initial_model(Path(path), copy)
+    assert np.abs(compute_alpha(load_model(copy)) - stored_alpha(path)).mean() < 2e-5
 
 
 def print_config(capsys, *options):
