@@ -326,8 +326,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         teacher = with_cache_key(teacher, self.cache_dir)
 
         made = self._prepared
-        calibrates = flow is not None
-        made.suit(teacher, calibrates=calibrates, scores_fit=calibrates or self.trainer is not None)
+        made.suit(teacher, calibrates=flow is not None, scores_fit=self.trainer is not None)
 
         def prepare() -> None:
             self.setup("test" if flow is None else "fit", progress)

@@ -118,14 +118,19 @@ class PreparedData:
         warmup = self.settings.settle if warmup is None else warmup
         is_news = warmup > max(self.warmup, self.settings.settle)
         self.warmup = warmup
-        if self.settings.eval_frames and (scores_fit or self.unresolved.eval_frames is None):
-            self._extra_frames = warmup
+        if scores_fit or self.unresolved.eval_frames is None:
+            self._extra_frames = self._scored_warmup
         if calibrates:
             self._zoom_for(forward.network.downsample_ratio)
         if calibrates and is_news:
-            longest = max(clip.stop for clip in self.chunks().clips())
+            longest = max(clip.stop for clip in self._chunks_with(self._scored_warmup).clips())
             line = f"state       needs {warmup} warm-up frames; scored clips have up to {longest}"
             print_notes([line if longest >= warmup else f"{line}: hold out a longer one to check"])
+
+    @property
+    def _scored_warmup(self) -> int:
+        """Number of frames that a slow state adds to ``eval_frames``; 0 if all are scored."""
+        return self.warmup if self.settings.eval_frames else 0
 
     def _zoom_for(self, ratio: float) -> None:
         """Enlarge the frames until the body sees ``size``, or ``_BODY_PIXELS`` if that is less."""
@@ -263,6 +268,8 @@ class PreparedData:
         self, teacher: Teacher, flow: FlowEstimator, cache: Path, progress: Progress | None
     ) -> None:
         """Build the float network's mattes of the evaluation clips and of held-out people."""
+        if self.calibration_set is not None:  # a run scores what it has calibrated
+            self._extra_frames = self._scored_warmup
         content = self.content(progress)
         chunks = self._with_mattes(self.chunks(), content["evaluation"], teacher, cache, progress)
         if not chunks.has_true_alpha:

@@ -5,6 +5,7 @@ import math
 import pytest
 import torch
 from layouts import make_flow, shot, write_all
+from lightning import Trainer
 from tiny import TinyMatting
 from torch import nn
 
@@ -66,12 +67,22 @@ def test_a_slow_state_is_warmed_up_and_scored(tmp_path):
     data = make_data(tmp_path, settle=3, eval_frames=8)
     data.setup("fit")
     before = data.contract(), data.content()
-    data.attach(make_teacher(RunningMean()), make_flow()[0])
+    teaching = make_teacher(RunningMean()), make_flow()[0]
+    data.attach(*teaching)
+    assert data.evaluation_set.num_frames == 8  # as stated, until a job scores
+    data.add_references(*teaching)
     sequences = [data.calibration_set[number] for number in range(2)]
     grown = sorted(float(x.first_state[0].mean() / x.src[:, 0].mean()) for x in sequences)
     assert grown == pytest.approx([0, 1], abs=0.03)
     assert 1 - 0.97**data.evaluation_set.num_frames > 0.97
     assert (data.contract(), data.content()) == before
+
+
+def test_a_fit_scores_a_slow_state(tmp_path):
+    data = make_data(tmp_path, settle=3, eval_frames=8)
+    data.trainer = Trainer(accelerator="cpu", logger=False)
+    data.attach(make_teacher(RunningMean()), make_flow()[0])
+    assert 1 - 0.97**data.evaluation_set.num_frames > 0.97
 
 
 def test_an_evaluation_keeps_a_stated_number_of_frames(tmp_path):
