@@ -23,6 +23,7 @@ REPEATED = {
 
 OTHERS = ("base", "fast", "slim")
 """Files that the tiny network can't run: the base of others, and those in test_slim.py."""
+GAC = "gac_ofa_w4a4"
 FITS = sorted(
     path.stem for path in CONFIGS.glob("fit/*.yaml") if not path.stem.startswith(("gac", *OTHERS))
 )
@@ -30,6 +31,10 @@ FITS = sorted(
 
 class _Done(Exception):
     """Every network of a run is made; the table comes with it."""
+
+
+def _unscored(run, path, title, network, qconfig=None, plan=""):
+    return ResultRow("", "", "", {}, method=path.stem, plan=plan)
 
 
 def _end(result, *_):
@@ -45,10 +50,7 @@ def folder(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
         patch.setattr("ptq4vm.phases.base.fetch_weights", lambda name: folder / f"{name}.pth")
-        patch.setattr(
-            "ptq4vm.pipeline.run.steps.Run.score",
-            lambda run, path, *_: ResultRow("", "", "", {}, method=path.stem),
-        )
+        patch.setattr("ptq4vm.pipeline.run.steps.Run.score", _unscored)
         # By import_module, since the package has a function of this name.
         patch.setattr(import_module("ptq4vm.pipeline.quantize"), "write_table", _end)
         yield folder
@@ -79,7 +81,7 @@ def test_the_phases_of_a_recipe_run_through(path, folder, tmp_path):
     assert [row.method for row in table[1:]] == [*recipe["rows"]]
 
 
-@pytest.mark.parametrize("names", [["adaround", "gac"], stress([*FITS, "gac"])], ids="-".join)
+@pytest.mark.parametrize("names", [["qdrop_w4a4", GAC], stress([*FITS, GAC])], ids="-".join)
 def test_fits_run_through(names, folder, tmp_path):
     """Global calibration begins with the network of the fit before."""
     for name in names:
@@ -88,7 +90,7 @@ def test_fits_run_through(names, folder, tmp_path):
         line += f"--model.init_args.weights={folder}/tiny.safetensors --trainer.accelerator=gpu "
         line += f"--trainer.default_root_dir={tmp_path}/{name} --trainer.logger=false "
         line += "--trainer.enable_progress_bar=false "
-        if name == "gac":
+        if name == GAC:
             start = tmp_path / f"{names[-2]}.safetensors"
             line += f"--model.init_args.checkpoint={start} --trainer.max_epochs=1"
         else:

@@ -270,9 +270,9 @@ def fit_with(small, weights, cache, tmp_path, monkeypatch):
         # int]] was evaluated before Lightning's Optional[Union[int, float]], typing's cache makes
         # them one, and jsonargparse takes 1 for 1.0, all batches.
         data = {"num_sequences": 2, "seq_length": 3, "height": 64, "width": 96, "eval_clips": 1,
-                "cache_dir": cache}  # fmt: skip
-        line = f"fit --config={configs}/fit/gac.yaml --config={configs}/logger/{logger} "
-        line += "--trainer.max_epochs=1 --trainer.accelerator=cpu"
+                "steps_per_epoch": 2, "cache_dir": cache}  # fmt: skip
+        line = f"fit --config={configs}/demo/gac.yaml --config={configs}/logger/{logger} "
+        line += "--trainer.max_epochs=1 --trainer.val_check_interval=1.0 --trainer.accelerator=cpu"
         more = flags("model.init_args.", **model) + flags("data.", **data)
         assert execute(line, *more) == 0
 

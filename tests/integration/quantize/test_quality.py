@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import execute, flags, open_settings, skip_report
+from jobs import NEAREST, execute, flags, open_settings, skip_report
 
 from ptq4vm import VideoMattingDataModule, evaluate, quantize
 from ptq4vm.data import Builtin
@@ -85,12 +85,12 @@ def test_gac_lowers_the_error_of_rounding_to_nearest(cache, tmp_path, monkeypatc
     short += flags("data.", eval_clips=3, eval_frames=2, seq_length=2, settle=3, cache_dir=cache)
     short += flags("trainer.", accelerator="cpu", check_val_every_n_epoch=100)
     short += flags("trainer.", val_check_interval=1.0, enable_checkpointing=False, callbacks="[]")
-    assert execute("fit --config fit/rtn.yaml --model.qconfig.bits W4A4", *short) == 0
-    line = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/rtn"
+    assert execute("fit --model.qconfig.bits W4A4 --config", NEAREST, *short) == 0
+    line = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/nearest"
     assert execute(line, "--data.steps_per_epoch=16", "--trainer.max_epochs=2", *short) == 0
     nearest, gac = (
         read_run(Path("runs", name, "lightning_logs/version_0")).rows[-1].noise_ratio
-        for name in ("rtn", "gac_ofa_w4a4")
+        for name in ("nearest", "gac_ofa_w4a4")
     )
     assert gac < 0.5 * nearest  # usually a quarter
 
