@@ -34,7 +34,7 @@ from ptq4vm.phases.fitting.checkpoints import (
 )
 from ptq4vm.phases.fitting.data_progress import DataProgress
 from ptq4vm.phases.fitting.folding import FoldingModule
-from ptq4vm.phases.fitting.gradients import average_step_
+from ptq4vm.phases.fitting.gradients import average_step_, mean_losses
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.progress_lines import ProgressLines
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
@@ -215,13 +215,15 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             self._log_means(average_step_(optimizer, losses))
 
     def _report_losses(self, losses: dict[str, torch.Tensor]) -> None:
-        """Log scalars of a step. Several ranks exchange them after the backward pass."""
+        """Log scalars of a step. Several ranks exchange them with the gradients, if possible."""
         values = torch.stack(list(losses.values())).detach()
         named = dict(zip(losses, values, strict=True))
-        if self.trainer.world_size > 1:
-            self._losses = named
-        else:
+        if self.trainer.world_size == 1:
             self._log_means(named)
+        elif self.trainer.accumulate_grad_batches > 1:  # most batches have no optimizer step
+            self._log_means(mean_losses(named))
+        else:
+            self._losses = named
 
     def _log_means(self, means: dict[str, torch.Tensor]) -> None:
         for name, mean in means.items():

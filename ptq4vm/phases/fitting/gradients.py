@@ -32,25 +32,38 @@ def average_step_(optimizer: torch.optim.Optimizer, losses: dict[str, Tensor]) -
     """
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     has_gradient = [parameter.grad is not None for parameter in parameters]
-    numbers = torch.stack(list(losses.values())).tolist() if losses else []
-    own = has_gradient, dict(zip(losses, numbers, strict=True))
-    shares: list[Any] = [None] * distributed.world_size()
-    torch.distributed.all_gather_object(shares, own, group=_cpu_group())
+    flags_of_ranks, means = _exchange(has_gradient, losses)
 
     gradients = []
     for index, parameter in enumerate(parameters):
-        if any(flags[index] for flags, _ in shares):
+        if any(flags[index] for flags in flags_of_ranks):
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
             gradients.append(parameter.grad)
     if gradients:
         _average_(gradients)
+    return means
 
+
+def mean_losses(losses: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the means of :func:`average_step_` without its gradients; a collective call."""
+    return _exchange([], losses)[1]
+
+
+def _exchange(
+    flags: list[bool], losses: dict[str, Tensor]
+) -> tuple[list[list[bool]], dict[str, Tensor]]:
+    """Return the flags of each rank, and the means of the losses."""
+    numbers = torch.stack(list(losses.values())).tolist() if losses else []
+    own = flags, dict(zip(losses, numbers, strict=True))
+    shares: list[Any] = [None] * distributed.world_size()
+    torch.distributed.all_gather_object(shares, own, group=_cpu_group())
     by_name = defaultdict(list)
     for _, of_rank in shares:
         for name, value in of_rank.items():
             by_name[name].append(value)
-    return {name: torch.tensor(values).mean() for name, values in by_name.items()}
+    means = {name: torch.tensor(values).mean() for name, values in by_name.items()}
+    return [of_rank for of_rank, _ in shares], means
 
 
 def _average_(gradients: list[Tensor]) -> None:
