@@ -1,4 +1,4 @@
-command: fit --config fit/biq.yaml --model.target onnxruntime
+command: fit --config fit/biq_w4a8.yaml --model.target onnxruntime
 rvm_mobilenetv3:
   model:
     scale_inputs: true
@@ -12,17 +12,26 @@ rvm_mobilenetv3:
     weight_range: safe
     small_layers: 0.12
   data:
-    num_sequences: 8
+    num_sequences: 192
+    seq_length: 2
     height: 144
     width: 256
-    settle: 12
-    steps_per_epoch: 30
+    enlarge: 2.0
+    settle: 3
+    steps_per_epoch: 4
+    eval_frames: 8
+    colored_light: 0.3
+    val_clips: 3
+    global_batch_size: 2
   epochs: one for each block
 stateless:
-  data.settle: 1
   data.seq_length: 1
+  data.settle: 1
 own_size:
+  data.num_sequences: 32
+  data.seq_length: 1
   data.height: 512
   data.width: default
+  data.enlarge: default
   data.settle: 1
-  data.seq_length: 1
+  data.eval_frames: 4

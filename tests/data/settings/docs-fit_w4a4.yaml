@@ -1,31 +1,38 @@
-command: fit --config fit/biq.yaml --model.qconfig.bits W4A4 --seed_everything 1
+command: fit --config fit/biq_w4a8.yaml --model.qconfig.bits W4A4 --seed_everything 1
 rvm_mobilenetv3:
   model:
     scale_inputs: true
     rounding: solved
     drop_prob: 0.0
     rounding_lr: 0.015
-    scale_lr: 0.01
-    affine_lr: 0.005
-    retrain_factor: 31
   qconfig:
     bits: W4A4
     weight_grid: affine
     weight_range: safe
     depthwise_granularity: per_channel
+    small_layers: 0.12
   data:
-    num_sequences: 8
+    num_sequences: 192
+    seq_length: 2
     height: 144
     width: 256
-    settle: 12
+    enlarge: 2.0
+    settle: 3
     seed: 1
-    steps_per_epoch: 30
+    steps_per_epoch: 4
+    eval_frames: 8
+    colored_light: 0.3
+    val_clips: 3
+    global_batch_size: 2
   epochs: one for each block
 stateless:
-  data.settle: 1
   data.seq_length: 1
+  data.settle: 1
 own_size:
+  data.num_sequences: 32
+  data.seq_length: 1
   data.height: 512
   data.width: default
+  data.enlarge: default
   data.settle: 1
-  data.seq_length: 1
+  data.eval_frames: 4

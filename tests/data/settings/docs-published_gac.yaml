@@ -1,4 +1,4 @@
-command: fit --config fit/gac.yaml --config published/gac.yaml
+command: fit --config demo/gac.yaml --config published/gac.yaml
 rvm_mobilenetv3:
   model:
     truth_weight: 1.0
@@ -19,11 +19,11 @@ rvm_mobilenetv3:
     weight_range: safe
     depthwise_granularity: per_channel
     range_method: minmax
-    small_layers: 0.12
   data:
     num_sequences: 64
     augment: false
     batch_size: 4
+    val_clips: 3
     val_frames: 8
   epochs: 55
 stateless: {}

@@ -19,7 +19,6 @@ rvm_mobilenetv3:
     weight_range: safe
     depthwise_granularity: per_channel
     range_method: minmax
-    small_layers: 0.12
   data:
     num_sequences: 64
     augment: false

@@ -88,7 +88,8 @@ def test_two_processes_take_the_same_steps_with_their_shares(total, share, gac_s
     assert [rank["draws"] for rank in seen] == [1, 1]  # both were started from outside
     assert [rank["batches"] for rank in seen] == [[share] * 6] * 2
     assert [rank["retrained"] for rank in seen] == [[share] * 4] * 2
-    _, seen = run(2, f"fit --config fit/gac_w4a4.yaml {batch} --trainer.max_epochs 1")
+    gac = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/biq_w4a4"
+    _, seen = run(2, f"{gac} {batch} --data.steps_per_epoch null --trainer.max_epochs 1")
     assert [len(rank["batches"]) for rank in seen] == [gac_steps] * 2
     assert seen[0]["batches"][0] == share
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import lightning.pytorch as L
 import pytest
 import tiny
-from jobs import QUIET, SMALL, execute, flags, make_data
+from jobs import NEAREST, QUIET, SMALL, execute, flags, make_data
 
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.phases.fitting import progress_lines
@@ -84,5 +84,5 @@ def test_no_lines_in_a_quiet_fit_or_on_a_terminal(has_bar, is_terminal, console,
 @pytest.mark.usefixtures("_tiny_for_rvm")
 def test_the_command_prints_no_table_of_modules(cache, tmp_path, capsys):
     data = flags("data.", **SMALL, cache_dir=cache)
-    assert execute("fit --config fit/rtn.yaml --trainer.default_root_dir", tmp_path, *data) == 0
+    assert execute(f"fit --config {NEAREST} --trainer.default_root_dir", tmp_path, *data) == 0
     assert not re.search("MetricCollection|FLOPs", capsys.readouterr().out)

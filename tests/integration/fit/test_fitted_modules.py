@@ -148,7 +148,7 @@ def test_quantize_names_the_command_for_several_devices(strategy, data, monkeypa
     assert not Path("run").exists()
 
 
-# ---- programs of earlier versions ----------------------------------------------------------------
+# ---- subclasses and callbacks --------------------------------------------------------------------
 
 
 class WithOwnNames(BlockReconstructionModule):
@@ -161,7 +161,7 @@ class WithOwnNames(BlockReconstructionModule):
 def test_a_subclass_may_have_bits_data_and_a_batch_size(data):
     phase = make_biq(WithOwnNames)
     trainer, record = fit(phase, data, logger=CSVLogger("logs"))
-    assert (phase.bits, phase.data, make_biq().bits) == (4, "mine", "W4A4")
+    assert (phase.bits, phase.data, phase.model_bits) == (4, "mine", "W4A4")
     assert record.scores is not None
     logged = yaml.safe_load(Path(trainer.logger.log_dir, "hparams.yaml").read_text())
     assert (logged["batch_size"], logged["data"]["batch_size"]) == (7, 1)

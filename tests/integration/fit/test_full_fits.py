@@ -29,7 +29,9 @@ pytestmark = [
 TINY = "--model.network tiny --model.weights tiny.pth"
 DATA = flags("data.", root="data", num_sequences=4, height=32, width=48, cache_dir="cache")
 BIQ = f"fit --config fit/biq_w4a4.yaml --config biq_w4a4.yaml {TINY} --data.steps_per_epoch 2"
-GAC = "fit --config fit/gac_w4a4.yaml --config gac_w4a4.yaml"
+GAC = "fit --config fit/gac_ofa_w4a4.yaml --config gac_ofa_w4a4.yaml --trainer.max_epochs 1"
+GAC += " --model.checkpoint runs/biq_w4a4 --data.steps_per_epoch 4"
+GAC += " --trainer.val_check_interval 0.5"
 HELD_OUT, FRAMES = 5, 3
 
 
@@ -37,7 +39,7 @@ HELD_OUT, FRAMES = 5, 3
 def _folder(tmp_path, monkeypatch):
     """Write videos to calibrate on, held-out videos, and one clip with true alpha."""
     monkeypatch.chdir(tmp_path)
-    for name in ("biq_w8a8", "biq_w4a8", "biq_w4a4", "gac_w4a4"):
+    for name in ("biq_w8a8", "biq_w4a8", "biq_w4a4", "gac_ofa_w4a4"):
         logger = {"class_path": "CSVLogger", "init_args": {"save_dir": f"runs/{name}"}}
         Path(f"{name}.yaml").write_text(json.dumps({"trainer": {"logger": logger}}))
     tiny.save_weights(Path("tiny.pth"))
@@ -67,21 +69,23 @@ def curve(name, key):
 def test_a_full_fit_gives_the_model_and_the_scores_of_its_recipe(bits):
     assert execute(f"quantize tiny --weights tiny.pth --recipe {bits} --block_steps 8", *DATA) == 0
     short = f"{TINY} --data.steps_per_epoch 8 --trainer.check_val_every_n_epoch 1"
-    fits = {"biq": (f"biq_{bits}", short)}
-    if bits == "w4a4":
-        fits["ofa"] = ("gac_w4a4", "")
-    for number, (row, (name, options)) in enumerate(fits.items(), 1):
-        assert execute(f"fit --config fit/{name}.yaml --config {name}.yaml {options}", *DATA) == 0
-        files = folder_of(name) / "quantized.safetensors", f"runs/{bits}/{bits}/{row}.safetensors"
+    name = f"biq_{bits}"
+    assert execute(f"fit --config fit/{name}.yaml --config {name}.yaml {short}", *DATA) == 0
+    files = folder_of(name) / "quantized.safetensors", f"runs/{bits}/{bits}/biq.safetensors"
+    torch.testing.assert_close(*map(load_file, files), rtol=0, atol=0)
+    of_fit, of_run = read_run(folder_of(name)).rows[1], read_run(f"runs/{bits}").rows[1]
+    assert of_fit.noise_ratio == pytest.approx(of_run.noise_ratio)
+    assert of_fit.metrics == pytest.approx(of_run.metrics)
+    for key in ("val/mad_to_float", "val/dtssd_to_float", "val/mad"):
+        assert len(set(curve(name, key))) == 3
+    if bits == "w4a4":  # its row of GAC has no shipped file
+        line = "fit --config runs/w4a4/w4a4/ofa/config.yaml --model.output gac.safetensors"
+        assert execute(line) == 0
+        files = "gac.safetensors", "runs/w4a4/w4a4/ofa.safetensors"
         torch.testing.assert_close(*map(load_file, files), rtol=0, atol=0)
-        of_fit, of_run = read_run(folder_of(name)).rows[1], read_run(f"runs/{bits}").rows[number]
-        assert of_fit.noise_ratio == pytest.approx(of_run.noise_ratio)
-        assert of_fit.metrics == pytest.approx(of_run.metrics)
-        for key in ("val/mad_to_float", "val/dtssd_to_float", "val/mad"):
-            assert len(set(curve(name, key))) == (3 if row == "biq" else 4)
 
 
-@pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a8", "biq_w4a4", "gac_w4a4"])
+@pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a8", "biq_w4a4"])
 def test_a_full_fit_has_the_settings_of_its_recipe(name):
     records = Path(__file__).parents[2] / "data" / "settings"  # see test_settings_record.py
     full, recipe = (
@@ -91,19 +95,15 @@ def test_a_full_fit_has_the_settings_of_its_recipe(name):
     for network in ("stateless", "own_size"):
         for of_row, of_data in (("steps", "steps_per_epoch"), ("global_batch_size",) * 2):
             value = recipe[network].pop(f"row biq.{of_row}", None)
-            if name.startswith("biq"):
-                assert full[network].pop(f"data.{of_data}", None) == value
+            assert full[network].pop(f"data.{of_data}", None) == value
         assert full[network] == recipe[network]
     full, recipe = full["rvm_mobilenetv3"], recipe["rvm_mobilenetv3"]
     del full["data"]["val_clips"]
     row = full["model"] | {"batch_size": full["data"].pop("batch_size", 1)}
     if "global_batch_size" in full["data"]:
         row["global_batch_size"] = full["data"].pop("global_batch_size")
-    if name.startswith("biq"):
-        row |= {"steps": full["data"].pop("steps_per_epoch"), "qconfig": full["qconfig"]}
-        assert row == recipe["row biq"]
-    else:
-        assert row | {"epochs": full["epochs"]} == recipe["row ofa"]
+    row |= {"steps": full["data"].pop("steps_per_epoch"), "qconfig": full["qconfig"]}
+    assert row == recipe["row biq"]
     assert full["data"] == recipe["data"]
 
 
@@ -111,7 +111,7 @@ def test_the_full_fits_validate_and_score_on_a_pretended_gpu():
     with pretend_gpus():
         for line in (f"{BIQ} --trainer.check_val_every_n_epoch 1", GAC):
             assert execute(line, *DATA, "--trainer.accelerator=gpu") == 0
-    for name in ("biq_w4a4", "gac_w4a4"):
+    for name in ("biq_w4a4", "gac_ofa_w4a4"):
         assert len(curve(name, "val/mad_to_float")) > 1
         assert len(read_run(folder_of(name)).rows) > 1
 
@@ -135,7 +135,7 @@ def test_no_model_is_scored_twice_on_a_frame(monkeypatch):
     assert mattes == {
         path: path.stat().st_mtime_ns for path in Path("cache").rglob("*.safetensors")
     }
-    assert curve("gac_w4a4", "start/noise_ratio") == curve("biq_w4a4", "result/noise_ratio")
+    assert curve("gac_ofa_w4a4", "start/noise_ratio") == curve("biq_w4a4", "result/noise_ratio")
 
 
 @pytest.mark.parametrize("processes", [1, 2])
@@ -148,7 +148,7 @@ def test_scores_and_pictures_are_of_the_written_model_on_held_out_people(process
     assert re.search("4 sequences from [2-4] of 11 clips", said)
     assert "--data.num_sequences" in said
 
-    folder = folder_of("gac_w4a4")
+    folder = folder_of("gac_ofa_w4a4")
     scores = json.loads((folder / "fit.held_out.frames.json").read_text())
     assert len(scores) == HELD_OUT
     models = load_model(folder / "quantized.safetensors"), create_model("tiny", "tiny.pth")
@@ -169,22 +169,22 @@ def test_scores_and_pictures_are_of_the_written_model_on_held_out_people(process
 def test_a_fit_that_got_worse_names_its_start_also_in_its_report(capsys):
     assert execute(BIQ, *DATA) == 0
     assert execute(GAC, *DATA, "--model.lr=1", "--model.output=elsewhere.safetensors") == 0
-    start = str(folder_of("gac_w4a4") / "start.safetensors")
+    start = str(folder_of("gac_ofa_w4a4") / "start.safetensors")
     assert (
         Path(start).read_bytes() == (folder_of("biq_w4a4") / "quantized.safetensors").read_bytes()
     )
     said = capsys.readouterr().out
     assert start in said.splitlines()[-1]
     evidence = re.search("held-out people  (.* clips improved): worse", said)[1]
-    (low,) = curve("gac_w4a4", "change/held_out/low")
+    (low,) = curve("gac_ofa_w4a4", "change/held_out/low")
     assert f"interval {low:+.1%}" in evidence
-    assert execute("report runs/gac_w4a4") == 0
+    assert execute("report runs/gac_ofa_w4a4") == 0
     assert "no frames" not in capsys.readouterr().out
-    page = (folder_of("gac_w4a4") / "report.html").read_text()
+    page = (folder_of("gac_ofa_w4a4") / "report.html").read_text()
     assert f"{start} --alpha" in page
     assert evidence in page
     assert "held_out/clip" in page
-    assert re.search("<title>[^<]*gac_w4a4/version_0", page)
+    assert re.search("<title>[^<]*gac_ofa_w4a4/version_0", page)
 
 
 class FirstFrames(VideoMattingDataModule):

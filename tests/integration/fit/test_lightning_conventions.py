@@ -9,7 +9,7 @@ import pytest
 import tiny
 import torch
 import yaml
-from jobs import QUIET, SMALL, end_wandb, execute, flags, make_data, refused, stress
+from jobs import NEAREST, QUIET, SMALL, end_wandb, execute, flags, make_data, refused, stress
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, TensorDataset
@@ -173,15 +173,18 @@ def test_float_weights_are_found_checked_or_asked_for(data):
 def command(name, cache):
     """Return the command of a shipped fit with the tiny network."""
     words = flags("data.", **SMALL, steps_per_epoch=2, settle=1, cache_dir=cache)
-    if name != "gac":
+    if name == "gac_ofa_w4a4":
+        words += ["--model.checkpoint=runs/biq_w4a8", "--trainer.max_epochs=4"]
+    else:
         words += ["--model.network=tiny", "--model.weights=tiny.pth"]
-    return f"fit --config fit/{name}.yaml --trainer.accelerator cpu {' '.join(words)}"
+    file = NEAREST if name == "nearest" else f"fit/{name}.yaml"
+    return f"fit --config {file} --trainer.accelerator cpu {' '.join(words)}"
 
 
-@pytest.mark.parametrize("name", ["biq", stress("adaround"), stress("brecq"), "qdrop", "gac"])
+@pytest.mark.parametrize("name", ["biq_w4a8", stress("brecq_w4a4"), "qdrop_w4a4", "gac_ofa_w4a4"])
 def test_a_shipped_fit_resumes_to_the_same_model(name, cache, capsys):
-    if name == "gac":
-        assert execute(command("biq", cache)) == 0
+    if name == "gac_ofa_w4a4":
+        assert execute(command("biq_w4a8", cache)) == 0
     line = f"{command(name, cache)} --trainer.callbacks+ {__name__}.Interrupt"
     assert execute(line) == 130
     capsys.readouterr()
@@ -193,13 +196,13 @@ def test_a_shipped_fit_resumes_to_the_same_model(name, cache, capsys):
 
 
 def test_a_resumed_fit_continues_its_wandb_run(cache):
-    line = f"{command('biq', cache)} --config logger/wandb.yaml"
+    line = f"{command('biq_w4a8', cache)} --config logger/wandb.yaml"
     line += f" --trainer.callbacks+ {__name__}.Interrupt"
     for more, status in (([], 130), (["--ckpt_path=last"], 0), ([], 0)):
         end_wandb()
         assert execute(line, *more) == status
     end_wandb()
-    records = sorted(Path("runs/biq").rglob("run.json"))
+    records = sorted(Path("runs/biq_w4a8").rglob("run.json"))
     stopped, resumed, new = (json.loads(path.read_text())["wandb_run"] for path in records)
     assert stopped == resumed != new
 
@@ -208,8 +211,8 @@ def test_a_resumed_fit_continues_its_wandb_run(cache):
 def test_fits_with_another_optimizer_or_scoring_are_not_seeds(cache):
     others = ([], [], ["--optimizer=SGD", "--optimizer.lr=0.1"], ["--model.scoring=png8"])
     for seed, more in enumerate(others):
-        assert execute(command("biq", cache), f"--seed_everything={seed}", *more) == 0
-    assert execute("compare runs/biq --csv table.csv") == 0
+        assert execute(command("biq_w4a8", cache), f"--seed_everything={seed}", *more) == 0
+    assert execute("compare runs/biq_w4a8 --csv table.csv") == 0
     assert Path("table.csv").read_text().count("W4A8") == 3
 
 
@@ -218,7 +221,7 @@ def test_fits_in_one_slurm_job_have_their_own_folders(cache, monkeypatch):
     for name, value in job.items():
         monkeypatch.setenv(f"SLURM_{name}", str(value))
     for _ in range(2):
-        assert execute(command("rtn", cache)) == 0
+        assert execute(command("nearest", cache)) == 0
     folders = sorted(path.parent.name for path in Path().rglob("quantized.safetensors"))
     assert folders == ["version_42", "version_42_1"]
 
@@ -233,7 +236,7 @@ def test_fits_in_one_slurm_job_have_their_own_folders(cache, monkeypatch):
     ],
 )
 def test_settings_without_effect_are_refused_before_any_work(options, message, cache, capsys):
-    assert message in refused(capsys, f"{command('biq', cache)} {options}")
+    assert message in refused(capsys, f"{command('biq_w4a8', cache)} {options}")
     assert not Path("runs").exists()
 
 

@@ -1,6 +1,5 @@
 """Tests of the phases with Lightning Trainers as users make them."""
 
-
 import lightning.pytorch as L
 import pytest
 import tiny

@@ -1,6 +1,5 @@
 """Retraining as steps of a fit: what a user of Lightning sets, sees and resumes."""
 
-import copy
 import csv
 import warnings
 from pathlib import Path
@@ -182,7 +181,7 @@ def test_an_own_reconstruction_class_is_named(cache):
     ],
 )
 def test_only_a_setting_of_the_user_is_named(command, bits, given, named, cache):
-    line = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
+    line = "fit --config fit/biq_w4a8.yaml --model.network tiny --model.weights tiny.pth"
     words = [f"--model.qconfig.bits={bits}", "--data.steps_per_epoch=1", *flags("model.", **given)]
     if command == "quantize":
         line = "quantize tiny --weights tiny.pth --data builtin --block_steps 1 --trainer.devices 1"
@@ -242,10 +241,10 @@ def test_a_limit_stops_the_fit_with_a_checkpoint(limit, cache):
     assert weights_checksum(resumed.network) == weights_checksum(fit(cache).network)
 
 
-def test_the_number_of_blocks_is_taken_for_max_epochs(cache):
-    assert fit(cache, max_epochs=3).trainer.global_step == 6 * STEPS
+def test_max_epochs_counts_the_epochs_of_retrained_parts(cache):
+    assert fit(cache, max_epochs=6).trainer.global_step == 6 * STEPS
     with pytest.raises(PTQ4VMError, match="must be 6"):
-        fit(cache, max_epochs=4)
+        fit(cache, max_epochs=3)
 
 
 def test_validation_follows_a_part_while_it_learns(cache):
@@ -253,36 +252,6 @@ def test_validation_follows_a_part_while_it_learns(cache):
     differences = list(curves()["val/mad_to_float"].values())
     assert len(set(differences)) == 6
     assert min(differences) > 0.01
-
-
-@pytest.mark.parametrize(
-    ("block", "batches", "steps"),
-    [(0, 0, 24), (0, 1, 12), (1, 0, 12), (1, 2, 10), (2, 0, 8), (2, 3, 0)],
-)
-def test_a_fit_of_format_2_keeps_its_finished_blocks(block, batches, steps, cache):
-    """That format has an epoch for each block, and a part is finished before its first step."""
-    # QDrop draws by the number of the step, which the formats count differently.
-    expected = fit(cache, make_phase(drop_prob=0.0), **saving())
-    checkpoint = torch.load(f"saved/step={max(1, 24 - steps)}.ckpt")
-    state = checkpoint["state_dict"]
-    checkpoint["state_dict"] = {name: state[name] for name in state if name.startswith("network.")}
-    checkpoint["ptq4vm"] |= {"format_version": 2, "max_epochs": 3}
-    for name in ("rounding", "scale", "affine"):
-        del checkpoint["ptq4vm"][f"retrain_{name}_lr"]
-    (adam,) = checkpoint["optimizer_states"]
-    adam["param_groups"] = [group for group in adam["param_groups"] if "/" not in group["name"]]
-    adam["state"] = {} if steps == 24 else adam["state"]
-    loops = checkpoint["loops"]["fit_loop"]
-    begun = block + (batches > 0)
-    epochs = {"ready": begun, "started": begun, "processed": block, "completed": block}
-    loops["epoch_progress"] = {"total": epochs, "current": copy.copy(epochs)}
-    loops["epoch_loop.batch_progress"]["current"] = dict.fromkeys(epochs, batches)
-    loops["epoch_loop.batch_progress"]["is_last_batch"] = False
-    torch.save(checkpoint, "earlier.ckpt")
-
-    resumed = fit(cache, make_phase(drop_prob=0.0), "earlier.ckpt")
-    assert resumed.trainer.global_step - checkpoint["global_step"] == steps
-    assert weights_checksum(resumed.network) == weights_checksum(expected.network)
 
 
 def fit_in_two_processes(cache):

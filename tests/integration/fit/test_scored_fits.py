@@ -23,15 +23,16 @@ pytestmark = [
     pytest.mark.usefixtures("_coarse_ranges"),
 ]
 TINY = "--model.network tiny --model.weights tiny.pth"
-BIQ = f"fit --config fit/biq.yaml {TINY} --model.qconfig.bits W4A4 --data.steps_per_epoch 2"
-GAC = "fit --config fit/gac.yaml --trainer.max_epochs 2 --model.lr 0.02"
-FIRST, SECOND = (Path(f"runs/biq/lightning_logs/version_{number}") for number in (0, 1))
-AFTER = Path("runs/gac/lightning_logs/version_0")
+BIQ = f"fit --config fit/biq_w4a8.yaml {TINY} --model.qconfig.bits W4A4"
+GAC_FILE = "--config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/biq_w4a8"
+GAC = f"fit {GAC_FILE} --trainer.max_epochs 2 --model.lr 0.02"
+FIRST, SECOND = (Path(f"runs/biq_w4a8/lightning_logs/version_{number}") for number in (0, 1))
+AFTER = Path("runs/gac_ofa_w4a4/lightning_logs/version_0")
 
 
 @pytest.fixture(scope="module")
 def data(cache):
-    return flags("data.", **SMALL, settle=1, cache_dir=cache)
+    return flags("data.", **SMALL, settle=1, steps_per_epoch=2, cache_dir=cache)
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +88,7 @@ def test_last_is_the_checkpoint_next_to_the_saved_configuration(capsys):
 
 
 def test_gac_without_a_fit_says_that_it_scores_its_start(capsys, data):
-    text = said(capsys, "test --config fit/gac.yaml", *data)
+    text = said(capsys, f"test {GAC_FILE}", *data)
     assert "without a step of GAC" in text
 
 
@@ -95,7 +96,7 @@ def test_a_checkpoint_of_gac_is_scored_without_its_start(capsys, data):
     expected = written(AFTER)
     (AFTER / "checkpoints/last.ckpt").rename("model.ckpt")
     shutil.rmtree("runs")
-    text = said(capsys, "test --config fit/gac.yaml --ckpt_path model.ckpt", *data)
+    text = said(capsys, f"test {GAC_FILE} --ckpt_path model.ckpt", *data)
     assert expected == pytest.approx(printed_score(text).expected, rel=0.01)
 
 
@@ -116,14 +117,14 @@ def table(capsys, folders):
 
 def test_scores_of_other_clips_are_marked_and_not_averaged(capsys, data):
     assert execute(f"{BIQ} --seed_everything 2", *data, "--data.height=48") == 0
-    rows, text = table(capsys, "runs/biq")
+    rows, text = table(capsys, "runs/biq_w4a8")
     assert [(row["clips"], row["seeds"]) for row in rows] == [("set 1", "2"), ("set 2", "1")]
     assert "different clips" in text
     for path in Path("runs").rglob("run.json"):  # as version 0.6 has written them
         record = json.loads(path.read_text())
         del record["scored_clips"], record["calibration_files"]
         path.write_text(json.dumps(record))
-    old_rows, _ = table(capsys, "runs/biq")
+    old_rows, _ = table(capsys, "runs/biq_w4a8")
     assert [row["clips"] for row in old_rows] == ["set 1", "set 2"]
 
 
@@ -131,7 +132,7 @@ def test_seeds_with_one_start_and_unfinished_fits_are_named(capsys, data):
     assert execute(f"{GAC} --seed_everything 1 --model.checkpoint {FIRST}", *data) == 0
     assert execute(f"{BIQ} --seed_everything 2 --trainer.max_steps 1", *data) == 2
     _, text = table(capsys, "runs")
-    assert "gac/version_0, gac/version_1 share their start" in text
+    assert "gac_ofa_w4a4/version_0, gac_ofa_w4a4/version_1 share their start" in text
     assert re.search(r"Left out: .*version_2, with seed 2, is unfinished", text)
     assert execute(f"{BIQ} --seed_everything 2 --ckpt_path last", *data) == 0
     assert "Left out" not in table(capsys, "runs")[1]
@@ -161,7 +162,7 @@ def test_twelve_fits_are_twelve_rows_with_their_settings(capsys, monkeypatch):
         Path(folder, "run.json").write_text(json.dumps(record))
     rows, text = table(capsys, "sweep")
     assert sorted(int(row["scale_lr"]) for row in rows) == list(range(1, 13))
-    assert len(re.findall(r"biq/version_\d+ +scale_lr=\d+ +W4A4", text)) == 12
+    assert len(re.findall(r"biq_w4a8/version_\d+ +scale_lr=\d+ +W4A4", text)) == 12
 
 
 # ---- one score for one model ---------------------------------------------------------------------

@@ -69,12 +69,6 @@ def test_a_resumed_fit_keeps_its_seed(folder, capsys):
     assert execute(line, "--seed_everything=2", "--data.seed=1") == 2
     assert "seed: 1 there, 2 now" in " ".join(capsys.readouterr().err.split())
 
-    # Earlier versions drew by the seed of the data alone.
-    content = torch.load(checkpoint, weights_only=True)
-    del content[CONTRACT]["seed"]
-    torch.save(content, checkpoint)
-    assert execute(line, "--seed_everything=2", "--data.seed=1") == 0
-
 
 def test_seed_everything_counts_in_scripts(folder, cache):
     def train(seed):

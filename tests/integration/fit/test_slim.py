@@ -9,7 +9,7 @@ import lightning.pytorch as L
 import pytest
 import torch
 from forked import Forked, ranks
-from jobs import QUIET, SMALL, execute, flags, make_data, refused, write_clips
+from jobs import NEAREST, QUIET, SMALL, execute, flags, make_data, refused, write_clips
 from lightning.pytorch.callbacks import ModelCheckpoint
 from pretend_device import pretend_gpus
 
@@ -78,7 +78,7 @@ def test_a_resumed_fit_keeps_its_slim_model(fitted, cache, tmp_path, monkeypatch
     monkeypatch.chdir(tmp_path)
     Path("slim/first").mkdir(parents=True)
     shutil.copy(fitted / "slim.safetensors", "slim/first")
-    line = "fit --config fit/rtn.yaml --model.slim slim --model.qconfig.range_method minmax"
+    line = f"fit --config {NEAREST} --model.slim slim --model.qconfig.range_method minmax"
     data = flags("data.", **SMALL, cache_dir=cache, settle=1)
     assert execute(line, *data, "--trainer.max_steps=1", "--trainer.limit_val_batches=0") == 2
     fit(tmp_path / "slim/second", cache, epochs=1)
@@ -109,10 +109,11 @@ def test_the_three_shipped_fits_follow_each_other_on_a_gpu(cache, tmp_path, monk
     options = [*data, "--trainer.accelerator=gpu", "--trainer.limit_val_batches=0"]
     with pretend_gpus():
         assert execute("fit --config fit/slim.yaml --trainer.max_epochs 1", *options) == 0
-        line = "fit --config fit/biq.yaml --model.slim runs/slim --model.qconfig.bits W8A8"
+        line = "fit --config fit/biq_w8a8.yaml --model.slim runs/slim"
         assert execute(line, *options) == 0
-        assert execute("fit --config fit/gac.yaml --trainer.max_epochs 1", *options) == 0
-    header = read_header(next(Path("runs/gac").rglob("quantized.safetensors")))
+        line = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/biq_w8a8"
+        assert execute(line, "--trainer.max_epochs=1", *options) == 0
+    header = read_header(next(Path("runs/gac_ofa_w4a4").rglob("quantized.safetensors")))
     assert header["arguments"]["widths"] == [80, 40, 16, 8]
     original = create_model("rvm_mobilenetv3", "official")
     assert header["float_model"]["checksum"] == weights_checksum(original)

@@ -37,8 +37,9 @@ def plain():
     return Net(8)
 """
 SMALL = "--data.num_sequences 2 --data.eval_clips 1 --data.eval_frames 2 --trainer.accelerator cpu"
-BIQ = f"fit --config fit/biq.yaml {SMALL} --data.steps_per_epoch 1"
-GAC = f"fit --config fit/gac.yaml {SMALL} --trainer.max_epochs 1"
+BIQ = f"fit --config fit/biq_w4a8.yaml {SMALL} --data.steps_per_epoch 1"
+GAC = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/biq_w4a8 --trainer.max_epochs 1"
+GAC += f" {SMALL} --data.steps_per_epoch 2"
 
 
 @pytest.fixture(autouse=True)
@@ -69,14 +70,15 @@ def saved(root, name):
 @pytest.mark.usefixtures("_coarse_ranges")
 def test_both_fits_run_at_the_own_size_and_their_model_is_exported(capsys):
     assert execute(BIQ, "--config", "mine.yaml", "--model.qconfig.bits", "W8A8") == 0
-    data = yaml.safe_load(saved("runs/biq", "config.yaml").read_text())["data"]
+    data = yaml.safe_load(saved("runs/biq_w4a8", "config.yaml").read_text())["data"]
     assert (data["height"], data["width"], data["seq_length"]) == (32, 48, 1)
     forget()
     assert "--network my_file.make" in refused(capsys, GAC)
     assert "mine" not in sys.modules, "a stored model imports nothing"
     assert execute(GAC, "--config", "mine.yaml") == 0
-    assert yaml.safe_load(saved("runs/gac", "config.yaml").read_text())["data"]["seq_length"] == 3
-    model = saved("runs/gac", "quantized.safetensors")
+    data = yaml.safe_load(saved("runs/gac_ofa_w4a4", "config.yaml").read_text())["data"]
+    assert data["seq_length"] == 2
+    model = saved("runs/gac_ofa_w4a4", "quantized.safetensors")
     assert read_header(model)["network"] == "mine"
     forget()
     Path("mine.py").write_text(MINE.replace("width=8", "width=6 "))
@@ -103,7 +105,7 @@ def test_a_stated_size_stays_and_a_path_names_the_network_too():
 
 
 def test_at_four_bits_it_is_said_once_that_nothing_is_retrained(capsys, recwarn):
-    assert execute(BIQ, "--config", "mine.yaml", "--model.qconfig.bits", "W4A4") == 0
+    assert execute(BIQ.replace("w4a8", "w4a4"), "--config", "mine.yaml") == 0
     said = capsys.readouterr().err + " ".join(str(warning.message) for warning in recwarn)
     assert said.count("Only RVM MobileNetV3 is retrained") == 1
     assert "retrain_factor" not in said
@@ -129,4 +131,4 @@ def test_both_fits_run_in_two_processes():
     for line in (BIQ, GAC):
         words = [*line.split(), "--config", "mine.yaml", "--trainer.devices", "2"]
         subprocess.run([sys.executable, "-m", "ptq4vm", *words], check=True, timeout=600)
-    assert read_header(saved("runs/gac", "quantized.safetensors"))["network"] == "mine"
+    assert read_header(saved("runs/gac_ofa_w4a4", "quantized.safetensors"))["network"] == "mine"

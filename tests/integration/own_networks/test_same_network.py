@@ -63,8 +63,9 @@ def unexportable():
 DATA = "--data.root clips --data.num_sequences 2 --data.height 32 --data.width 48"
 DATA += " --data.eval_frames 2 --data.settle 1"
 FILE = "--config code/ours.yaml"
-BIQ = f"fit --config fit/biq.yaml {DATA} --data.steps_per_epoch 2 {FILE}"
-GAC = f"fit --config fit/gac.yaml {DATA} --trainer.max_epochs 2 {FILE}"
+BIQ = f"fit --config fit/biq_w4a8.yaml {DATA} --data.steps_per_epoch 2 {FILE}"
+GAC = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/biq_w4a8 --trainer.max_epochs 2"
+GAC += f" {DATA} --data.steps_per_epoch 2 --data.batch_size 1 {FILE}"
 QUANTIZE = f"quantize --recipe quick {DATA} --export false {FILE}"
 
 
@@ -127,16 +128,16 @@ def test_printed_commands_run_and_all_others_take_the_file(capsys, forget):
     for line in (BIQ, GAC, QUANTIZE):
         run_printed(line, capsys, forget)
     for line in (
-        "export runs/gac --size 32x48 --out quantized.onnx",
+        "export runs/gac_ofa_w4a4 --size 32x48 --out quantized.onnx",
         "export ours --size 32x48 --out float.onnx",
-        "evaluate runs/gac --data clips/a",
+        "evaluate runs/gac_ofa_w4a4 --data clips/a",
         f"sensitivity {DATA}",
     ):
         forget()
         assert execute(f"{line} {FILE}") == 0
     forget()
-    assert execute("fit --config runs/biq/lightning_logs/version_0/config.yaml") == 0
-    first, second = Path("runs/biq").rglob("quantized.safetensors")
+    assert execute("fit --config runs/biq_w4a8/lightning_logs/version_0/config.yaml") == 0
+    first, second = Path("runs/biq_w4a8").rglob("quantized.safetensors")
     assert first.read_bytes() == second.read_bytes()
 
 
@@ -146,15 +147,18 @@ def test_other_arguments_are_noticed_by_all_that_open_a_model(capsys):
     for line in (
         GAC,
         f"{BIQ} --ckpt_path last",
-        *(f"export {path} --size 32x48 --out a.onnx {FILE}" for path in ("runs/biq", checkpoint)),
-        f"evaluate runs/biq --data clips/a {FILE}",
-        f"benchmark runs/biq@pytorch --size 32x48 {FILE}",
-        f"adapt runs/biq clips/a {FILE}",
-        f"web runs/biq --out page {FILE}",
+        *(
+            f"export {path} --size 32x48 --out a.onnx {FILE}"
+            for path in ("runs/biq_w4a8", checkpoint)
+        ),
+        f"evaluate runs/biq_w4a8 --data clips/a {FILE}",
+        f"benchmark runs/biq_w4a8@pytorch --size 32x48 {FILE}",
+        f"adapt runs/biq_w4a8 clips/a {FILE}",
+        f"web runs/biq_w4a8 --out page {FILE}",
     ):
         assert "other mattes" in refused(capsys, line, "--network.mean=0.41"), line
     assert "returns other weights" in refused(capsys, GAC, "--network.seed=1")
-    assert load_model("runs/biq").qconfig is not None, "a stored model needs no float weights"
+    assert load_model("runs/biq_w4a8").qconfig is not None, "a stored model needs no float weights"
 
 
 def test_a_corrected_network_gets_a_new_run_and_new_float_mattes(monkeypatch):
@@ -184,7 +188,7 @@ def test_a_slight_overshoot_works(capsys, forget):
     configure(gain=0.55)
     for line in (f"{BIQ} --model.qconfig.bits W8A8", GAC):
         run_printed(line, capsys, forget)
-    assert read_run("runs/gac/lightning_logs/version_0").rows[1].fidelity.mad < 20
+    assert read_run("runs/gac_ofa_w4a4/lightning_logs/version_0").rows[1].fidelity.mad < 20
     assert execute(f"matte clips/a --model ours --alpha mattes/ {FILE}") == 0
     src = torch.from_numpy(cv2.imread("clips/a/0.png")).flip(2).permute(2, 0, 1) / 255
     expected = float_network("ours").unroll(src[None, None]).pha.squeeze()

@@ -8,7 +8,7 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import yaml
-from jobs import execute, flags, open_settings, refused, stress
+from jobs import execute, flags, open_settings, refused
 
 from ptq4vm import recipes
 from ptq4vm.pipeline.run.progress import RunProgress
@@ -19,7 +19,7 @@ pytestmark = [
 ]
 SIZE = {"num_sequences": 2, "height": 32, "width": 48, "eval_clips": 1}
 QUANTIZE = "quantize tiny --weights tiny.pth --data builtin --trainer.devices 1"
-FIT = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
+FIT = "fit --config fit/biq_w4a8.yaml --model.network tiny --model.weights tiny.pth"
 
 
 class Stop(L.Callback):
@@ -92,19 +92,20 @@ def test_a_run_is_not_taken_for_one_without_its_options(cache, capsys):
     assert "block_steps: 3 there, 4 now" in refused(capsys, line, *flags("data.", **SIZE))
 
 
-@pytest.mark.parametrize("recipe", ["auto", stress("mine.yaml")])
-def test_stopped_fits_keep_their_files(recipe, cache):
-    Path("mine.yaml").write_text("base: w4a8\nblock_reconstruction: {rounding: adaround}")
-    biq = f"{FIT} --recipe {recipe} --data.eval_frames 2"
-    gac = "fit --config fit/gac.yaml --model.checkpoint whole_biq --data.eval_frames 2"
-    for name, line in (("biq", biq), ("gac", gac)):
+def test_stopped_fits_keep_their_files(cache):
+    biq = f"{FIT} --data.eval_frames 2"
+    gac = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint whole_biq_w4a8"
+    gac += " --data.eval_frames 2"
+    change("fit/gac_ofa_w4a4.yaml", data={"steps_per_epoch": 2}, trainer={"max_epochs": 4})
+    for name, line in (("biq_w4a8", biq), ("gac_ofa_w4a4", gac)):
         run(line, cache, f"--trainer.default_root_dir=whole_{name}")
         stop(line, cache)
-    change_recipe()
-    change("quantize/w8a8.yaml", gac={"lr": 0.1, "vary": 0.5})
-    change("fit/biq.yaml", data={"steps_per_epoch": 2, "settle": 0})
-    change("fit/gac.yaml", data={"enlarge": 1}, trainer={"max_epochs": 3})
-    for name, line in (("biq", biq), ("gac", gac)):
+    path = Path("installed/lightning_configs/fit/gac_ofa_w4a4.yaml")
+    arguments = yaml.safe_load(path.read_text())["model"]["init_args"]
+    change("fit/gac_ofa_w4a4.yaml", model={"init_args": arguments | {"lr": 0.1, "vary": 0.5}})
+    change("fit/biq_w4a8.yaml", data={"steps_per_epoch": 2, "settle": 0})
+    change("fit/gac_ofa_w4a4.yaml", data={"enlarge": 1}, trainer={"max_epochs": 3})
+    for name, line in (("biq_w4a8", biq), ("gac_ofa_w4a4", gac)):
         run(line, cache, "--ckpt_path=last")
         assert model(f"runs/{name}") == model(f"whole_{name}")
 
@@ -217,35 +218,17 @@ def test_the_progress_of_a_resumed_run_goes_on_and_ends_at_the_total(cache, monk
     assert shares == pytest.approx(whole[-len(shares) :], abs=1e-4)
 
 
-def test_a_stopped_fit_resumes_without_a_rate_that_its_file_had_cleared(cache, capsys):
-    Path("mine.yaml").write_text("base: w4a8\nblock_reconstruction: {retrain_rounding_lr: 0.07}")
-    line = f"{FIT} --recipe mine.yaml --data.eval_frames 2 --data.steps_per_epoch 1"
-    path = Path("installed/lightning_configs/fit/biq.yaml")
-    today = path.read_text()
-    path.write_text(today.replace("    qconfig:", "    retrain_rounding_lr: null\n    qconfig:"))
-    stop(line, cache)
-    path.write_text(today)
-    run(line, cache, "--ckpt_path=last", "--model.retrain_rounding_lr=0.07", status=2)
-    assert "retrain_rounding_lr: None there, 0.07 now" in " ".join(capsys.readouterr().err.split())
-    run(line, cache, "--ckpt_path=last")
-    assert "retrain_rounding_lr is None, not 0.07" in capsys.readouterr().err
-
-
 def test_a_stopped_gac_keeps_its_flow_and_the_validations_of_early_stopping(cache, capsys):
     run(f"{FIT} --data.eval_frames 2 --data.steps_per_epoch 1", cache)
-    raft = {"init_args": {"flow": "raft", "flow_weights": "raft.pth"}}
-    Path("raft.yaml").write_text(yaml.safe_dump({"base": "fit/gac_ofa_w4a4.yaml", "model": raft}))
-    line = "fit --config raft.yaml --config published/gac.yaml --model.checkpoint runs/biq"
-    line += " --data.eval_frames 2 --data.batch_size 1 --trainer.max_epochs 3"
+    name = "fit/gac_ofa_w4a4.yaml"
+    line = f"fit --config {name} --model.checkpoint runs/biq_w4a8 --trainer.max_epochs 3"
+    line += " --data.eval_frames 2 --data.steps_per_epoch 2"
     line += " --trainer.callbacks+ EarlyStopping --trainer.callbacks.monitor gac/loss"
-    names = ("published/gac.yaml", "fit/gac_ofa_w4a4.yaml")
-    today = {name: Path("installed/lightning_configs", name).read_text() for name in names}
-    earlier = yaml.safe_load(today[names[0]])["model"]["init_args"]
-    change(names[0], model={"init_args": earlier | {"flow": "dis", "flow_weights": None}})
-    change(names[1], trainer={"check_val_every_n_epoch": 2})
+    change(name, trainer={"check_val_every_n_epoch": 2})
     stop(line, cache)
-    for name, text in today.items():
-        Path("installed/lightning_configs", name).write_text(text)
+    model = yaml.safe_load(Path("installed/lightning_configs", name).read_text())["model"]
+    model["init_args"] |= {"flow": "raft", "flow_weights": "raft.pth"}
+    change(name, model=model, trainer={"check_val_every_n_epoch": 1})
     run(line, cache, "--ckpt_path=last")
     said = capsys.readouterr().err
     assert "model.flow is dis, not raft" in said

@@ -23,13 +23,14 @@ pytestmark = [
 ]
 DATA = [*flags("data.", **SMALL, settle=1, steps_per_epoch=2), "--trainer.limit_val_batches=0"]
 TINY = "--model.network tiny --model.weights tiny.pth"
-BIQ = f"fit --config fit/biq.yaml {TINY}"
-QDROP = f"fit --config fit/qdrop.yaml {TINY}"
-GAC = "fit --config fit/gac.yaml"
+BIQ = f"fit --config fit/biq_w4a8.yaml {TINY}"
+QDROP = f"fit --config fit/qdrop_w4a4.yaml {TINY}"
+GAC = "fit --config fit/gac_ofa_w4a4.yaml --trainer.max_epochs 4"
+GAC += " --model.checkpoint [runs/biq_w4a8,runs/qdrop_w4a4]"
 LAST, FAST = "--ckpt_path last", "--model.rounding_lr 0.02"
 SEED_0, SEED_1 = "--seed_everything 0", "--seed_everything 1"
 STOPPED, FINISHED = True, False
-FITS = Path("runs/biq/lightning_logs")
+FITS = Path("runs/biq_w4a8/lightning_logs")
 
 
 @pytest.fixture(autouse=True)
@@ -107,15 +108,15 @@ def test_a_restarted_job_resumes_the_fit_of_each_command(monkeypatch):
 
 def test_gac_starts_from_the_newest_model_unless_it_is_resumed(capsys):
     fit(BIQ)
-    assert start_of(f"{GAC} {SEED_1}", capsys) == "biq/version_0"
+    assert start_of(f"{GAC} {SEED_1}", capsys) == "biq_w4a8/version_0"
     fit(QDROP)
-    assert start_of(GAC, capsys) == "qdrop/version_0"
+    assert start_of(GAC, capsys) == "qdrop_w4a4/version_0"
     fit(GAC, STOPPED)
     fit(f"{BIQ} {FAST}")
-    assert start_of(GAC, capsys) == "biq/version_1"
-    assert start_of(f"{GAC} {LAST}", capsys) == "qdrop/version_0"
+    assert start_of(GAC, capsys) == "biq_w4a8/version_1"
+    assert start_of(f"{GAC} {LAST}", capsys) == "qdrop_w4a4/version_0"
     named = f"{GAC} --model.checkpoint {FITS}/version_0"
-    assert start_of(named, capsys) == "biq/version_0"
+    assert start_of(named, capsys) == "biq_w4a8/version_0"
 
 
 def test_models_without_a_record_count_by_the_times_of_their_files(capsys):
@@ -124,7 +125,7 @@ def test_models_without_a_record_count_by_the_times_of_their_files(capsys):
     for record in FITS.glob("*/run.json"):
         record.unlink()
     os.utime(FITS / "version_1/quantized.safetensors", (0, 0))
-    assert start_of(GAC, capsys) == "biq/version_0"
+    assert start_of(GAC, capsys) == "biq_w4a8/version_0"
 
 
 def test_last_goes_on_with_a_stopped_fit_whose_option_is_left_out():
@@ -143,12 +144,12 @@ def test_a_new_fit_names_an_unfinished_one_with_its_options(capsys):
 def test_gac_prefers_its_own_seed_and_records_its_start(capsys):
     for seed in (SEED_0, SEED_1):
         fit(f"{BIQ} {seed}")
-    assert start_of(f"{GAC} {SEED_1}", capsys) == "biq/version_1"
-    assert start_of(f"{GAC} --data.seed 0", capsys) == start_of(GAC, capsys) == "biq/version_0"
+    assert start_of(f"{GAC} {SEED_1}", capsys) == "biq_w4a8/version_1"
+    assert start_of(f"{GAC} --data.seed 0", capsys) == start_of(GAC, capsys) == "biq_w4a8/version_0"
     fit(f"{GAC} --seed_everything 2 --trainer.max_epochs 1")
     model = FITS / "version_1/quantized.safetensors"
     assert f"{model}, seed 1; this fit has seed 2" in capsys.readouterr().err
-    start = read_record(Path("runs/gac/lightning_logs/version_0"))["start"]
+    start = read_record(Path("runs/gac_ofa_w4a4/lightning_logs/version_0"))["start"]
     assert (start["model"], start["seed"]) == (str(model.resolve()), 1)
 
 
@@ -164,8 +165,8 @@ def test_gac_prefers_its_own_task_of_an_array(monkeypatch, capsys):
         become(10, task)
         fit(f"{BIQ} --seed_everything {task}")
     become(20, 1)
-    assert start_of(GAC, capsys) == "biq/version_11"
-    assert start_of(f"{GAC} {SEED_0}", capsys) == "biq/version_10"
+    assert start_of(GAC, capsys) == "biq_w4a8/version_11"
+    assert start_of(f"{GAC} {SEED_0}", capsys) == "biq_w4a8/version_10"
 
 
 def test_the_records_say_what_is_newest_after_a_copy(capsys):
@@ -173,13 +174,13 @@ def test_the_records_say_what_is_newest_after_a_copy(capsys):
     fit(f"{BIQ} {FAST}")
     for path in (FITS / "version_1").rglob("*"):
         os.utime(path, (0, 0))
-    assert start_of(GAC, capsys) == "biq/version_1"
+    assert start_of(GAC, capsys) == "biq_w4a8/version_1"
     assert fit(f"{BIQ} --model.warmup 0.2 {LAST}") == "version_1"
 
 
 def test_a_restarted_job_skips_what_it_has_finished_and_runs_the_rest(monkeypatch, capsys):
     use_slurm(monkeypatch, "")
-    root = "--trainer.default_root_dir runs/biq"
+    root = "--trainer.default_root_dir runs/biq_w4a8"
     fit(BIQ)
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     fit(BIQ)
@@ -193,10 +194,10 @@ def test_a_restarted_job_skips_what_it_has_finished_and_runs_the_rest(monkeypatc
 
 def test_a_requeue_checkpoint_that_lightning_finds_in_the_root_is_removed(monkeypatch):
     fit(BIQ, STOPPED)
-    (FITS / "version_0/checkpoints/last.ckpt").rename("runs/biq/hpc_ckpt_1.ckpt")
+    (FITS / "version_0/checkpoints/last.ckpt").rename("runs/biq_w4a8/hpc_ckpt_1.ckpt")
     use_slurm(monkeypatch, "")
     fit(BIQ)
-    assert not Path("runs/biq/hpc_ckpt_1.ckpt").exists()
+    assert not Path("runs/biq_w4a8/hpc_ckpt_1.ckpt").exists()
 
 
 @pytest.mark.parametrize("job", [None, "7"])

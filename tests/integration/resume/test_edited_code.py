@@ -67,8 +67,9 @@ TIME = ("START = 0.0", "START = time.time()")
 SHRINK = ("0.001", "0.1")
 EDIT = ("SHRINK(weight)", "SHRINK(weight / 2)")
 DATA = flags("data.", **SMALL, settle=1, steps_per_epoch=1)
-BIQ = "fit --config fit/qdrop.yaml --model mine.BIQ --model.network tiny --model.weights tiny.pth"
-GAC = "fit --config fit/gac.yaml --model mine.GAC --trainer.max_epochs 1"
+BIQ = "fit --config demo/biq.yaml --model mine.BIQ --model.network tiny --model.weights tiny.pth"
+GAC = "fit --config demo/gac.yaml --model mine.GAC --trainer.max_epochs 1"
+GAC += " --trainer.val_check_interval 1.0"
 UNSCORED = "--trainer.limit_val_batches=0"
 
 
@@ -232,7 +233,7 @@ def test_a_fit_resumes_after_a_typo_is_repaired_in_the_file_of_its_source():
     write()
     with pytest.warns(UserWarning, match="code of GAC"):
         assert execute("", *gac, "--ckpt_path=last") == 0
-    assert len(list(Path("runs/gac").rglob("quantized.safetensors"))) == 1
+    assert len(list(Path("runs/demo_w4a4/gac").rglob("quantized.safetensors"))) == 1
 
 
 def test_seeds_are_averaged_although_their_starts_differ_in_variables():
@@ -240,7 +241,7 @@ def test_seeds_are_averaged_although_their_starts_differ_in_variables():
         write(*TIME)
         for line in (BIQ, GAC):
             assert execute(line, *DATA, f"--seed_everything={seed}") == 0
-    for folder in ("runs/qdrop", "runs/gac"):
+    for folder in ("runs/demo_w4a4/biq", "runs/demo_w4a4/gac"):
         runs = [read_run(path.parent) for path in Path(folder).rglob("run.json")]
         groups = group_by_settings(runs)
         assert [len(group) for group in groups] == [2]

@@ -97,9 +97,10 @@ def unbroken(tmp_path_factory, cache):
     weights = tiny.save_weights(folder / "tiny.pth")
     data = flags("data.", **SMALL, settle=1, steps_per_epoch=3, cache_dir=cache)
     trainer = flags("trainer.", accelerator="cpu", check_val_every_n_epoch=2)
-    biq = f"fit --config fit/biq.yaml --model.network tiny --model.weights {weights}"
-    biq += " --model.qconfig.bits W4A4 --model.retrain_factor 2"
-    gac = f"fit --config fit/gac.yaml --model.checkpoint {folder}/biq"
+    biq = f"fit --config fit/biq_w4a4.yaml --model.network tiny --model.weights {weights}"
+    biq += " --model.retrain_factor 2"
+    gac = f"fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint {folder}/biq"
+    gac += " --trainer.max_epochs 4"
     fits = {}
     with chdir(folder):
         for phase, line in (("biq", biq), ("gac", gac)):

@@ -69,7 +69,7 @@ def arguments(weights, folder, logs=True):
         trainer |= {"logger.init_args.version": 0, "logger.init_args.save_dir": folder}
     model = {"network": "tiny", "weights": weights, "output": folder / "quantized.safetensors"}
     data = {**SMALL, "steps_per_epoch": 2, "cache_dir": weights.parent / "cache"}
-    return [f"--config={CONFIGS}/fit/qdrop.yaml", *flags("model.init_args.", **model),
+    return [f"--config={CONFIGS}/demo/biq.yaml", *flags("model.init_args.", **model),
             *flags("data.", **data), *flags("trainer.", **trainer)]  # fmt: skip
 
 
@@ -119,13 +119,13 @@ def test_resume_prints_its_checkpoint(weights, finished, tmp_path, capsys):
             "--trainer.accumulate_grad_batches 2",
             "accumulate_grad_batches: 1 there, 2 now|data.batch_size: 1 there, 2 now|"
             "data.seed: 0 there, 1 now|drop_prob: 0.5 there, 0.25 now|float_network: tiny-|"
-            "qconfig.bits: W4A8 there, W8A8 now",
+            "qconfig.bits: W4A4 there, W8A8 now",
         ),
         ("fit --trainer.precision bf16-mixed", "precision bf16-mixed"),
         ("fit --model.init_args.output TAKEN", "TAKEN exists|--model.output"),
         ("fit --data.source Videos --data.source.videos nowhere", "nowhere"),
-        ("validate --model.init_args.qconfig.bits W8A8", "qconfig.bits: W4A8 there, W8A8 now"),
-        ("test --model.init_args.qconfig.bits W8A8", "qconfig.bits: W4A8 there, W8A8 now"),
+        ("validate --model.init_args.qconfig.bits W8A8", "qconfig.bits: W4A4 there, W8A8 now"),
+        ("test --model.init_args.qconfig.bits W8A8", "qconfig.bits: W4A4 there, W8A8 now"),
         ("predict --model.init_args.weights OTHER", "float_network: tiny-"),
     ],
 )
@@ -173,7 +173,7 @@ def replace_first(checkpoint):
         (replace_first, "shape"),
         (lambda checkpoint: checkpoint.update(callbacks=Path.touch), "more than tensors"),
         (lambda checkpoint: checkpoint.pop("state_dict"), "isn't a Lightning checkpoint"),
-        (lambda checkpoint: checkpoint.pop(CONTRACT), "can't be resumed"),
+        (lambda checkpoint: checkpoint.pop(CONTRACT), "can't resume"),
         (lambda checkpoint: checkpoint.update(loops={}), "lacks the progress"),
     ],
 )

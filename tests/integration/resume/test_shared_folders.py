@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.usefixtures("_coarse_ranges", "_no_report"),
 ]
 DATA = flags("data.", **SMALL, settle=1)
-FIT = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
+FIT = "fit --config fit/biq_w4a8.yaml --model.network tiny --model.weights tiny.pth"
 FIT += " --data.steps_per_epoch 3"
 QUANTIZE = "quantize tiny --weights tiny.pth --recipe quick --data builtin --trainer.devices 1"
 TASKS = ["--model.qconfig.bits W8A8", "--seed_everything 1", ""]
@@ -102,7 +102,7 @@ def test_a_requeued_fit_continues_its_run_in_wandb(be_task):
     for stop in (3, None):
         fit("--config logger/wandb.yaml", stop, signal.SIGUSR1)
         end_wandb()
-    first, second = (json.loads(path.read_text()) for path in Path("runs/biq").rglob("run.json"))
+    first, second = (json.loads(path.read_text()) for path in Path("runs").rglob("run.json"))
     assert first["wandb_run"] == second["wandb_run"] is not None
 
 

@@ -11,7 +11,7 @@ import pytest
 import tiny
 import yaml
 from fuzzing import SLOW, fuzz, mutate_bytes, mutate_text
-from jobs import execute, refused
+from jobs import NEAREST, execute, refused
 from lightning.pytorch.cli import LightningArgumentParser
 from wandb.sdk.launch.sweeps.utils import create_sweep_command_args
 
@@ -23,7 +23,7 @@ from ptq4vm.recipes import read_recipe
 from ptq4vm.settings.decide import add_rule_keys
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
-TO_NEAREST = f"--config {CONFIGS}/fit/rtn.yaml --model.init_args.network tiny"
+TO_NEAREST = f"--config {NEAREST} --model.init_args.network tiny"
 """Arguments of `fit` that round the tiny network to nearest."""
 
 
@@ -156,8 +156,8 @@ def test_every_value_of_a_sweep_reaches_the_pipeline(name, options_of, tmp_path,
         recipe_bits = read_recipe(Path(parameters["config"]))["bits"]
         assert list(options["bits"]) == yaml.safe_load(parameters.get("bits", str(recipe_bits)))
         assert options["data"].seed == parameters.get("data.seed", 0)
-        rounding_lr = parameters.get("rows.brecq.options.rounding_lr")
-        assert rounding_lr is None or options["rows"]["brecq"].options["rounding_lr"] == rounding_lr
+        rounding_lr = parameters.get("rows.qdrop.options.rounding_lr")
+        assert rounding_lr is None or options["rows"]["qdrop"].options["rounding_lr"] == rounding_lr
         assert not options["trainer"]["logger"]._offline
     refused_run = start_sweep(sweep, first)
     assert refused_run.returncode != 0

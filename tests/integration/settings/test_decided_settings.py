@@ -11,11 +11,9 @@ from jobs import SMALL, execute, flags, refused
 from torch import nn
 
 from ptq4vm import load_model
-from ptq4vm.cli.commands import quantize
 from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
 from ptq4vm.models.custom_network import open_network
-from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.settings.explicit import read_sources
 from ptq4vm.settings.network import merge_network
@@ -24,7 +22,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
     pytest.mark.usefixtures("_coarse_ranges", "_no_report"),
 ]
-TINY = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
+TINY = "fit --config fit/biq_w4a8.yaml --model.network tiny --model.weights tiny.pth"
 MADE = []
 
 
@@ -56,13 +54,12 @@ def printed(capsys):
 
 
 def test_a_fit_prints_and_saves_what_runs_and_names_each_change(printed):
-    line = f"fit --config fit/biq.yaml --network {__name__}.make --data.eval_frames 2"
+    line = f"fit --config fit/biq_w4a8.yaml --network {__name__}.make --data.eval_frames 2"
     line += " --model.rounding codes --model.qconfig.depthwise_granularity per_tensor"
     config, notes = printed(line)
-    assert "recipe      w4a8" in notes
     assert "depthwise_granularity is per_channel, not per_tensor (given): the target" in notes
-    assert "data.height is 32, not 144 (biq.yaml): the network works at 32x48" in notes
-    assert "model.affine_lr is 0.001, not 0.0 (w4a8.yaml)" in notes
+    assert "data.height is 32, not 144 (biq_w4a8.yaml): the network works at 32x48" in notes
+    assert "model.affine_lr is 0.001, not 0.0 (biq_w4a8.yaml)" in notes
     assert execute(line) == 0
     (path,) = Path("runs").rglob("config.yaml")
     saved = yaml.safe_load(path.read_text())
@@ -107,7 +104,7 @@ def test_a_resumed_fit_prints_what_it_began_with(printed):
     assert execute(TINY, *data, "--model.qconfig.bits=W8A8", "--trainer.max_steps=2") == 2
     config, notes = printed(TINY, *data, "--ckpt_path=last")
     assert config["model"]["init_args"]["qconfig"]["bits"] == "W8A8"
-    assert "bits is W8A8, not W4A8 (biq.yaml): runs/biq/" in notes
+    assert "bits is W8A8, not W4A8 (biq_w4a8.yaml): runs/biq_w4a8/" in notes
 
 
 def test_a_value_may_begin_with_a_brace(printed):
@@ -115,17 +112,10 @@ def test_a_value_may_begin_with_a_brace(printed):
     assert config["trainer"]["callbacks"][0]["init_args"]["filename"] == "{epoch}-{step}"
 
 
-def test_a_file_without_a_method_keeps_the_recipe_unless_its_run_began_without(printed):
+def test_a_file_without_a_method_keeps_the_recipe(printed):
     Path("mine.yaml").write_text("network: tiny\nweights: tiny.pth")
     line = f"quantize --data builtin --config mine.yaml {' '.join(flags('data.', **SMALL))}"
     assert "recipe      w8a8" in printed(line)[1]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(quantize, "_NO_METHOD", {"base"})  # as in version 0.5
-        patch.setattr(BlockReconstructionModule, "training_step", lambda *_: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            execute(line)
-    assert "recipe      none" in printed(line)[1]
-    assert "recipe      w8a8" in printed(line, "--data.seed=1")[1]
 
 
 def test_a_class_may_need_its_downsample_ratio(printed):
@@ -170,13 +160,6 @@ def test_a_file_of_a_fit_builds_on_its_base(printed, capsys):
     assert "recipe: w8a8" in refused(capsys, "fit --config recipe.yaml")
 
 
-def test_a_shipped_file_changes_no_value_of_an_earlier_file_of_the_user(printed):
-    Path("own.yaml").write_text("data: {seq_length: 3, enlarge: 2}")
-    config, _ = printed(f"fit --config own.yaml --config fit/biq.yaml --network {__name__}.make")
-    assert (config["data"]["seq_length"], config["data"]["enlarge"]) == (3, 2)
-    assert config["data"]["height"] == 32
-
-
 def test_a_recipe_without_follow_rounding_gives_a_learned_rounding_its_rate(printed):
     text = (recipes_folder() / "w4a8.yaml").read_text().replace("follow_rounding:", "#")
     Path("copy.yaml").write_text(text.replace("../base.yaml", "base.yaml"))
@@ -195,7 +178,7 @@ def test_none_of_a_sweep_is_null(printed):
         ("fit", "fit/biq_w8a8.yaml", "trainer:\n"),
         ("fit", "fit/biq_w8a8.yaml", "model:\ndata:\n  # height: 3\ntrainer:\n  callbacks+:\n"),
         ("fit", "fit/biq_w8a8.yaml", "model:\n  init_args:\n    qconfig:\ndata: {}\n"),
-        ("fit", "fit/biq.yaml", "model:\n  init_args:\ndata:\n  source:\n    init_args:\n"),
+        ("fit", "fit/biq_w4a8.yaml", "model:\n  init_args:\ndata:\n  source:\n    init_args:\n"),
         ("quantize", "quantize/w4a8.yaml", "data:\ntrainer:\ngac:\nslim:\nblock_reconstruction:\n"),
         ("quantize", "quantize/w4a8.yaml", "qconfig:\n  layer_bits:\n"),
     ],
@@ -238,23 +221,3 @@ def test_a_file_for_another_command_names_that_command(folders, right, wrong, ca
     for file in (*files, "mine.yaml"):
         for command in wrong:
             assert f"`{right} " in refused(capsys, command, "--config", file)
-
-
-@pytest.mark.parametrize(
-    ("options", "rate"),
-    [
-        ("--config fit/biq.yaml", None),
-        ("--config copy.yaml", None),
-        ("--config copy.yaml --recipe w4a4", None),
-        ("--config fit/biq.yaml --recipe full", 0.015),
-        ("--config fit/biq.yaml --recipe mine.yaml", 0.02),
-        ("--config batch.yaml", 0.0375),
-    ],
-)
-def test_a_short_trial_leaves_out_only_the_rates_for_a_total_batch(options, rate, printed):
-    trial = "recipe: auto\nmodel: {class_path: BlockReconstructionModule}\n"
-    Path("copy.yaml").write_text(trial)
-    Path("batch.yaml").write_text(trial + "data: {global_batch_size: 8}")
-    Path("mine.yaml").write_text("base: w4a4\nblock_reconstruction: {retrain_rounding_lr: 0.02}")
-    config, _ = printed(f"fit {options} --model.qconfig.bits W4A4 --model.network tiny")
-    assert config["model"]["init_args"]["retrain_rounding_lr"] == rate

@@ -110,7 +110,7 @@ def test_gac_names_a_newer_model_that_it_passes_over(told, capsys):
     told(W8A8, UNSCORED)
     told(W8A8, UNSCORED, "--model.qconfig.bits=W4A4", "--seed_everything=42")
     with pytest.raises(SystemExit, match="0"):
-        execute("fit --config fit/gac.yaml --model.checkpoint runs --print_config")
+        execute("fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs --print_config")
     assert capsys.readouterr().err.count("W4A4 instead of W8A8") == 1
     for seed, bits, count in ((0, "W8A8", 1), (42, "W4A4", 0)):
         L.seed_everything(seed)
@@ -125,6 +125,7 @@ def test_gac_says_that_biq_wrote_no_model():
 
 def test_gac_reports_only_the_users_own_idle_rate(told):
     told(W8A8, UNSCORED)
-    line = f"fit --config fit/gac.yaml --model.checkpoint runs/biq_w8a8 {UNSCORED}"
+    line = f"fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/biq_w8a8 {UNSCORED}"
+    line += " --data.steps_per_epoch 2"
     assert "no effect" not in told(line, "--trainer.max_epochs=1")
     assert "had no effect" in told(line, "--trainer.max_epochs=1", "--model.weight_lr=1e-9")

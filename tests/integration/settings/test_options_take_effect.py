@@ -15,7 +15,7 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import yaml
-from jobs import JOB, SMALL, execute, flags, stress
+from jobs import JOB, NEAREST, SMALL, execute, flags, stress
 
 from ptq4vm.errors import flat_settings
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
@@ -79,11 +79,11 @@ class Fit:
         self.options["trainer.accumulate_grad_batches"] = [1, 2]
         if read_recipe(CONFIGS / file)["data"].get("steps_per_epoch", 0) > 4:
             self.argv.append("--data.steps_per_epoch=2")
-        if "gac" in file:
-            assert start(Fit("fit/rtn.yaml"), "--trainer.default_root_dir=start") == 0
+        if "gac" in Path(file).name:
+            assert start(Fit(NEAREST), "--trainer.default_root_dir=start") == 0
             self.argv += ["--model.checkpoint=start", "--trainer.max_epochs=2"]
             self.options |= below("model.", GAC) | {"trainer.max_epochs": [3]}
-        elif "slim" in file:
+        elif "slim" in Path(file).name:
             self.argv.append("--trainer.max_epochs=2")
             self.options |= below("model.", numbers_of(SlimSettings))
         else:

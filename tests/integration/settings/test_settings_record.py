@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from jobs import JOB, SMALL, execute, flags
+from jobs import JOB, NEAREST, SMALL, execute, flags
 from safetensors.torch import save_file
 from torch import nn
 
@@ -38,12 +38,11 @@ COMMANDS = {
     "docs-own_rows": f"{QUANTIZE} --config rows.yaml",
     "docs-chosen_size": f"{QUANTIZE} --recipe w4a8 --data.height 144 --data.width 256 "
     "--data.enlarge 2 --data.seq_length 2",
-    "docs-fit_w4a4": "fit --config fit/biq.yaml --model.qconfig.bits W4A4 --seed_everything 1",
-    "docs-fit_target": "fit --config fit/biq.yaml --model.target onnxruntime",
-    "docs-fit_rounding": "fit --config fit/biq.yaml --model.rounding codes",
-    "docs-fit_recipe": "fit --config fit/biq.yaml --recipe w8a8",
-    "docs-published_biq": "fit --config fit/qdrop.yaml --config published/biq.yaml",
-    "docs-published_gac": "fit --config fit/gac.yaml --config published/gac.yaml",
+    "docs-fit_w4a4": "fit --config fit/biq_w4a8.yaml --model.qconfig.bits W4A4 --seed_everything 1",
+    "docs-fit_target": "fit --config fit/biq_w4a8.yaml --model.target onnxruntime",
+    "docs-fit_rounding": "fit --config fit/biq_w4a8.yaml --model.rounding codes",
+    "docs-published_biq": "fit --config fit/qdrop_w4a4.yaml --config published/biq.yaml",
+    "docs-published_gac": "fit --config demo/gac.yaml --config published/gac.yaml",
     "docs-published_gac_ofa": "fit --config fit/gac_ofa_w4a4.yaml --config published/gac.yaml",
 }
 OWN_ROWS = """
@@ -122,7 +121,7 @@ def weights(tmp_path_factory, cache, official_weights):
             files[name] = f"{name}.safetensors"
             save_file(network.state_dict(), files[name])
         for name, file in files.items():
-            line = "fit --config fit/rtn.yaml --model.qconfig.range_method minmax"
+            line = f"fit --config {NEAREST} --model.qconfig.range_method minmax"
             options = flags("model.", network=name, weights=file)
             options += flags("trainer.", default_root_dir=f"start/{name}", limit_val_batches=0)
             assert execute(line, *options, *flags("data.", **SMALL, settle=0, cache_dir=cache)) == 0

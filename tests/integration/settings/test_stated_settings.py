@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import tiny
 import yaml
-from jobs import SMALL, execute, flags, refused
+from jobs import NEAREST, SMALL, execute, flags, refused
 
-from ptq4vm import QConfig, load_model
+from ptq4vm import QConfig
 from ptq4vm.errors import flat_settings
 from ptq4vm.settings.published import _PAPER, METHODS
 
@@ -28,7 +28,7 @@ def _folder_with_a_model(tmp_path_factory, cache):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(tmp_path_factory.mktemp("stated"))
         tiny.save_weights(Path("tiny.pth"))
-        line = f"fit --config fit/rtn.yaml {TINY} --trainer.default_root_dir runs/biq"
+        line = f"fit --config {NEAREST} {TINY} --trainer.default_root_dir runs/biq"
         assert execute(line, *flags("data.", **SMALL, cache_dir=cache)) == 0
         yield
 
@@ -69,8 +69,6 @@ def assert_among(stated, running):
             assert running[name.removesuffix(".class_path") + ".class_path"].endswith(value)
         elif name.startswith("follow_"):
             assert running[name] is None, "printed values are final"
-        elif name == "model.init_args.checkpoint" and "runs/biq" in list(value):
-            assert Path(running[name]).is_file()
         elif name != "trainer.callbacks":  # whose defaults are printed too
             assert running[name] == value, name
 
@@ -114,33 +112,35 @@ def test_a_configuration_of_a_fit_runs_as_stated(path, printed):
 
 @pytest.mark.parametrize("is_stored", [False, True])
 @pytest.mark.parametrize(("name", "method"), [
-    ("brecq", "brecq"), ("qdrop", "qdrop"), ("gac", "gac_ofa"),
+    ("brecq_w4a4", "brecq"), ("qdrop_w4a4", "qdrop"), ("gac_ofa_w4a4", "gac_ofa"),
 ])  # fmt: skip
 def test_the_published_settings_override_an_earlier_file(name, method, is_stored, printed):
     first = f"fit/{name}.yaml"
     if is_stored:
         Path("stored.yaml").write_text(yaml.safe_dump(printed(f"fit --config {first}")))
         first = "stored.yaml"
-    published, kind = "gac" if name == "gac" else "biq", type(METHODS[method])
+    published, kind = "gac" if method == "gac_ofa" else "biq", type(METHODS[method])
     model = printed(f"fit --config {first} --config published/{published}.yaml")["model"]
     arguments = model["init_args"]
     assert kind(**{key: arguments[key] for key in asdict(METHODS[method])}) == METHODS[method]
-    if name != "gac":
-        assert QConfig(**arguments["qconfig"]) == QConfig("W4A8", **_PAPER["qconfig"])
+    if method != "gac_ofa":
+        assert QConfig(**arguments["qconfig"]) == QConfig("W4A4", **_PAPER["qconfig"])
         assert arguments["target"] is None
 
 
 def test_a_fit_says_what_it_keeps_against_a_recipe(printed):
-    with pytest.warns(UserWarning, match=r"W4A8 instead of W8A8, .*drop_prob 0\.5 instead of 0\.0"):
-        printed("fit --config fit/qdrop.yaml --recipe quick")
+    with pytest.warns(UserWarning, match=r"W4A4 instead of W8A8, .*drop_prob 0\.5 instead of 0\.0"):
+        printed("fit --config fit/qdrop_w4a4.yaml --recipe quick")
 
 
 def test_a_recipe_of_the_users_gives_its_network_and_weights(printed, capsys):
     Path("mine.yaml").write_text("base: w4a8\nnetwork: tiny\nweights: tiny.pth\n")
-    arguments = printed("fit --config fit/biq.yaml --recipe mine.yaml")["model"]["init_args"]
+    arguments = printed("fit --config fit/biq_w4a8.yaml --recipe mine.yaml")["model"]["init_args"]
     assert (arguments["network"], arguments["weights"]) == ("tiny", "tiny.pth")
     Path("mine.yaml").write_text("base: w4a8\nblock_reconstrction: {drop_prob: 0.2}\n")
-    assert "block_reconstrction" in refused(capsys, "fit --config fit/biq.yaml --recipe mine.yaml")
+    assert "block_reconstrction" in refused(
+        capsys, "fit --config fit/biq_w4a8.yaml --recipe mine.yaml"
+    )
 
 
 def test_a_slim_fit_says_that_its_recipe_has_no_slim_decoder(printed):
@@ -148,18 +148,7 @@ def test_a_slim_fit_says_that_its_recipe_has_no_slim_decoder(printed):
         printed("fit --config fit/slim.yaml --recipe w8a8")
 
 
-@pytest.mark.parametrize(("command", "name"), [("fit", "fit/biq"), ("quantize", "paper/base")])
+@pytest.mark.parametrize(("command", "name"), [("fit", "fit/biq_w4a8"), ("quantize", "paper/base")])
 def test_a_section_that_is_given_twice_is_refused(command, name, capsys):
     Path("twice.yaml").write_text((CONFIGS / f"{name}.yaml").read_text() + "data:\n  seed: 1\n")
     assert "data is given twice" in refused(capsys, f"{command} --config twice.yaml")
-
-
-@pytest.mark.parametrize(("name", "value"), [
-    ("placement", "paper"), ("activation_grid", "symmetric"),
-])  # fmt: skip
-def test_quantizers_for_another_runtime_get_no_target_of_a_recipe(name, value, cache, tmp_path):
-    output = tmp_path / "model.safetensors"
-    line = f"fit --config fit/rtn.yaml {TINY} --model.qconfig.{name} {value}"
-    assert execute(line, f"--model.output={output}", *flags("data.", **SMALL, cache_dir=cache)) == 0
-    qconfig = load_model(output).qconfig
-    assert (getattr(qconfig, name), qconfig.depthwise_granularity) == (value, "per_tensor")

@@ -29,7 +29,7 @@ def command(name, cache, logger, **model):
     trainer = {"accelerator": "cpu", "enable_progress_bar": "false"}
     return [
         "fit",
-        f"--config={CONFIGS}/fit/{name}.yaml",
+        f"--config={CONFIGS}/demo/{name}.yaml",
         f"--config={CONFIGS}/logger/{logger}.yaml",
         *flags("model.init_args.", weights="tiny.safetensors", **model),
         *flags("data.", **data),
@@ -45,7 +45,7 @@ def rows_of(table):
 
 @pytest.mark.usefixtures("_coarse_ranges")
 def test_every_phase_ends_with_scores_and_pictures(folder, cache):
-    biq = command("qdrop", cache, "csv", network="tiny")
+    biq = command("biq", cache, "csv", network="tiny")
     assert execute(*biq, "--data.steps_per_epoch=2") == 0
     version = Path("runs/csv/version_0")
     (row,) = rows_of(version / "metrics.csv")  # once, after the last block
@@ -56,7 +56,8 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     assert cv2.imread(str(pictures[0])).shape == (height, 4 * width, 3)
 
     gac = command("gac", cache, "tensorboard", flow_weight=0.05)
-    assert execute(*gac, "--trainer.max_epochs=2", "--trainer.check_val_every_n_epoch=3") == 0
+    once = flags("trainer.", val_check_interval=1.0, check_val_every_n_epoch=3)
+    assert execute(*gac, "--data.steps_per_epoch=2", *once) == 0
     (version,) = Path("runs/tensorboard").iterdir()
     events = EventAccumulator(str(version)).Reload()
     scalars = events.Tags()["scalars"]
@@ -78,7 +79,7 @@ def program_with_wandb(*words):
 
 
 def test_two_processes_log_one_run(folder, cache):
-    words = command("qdrop", cache, "wandb", network="tiny")
+    words = command("biq", cache, "wandb", network="tiny")
     words += ["--data.steps_per_epoch=2", "--trainer.devices=2"]
     both = Forked(ranks, 2, program_with_wandb, tiny.__file__, *words, folder=folder)
     _, errors = both.communicate()

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning
 SHORT = {f"data.{name}": value for name, value in SMALL.items()}
 SHORT |= {"data.root": "builtin", "data.steps_per_epoch": 2, "trainer.val_check_interval": 1.0}
 TINY = {"model.network": "tiny", "model.weights": "tiny.pth"}
-FIT = "fit --config fit/biq.yaml --model.network tiny --model.weights tiny.pth"
+FIT = "fit --config fit/biq_w4a8.yaml --model.network tiny --model.weights tiny.pth"
 
 
 @pytest.fixture(autouse=True)
@@ -177,10 +177,11 @@ def test_a_study_of_three_seeds_and_two_settings_gives_its_table(capsys, monkeyp
         for seed in (0, 1, 2):
             assert execute(f"{FIT} --model.scale_lr {rate} --seed_everything {seed}", *short) == 0
         for seed in (0, 1, 2):
-            gac = f"fit --config fit/gac.yaml --trainer.max_epochs 1 --seed_everything {seed}"
+            gac = "fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/biq_w4a8"
+            gac += f" --trainer.max_epochs 1 --seed_everything {seed}"
             assert execute(gac, *short) == 0
     capsys.readouterr()
-    assert execute("compare runs/biq runs/gac --csv table.csv --latex table.tex") == 0
+    assert execute("compare runs/biq_w4a8 runs/gac_ofa_w4a4 --csv table.csv --latex table.tex") == 0
     said = capsys.readouterr().out
     assert "start.scale_lr=0.1" in said
     assert "share their start" not in said
@@ -188,9 +189,9 @@ def test_a_study_of_three_seeds_and_two_settings_gives_its_table(capsys, monkeyp
         _, *rows = csv.DictReader(file)
     names = [(row["method"], row["scale_lr"], row["start.scale_lr"], row["seeds"]) for row in rows]
     assert names == [
-        ("biq", "0.001", "", "3"), ("biq", "0.1", "", "3"),
-        ("gac", "", "0.001", "3"), ("gac", "", "0.1", "3"),
+        ("biq_w4a8", "0.001", "", "3"), ("biq_w4a8", "0.1", "", "3"),
+        ("gac_ofa_w4a4", "0.01", "0.001", "3"), ("gac_ofa_w4a4", "0.01", "0.1", "3"),
     ]  # fmt: skip
-    by_seed = [scores(f"gac/lightning_logs/version_{number}") for number in (3, 4, 5)]
+    by_seed = [scores(f"gac_ofa_w4a4/lightning_logs/version_{number}") for number in (3, 4, 5)]
     assert float(rows[3]["mad_to_float"]) == pytest.approx(sum(by_seed) / 3)
     assert r"start.scale\_lr" in Path("table.tex").read_text()

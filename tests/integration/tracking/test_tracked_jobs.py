@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import tiny
 import wandb
-from jobs import SMALL, end_wandb, execute, flags, write_clips
+from jobs import NEAREST, SMALL, end_wandb, execute, flags, write_clips
 from lightning.pytorch.loggers import WandbLogger
 
 from ptq4vm.cli.commands import quantize_job
@@ -49,11 +49,13 @@ def pretend_two_processes(run):
 
 @pytest.mark.stress
 def test_seeds_with_their_own_starts_are_averaged_and_other_starts_are_not(go):
-    for method, seed in (("biq", 0), ("biq", 1), ("qdrop", 2)):
-        go(f"fit --config fit/{method}.yaml --data.steps_per_epoch 1 --seed_everything {seed}")
-        go(f"fit --config fit/gac.yaml --trainer.max_epochs 1 --seed_everything {seed}")
-    assert count_groups("runs/gac/*/version_[01]") == 1
-    assert count_groups("runs/gac/*/version_*") == 2
+    for method, seed in (("biq_w4a4", 0), ("biq_w4a4", 1), ("qdrop_w4a4", 2)):
+        short = f"--data.steps_per_epoch 1 --seed_everything {seed}"
+        go(f"fit --config fit/{method}.yaml {short}")
+        gac = f"fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint runs/{method}"
+        go(f"{gac} --trainer.max_epochs 1 {short}")
+    assert count_groups("runs/gac_ofa_w4a4/*/version_[01]") == 1
+    assert count_groups("runs/gac_ofa_w4a4/*/version_*") == 2
 
 
 def test_runs_with_other_numbers_of_processes_are_not_averaged(go):
@@ -129,7 +131,7 @@ def test_a_deleted_run_does_not_block_its_job(begin, monkeypatch):
 
 
 def test_the_documented_upload_finds_the_run(go):
-    go("fit --config fit/rtn.yaml --config logger/wandb.yaml")
+    go(f"fit --config {NEAREST} --config logger/wandb.yaml")
     end_wandb()
     pages = (ROOT / "docs" / "experiments.md", ROOT / "lightning_configs" / "logger" / "wandb.yaml")
     text = "".join(page.read_text() for page in pages)
