@@ -190,7 +190,7 @@ def test_a_study_of_three_seeds_and_two_settings_gives_its_table(capsys, monkeyp
     names = [(row["method"], row["scale_lr"], row["start.scale_lr"], row["seeds"]) for row in rows]
     assert names == [
         ("biq_w4a8", "0.001", "", "3"), ("biq_w4a8", "0.1", "", "3"),
-        ("gac_ofa_w4a4", "0.01", "0.001", "3"), ("gac_ofa_w4a4", "0.01", "0.1", "3"),
+        ("gac_ofa_w4a4", "", "0.001", "3"), ("gac_ofa_w4a4", "", "0.1", "3"),
     ]  # fmt: skip
     by_seed = [scores(f"gac_ofa_w4a4/lightning_logs/version_{number}") for number in (3, 4, 5)]
     assert float(rows[3]["mad_to_float"]) == pytest.approx(sum(by_seed) / 3)
