@@ -177,8 +177,7 @@ def read_recipe(path: Path) -> dict[str, Any]:
             group = merged.get(key)
             both = isinstance(group, dict) and isinstance(value, dict) and key != "rows"
             merged[key] = {**group, **value} if both else value  # type: ignore[dict-item]
-    for key in ("base", "follow_network", "follow_rounding", "saved_target"):  # of single files
-        merged.pop(key, None)
+    merged.pop("base", None)
     return merged
 
 

@@ -5,6 +5,7 @@ Data are NamedTuples because Lightning cannot move frozen dataclasses inside bat
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -209,3 +210,26 @@ class FrameModel(Protocol):
 
     def unroll(self, src: Tensor, state: RecurrentState | None = None) -> MattingOutput:
         """Process a sequence, (B, T, 3, H, W), and return the state after its last frame."""
+
+
+@dataclass(frozen=True)
+class Speed:
+    """Benchmark results of one network."""
+
+    model: str
+    bits: str
+    runtime: str
+    """``torch``, or the runtime of an exported model, such as ``openvino``."""
+    layers: str
+    """Convolutions and linear layers by arithmetic, e.g. ``77 int8``; empty for torch."""
+    size_mb: float
+    """File size in 10^6 bytes; for torch, size of the weights at their bit widths."""
+    median_ms: float
+    """Median time per frame in milliseconds, averaged over the streams of a batched model."""
+    p90_ms: float
+    """90th percentile of the time per frame, in milliseconds."""
+    fps: float
+    """Frames per second, 1000 / ``median_ms``."""
+    memory_mb: float
+    """Peak resident memory in 10^6 bytes, less the process's peak before loading the network, 0 on
+    Windows; on a GPU, peak memory of its tensors there."""

@@ -158,7 +158,7 @@ def measure_sensitivity(
     count = len(data.calibration_set)
     if sequences is not None:
         count = min(count, sequences)
-    shared_qconfig = qconfig.to_dict()
+    shared_qconfig = qconfig.chosen().to_dict()
     for name in ("bits", "first_last_bits", "layer_bits"):
         del shared_qconfig[name]
     settings = {

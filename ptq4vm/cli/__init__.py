@@ -32,6 +32,7 @@ from ptq4vm.cli.parsing.argv import (
 from ptq4vm.cli.parsing.short_help import SHORT_HELP
 from ptq4vm.errors import PTQ4VMError, remedy
 from ptq4vm.recipes import with_decoded_files
+from ptq4vm.settings.batches import with_one_batch_size
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 
 _LIGHTNING = ("fit", "validate", "test", "predict")
@@ -189,7 +190,7 @@ def normalize_arguments(command: str, argv: list[str]) -> tuple[list[str], list[
         argv = with_null_for_none(argv)
     configurations = list_configurations(argv)
     if command in _LIGHTNING:
-        argv = with_base_configurations(argv)
+        argv = with_one_batch_size(with_base_configurations(argv))
     if command != "quantize":  # quantize orders its files together with its recipe
         argv = with_decoded_files(configurations_first(argv))
     return argv, configurations

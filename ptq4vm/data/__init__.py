@@ -17,7 +17,7 @@ Invariants:
 * A cache folder is named by the hash of everything that determines its content.
 * Sampling depends only on the seed and the index, not on the call order or the number of processes.
 * One sequence is in memory at a time. Its file is written once, and verified once per run.
-* No phase modifies the datamodule. The loader reads what it needs from the LightningModule.
+* A phase changes only the settings that are left out. The loader reads the rest from the phase.
 * People who are scored are never used for calibration.
 """
 

@@ -27,7 +27,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network
-from ptq4vm.settings.batches import choose_global_batch
+from ptq4vm.models.base import MattingModel
+from ptq4vm.settings.batches import BATCH_ARGUMENTS, choose_global_batch
+from ptq4vm.settings.defaults import AUTO, PLAIN_DATA, AutoFloat, AutoInt, Values, choose_data
 from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 from ptq4vm.utils import distributed
@@ -36,11 +38,14 @@ from ptq4vm.utils.files import cache_folder
 from ptq4vm.utils.values import to_builtin
 
 _FORWARDED_ARGS = (
-    "labels", "evaluation", "score_held_out", "num_sequences", "seq_length", "enlarge", "settle",
-    "augment", "seed", "eval_chunk", "eval_clips", "eval_frames", "num_workers", "public_people",
-    "colored_light",
+    "labels", "evaluation", "score_held_out", "augment", "eval_chunk", "eval_clips", "num_workers",
+    "public_people",
 )  # fmt: skip
 """Datamodule arguments that are passed unchanged to ``DataSettings``."""
+_CHOSEN_ARGS = (
+    "num_sequences", "seq_length", "enlarge", "settle", "seed", "eval_frames", "colored_light",
+)  # fmt: skip
+"""Those of its arguments that may be left out."""
 
 
 class VideoMattingDataModule(pl.LightningDataModule):
@@ -50,7 +55,9 @@ class VideoMattingDataModule(pl.LightningDataModule):
     which computes the float model outputs and the optical flow once and caches them. With several
     processes, each rank builds its shard of the sequences, and evaluates whole clips.
 
-    The shipped fits use other settings; :func:`ptq4vm.load_fit` returns their data.
+    Settings that are ``auto`` are chosen by each phase that runs on the datamodule, for its bits
+    and its network; see :mod:`ptq4vm.settings.defaults`. Without a phase, they give 16 sequences of
+    4 frames at 512×288, and all frames are scored.
 
     During a fit, the datamodule reads four optional attributes of the LightningModule:
 
@@ -63,7 +70,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         root: Folder of your clips, or ``builtin`` for none. The paths below are relative to it.
         source: Source of the calibration set, or several. Classes of `ptq4vm.data`:
             `Auto`, `Builtin`, `Composites`, `Videos`, `CutOuts`, `EvaluationTree`. By default
-            `Auto` with a root, and `Builtin` without.
+            `Auto` with a root, and `Builtin` without. BIQ and GAC then add the built-in people.
         held_out: Name patterns of foregrounds, backgrounds and videos to exclude from calibration.
             Held-out people on held-out backgrounds are also scored against the float model.
         labels: Use true alpha and foreground in calibration where the source has them.
@@ -85,14 +92,14 @@ class VideoMattingDataModule(pl.LightningDataModule):
             start from a zero state. A value from 1 to 5 also limits the warm-up before a person is
             cut out. A state that is measured to grow slowly gets as many frames as it needs.
         augment: Flip, move, scale and recolor each calibration sequence at random.
-        seed: Seed for sampling and augmenting the sequences. It also sets their order, unless
-            ``seed_everything`` is given.
+        seed: Seed for sampling and augmenting the sequences. ``auto`` is that of
+            ``seed_everything``. Without one, this seed also sets their order.
         batch_size: Sequences per training batch, in each process.
-        steps_per_epoch: Training batches per epoch; one shuffled pass through the set if not given.
+        steps_per_epoch: Training batches per epoch; one shuffled pass through the set if None.
         eval_chunk: Frames of an evaluation clip that are read at a time.
         eval_clips: Maximum number of evaluation clips, spread over the set. By default all, or 8 if
             `Auto` holds out videos.
-        eval_frames: Maximum number of frames per evaluation clip; all if not given. A fit adds
+        eval_frames: Maximum number of frames per evaluation clip; all if None. A fit adds
             the frames that a slowly growing state needs.
         num_workers: Worker processes that build and prefetch sequences (Linux only), limited by
             shared memory. By default up to 4 for a GPU, else none.
@@ -104,12 +111,12 @@ class VideoMattingDataModule(pl.LightningDataModule):
         colored_light: Fraction of the sequences that ``augment`` tints with a random color, so that
             activation ranges cover saturated scenes.
         val_clips: Number of clips for quick validation during a fit: held-out videos, plus one clip
-            with true alpha if available. By default all evaluation clips. The final result is
+            with true alpha if available. None gives all evaluation clips. The final result is
             always scored on all clips.
         global_batch_size: Sequences per step across all processes; replaces ``batch_size``. More
             processes then run the same steps faster. The size per process is rounded up.
-        val_frames: Maximum number of frames per clip for validation during a fit. By default
-            ``eval_frames``, on which the final result is always scored.
+        val_frames: Maximum number of frames per clip for validation during a fit. None
+            gives ``eval_frames``, on which the final result is always scored.
 
     Raises:
         PTQ4VMError: A number is out of range. Paths are checked in :meth:`setup`.
@@ -130,59 +137,97 @@ class VideoMattingDataModule(pl.LightningDataModule):
         labels: bool = True,
         evaluation: str | None = None,
         score_held_out: bool = False,
-        num_sequences: int = 16,
-        seq_length: int = 4,
-        height: int = 288,
-        width: int = 512,
-        enlarge: float = 1.0,
-        settle: int = 0,
+        num_sequences: AutoInt = AUTO,
+        seq_length: AutoInt = AUTO,
+        height: AutoInt = AUTO,
+        width: AutoInt = AUTO,
+        enlarge: AutoFloat = AUTO,
+        settle: AutoInt = AUTO,
         augment: bool = True,
-        seed: int = 0,
-        batch_size: int = 1,
-        steps_per_epoch: int | None = None,
+        seed: AutoInt = AUTO,
+        batch_size: AutoInt = AUTO,
+        steps_per_epoch: AutoInt | None = AUTO,
         eval_chunk: int = 25,
         eval_clips: int | None = None,
-        eval_frames: int | None = None,
+        eval_frames: AutoInt | None = AUTO,
         num_workers: int | None = None,
         cache_dir: PathOption | None = None,
         public_people: bool = False,
         framing: Framing | None = None,
-        colored_light: float = 0.0,
-        val_clips: int | None = None,
-        global_batch_size: int | None = None,
-        val_frames: int | None = None,
+        colored_light: AutoFloat = AUTO,
+        val_clips: AutoInt | None = AUTO,
+        global_batch_size: AutoInt | None = AUTO,
+        val_frames: AutoInt | None = AUTO,
     ) -> None:
         if str(root) == "builtin" and not Path("builtin").exists():
             root, source = None, _without_auto(source)
         arguments = to_builtin(dict(locals()))
-        check_numbers(arguments)
-        if source is None:
+        stated = {name: x for name, x in arguments.items() if name in PLAIN_DATA and x != AUTO}
+        check_numbers({**arguments, **PLAIN_DATA, **stated})
+        if source is not None:
+            stated["photographs"] = None  # only the default source follows the phase
+        else:
             source = Builtin() if framing == "center" else default_source(root, evaluation)
         super().__init__()
-        settings = DataSettings(
+        self._stated = stated
+        self._arguments = DataSettings(
             root=Path(root or "."),
             sources=list_sources(open_sources(to_builtin(source))),
             held_out=[str(name) for name in arguments["held_out"] or ()],  # YAML may give numbers
-            size=(arguments["height"], arguments["width"]),
             cache_dir=Path(cache_dir).expanduser() if cache_dir else cache_folder(),
             framing=framing or "whole",
             **{name: arguments[name] for name in _FORWARDED_ARGS},
         )
-        require_choices(settings, framing=Framing)
-        self.save_hyperparameters(plain_arguments(arguments, settings))
-        self._arguments = settings
-        self._prepared = PreparedData(settings)
-        self.batch_size: int = arguments["batch_size"]
-        self.global_batch_size = choose_global_batch(
-            self.batch_size, arguments["global_batch_size"]
-        )
-        self.steps_per_epoch: int | None = arguments["steps_per_epoch"]
-        self._val_clips: int | None = arguments["val_clips"]
-        self._val_frames: int | None = arguments["val_frames"]
+        require_choices(self._arguments, framing=Framing)
+        self._prepared = PreparedData(self._arguments)
+        self.save_hyperparameters(plain_arguments(arguments, self._arguments))
+        self._use(choose_data({}, stated, None))
         self.progress: Progress | None = None
         """Default progress callback of long operations; an argument takes precedence."""
 
-    # These properties are read-only: settings that determine the clips are fixed at construction.
+    def choose(self, defaults: Values, network: MattingModel) -> Values:
+        """Choose the settings that are left out, in place, and return them.
+
+        A phase calls this when it meets the datamodule. Cached clips stay if nothing changes.
+
+        Args:
+            defaults: the phase's defaults; see :func:`ptq4vm.settings.defaults.choose_data`.
+            network: its float network.
+        """
+        for name in BATCH_ARGUMENTS:  # a script may have assigned them
+            if getattr(self, name) != self._values[name]:
+                self._stated = {**self._stated, name: getattr(self, name)}
+        values = choose_data(defaults, self._stated, network)
+        self._use(values)
+        return {name: value for name, value in values.items() if name not in self._stated}
+
+    def with_defaults(self, defaults: Values, network: MattingModel) -> Self:
+        """Return a copy that has made its choice, and keeps it for every phase."""
+        other = self._copy()
+        other._stated = {**other.choose(defaults, network), **other._stated}
+        return other
+
+    def _use(self, values: Values) -> None:
+        """Set all settings that can be left out."""
+        sources = self.sources
+        if values["photographs"] is not None and isinstance(sources[0], Auto):
+            sources = [Auto(photographs=values["photographs"])]
+        size = (values["height"], values["width"])
+        of_clips = {name: values[name] for name in _CHOSEN_ARGS}
+        settings = replace(self._arguments, sources=sources, size=size, **of_clips)
+        if settings != self._arguments:
+            self._arguments, self._prepared = settings, PreparedData(settings)
+        self.batch_size: int = values["batch_size"]
+        self.global_batch_size = choose_global_batch(self.batch_size, values["global_batch_size"])
+        self.steps_per_epoch: int | None = values["steps_per_epoch"]
+        self._val_clips: int | None = values["val_clips"]
+        self._val_frames: int | None = values["val_frames"]
+        self._values = values | {"global_batch_size": self.global_batch_size}
+        chosen = {name: value for name, value in values.items() if name != "photographs"}
+        if "source" in self.hparams:  # a subclass may have saved its own arguments instead
+            self.save_hyperparameters(plain_arguments({**self.hparams, **chosen}, settings))
+
+    # These properties are read-only: other clips need another datamodule.
     root = property(lambda self: self._arguments.root, doc="Folder of the data.")
     sources = property(lambda self: self._arguments.sources, doc="Sources, as given.")
     held_out = property(lambda self: self._arguments.held_out, doc="Patterns of excluded clips.")
@@ -230,26 +275,24 @@ class VideoMattingDataModule(pl.LightningDataModule):
         batches: dict[str, Any] = {"batch_size": batch_size, "steps_per_epoch": steps_per_epoch}
         batches["global_batch_size"] = choose_global_batch(batch_size, global_batch_size)
         check_numbers(batches)
-        view = self._copy(**batches)
-        vars(view).update(batches)
-        return view
+        return self._with_settings(**batches)
 
-    def _copy(self, **hyperparameters: Any) -> Self:
+    def _copy(self) -> Self:
         view = copy.copy(self)
         view.trainer = None
         for name, value in vars(self).items():  # the copy must not share its hyperparameters
             if value is self.hparams:
                 setattr(view, name, copy.copy(value))
-        view.save_hyperparameters({**self.hparams, **hyperparameters})
         return view
 
     def _with_settings(self, **settings: Any) -> Self:
-        """Return a copy with new settings. It skips ``__init__``, which subclasses may change."""
-        other = self._copy(**settings)
-        height, width = self.size
-        size = (settings.pop("height", height), settings.pop("width", width))
-        other._arguments = replace(self._arguments, size=size, **settings)
-        other._prepared = PreparedData(other._arguments)
+        """Return a copy with new values for settings that can be left out.
+
+        It skips ``__init__``, which subclasses may change.
+        """
+        other = self._copy()
+        other._stated = {**self._stated, **settings}
+        other._use({**self._values, **settings})
         return other
 
     @classmethod

@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -30,7 +29,7 @@ from ptq4vm.models.base import frame_channels
 from ptq4vm.models.download import WEIGHTS
 from ptq4vm.models.registry import callers_models
 from ptq4vm.settings.targets import TARGETS
-from ptq4vm.types import NetworkFacts
+from ptq4vm.types import NetworkFacts, Speed
 from ptq4vm.utils.processes import peak_memory, python_program
 from ptq4vm.video import require_size
 
@@ -38,29 +37,6 @@ if TYPE_CHECKING:
     _Pipe = Connection[object, object]
 
 _MAX_ROUNDS = 1_000_000
-
-
-@dataclass(frozen=True)
-class Speed:
-    """Benchmark results of one network."""
-
-    model: str
-    bits: str
-    runtime: str
-    """``torch``, or the runtime of an exported model, such as ``openvino``."""
-    layers: str
-    """Convolutions and linear layers by arithmetic, e.g. ``77 int8``; empty for torch."""
-    size_mb: float
-    """File size in 10^6 bytes; for torch, size of the weights at their bit widths."""
-    median_ms: float
-    """Median time per frame in milliseconds, averaged over the streams of a batched model."""
-    p90_ms: float
-    """90th percentile of the time per frame, in milliseconds."""
-    fps: float
-    """Frames per second, 1000 / ``median_ms``."""
-    memory_mb: float
-    """Peak resident memory in 10^6 bytes, less the process's peak before loading the network, 0 on
-    Windows; on a GPU, peak memory of its tensors there."""
 
 
 class _Plan(NamedTuple):

@@ -85,7 +85,7 @@ def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any
         "format_version": FORMAT_VERSION,
         "network": network.name,
         "arguments": {**network.arguments, "downsample_ratio": network.downsample_ratio},
-        "qconfig": qconfig.to_dict(),
+        "qconfig": qconfig.chosen().to_dict(),
         "layers": {name: layer_bits(layer) for name, layer in layers.items()},
         FLOAT_MODEL: network.float_model,  # optional
         _REFINER: network.refiner_ranges,  # optional

@@ -119,7 +119,7 @@ def quantize_network(
         )
         quantized.enough_sequences = _enough_sequences(network)
         network.set_submodule(layer.name, quantized)
-    network.qconfig = qconfig
+    network.qconfig = qconfig.chosen()
     if outputs is None:
         _require_signs(network, qconfig)
     return network

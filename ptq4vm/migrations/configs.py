@@ -24,6 +24,8 @@ _PUBLIC = {
 _MODULES = {name: module for module, names in _PUBLIC.items() for name in names.split()}
 _ALWAYS_SAVED = {"eval_chunk", "num_workers", "cache_dir", "augment", "labels"}
 """Settings of ``data`` that every saved configuration has, and hardly any written by hand."""
+_RULES = ("follow_network", "follow_rounding", "no_photographs", "saved_target", "recipe")
+"""Keys of version 0.9 and before. The saved values are those after these rules."""
 _RETRAINING_RATES = {
     "retrain_rounding_lr": 0.015,
     "retrain_scale_lr": 1e-2,
@@ -37,6 +39,7 @@ def upgrade_config(config: Any) -> Any:
     data = config.get("data") if isinstance(config, dict) else None
     if not isinstance(data, dict) or not data.keys() >= _ALWAYS_SAVED:
         return config
+    config = {key: value for key, value in config.items() if key not in _RULES}
     config = with_public_paths({**config, "data": upgrade_data(data)})
     model = config.get("model")
     arguments = model.get("init_args") if isinstance(model, dict) else None

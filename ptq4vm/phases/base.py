@@ -1,6 +1,6 @@
 """Base module of the learning phases: float teacher, calibration data, checkpoints."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -16,7 +16,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
-from ptq4vm.graph import add_description, save_quantized
+from ptq4vm.graph import add_description, quantized_layers, save_quantized
 from ptq4vm.graph.convert import describe_bits
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
@@ -47,13 +47,16 @@ from ptq4vm.phases.fitting.teacher_student import TeacherStudentModule
 from ptq4vm.phases.fitting.trainer_checks import (
     check_callbacks,
     check_trainer,
-    check_validation_interval,
+    is_fast_dev_run,
     max_epochs,
+    require_new_output,
     require_unused,
+    set_epochs,
 )
-from ptq4vm.phases.fitting.wandb_options import drop_anonymous
-from ptq4vm.phases.loggers import wants_pictures
-from ptq4vm.quantizers import QConfig
+from ptq4vm.phases.loggers import drop_anonymous
+from ptq4vm.phases.recording.callbacks import add_recording_
+from ptq4vm.quantizers import QConfig, QuantizedLayer
+from ptq4vm.settings.defaults import Values
 from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, Teacher
 from ptq4vm.utils import distributed
@@ -61,10 +64,15 @@ from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.progress import print_notes
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
+_SHORT_VALIDATION = 2
+"""Frames per clip if BIQ validates after every block. All would take most of the time."""
 
 
 class PTQPhase(TeacherStudentModule, FoldingModule):
     """Base class of learning phases: has a float teacher and writes a quantized checkpoint.
+
+    With any Trainer, a fit writes its model, its record and ``last.ckpt`` into the log folder, and
+    prints a summary.
 
     Arguments added by a custom subclass count as settings of the fit, so they must match on resume.
     In a script, store them as attributes of the same names.
@@ -74,7 +82,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         qconfig: quantization configuration; None if the network stays float.
         teacher: float network.
         settings: settings of the phase, a dataclass; part of the resume fingerprint.
-        output: quantized checkpoint to write; None for Lightning's own checkpoints only.
+        output: quantized checkpoint to write; by default in the folder of the fit.
         scoring: as for :class:`MattingModule`.
     """
 
@@ -82,8 +90,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     settings: FlowSettings
     arguments: Mapping[str, Any] = {}
     """Constructor arguments by name, if the phase was created from a configuration."""
-    stated: Collection[str] = ()
-    """Names of the settings that the user set explicitly, not through a recipe."""
+    checkpoint: Path | None = None
+    """The quantized model that the fit starts from, if any."""
     optimizer_settings: Mapping[str, Any] = {}
     """The configuration's ``optimizer`` and ``lr_scheduler``, which override the defaults."""
     averaging: L.Callback | None = None
@@ -102,8 +110,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     """Name of the unit learned in an epoch, for messages."""
     log_prefix = ""
     """Prefix of logged names in a run with several fits, such as ``w4a4/gac/``."""
-    logged: tuple[str, ...] = ()
-    """Names of the training metrics that a fit logs; validation metrics aren't listed."""
+    log_name = "fit"
+    """First part of the names of the logged training values."""
     keeps_sequences = False
     """True if training batches consist only of indices of calibration sequences."""
     output_name = FINAL_CHECKPOINT
@@ -133,6 +141,11 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             weights = fetch_weights(str(weights))
         self.flow = create_flow(settings.flow, weights)
         self.settings = settings
+        self.chosen: Values = {}
+        """The values that the phase has chosen for settings that were left out."""
+        self.has_chosen_output = False
+        self._in_memory: list[MattingModel] = []
+        """The float network, if no file has its weights. The list hides it from Lightning."""
         self._fit = ExitStack()
         self.reached = (0, 0)
         """Resume position: the epoch and the number of batches finished in it."""
@@ -147,11 +160,28 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
 
     # ---- Lightning's hooks, in the order of a fit ------------------------------------------------
 
+    @L.LightningModule.trainer.setter  # type: ignore[attr-defined, misc, untyped-decorator]
+    def trainer(self, trainer: L.Trainer | None) -> None:
+        """Choose the settings that are left out. All hooks come after Lightning's own defaults."""
+        L.LightningModule.trainer.fset(self, trainer)  # type: ignore[attr-defined]
+        if trainer is not None and self.matting_data is not None:
+            self.choose_data(self.matting_data, trainer.check_val_every_n_epoch)
+        if trainer is not None and self.is_fitting:
+            set_epochs(self, trainer)
+
     def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callbacks for resuming, the final validation and progress output."""
+        """Return the callbacks for resuming, the final validation and progress; add the record."""
         self._limit_threads_of_fork()  # this is the first hook that runs in a forked process
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # must run before the callbacks' setup
+        if self._has_trainer and not self.log_prefix:  # a run of `quantize` records its own rows
+            record = add_recording_(self.trainer)
+            if (
+                self.is_fitting
+                and not is_fast_dev_run(self.trainer)
+                and distributed.is_main_process()
+            ):
+                record.claim(self.trainer, self)
         progress = DataProgress()
         if self._has_trainer:
             drop_anonymous(self.trainer.loggers)
@@ -159,16 +189,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
         resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
         ending = [LastValidation(), unfinished, FreeOnException()]
-        showing = [progress, ProgressLines(), *self._picture_callbacks()]
-        return [*super().configure_callbacks(), *resuming, *ending, *showing]
-
-    def _picture_callbacks(self) -> list[L.Callback]:
-        from ptq4vm.phases.callbacks import default_picture_callbacks  # it imports this module
-
-        is_row = bool(self.log_prefix)  # a run logs its pictures once, at its end
-        if is_row or not self._has_trainer or not any(map(wants_pictures, self.trainer.loggers)):
-            return []
-        return default_picture_callbacks(self.trainer)
+        return [*super().configure_callbacks(), *resuming, *ending, progress, ProgressLines()]
 
     def setup(self, stage: str) -> None:
         """Create the calibration set with the teacher's mattes and the flow, unless it exists."""
@@ -180,8 +201,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         check_trainer(self, self.trainer, stage)
         if stage == "fit":
             self._unfold()  # a second fit continues training
-        if stage == "fit" and self.matting_data is not None:
-            check_validation_interval(self.trainer, self.matting_data.steps_per_epoch)
         self._log_data_apart()
         distributed.introduce(jointly=stage != "predict")  # in predict, ranks finish independently
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
@@ -194,7 +213,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self.fit_clips = self._prepare_scoring(teacher, stage)
 
     def on_fit_start(self) -> None:
-        """Print the bits, and disable DDP's gradient synchronization.
+        """Print the bits and the chosen settings, and disable DDP's own synchronization.
 
         DDP waits for every parameter that was trainable at startup, but a phase trains only a few
         at a time. See :meth:`on_before_optimizer_step`.
@@ -205,11 +224,16 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self._trainer_id = id(self.trainer)
         if self.qconfig is not None:
             print_notes([describe_bits(self.network)])
+        if self.chosen and not self.log_prefix:
+            values = ", ".join(f"{name} {value}" for name, value in self.chosen.items())
+            print_notes([f"chosen      {values}"])
         if isinstance(self.trainer.strategy, DDPStrategy):
             self._fit.enter_context(self.trainer.strategy.block_backward_sync())
 
     def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Average the gradients and the logged losses over all ranks."""
+        """Log the highest learning rate, and average the gradients and losses over all ranks."""
+        rate = max(group["lr"] for group in optimizer.param_groups)
+        self.log(f"{self.log_name}/lr", torch.tensor(rate))  # Lightning copies numbers to the GPU
         if self.trainer.world_size > 1:
             losses, self._losses = self._losses, {}
             self._log_means(average_step_(optimizer, losses))
@@ -307,6 +331,31 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         else:
             self._require_same(checkpoint, "The checkpoint", None, None, "test")
 
+    # ---- settings that are left out --------------------------------------------------------------
+
+    def defaults(self) -> Values:
+        """Return the defaults of the data, and ``max_epochs``; see `ptq4vm.settings.defaults`."""
+        return {"max_epochs": 1}
+
+    def choose_data(self, data: VideoMattingDataModule, validation_interval: int | None) -> None:
+        """Choose the data settings that are left out.
+
+        Args:
+            data: the datamodule, which is changed in place.
+            validation_interval: the Trainer's ``check_val_every_n_epoch``.
+        """
+        defaults = {**self.defaults(), "seed": self._fingerprint.seed(data)}
+        if self.epochs is not None and validation_interval == 1:
+            defaults["val_frames"] = _SHORT_VALIDATION
+        chosen = data.choose(defaults, self._teacher[0])
+        self.chosen |= {f"data.{name}": value for name, value in chosen.items()}
+
+    def use_folder(self, folder: Path) -> None:
+        """Write the next model into the folder of a fit, unless ``output`` is given."""
+        if self.output is None or self.has_chosen_output:
+            self.output, self.has_chosen_output = folder / self.output_name, True
+            require_new_output(self, self.trainer)
+
     # ---- resuming --------------------------------------------------------------------------------
 
     def contract(
@@ -346,8 +395,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             PTQ4VMError: the trainer, the files or the checkpoint aren't suitable.
         """
         check_trainer(self, trainer, stage)
-        if stage == "fit":
-            check_validation_interval(trainer, data.steps_per_epoch)
+        self.choose_data(data, trainer.check_val_every_n_epoch)
         if checkpoint is None:
             data.setup(stage)
             return None
@@ -386,6 +434,11 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         return None
 
     @property
+    def finished_layers(self) -> dict[str, QuantizedLayer]:
+        """The layers that the current epoch has trained to its end, by name."""
+        return quantized_layers(self.network)
+
+    @property
     def seed(self) -> int:
         """Seed for the batch order, the QDrop masks and the frame windows.
 
@@ -405,8 +458,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         """Datamodule of the running trainer; raises unless it is a VideoMattingDataModule."""
         if self.matting_data is None:
             raise PTQ4VMError(
-                f"{type(self).__name__} reads all clips before its first step, which a DataLoader "
-                "doesn't allow. Pass a VideoMattingDataModule; its source can be a class of yours."
+                f"{type(self).__name__} needs the float model's cached outputs, which a DataLoader "
+                "lacks. Pass a VideoMattingDataModule; its source can be a class of yours."
             )
         return self.matting_data
 
@@ -421,6 +474,24 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             return self.trainer is not None
         except RuntimeError:  # there is no trainer, as in load_from_checkpoint
             return False
+
+    @property
+    def in_memory_weights(self) -> MattingModel | None:
+        """The float network if it was given as an object, for a later phase; else None."""
+        return next(iter(self._in_memory), None)
+
+    def fitted_model(self) -> Path:
+        """Return the file of the model that this phase has written.
+
+        Raises:
+            PTQ4VMError: The phase hasn't finished a fit.
+        """
+        if not self._is_finished or self.output is None:
+            raise PTQ4VMError(
+                f"This {type(self).__name__} has written no model yet. Fit it first, without "
+                "fast_dev_run."
+            )
+        return self.output
 
     def save_settings(self, **arguments: Any) -> None:
         """Save these arguments and the settings as JSON-serializable hyperparameters."""

@@ -1,12 +1,9 @@
 """Lightning callbacks: mattes, progress, logging and interruption."""
 
-import math
-import os
 import signal
 import threading
-import warnings
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -21,11 +18,9 @@ from PIL import Image
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.masks import frames_for
-from ptq4vm.graph import FINAL_CHECKPOINT, quantized_layers
+from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models.base import at_scoring_ratio
-from ptq4vm.phases import BlockReconstructionModule, SlimModule
-from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.pictures import (
     PANELS,
     last_step,
@@ -34,15 +29,12 @@ from ptq4vm.phases.fitting.pictures import (
     side_by_side,
 )
 from ptq4vm.phases.fitting.saved_mattes import require_matte_folders, save_matte
-from ptq4vm.phases.fitting.wandb_options import drop_anonymous
+from ptq4vm.phases.fitting.teacher_student import TeacherStudentModule
 from ptq4vm.phases.loggers import wants_pictures
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.video import open_writer
-
-_RUNS_OF_JOBS: set[str] = set()
-"""IDs of the W&B runs that jobs of this process have started."""
 
 
 def frame_names(chunk: MattingClip) -> Sequence[str]:
@@ -104,94 +96,6 @@ class PromptStop(L.Callback):
     on_test_start = on_predict_start = _restore  # type: ignore[assignment]
 
 
-BLOCKWISE_WORK = 3.0
-"""Time per frame of block reconstruction, relative to global calibration; measured on a CPU."""
-
-
-def crop_work(crop: int, size: tuple[int, int]) -> float:
-    """Return the training time of one slim decoder crop, relative to one GAC frame."""
-    return min(1.0, crop**2 / math.prod(size)) / 2
-
-
-class WorkProgress(L.Callback):
-    """Reports progress in a unit common to all phases: the time of one GAC frame.
-
-    Args:
-        advance: callback, called with the work done since the last call.
-        shares: each layer's fraction of the network's run time, by name.
-        scored_frame: work of scoring a frame.
-        skip: callback, called with the work done before the fit was resumed; by default
-            ``advance``.
-    """
-
-    def __init__(
-        self,
-        advance: Callable[[float], None],
-        shares: Mapping[str, float],
-        scored_frame: float = 1.0,
-        skip: Callable[[float], None] | None = None,
-    ) -> None:
-        self.advance, self.shares, self.scored_frame = advance, shares, scored_frame
-        self.skip = skip or advance
-
-    def on_train_start(self, trainer: L.Trainer, pl_module: Any) -> None:  # noqa: D102
-        epochs, batches = pl_module.reached if isinstance(pl_module, PTQPhase) else (0, 0)
-        if epochs == batches == 0 or pl_module.matting_data is None:
-            return
-        work = batches * self._step_work(pl_module, epochs)
-        for epoch in range(epochs):
-            work += trainer.num_training_batches * self._step_work(pl_module, epoch)
-            work += self._epoch_work(pl_module, epoch)
-        self.skip(work)
-
-    def on_retraining_step(self, phase: BlockReconstructionModule, *_: Any) -> None:  # noqa: D102
-        self.advance(self._step_work(phase, phase.current_epoch))
-
-    def on_train_batch_end(  # noqa: D102
-        self, trainer: L.Trainer, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
-    ) -> None:
-        if not isinstance(pl_module, BlockReconstructionModule | SlimModule):
-            self.advance(batch.src.shape[0] * batch.src.shape[1] * trainer.world_size)
-        elif isinstance(pl_module, SlimModule) or pl_module.current_stage.part is None:
-            self.advance(self._step_work(pl_module, trainer.current_epoch))
-
-    def on_train_epoch_end(self, trainer: L.Trainer, pl_module: Any) -> None:  # noqa: D102
-        self.advance(self._epoch_work(pl_module, trainer.current_epoch))
-
-    def _step_work(self, phase: PTQPhase, epoch: int) -> float:
-        data = phase.calibration
-        frames = data.local_batch_size * data.seq_length
-        if isinstance(phase, SlimModule):
-            return frames * crop_work(phase.settings.crop, data.size)
-        if not isinstance(phase, BlockReconstructionModule):
-            return frames * phase.trainer.world_size  # the ranks split each epoch
-        stage = phase.stage_at(epoch)
-        if stage.part is not None:
-            return data.local_batch_size * stage.part.work(data.size)
-        return BLOCKWISE_WORK * frames * self._share(phase, stage.blocks) if phase.learns else 0.0
-
-    def _epoch_work(self, phase: PTQPhase, epoch: int) -> float:
-        """Return the work of running and preparing the blocks that an epoch finishes."""
-        if not isinstance(phase, BlockReconstructionModule):
-            return 0.0
-        stage, data = phase.stage_at(epoch), phase.calibration
-        share = self._share(phase, stage.blocks) if epoch == stage.epochs[-1] else 0.0
-        return BLOCKWISE_WORK * data.num_sequences * data.seq_length * share
-
-    def _share(self, phase: BlockReconstructionModule, blocks: Iterable[str]) -> float:
-        return sum(self.shares.get(name, 0.0) for block in blocks for name in phase.layers[block])
-
-    def on_test_batch_end(  # noqa: D102
-        self,
-        trainer: L.Trainer,
-        pl_module: L.LightningModule,
-        outputs: Any,
-        batch: MattingClip,
-        *_: Any,
-    ) -> None:
-        self.advance(self.scored_frame * batch.src.shape[1] * trainer.world_size)
-
-
 class _PictureCallback(L.Callback):
     is_default = False
     """True if ptq4vm added this callback. One that the user lists logs to every logger."""
@@ -239,7 +143,11 @@ class AlphaStrips(_PictureCallback):
         *_: Any,
     ) -> None:
         # A rank without clips has no outputs.
-        if not isinstance(pl_module, PTQPhase) or outputs is None or int(batch.start) != 0:
+        if (
+            not isinstance(pl_module, TeacherStudentModule)
+            or outputs is None
+            or int(batch.start) != 0
+        ):
             return
         number = self._seen * trainer.world_size + trainer.global_rank  # ranks take clips in turn
         self._seen += 1
@@ -266,7 +174,7 @@ class CalibrationSheet(_PictureCallback):
     """Logs the first frames of the calibration set as a contact sheet, ``calibration/sheet``."""
 
     def on_train_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
-        data = pl_module.matting_data if isinstance(pl_module, PTQPhase) else None
+        data = getattr(pl_module, "matting_data", None)
         loggers = self._loggers(trainer)
         if data is not None and trainer.is_global_zero and loggers:
             sheet = data.calibration_set.sheet()
@@ -291,12 +199,8 @@ class CalibrationHistograms(L.Callback):
     A range is logged as log2(scale × number of quantization steps), per tensor or per channel.
     """
 
-    def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
-        if not isinstance(pl_module, PTQPhase) or not trainer.is_global_zero:
-            return
-        layers = quantized_layers(pl_module.network)
-        if isinstance(pl_module, BlockReconstructionModule):
-            layers = pl_module.finished_layers
+    def on_train_epoch_end(self, trainer: L.Trainer, pl_module: Any) -> None:  # noqa: D102
+        layers = getattr(pl_module, "finished_layers", {}) if trainer.is_global_zero else {}
         if not layers:
             return
         values: defaultdict[str, list[torch.Tensor]] = defaultdict(list)
@@ -325,12 +229,11 @@ class CalibrationHistograms(L.Callback):
 class ResultLog(L.Callback):
     """Logs quantized models as artifacts, and the table of `quantize`, to Weights & Biases."""
 
-    def teardown(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
+    def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Log the quantized model that a fit has written."""
-        if stage != "fit" or not isinstance(pl_module, PTQPhase) or not trainer.is_global_zero:
-            return
-        if pl_module.output is not None and Path(pl_module.output).is_file():
-            _log_model(trainer.loggers, Path(pl_module.output), pl_module.model_bits)
+        output = getattr(pl_module, "output", None)
+        if stage == "fit" and trainer.is_global_zero and output and Path(output).is_file():
+            _log_model(trainer.loggers, Path(output), pl_module.model_bits)
 
     def on_run_end(
         self,
@@ -384,48 +287,6 @@ def _log_model(loggers: Sequence[Logger], path: Path, bits: str) -> None:
             logger.experiment.log_artifact(artifact)
 
 
-def wandb_run_id(loggers: Sequence[Logger]) -> str | None:
-    """Return the ID of the run that W&B's logger writes; None without such a logger."""
-    for logger in loggers:
-        if isinstance(logger, WandbLogger):
-            return str(logger.experiment.id)
-    return None
-
-
-def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
-    """Start the W&B run of a job, unless the user has named or started one.
-
-    Args:
-        loggers: the job's loggers.
-        run_id: run of the interrupted job, which is continued; None for a new run.
-    """
-    drop_anonymous(loggers)
-    for logger in loggers:
-        if not isinstance(logger, WandbLogger) or logger.version is not None:
-            continue
-        import wandb  # optional dependency
-
-        if wandb.run is not None and wandb.run.id in _RUNS_OF_JOBS:
-            wandb.finish()  # otherwise Lightning would log this job to the previous run
-        if wandb.run is not None or "WANDB_RUN_ID" in os.environ:
-            continue
-        # The logger has no public way to take an ID after its creation, and W&B reads its
-        # environment variables once for all runs of a process.
-        logger._wandb_init["id"] = run_id
-        if run_id is not None and logger._wandb_init.get("resume") is None:
-            logger._wandb_init["resume"] = "allow"  # the parser replaces Lightning's value by None
-        try:
-            run = logger.experiment
-        except wandb.Error as error:
-            if run_id is None:
-                raise
-            message = f"W&B can't continue run {run_id}, so this is a new one: {error}"
-            warnings.warn(message, stacklevel=1)
-            logger._wandb_init["id"] = None
-            run = logger.experiment
-        _RUNS_OF_JOBS.add(run.id)
-
-
 class LoggedConfig(SaveConfigCallback):
     """Saves the configuration of a run as config.yaml and logs it as hyperparameters.
 
@@ -443,8 +304,7 @@ class LoggedConfig(SaveConfigCallback):
     def save_config(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
         """Save and log the configuration; Lightning calls this once, on rank 0."""
         config = self.config.clone()
-        for name in ("base", "recipe"):  # their values are already merged into the config
-            config.pop(name, None)
+        config.pop("base", None)  # its values are already merged into the config
         if stage == "fit":
             config.pop("ckpt_path", None)
             if config.data.seed == config.seed_everything:

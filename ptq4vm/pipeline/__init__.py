@@ -7,9 +7,9 @@ A job works in one run folder:
 * Resuming compares ``settings.json``. ``run.json`` (versions, code, trainer) is only a record.
 """
 
+from ptq4vm.phases.recording.record import FitRecord
 from ptq4vm.pipeline.adapt import adapt
 from ptq4vm.pipeline.evaluation import evaluate
-from ptq4vm.pipeline.fit.record import FitRecord
 from ptq4vm.pipeline.quantize import quantize
 from ptq4vm.pipeline.run.report import report_run
 from ptq4vm.pipeline.run.result import QuantizeResult

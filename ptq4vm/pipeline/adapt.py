@@ -31,6 +31,17 @@ _GAC = GACSettings(
     feature_weight=1.0,
     truth_weight=0.0,
     teacher_weight=1.0,
+    l1_weight=1.0,
+    mse_weight=5.0,
+    log_weight=None,
+    flow_weight=0.05,
+    flow_of=None,
+    scale_bias=False,
+    max_grad_norm=1.0,
+    vary=None,  # the model is meant for this clip alone
+    fixed_blocks=None,
+    scale_lr=None,
+    warmup_steps=None,
 )
 
 
@@ -123,6 +134,7 @@ def _data(clip: Path) -> VideoMattingDataModule:
         width=width,
         enlarge=2,
         settle=12,
+        colored_light=0.0,
         augment=False,
         framing="center",  # close-ups of all parts of the clip, not only of heads
         eval_frames=_SCORED,

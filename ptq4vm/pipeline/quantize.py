@@ -1,8 +1,7 @@
 """Quantization job: calibration set, BIQ, GAC, scores, export and report, in a run folder."""
 
 import math
-import warnings
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -38,7 +37,7 @@ from ptq4vm.pipeline.run.export import choose_size, export_and_benchmark
 from ptq4vm.pipeline.run.report import load_networks, write_report
 from ptq4vm.pipeline.run.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run.resume import choose_folder, claim, describe_run
-from ptq4vm.pipeline.run.settings import decide_run, stated_options
+from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.quantizers import QConfig, find_rounding
@@ -46,10 +45,8 @@ from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting import ResultRow
 from ptq4vm.reporting.best_row import choose_row
 from ptq4vm.reporting.run_folder import CODE_ORIGIN, read_record, read_run, record_end, record_facts
-from ptq4vm.settings.explicit import Source
 from ptq4vm.settings.export import ExportOptions, TargetName
-from ptq4vm.settings.notices import chosen_keys
-from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings, row_plan
+from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings
 from ptq4vm.utils import distributed
 from ptq4vm.utils.progress import print_notes
 from ptq4vm.utils.quiet import quiet_lightning
@@ -83,8 +80,7 @@ def quantize(
         network: name of the model, or the float model itself.
         data: a video or a folder of clips; or a datamodule, to choose calibration and evaluation
             clips yourself.
-        settings: bits, methods and step counts. Defaults to the recipe's settings, or to
-            ``QuantizeSettings()`` without a recipe. That is a weaker method, and gives a warning.
+        settings: bits, methods and step counts. Defaults to the recipe's settings.
         output: run folder; by default a new one in ``runs``.
         weights: ``official``, or a file of float weights; only if ``network`` is a name.
         downsample_ratio: fraction of the frame size at which the body of the model works; only if
@@ -94,8 +90,8 @@ def quantize(
             size if the model doesn't downsample frames. An explicit size also exports fixed-size
             models for other programs.
         tolerance: largest mean difference of alpha between PyTorch and the exported model.
-        recipe: name of a recipe, such as ``quick``, or a YAML file. Defaults to ``w8a8`` if
-            ``data`` is a path.
+        recipe: name of a recipe, such as ``quick``, or a YAML file. Defaults to ``w8a8``,
+            unless you give both a datamodule and settings.
         numbered: if ``output`` has another run, use ``output_2``, ``output_3`` and so on.
         export: export the models and measure their speed. Use False to save time if you only
             compare scores. Repeating the call with True adds the exported models later.
@@ -118,11 +114,10 @@ def quantize(
     if output is None:
         output, numbered = given.output, True
     output = Path(output)
-    if not given.notes:  # a recipe with notes was already resolved by the CLI
-        known = with_any_weights(network, downsample_ratio) if isinstance(network, str) else network
-        given = decide_run(replace(given, output=output), known, numbered)
-        print_notes(given.notes)
-    settings, data, stated = given.settings, cast(VideoMattingDataModule, given.data), given.stated
+    known = with_any_weights(network, downsample_ratio) if isinstance(network, str) else network
+    given = decide_run(given, known)
+    print_notes([f"recipe      {given.name or 'none: the given settings, and the defaults'}"])
+    settings, data = given.settings, cast(VideoMattingDataModule, given.data)
     trainer = {**given.trainer, **(trainer or {})}
     size = size or given.size
     tolerance = given.tolerance if tolerance is None else tolerance
@@ -183,7 +178,7 @@ def quantize(
         if export and settings.target is not None:
             check_exportable(teacher, ExportOptions(settings.target))
         distributed.run_on_main(claim, run.folder, described, probe)
-        distributed.run_on_main(run.begin, teacher, settings, stated)
+        distributed.run_on_main(run.begin, teacher, settings)
 
         # Build the calibration set, with mattes of the float model and optical flow.
         has_few_bits = any(plan.fewest_activation_bits <= 4 for plan in plans.values())
@@ -199,21 +194,18 @@ def quantize(
         start_model = _float_arguments(teacher, origin)
         if settings.slim_steps:
             start_model["slim"] = _learn_slim_decoder(run, start_model, settings)
-        chosen = chosen_keys(given.sources)
         for bits, plan in plans.items():
             folder = run.folder / bits.lower()
             for key, method in settings.methods.items():
-                path, qconfig = folder / f"{key}.safetensors", row_plan(plan, method)
+                path, qconfig = folder / f"{key}.safetensors", settings.row_plan(plan, method)
                 start = None if method.start is None else folder / f"{method.start}.safetensors"
-                names = stated_options(chosen, key, settings)
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
                 elif start is None:
-                    _reconstruct_blocks(run, start_model, settings, method, qconfig, path, names)
+                    counts = settings.block_counts(method, bits, teacher)
+                    _reconstruct_blocks(run, start_model, settings, method, qconfig, path, counts)
                 else:
-                    _calibrate_globally(
-                        run, origin or teacher, settings, method, start, path, names
-                    )
+                    _calibrate_globally(run, origin or teacher, settings, method, start, path)
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
             distributed.run_on_main(_write_result, run.folder, rows, settings)
@@ -272,22 +264,13 @@ def quantize(
 def _with_arguments(
     recipe: str | None, data: VideoMattingDataModule | str | Path, settings: QuantizeSettings | None
 ) -> Recipe:
-    if isinstance(data, VideoMattingDataModule):
-        if recipe is None and settings is None:
-            warnings.warn(
-                "quantize got a datamodule without a recipe or settings, so it runs a short QDrop "
-                f'fit, which is weaker than the recipes. Pass recipe="{DEFAULT_RECIPE}", or '
-                "settings=QuantizeSettings() to keep this method.",
-                stacklevel=1,
-            )
-        job = Recipe() if recipe is None else open_recipe(recipe)
-        job = replace(job, data=data, sources=[*job.sources, Source({"data": None})])
-    else:
+    if not isinstance(data, VideoMattingDataModule):
         job = open_recipe(recipe or DEFAULT_RECIPE, data)
-    if settings is None:
-        return job
-    stated = Source(dict.fromkeys(vars(settings)))
-    return replace(job, settings=settings, target=settings.target, sources=[*job.sources, stated])
+    elif recipe is None and settings is not None:
+        job = Recipe(data=data)
+    else:
+        job = replace(open_recipe(recipe or DEFAULT_RECIPE), data=data)
+    return job if settings is None else replace(job, settings=settings)
 
 
 def _require_runtime(target: TargetName | None, size: tuple[int, int] | None) -> None:
@@ -346,20 +329,15 @@ def _reconstruct_blocks(
     method: Method,
     qconfig: QConfig,
     output: Path,
-    stated: Collection[str],
+    counts: tuple[int, int, int | None],
 ) -> None:
     """BIQ: quantize the float model block by block, and write the checkpoint."""
     options = cast(BlockReconstructionSettings, settings.options(method))
-
-    def biq() -> BlockReconstructionModule:
-        phase = BlockReconstructionModule(
-            **network, qconfig=qconfig, output=output, **vars(options)
-        )
-        phase.stated = stated
-        return phase
-
-    steps = settings.steps(method) if options.learns else 1
-    run.fit(output, method.title, biq, settings.batch("block", method), steps=steps)
+    arguments = {**network, **vars(options), "target": None}  # qconfig suits the target already
+    biq = partial(BlockReconstructionModule, qconfig=qconfig, output=output, **arguments)
+    steps, batch_size, total = counts
+    steps = settings.scaled(steps) if options.learns else 1
+    run.fit(output, method.title, biq, settings.scaled_batch(batch_size, total), steps=steps)
 
 
 def _calibrate_globally(
@@ -369,15 +347,8 @@ def _calibrate_globally(
     method: Method,
     start: Path,
     output: Path,
-    stated: Collection[str],
 ) -> None:
     """GAC: calibrate the whole quantized model in ``start``, and write the checkpoint."""
-    options = settings.options(method)
-
-    def gac() -> GACModule:
-        phase = GACModule(start, teacher, output=output, **vars(options))
-        phase.stated = stated
-        return phase
-
-    epochs = settings.scaled(settings.gac_epochs)
-    run.fit(output, method.title, gac, settings.batch("gac"), epochs=epochs)
+    gac = partial(GACModule, start, teacher, output=output, **vars(settings.options(method)))
+    batch = settings.scaled_batch(settings.gac_batch_size, settings.gac_global_batch_size)
+    run.fit(output, method.title, gac, batch, epochs=settings.scaled(settings.gac_epochs))

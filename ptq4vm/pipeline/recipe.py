@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
-from functools import cache, cached_property
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -12,16 +12,14 @@ from jsonargparse import ArgumentError, ArgumentParser, Namespace, get_loader, s
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import find_configuration, parse_config, read_settings
+from ptq4vm.recipes import find_configuration, parse_config, read_settings, recipes_folder
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
-from ptq4vm.settings.decide import changed
-from ptq4vm.settings.explicit import Source, explicit_keys, read_sources
-from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.resolve import add_job_settings, resolve
 from ptq4vm.settings.sizes import parse_size
+from ptq4vm.settings.sources import read_sources
 
 # Register the loader under a separate name, to leave the calling program's parsers unaffected.
 _load_yaml = get_loader("yaml")
@@ -42,22 +40,15 @@ class Recipe:
     tolerance: float = 5e-4
     export: bool = True
     network: Choice = "rvm_mobilenetv3"
-    target: TargetName | None = None
-    """Target runtime. `decide_run` adapts the quantizers to it, then copies it to ``settings``."""
-    sources: Sequence[Source] = ()
-    notes: Sequence[str] = ()
-    """Messages naming the recipe and each adjusted setting; empty until `decide_run` has run."""
-
-    @cached_property
-    def stated(self) -> set[str]:
-        """Dotted keys of the settings that the user set explicitly."""
-        return explicit_keys(self.sources)
+    name: str | None = None
+    """Name of the shipped recipe that the settings build on."""
 
 
 def read_job(config: Namespace, words: Sequence[str]) -> Recipe:
     """Build a `Recipe` from argv and its parsed, instantiated settings."""
     sources = read_sources(words)
-    names = [item.name for item in fields(QuantizeSettings) if item.name != "target"]
+    recipes = [each.file.stem for each in sources if each.file and each.is_in(recipes_folder())]
+    names = [item.name for item in fields(QuantizeSettings)]
     return Recipe(
         QuantizeSettings(**{name: config[name] for name in names}),
         output=config.output or Recipe.output,
@@ -65,11 +56,8 @@ def read_job(config: Namespace, words: Sequence[str]) -> Recipe:
         trainer=vars(config.trainer),
         size=None if config.size is None else parse_size(config.size),
         network=merge_network(sources) or config.network,
-        sources=sources,
-        **{
-            key: config[key]
-            for key in ("data", "downsample_ratio", "tolerance", "export", "target")
-        },
+        name=recipes[-1] if recipes else None,  # the others are its bases
+        **{key: config[key] for key in ("data", "downsample_ratio", "tolerance", "export")},
     )
 
 
@@ -97,7 +85,8 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
     # Don't inherit `output` from a base file: name the run folder after this file instead.
     names_output = path.suffix == ".json" or "output" in read_settings(path)
     output = config.output if names_output and config.output else Path("runs", path.stem)
-    trainer = changed(vars(parser.get_defaults().trainer), job.trainer)
+    defaults = vars(parser.get_defaults().trainer)
+    trainer = {name: value for name, value in job.trainer.items() if value != defaults[name]}
     return replace(job, output=output, trainer=trainer)
 
 

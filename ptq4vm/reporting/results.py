@@ -17,9 +17,8 @@ from ptq4vm.migrations.formats import NUMBER, read_stored
 from ptq4vm.utils.files import parsed, write_json
 
 if TYPE_CHECKING:  # results are read without torch
-    from ptq4vm.deploy import Speed
     from ptq4vm.graph import NetworkCost
-    from ptq4vm.types import NetworkFacts
+    from ptq4vm.types import NetworkFacts, Speed
 
 FORMAT_VERSION = 2
 """Format of tables and of scores."""
@@ -192,7 +191,7 @@ def read_speeds(path: Path) -> list[Speed]:
     Raises:
         PTQ4VMError: the file has other content.
     """
-    from ptq4vm.deploy import Speed
+    from ptq4vm.types import Speed
 
     expected = "results of a benchmark"
     content = read_stored("results", path, _Table, expected)

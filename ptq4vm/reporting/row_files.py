@@ -16,7 +16,7 @@ from ptq4vm.reporting.run_folder import values_by_frame as values_by_frame
 from ptq4vm.utils.files import parse_number, read_json, write_json
 
 if TYPE_CHECKING:  # run folders are listed without torch
-    from ptq4vm.deploy import Speed
+    from ptq4vm.types import Speed
 
 
 class RowFiles(NamedTuple):

@@ -6,9 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.matting.description import is_exported, read_description
-from ptq4vm.model_files import START_CHECKPOINT
-from ptq4vm.recipes import read_settings
-from ptq4vm.reporting.best_row import has_no_gain
+from ptq4vm.reporting.advice import better_start, checkpoint_of, fit_model, matte_command
 from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio, worst_first
 from ptq4vm.reporting.clip_change import SETS, ClipChange
 from ptq4vm.reporting.results import ResultRow
@@ -16,11 +14,10 @@ from ptq4vm.reporting.row_files import read_latencies, values_by_frame
 from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, NOISE, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
 from ptq4vm.reporting.verdict import describe_verdict, read_verdict
-from ptq4vm.utils.terminal import format_command
 from ptq4vm.video.folders import is_video
 
 if TYPE_CHECKING:  # run folders are read without torch
-    from ptq4vm.deploy import Speed
+    from ptq4vm.types import Speed
 
 _CLEARLY_FASTER = 1.03
 """Smaller gains are within the noise of a run's few timed frames."""
@@ -200,25 +197,12 @@ def _no_gain(run: RunFolder, row: ResultRow) -> list[Fact]:
             detail += f", from {before} to {after} times camera noise"
         detail += f"; that model is {row.plan.lower()}/{last.method}.safetensors"
         return [Fact("no gain", f"the result is the start, {row.name}", detail)]
-    start = _better_start(run, row)
+    start = better_start(run, row)
     if start is None:
         return []
     before, after = format_number(start.noise_ratio), format_number(row.noise_ratio)
     change = f"from {before} to {after} times camera noise; " if row.noise_ratio else ""
-    return [Fact("no gain", "keep the original model", f"{change}{_checkpoint_of(run, start)}")]
-
-
-def _better_start(run: RunFolder, row: ResultRow) -> ResultRow | None:
-    """Return the row of the user's checkpoint that a row started from, unless it is worse."""
-    name = run.settings.get("rows", {}).get(row.method, {}).get("start")
-    start = next((each for each in run.rows if (each.plan, each.method) == (row.plan, name)), None)
-    if start is None or _checkpoint_of(run, start) is None:
-        return None
-    return start if has_no_gain(row, start) else None
-
-
-def _checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:
-    return run.settings["rows"][row.method].get("checkpoint")  # type: ignore[no-any-return]
+    return [Fact("no gain", "keep the original model", f"{change}{checkpoint_of(run, start)}")]
 
 
 def count_scored(run: RunFolder, row: ResultRow, suffix: str = FRAMES) -> str:
@@ -252,43 +236,17 @@ def summary_lines(run: RunFolder) -> list[str]:
     return lines
 
 
-def next_command(run: RunFolder, clip: str | None = None) -> str:
-    """Return the command that mattes one of the run's clips, or any clip, with its first model."""
+def next_command(run: RunFolder) -> str:
+    """Return the command that mattes one of the run's clips with its first model."""
     model = run.folder if len(run.bits) == 1 else run.folder / run.bits[0].lower()
     row = run.final.get(run.bits[0])
-    if row is not None and (start := _better_start(run, row)) is not None:
-        model = Path(str(_checkpoint_of(run, start)))
+    if row is not None and (start := better_start(run, row)) is not None:
+        model = Path(str(checkpoint_of(run, start)))
     if run.is_fit:
         model = fit_model(run)
-    options = ["--model", model, *network_option(run), *_mask_option(run), "--alpha", "alpha.mp4"]
-    return format_command("ptq4vm", "matte", clip or _example_clip(run), *options)
-
-
-def fit_model(run: RunFolder) -> Path:
-    """Return the model to use after a fit: its own, or its start if the fit made it worse."""
-    if not run.record.get("better_start"):
-        return run.checkpoint(run.bits[0])
-    start = run.folder / START_CHECKPOINT
-    return start if start.is_file() else run.folder
-
-
-def network_option(run: RunFolder) -> list[str]:
-    """Return the option that names a user's network; nothing if the model opens without."""
-    if run.record.get("exported") and not any(
-        _better_start(run, row) for row in run.final.values()
-    ):
-        return []
-    for path in sorted(run.folder.glob("config.yaml" if run.is_fit else "*/*/config.yaml")):
-        if read_settings(path).get("network") not in (None, run.settings["network"]):
-            return ["--config", str(path)]
-    return []
-
-
-def _mask_option(run: RunFolder) -> list[str]:
-    """Return the option for the mask of the people, if the model takes one."""
     path = run.folder / run.record.get("exported", {}).get(run.bits[0], "")
     mask = read_description(path).get("mask") if is_exported(path) else run.record.get("mask")
-    return {None: [], "first": ["--mask", "first.png"], "each": ["--mask", "masks.mp4"]}[mask]
+    return matte_command(run, _example_clip(run), model, mask)
 
 
 def _example_clip(run: RunFolder) -> str:

@@ -19,7 +19,7 @@ from ptq4vm.reporting.results import FLOAT, ResultRow, Scores
 from ptq4vm.utils.terminal import plain_console
 
 if TYPE_CHECKING:  # run folders are listed and compared without torch
-    from ptq4vm.deploy import Speed
+    from ptq4vm.types import Speed
 
 Cells = tuple[list[str], list[list[str]]]
 """Headings, and the cells of each row."""

@@ -1,17 +1,34 @@
 """Per-process and global batch sizes."""
 
 import warnings
+from collections.abc import Sequence
+from itertools import pairwise
 
 BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
 """Datamodule arguments that only a fit accepts. `quantize` sets them per phase instead."""
 GLOBAL_BATCHES = ("block_global_batch_size", "gac_global_batch_size")
 """Global batch size settings of `quantize`. A run stores them only if they are set."""
-BATCH_PATHS = (
-    ("data.batch_size", "data.global_batch_size", "data.steps_per_epoch"),
-    ("block_batch_size", "block_global_batch_size", "block_steps"),
-    ("gac_batch_size", "gac_global_batch_size", None),
-)
-"""Paths of the batch size, global batch size and steps: in a fit, and in `quantize`'s phases."""
+_KINDS = {
+    "--data.batch_size": "--data.global_batch_size",
+    "--block_batch_size": "--block_global_batch_size",
+    "--gac_batch_size": "--gac_global_batch_size",
+}
+
+
+def with_one_batch_size(argv: Sequence[str]) -> list[str]:
+    """Let the option for one kind of batch size reset the other kind, which a file may state."""
+    given = {arg.partition("=")[0] for arg in argv}
+    resets = []
+    for local, total in _KINDS.items():
+        if local in given and total not in given:
+            resets.append(f"{total}=null")
+        elif total in given and local not in given and not _is_null(argv, total):
+            resets.append(f"{local}=1")
+    return [*argv, *resets]
+
+
+def _is_null(argv: Sequence[str], option: str) -> bool:
+    return f"{option}=null" in argv or (option, "null") in pairwise(argv)
 
 
 def choose_global_batch(batch_size: int, global_batch_size: int | None) -> int | None:

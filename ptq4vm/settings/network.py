@@ -10,7 +10,7 @@ from typing import Any
 from jsonargparse import ArgumentError, ArgumentParser, Namespace
 
 from ptq4vm.settings.choices import Choice, import_class
-from ptq4vm.settings.explicit import Source
+from ptq4vm.settings.sources import Source
 
 
 def merge_network(sources: Sequence[Source]) -> Choice | None:

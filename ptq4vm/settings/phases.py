@@ -1,11 +1,12 @@
 """Settings of block reconstruction and global calibration."""
 
 import warnings
-from dataclasses import dataclass, field, fields
-from typing import Any, Literal, get_args
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Literal, Self, get_args
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.choices import Choice, require_choice
+from ptq4vm.settings.defaults import AUTO, AutoBool, AutoFloat, AutoInt, Values, biq_defaults
 from ptq4vm.settings.limits import check_limits
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.utils.annotations import PathOption
@@ -16,6 +17,12 @@ FlowName = Literal["dis", "raft"]
 RoundingName = Literal["adaround", "codes", "solved"]
 RETRAINING_RATES = {"rounding_lr": 0.015, "scale_lr": 1e-2, "affine_lr": 5e-3}
 """Reference learning rates that block retraining was tuned with, from the w4a4 recipe."""
+
+
+def left_out(settings: object) -> list[str]:
+    """Return the names of the settings that the phase chooses."""
+    own_meaning = ("vary", "fixed_blocks")
+    return [name for name, x in vars(settings).items() if x == AUTO and name not in own_meaning]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,12 +54,11 @@ class FlowSettings:
 
 @dataclass(frozen=True)
 class ReconstructionSettings:
-    """Settings of block reconstruction; the defaults are QDrop, with learning rates for short fits.
+    """Settings for reconstructing one block; the defaults are QDrop.
 
     These settings select the method: round-to-nearest (``learn_rounding`` and ``learn_scales``
-    false), AdaRound, BRECQ (``drop_prob`` 0) or QDrop. For the exact published settings, see
-    :data:`ptq4vm.settings.published.METHODS`. The recipes instead use ``rounding: solved``, or
-    ``codes`` with an ``affine_lr``; see :class:`~ptq4vm.quantizers.LearnedCodes`.
+    false), AdaRound, BRECQ (``drop_prob`` 0), QDrop, or solved weights. For the exact published
+    settings, see :data:`ptq4vm.settings.published.METHODS`.
 
     Args:
         scale_inputs: scale the input channels of convolutions and solved linear layers, much like
@@ -106,7 +112,7 @@ class ReconstructionSettings:
             require_choice("solver", self.solver, ())
         require_choice("rounding", self.rounding, get_args(RoundingName))
         for name in ("drop_prob", "warmup"):
-            if not 0 <= getattr(self, name) <= 1:
+            if getattr(self, name) != AUTO and not 0 <= getattr(self, name) <= 1:
                 raise PTQ4VMError(
                     f"Expected {name} within [0, 1], got {getattr(self, name)}. Correct it."
                 )
@@ -135,14 +141,18 @@ class ReconstructionSettings:
             ("warmup", penalized, "a learned rounding with a penalty, as adaround"),
             ("affine_lr", self.learn_rounding, "learn_rounding"),
         ):
-            if not applies and getattr(self, name) != getattr(ReconstructionSettings, name):
+            is_usual = getattr(self, name) in (AUTO, getattr(ReconstructionSettings, name))
+            if not applies and not is_usual:
                 message = f"{name} {getattr(self, name):g} has no effect without {requirement}. "
                 warnings.warn(message + "Leave it out.", stacklevel=5)
 
 
 @dataclass(frozen=True)
 class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
-    """Settings of :class:`BlockReconstructionModule`; the defaults are QDrop's method.
+    """Settings of :class:`BlockReconstructionModule`. By default, it solves the weights.
+
+    A setting that is ``auto`` is chosen by the bits and the rounding, in
+    :mod:`ptq4vm.settings.defaults`. With a learned rounding, these defaults are plain QDrop.
 
     Args:
         granularity: reconstruct the output of each block, or of each layer as AdaRound does. The
@@ -150,7 +160,7 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
             them.
         retrain_factor: epochs for jointly retraining the first seven blocks of RVM MobileNetV3 on
             small crops. The rest of the encoder gets a tenth as many epochs, and the last three
-            blocks a quarter, rounded up. Off by default. It needs ``rounding: solved``,
+            blocks a quarter, rounded up. None turns it off. It needs ``rounding: solved``,
             ``scale_inputs``, ``learn_scales``, and affine input grids of fewer than 8 bits.
         retrain_rounding_lr: replaces ``rounding_lr`` in retrained blocks, and scales the learning
             rate of their weights; 0.015 suits a batch of 1.
@@ -160,20 +170,39 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
             batch of 1.
     """
 
+    scale_inputs: AutoBool = AUTO
+    rounding: Choice = "solved"
+    drop_prob: AutoFloat = AUTO
+    rounding_lr: AutoFloat = AUTO
+    scale_lr: AutoFloat = AUTO
+    affine_lr: AutoFloat = AUTO
     granularity: Literal["block", "layer"] = "block"
-    retrain_factor: int | None = None
-    retrain_rounding_lr: float | None = None
-    retrain_scale_lr: float | None = None
-    retrain_affine_lr: float | None = None
+    retrain_factor: AutoInt | None = AUTO
+    retrain_rounding_lr: AutoFloat | None = AUTO
+    retrain_scale_lr: AutoFloat | None = AUTO
+    retrain_affine_lr: AutoFloat | None = AUTO
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
         ReconstructionSettings.__post_init__(self)
         for name in ("retrain_factor", *(f"retrain_{rate}" for rate in RETRAINING_RATES)):
-            if (getattr(self, name) or 0) < 0:
+            if getattr(self, name) != AUTO and (getattr(self, name) or 0) < 0:
                 raise PTQ4VMError(
                     f"Expected {name} of at least 0, got {getattr(self, name)}. Raise it."
                 )
+
+    def defaults(self, bits: str) -> Values:
+        """Return the defaults of this method at these bits, also for its data and quantizers."""
+        defaults = biq_defaults(bits, solves=self.solves, learns=self.learns)
+        factor = defaults["retrain_factor"] if self.retrain_factor == AUTO else self.retrain_factor
+        if not factor:
+            defaults |= {f"retrain_{name}": None for name in RETRAINING_RATES}
+        return defaults
+
+    def chosen(self, bits: str) -> Self:
+        """Return the settings with a value for each one that is left out."""
+        defaults = self.defaults(bits)
+        return replace(self, **{name: defaults[name] for name in left_out(self)})
 
     def retraining_speed(self, name: str) -> float:
         """Return a retraining learning rate, such as ``scale_lr``, divided by its tuned value."""
@@ -200,12 +229,12 @@ class GlobalLossSettings:
 
     Args:
         truth_weight: weight of the alpha loss against the true alpha. Clips without true alpha use
-            the teacher's alpha.
+            the teacher's alpha. True alpha overfits to its people.
         teacher_weight: weight of the alpha loss against the teacher's alpha.
         l1_weight: weight of the mean absolute error within an alpha loss.
         mse_weight: weight of the mean squared error within an alpha loss. The paper uses only this
             term.
-        log_weight: weight of a robust error within an alpha loss; by default 0. It grows only
+        log_weight: weight of a robust error within an alpha loss. It grows only
             logarithmically above 0.1, so wrong objects don't outweigh the edges.
         fgr_weight: weight of the mean absolute foreground error against the teacher.
         state_weight: weight of the mean absolute error of the recurrent states against the teacher.
@@ -215,8 +244,8 @@ class GlobalLossSettings:
         coherence_weight: weight of the squared error of alpha's change between frames, against the
             teacher.
         flow_weight: λ of optical flow assistance (OFA); 0 turns it off.
-        flow_of: what OFA warps and compares with the next frame. ``alpha`` is the published form,
-            and the default. ``error`` is alpha minus the teacher's alpha. That loss is 0 for a
+        flow_of: what OFA warps and compares with the next frame. ``alpha`` or None is the
+            published form. ``error`` is alpha minus the teacher's alpha. That loss is 0 for a
             perfect model even where the flow is wrong, so it can have a far higher weight.
         authors_code: compute GAC as the code of the paper's authors does. Alpha gets a plain clamp,
             without a gradient outside [0, 1], and OFA is a mean over pairs of frames. Only layers
@@ -256,54 +285,64 @@ class GlobalLossSettings:
 
 @dataclass(frozen=True)
 class GACSettings(GlobalLossSettings, FlowSettings):
-    """Settings of :class:`GACModule`.
+    """Settings of :class:`GACModule`. The defaults are those of ``fit/gac_ofa_w4a4.yaml``.
 
     Args:
         affine: ``per_channel`` γ and β, or the paper's ``per_layer`` scalars.
-        scale_bias: γ scales the bias too, γ (W x + b) + β, as in the paper's published code. By
-            default γ scales only W x, as in the paper's formula.
+        scale_bias: γ scales the bias too, γ (W x + b) + β, as in the paper's published code.
+            Otherwise γ scales only W x, as in the paper's formula.
         lr: Adam's learning rate for log γ, β, log scales and zero points; cosine decay over the
-            fit.
+            fit. ``auto`` is 2.5e-3 after a learned rounding, and a quarter after solved weights.
         absolute_scales: apply ``lr`` to the activation scales instead of their logarithms, as
             published. At a scale of 0.05, a rate of 1e-4 equals 2e-3 in log space.
         weight_lr: Adam's learning rate for the integer weights, in quantization steps, with a
             straight-through estimator. Each weight moves by at most one step. 0 keeps the rounding
             from block reconstruction, as the paper does.
-        max_grad_norm: clip gradients to this norm; 0 disables clipping.
+        max_grad_norm: clip gradients to this norm; 0 disables clipping. With a low norm, a hard
+            clip counts no more than an easy one.
         window: number of frames to unroll. Each clip has its own window, which starts anywhere,
             from the float network's state at that frame. By default the whole clip is unrolled.
         average: decay of an exponential moving average (EMA) of all learned parameters. The EMA is
             the result; 0 keeps the last step. Integer weights that oscillate between two values
             settle at the more frequent value.
-        vary: fraction of the clips to augment with random zoom, light and noise; by default
-            none. This exposes errors that block reconstruction has not seen. ``auto`` is 1, or 0 if
+        vary: fraction of the clips to augment with random zoom, light and noise. This
+            exposes errors that block reconstruction has not seen. ``auto`` is 1, or 0 if
             the encoder was retrained, since retraining already augments.
         fixed_blocks: fraction of the blocks to freeze, starting at the first; by default none.
             ``retrained`` freezes the encoder if block reconstruction retrained it, else nothing.
             ``auto`` is the same, but uses 0.3 without retraining.
-        scale_lr: learning rate of the activations' scales and zero points; by default ``lr``.
-        warmup_steps: steps of linear learning rate warm-up; by default none. Adam's first steps
+        scale_lr: learning rate of the activations' scales and zero points; None for ``lr``.
+            ``auto`` is 1e-2 after a learned rounding, and a quarter after solved weights.
+        warmup_steps: steps of linear learning rate warm-up. Adam's first steps
             move every parameter by the full rate, however noisy its gradient is.
     """
 
+    truth_weight: float = 0.0
+    teacher_weight: float = 1.0
+    l1_weight: float = 0.0
+    mse_weight: float = 0.0
+    log_weight: float | None = field(default=2.0, kw_only=True)
+    feature_weight: float = 1.0
+    flow_weight: float = 0.5
+    flow_of: Literal["alpha", "error"] | None = field(default="error", kw_only=True)
     affine: Literal["per_channel", "per_layer"] = "per_channel"
-    scale_bias: bool = False
-    lr: float = 1e-3
+    scale_bias: bool = True
+    lr: AutoFloat = AUTO
     absolute_scales: bool = False
     weight_lr: float = 0.0
-    max_grad_norm: float = 1.0
+    max_grad_norm: float = 0.01
     window: int | None = None
-    average: float = 0.0
-    vary: float | Literal["auto"] | None = None
-    fixed_blocks: float | Literal["retrained", "auto"] | None = None
-    scale_lr: float | None = None
-    warmup_steps: int | None = None
+    average: float = 0.8
+    vary: float | Literal["auto"] | None = 1.0
+    fixed_blocks: float | Literal["retrained", "auto"] | None = 0.0
+    scale_lr: AutoFloat | None = AUTO
+    warmup_steps: int | None = 6
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
         GlobalLossSettings.__post_init__(self)
         for name, value in (("scale_lr", self.scale_lr), ("warmup_steps", self.warmup_steps)):
-            if value is not None and value < 0:
+            if value not in (None, AUTO) and value < 0:  # type: ignore[operator]
                 raise PTQ4VMError(f"Expected {name} of at least 0, got {value}. Raise it.")
         if self.window is not None and self.window < 1:
             raise PTQ4VMError(

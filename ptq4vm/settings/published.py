@@ -9,7 +9,7 @@ from ptq4vm.recipes import read_settings, recipes_folder
 from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings
 
 _PAPER = read_settings(recipes_folder().parent / "paper" / "base.yaml")
-_QDROP = BlockReconstructionSettings(**_PAPER["block_reconstruction"], drop_prob=0.5)
+_QDROP = BlockReconstructionSettings(**_PAPER["block_reconstruction"])
 _GAC = GACSettings(**_PAPER["gac"])
 METHODS: dict[str, BlockReconstructionSettings | GACSettings] = {
     "brecq": replace(_QDROP, drop_prob=0.0),

@@ -60,6 +60,7 @@ class QConfig:
             like the published code; docs/method.md lists the differences.
         first_last_bits: Bits of weights and activations of the first and the last executed layer.
         weight_grid: Grid of weights below 8 bits. Changing it without such weights is an error.
+            ``auto`` is symmetric, unless BIQ solves weights of fewer than 8 bits and chooses.
             ``affine`` fits best, and code minus zero point still fits the int8 that runtimes
             multiply. 8-bit weights are always symmetric, as runtimes require.
         weight_granularity: One weight scale for each output channel, or one for all.
@@ -71,7 +72,8 @@ class QConfig:
         depthwise_granularity: Quantize the input of depthwise convolutions per tensor or per
             channel. Channels don't mix, so per-channel scales fold into the weight scales. OpenVINO
             supports this. ONNX Runtime's integer kernels need one scale; ``scale_inputs`` of block
-            reconstruction then equalizes the channel ranges.
+            reconstruction then equalizes the channel ranges. ``auto`` is per channel if the target
+            supports it.
         range_method: Range calibration method: minmax, percentile, mse, or the path of a custom
             class; see :class:`RangeFinder`.
         ignored_modules: Dotted names of submodules that stay float in calibration. RVM's refiner
@@ -97,11 +99,11 @@ class QConfig:
     bits: str = "W8A8"
     placement: Placement = "deploy"
     first_last_bits: int = 8
-    weight_grid: Grid = "symmetric"
+    weight_grid: Grid | Literal["auto"] = "auto"
     weight_granularity: Granularity = "per_channel"
     weight_range: WeightRange = "auto"
     activation_grid: Grid = "affine"
-    depthwise_granularity: Granularity = "per_tensor"
+    depthwise_granularity: Granularity | Literal["auto"] = "auto"
     range_method: Choice = "mse"
     ignored_modules: tuple[str, ...] = ("refiner",)
     small_layers: float = 0.0
@@ -151,15 +153,21 @@ class QConfig:
         Raises:
             PTQ4VMError: ``weight_grid`` is given, and all weights have 8 bits.
         """
-        if self.weight_grid != "symmetric" and not self.uses_weight_grid:
+        if self.weight_grid not in ("auto", "symmetric") and not self.uses_weight_grid:
             raise PTQ4VMError(
                 f"weight_grid {self.weight_grid} has no effect on 8-bit weights, which are always "
                 "symmetric. Leave it out, or choose bits such as W4A8."
             )
 
+    def chosen(self, weight_grid: Grid = "symmetric") -> Self:
+        """Return the configuration with these values for the settings that are left out."""
+        grid = weight_grid if self.weight_grid == "auto" else self.weight_grid
+        depthwise = self.depthwise_granularity.replace("auto", "per_tensor")
+        return replace(self, weight_grid=grid, depthwise_granularity=depthwise)  # type: ignore[arg-type]
+
     def used(self) -> Self:
-        """Return the configuration with ``weight_grid`` reset to its default if it is unused."""
-        return self if self.uses_weight_grid else replace(self, weight_grid="symmetric")
+        """Return the configuration as a model has it: nothing is left out, and no grid unused."""
+        return (self if self.uses_weight_grid else replace(self, weight_grid="auto")).chosen()
 
     def _specs(self, bits: str, *, depthwise: bool = False) -> tuple[QuantSpec, QuantSpec]:
         weight_bits, activation_bits = parse_bits(bits)
@@ -167,9 +175,11 @@ class QConfig:
         # Runtimes multiply weights as int8, so 8-bit weights can't have a zero point. With the safe
         # range, 7-bit weights can't either, since pairs of products could saturate.
         most_bits_with_zero_point = 6 if safe else 7
+        grid = self.weight_grid if weight_bits <= most_bits_with_zero_point else "auto"
+        granularity = self.depthwise_granularity if depthwise else "auto"
         weight_spec = QuantSpec(
             bits=weight_bits,
-            grid=self.weight_grid if weight_bits <= most_bits_with_zero_point else "symmetric",
+            grid="symmetric" if grid == "auto" else grid,
             granularity=self.weight_granularity,
             range_method=self.range_method,
             fits_pairs=safe and weight_bits == 8 and not depthwise,
@@ -177,7 +187,7 @@ class QConfig:
         activation_spec = QuantSpec(
             bits=activation_bits,
             grid=self.activation_grid,
-            granularity=self.depthwise_granularity if depthwise else "per_tensor",
+            granularity="per_tensor" if granularity == "auto" else granularity,
             range_method=self.range_method,
         )
         return weight_spec, activation_spec

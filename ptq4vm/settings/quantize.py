@@ -4,10 +4,11 @@ import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from fractions import Fraction
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar, cast
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.batches import GLOBAL_BATCHES, choose_global_batch
+from ptq4vm.settings.defaults import AUTO, AutoInt, choose_data
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.limits import check_limits
 from ptq4vm.settings.phases import (
@@ -26,8 +27,6 @@ from ptq4vm.utils.files import check_fields
 from ptq4vm.utils.values import use_builtin_fields_
 
 Settings = TypeVar("Settings")
-AUTO = "auto"
-"""Value of ``bits`` for mixed precision: the cost of W4A4, with more bits in sensitive layers."""
 BASE_BITS = "W4A4"
 """Bits from which ``auto`` starts."""
 DEFAULT_BUDGET = 0.0
@@ -176,7 +175,8 @@ class QuantizeSettings:
         block_reconstruction: settings of :class:`BlockReconstructionModule`; methods may
             override them.
         gac: settings of :class:`GACModule`; methods may override them.
-        block_steps: optimization steps per block.
+        block_steps: optimization steps per block. ``auto`` suits the bits and the rounding of each
+            row, as do the batch sizes.
         block_batch_size: sequences per step of block reconstruction, in each process.
         gac_epochs: passes over the calibration set in global calibration.
         gac_batch_size: sequences per step of global calibration, in each process.
@@ -209,8 +209,8 @@ class QuantizeSettings:
     target: TargetName | None = None
     block_reconstruction: BlockReconstructionSettings = BlockReconstructionSettings()  # noqa: RUF009
     gac: GACSettings = GACSettings()  # noqa: RUF009
-    block_steps: int = 100
-    block_batch_size: int = 1
+    block_steps: AutoInt = AUTO
+    block_batch_size: AutoInt = AUTO
     gac_epochs: int = 10
     gac_batch_size: int = 1
     scale: float | str = 1.0
@@ -218,7 +218,7 @@ class QuantizeSettings:
     slim: SlimSettings = SlimSettings()  # noqa: RUF009
     slim_steps: int = 0
     slim_batch_size: int = 4
-    block_global_batch_size: int | None = None
+    block_global_batch_size: AutoInt | None = AUTO
     gac_global_batch_size: int | None = None
 
     def __post_init__(self) -> None:
@@ -229,7 +229,7 @@ class QuantizeSettings:
         object.__setattr__(self, "bits", _canonical(self.bits))
         check_fields(self)
         for name, least in _LEAST.items():
-            if (count := getattr(self, name)) is not None and count < least:
+            if (count := getattr(self, name)) not in (None, AUTO) and count < least:
                 raise PTQ4VMError(f"Expected {name} of at least {least}, got {count}. Raise it.")
         if self.slim_steps == 0 and self.slim != SlimSettings():
             raise PTQ4VMError("Settings in slim have no effect without slim_steps. Try 1500.")
@@ -310,11 +310,11 @@ class QuantizeSettings:
     def plain(self) -> dict[str, Any]:
         """Return all settings, including the methods, as nested dictionaries.
 
-        Unused optional settings are left out.
+        Unused optional settings are left out. ``auto`` stays only where rows may differ.
         """
         budget = self.auto_budget if AUTO in self.bits else None
         rows = {key: self._plain_method(method) for key, method in self.methods.items()}
-        plain = {**asdict(self), "budget": budget, "rows": rows}
+        plain = {**asdict(self), "budget": budget, "rows": rows, **self._shared_choices()}
         if self.slim_steps == 0:
             del plain["slim"], plain["slim_steps"], plain["slim_batch_size"]
         for name in GLOBAL_BATCHES:
@@ -325,6 +325,23 @@ class QuantizeSettings:
         if not self.gac.authors_code:
             del plain["gac"]["authors_code"]
         return plain
+
+    def _shared_choices(self) -> dict[str, Any]:
+        """Return the quantizers for the target, and the defaults if all rows have the same."""
+        (bits, plan), *others = self.run_plans().items()
+        options = [self.options(row) for row in self.methods.values() if row.start is None]
+        solves = self.block_reconstruction.solves
+        if others or any(row.solves != solves for row in options):  # type: ignore[union-attr]
+            return {"qconfig": asdict(replace(plan, bits=self.qconfig.bits))}
+        steps, batch_size, total = self.block_counts(_NO_CHANGES, bits)
+        plan = plan.chosen(self.block_reconstruction.defaults(plan.bits)["weight_grid"])
+        return {
+            "qconfig": asdict(replace(plan, bits=self.qconfig.bits)),
+            "block_reconstruction": asdict(self.block_reconstruction.chosen(plan.bits)),
+            "block_steps": steps,
+            "block_batch_size": batch_size,
+            "block_global_batch_size": total,
+        }
 
     def _plain_method(self, method: Method) -> dict[str, Any]:
         """Return a method as a dictionary. A published method is expanded into its options."""
@@ -339,25 +356,38 @@ class QuantizeSettings:
                 del plain[name]
         return plain
 
-    def steps(self, method: Method) -> int:
-        """Return the steps per epoch of a method's block reconstruction, times ``scale``."""
-        return self.scaled(method.steps or self.block_steps)
+    def block_counts(
+        self, method: Method, bits: str, network: Any = None
+    ) -> tuple[int, int, int | None]:
+        """Return the steps per block, ``batch_size`` and ``global_batch_size`` of a row.
 
-    def batch(
-        self, phase: Literal["block", "gac"], method: Method = _NO_CHANGES
-    ) -> tuple[int, int | None]:
-        """Return ``batch_size`` and ``global_batch_size`` of a method's phase, times ``scale``."""
+        Args:
+            method: a row of block reconstruction.
+            bits: one of ``bits``.
+            network: the float network, whose frames may be too large for the usual batch.
+        """
+        stated = {
+            "steps_per_epoch": method.steps or self.block_steps,
+            "batch_size": self.block_batch_size,
+            "global_batch_size": self.block_global_batch_size,
+        }
         if method.global_batch_size is not None:
-            return 1, self.scaled(method.global_batch_size)
-        size = getattr(self, f"{phase}_batch_size")
-        total = choose_global_batch(size, getattr(self, f"{phase}_global_batch_size"))
-        return self.scaled(size), total and self.scaled(total)
+            stated |= {"batch_size": 1, "global_batch_size": method.global_batch_size}
+        options = cast(BlockReconstructionSettings, self.options(method))
+        defaults = options.defaults(self.run_plans()[bits].bits)
+        data = choose_data(defaults, {name: x for name, x in stated.items() if x != AUTO}, network)
+        return data["steps_per_epoch"], data["batch_size"], data["global_batch_size"]
+
+    def scaled_batch(self, batch_size: int, total: int | None) -> tuple[int, int | None]:
+        """Return ``batch_size`` and ``global_batch_size`` of a phase, times ``scale``."""
+        total = choose_global_batch(batch_size, total)
+        return self.scaled(batch_size), total and self.scaled(total)
 
     def run_plans(self) -> dict[str, QConfig]:
         """Return the qconfig for each of ``bits``, before any method overrides it.
 
         ``auto`` gets the W4A4 qconfig. ``weight_grid`` is kept even at 8 bits, since a method may
-        lower the bit width; see :func:`row_plan`.
+        lower the bit width; see :meth:`row_plan`.
         """
         target = None if self.target is None else find_target(self.target)
         qconfig = self.qconfig if target is None else target.fit(self.qconfig)
@@ -367,7 +397,14 @@ class QuantizeSettings:
 
     def plans(self, method: Method = _NO_CHANGES) -> dict[str, QConfig]:
         """Return the qconfig for each of ``bits``, with the overrides of ``method`` if given."""
-        return {bits: row_plan(plan, method) for bits, plan in self.run_plans().items()}
+        return {bits: self.row_plan(plan, method) for bits, plan in self.run_plans().items()}
+
+    def row_plan(self, plan: QConfig, method: Method) -> QConfig:
+        """Return the qconfig of a row, for one of :meth:`run_plans`."""
+        plan, options = with_changes(plan, method), self.options(method)
+        if isinstance(options, BlockReconstructionSettings):
+            plan = plan.chosen(options.defaults(plan.bits)["weight_grid"])
+        return plan.used()
 
     def final_plans(self) -> dict[str, QConfig]:
         """Return the quantization configuration of the last method for each of ``bits``."""
@@ -420,14 +457,6 @@ def with_changes(plan: QConfig, method: Method) -> QConfig:
         PTQ4VMError: The method changes a setting that doesn't exist.
     """
     return _replaced(plan, method.qconfig, f"qconfig of the method {method.title!r}")
-
-
-def row_plan(plan: QConfig, method: Method) -> QConfig:
-    """Return the qconfig of a row: apply the method's overrides, and reset an unused grid.
-
-    ``plan`` comes from :meth:`QuantizeSettings.run_plans`.
-    """
-    return with_changes(plan, method).used()
 
 
 def _replaced(settings: Settings, changes: Mapping[str, Any], where: str) -> Settings:

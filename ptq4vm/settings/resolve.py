@@ -19,8 +19,8 @@ from ptq4vm.recipes import (
     with_bases,
     with_decoded_files,
 )
+from ptq4vm.settings.batches import with_one_batch_size
 from ptq4vm.settings.choices import Choice
-from ptq4vm.settings.decide import add_rule_keys
 from ptq4vm.settings.file_kinds import QUANTIZE, require_command
 from ptq4vm.settings.quantize import AUTO, DEFAULT_ROWS, QuantizeSettings
 
@@ -61,7 +61,7 @@ def resolve(
     elif clips is not None:
         argv += [] if names_sources(files) else ["--data.source=Auto"]
         argv.append(f"--data.root={clips}")
-    return with_decoded_files([*argv, *options])
+    return with_decoded_files([*argv, *with_one_batch_size(options)])
 
 
 def add_job_settings(parser: ArgumentParser) -> None:
@@ -80,7 +80,6 @@ def add_job_settings(parser: ArgumentParser) -> None:
         ("tolerance", float, 5e-4, "largest mean difference of an exported model's alpha"),
     ):
         parser.add_argument(f"--{name}", type=kind, default=default, help=text)
-    add_rule_keys(parser)
     parser.add_class_arguments(QuantizeSettings)
 
 

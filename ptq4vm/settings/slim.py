@@ -15,7 +15,8 @@ class SlimSettings(FlowSettings):
     Args:
         widths: channels of the decoder stages, from the coarsest to the finest. RVM MobileNetV3 has
             80, 40, 32 and 16. By default the last two are halved. Multiples of 8 suit CPU kernels.
-        crop: side of the square training crops, in pixels; a multiple of 16.
+        crop: side of the square training crops, in pixels; a multiple of 16. Many small steps
+            do best, since the decoder's last layers see only a few pixels around them.
         lead_in: maximum number of warm-up frames for both decoders' states before each step.
         lr: learning rate, relative to the root mean square of each weight tensor; cosine decay over
             the fit. Above 0.005, learning becomes unstable.
@@ -30,8 +31,8 @@ class SlimSettings(FlowSettings):
     """
 
     widths: Widths | None = None
-    crop: int = 96
-    lead_in: int = 16
+    crop: int = 32
+    lead_in: int = 12
     lr: float = 2.5e-3
     max_grad_norm: float = 0.2
     mse_weight: float = 5.0
@@ -42,7 +43,7 @@ class SlimSettings(FlowSettings):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.crop < 16 or self.crop % 16:
-            raise PTQ4VMError(f"Expected crop to be a multiple of 16, got {self.crop}. Try 96.")
+            raise PTQ4VMError(f"Expected crop to be a multiple of 16, got {self.crop}. Try 32.")
         if self.lead_in < 0:
             raise PTQ4VMError(f"Expected lead_in of at least 0, got {self.lead_in}. Raise it.")
 

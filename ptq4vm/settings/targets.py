@@ -58,6 +58,8 @@ class Target:
             "depthwise_granularity": "per_channel" if by_channel else "per_tensor",
             "activation_grid": qconfig.activation_grid if self.zero_points else "symmetric",
         }
+        if qconfig.depthwise_granularity == "per_tensor":  # every target runs it
+            del scheme["depthwise_granularity"]
         if qconfig.weight_range == default.weight_range:
             scheme["weight_range"] = "safe" if self.saturates else "full"
         for name, value in scheme.items():
@@ -68,11 +70,6 @@ class Target:
                     "leave the target out."
                 )
         return replace(qconfig, **scheme)
-
-    def fitted(self, qconfig: Mapping[str, Any]) -> dict[str, Any]:
-        """Apply :meth:`fit` to a qconfig that is given as a dictionary."""
-        fitted = self.fit(QConfig(**qconfig))
-        return {**qconfig, **{name: x for name, x in vars(fitted).items() if isinstance(x, str)}}
 
     def require(self, qconfig: QConfig, what: str) -> None:
         """Check that this target executes a configuration as integers.
@@ -126,3 +123,25 @@ def find_target(name: str) -> Target:
         PTQ4VMError: the name is unknown.
     """
     return TARGETS[require_target(name)]
+
+
+def choose_quantizers(
+    qconfig: QConfig, target: Any, defaults: Mapping[str, Any]
+) -> tuple[QConfig, Any, dict[str, Any]]:
+    """Return the quantizers and the target of a fit, and what was chosen because it was left out.
+
+    Raises:
+        PTQ4VMError: A stated target can't run the quantizers.
+    """
+    chosen = {}
+    if target == "auto":
+        target = defaults["target"]
+        if target is not None and qconfig.placement not in TARGETS[target].placements:
+            target = None
+        chosen["target"] = target
+    suited = qconfig if target is None else find_target(target).fit(qconfig)
+    if qconfig.weight_grid == "auto" or target is not None:
+        suited = suited.chosen(defaults["weight_grid"]).used()
+    if qconfig.weight_grid == "auto":
+        chosen["qconfig.weight_grid"] = suited.weight_grid
+    return suited.chosen(), target, chosen

@@ -30,8 +30,8 @@ from ptq4vm.models.base import MattingModel, at_scoring_ratio, scoring_ratio
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
 from ptq4vm.phases.fitting.saved_mattes import require_matte_folders
+from ptq4vm.phases.recording.score_cache import mean_scores
 from ptq4vm.pipeline.evaluation import cache_noise, score_frames
-from ptq4vm.pipeline.scoring.cache import mean_scores
 from ptq4vm.pipeline.scoring.stored_mattes import StoredMattes, holds_mattes
 from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
 from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio

@@ -9,8 +9,8 @@ from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.cli.parsing.options import TRUST, parse_size
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes
-from ptq4vm.settings.explicit import read_sources
 from ptq4vm.settings.resolve import add_job_settings, resolve
+from ptq4vm.settings.sources import read_sources
 
 GROUPS = ("data", "qconfig", "slim", "block_reconstruction", "gac", "trainer")
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--SETTING VALUE ...]"

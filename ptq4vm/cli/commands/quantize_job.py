@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -31,9 +31,8 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
-from ptq4vm.settings.decide import data_arguments
+from ptq4vm.settings.defaults import PLAIN_DATA
 from ptq4vm.utils import distributed
-from ptq4vm.utils.progress import print_notes
 
 
 def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
@@ -74,7 +73,6 @@ def run_job(args: list[str], verbose: bool = False) -> None:
     argv, printing = split_print_config(args)
     numbered = not any(arg.partition("=")[0] == "--output" for arg in argv)
     job, interrupted = _decide(parser, argv, numbered)
-    print_notes(job.notes)
     if printing:
         parser.parse_args([*join_row_options(parser, argv), *_as_options(job), *printing])
 
@@ -104,7 +102,7 @@ def _decide(parser: ArgumentParser, argv: list[str], numbered: bool) -> tuple[Re
     """Return the job with its final settings, and the run folder that it will probably resume."""
     job = read_job(parse_settings(parser, join_row_options(parser, argv)), argv)
     name, ratio = open_network(job.network), job.downsample_ratio
-    job = decide_run(replace(job, network=name), with_any_weights(name, ratio), numbered)
+    job = decide_run(replace(job, network=name), with_any_weights(name, ratio))
     # The job reports missing clips later, and --print_config works without clips.
     with suppress(PTQ4VMError):
         if (job.output / SETTINGS).is_file():
@@ -114,14 +112,12 @@ def _decide(parser: ArgumentParser, argv: list[str], numbered: bool) -> tuple[Re
 
 
 def _as_options(job: Recipe) -> list[str]:
-    """Return a ``--config`` argument that pins every setting `decide_run` may have changed."""
-    data = data_arguments(job.data.hparams)
-    for name in BATCH_ARGUMENTS:  # each phase sets its own batch arguments
-        del data[name]
-    data |= {name: job.data.hparams[name] for name in ("height", "width", "framing")}
-    network = origin_of(str(job.network)) or job.network
-    values = {**asdict(job.settings), "data": data, "network": network}
-    values |= {"follow_network": None, "follow_rounding": None, "saved_target": job.settings.target}
+    """Return a ``--config`` argument with the values of the settings that were left out."""
+    # Each phase sets its own batch arguments.
+    names = (PLAIN_DATA.keys() & job.data.hparams.keys()) - set(BATCH_ARGUMENTS)
+    values = job.settings.plain() | {"data": {name: job.data.hparams[name] for name in names}}
+    values["network"] = origin_of(str(job.network)) or job.network
+    del values["rows"]  # they stay as they are given
     return [f"--config={json.dumps(values, default=str)}"]
 
 

@@ -3,13 +3,13 @@
 import os
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
 from jsonargparse import Namespace
-from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 
 from ptq4vm.cli.devices import print_processes
@@ -20,45 +20,40 @@ from ptq4vm.cli.fit.checkpoints import (
     load_result_,
     refuse_model_as_checkpoint,
 )
-from ptq4vm.cli.fit.recipe import recipe_argv
 from ptq4vm.cli.fit.settings import (
-    decide_fit,
+    choose_models_,
     join_seeds,
     open_given_network,
     optimizer_settings,
+    read_stopped,
     require_effect,
+    with_stored_settings,
+    write_choices_,
 )
-from ptq4vm.cli.fit.summary import FitSummary
-from ptq4vm.cli.fit.sweeps import configured_loggers, go_online_
+from ptq4vm.cli.fit.sweeps import go_online_
 from ptq4vm.cli.parsing.errors import ShortErrors
 from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import GACModule, PTQPhase
-from ptq4vm.phases.callbacks import (
-    CalibrationHistograms,
-    LoggedConfig,
-    PromptStop,
-    continue_wandb_run,
-    default_picture_callbacks,
-)
+from ptq4vm.phases.callbacks import LoggedConfig, PromptStop
 from ptq4vm.phases.fitting.data_progress import data_progress
 from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal
 from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.phases.fitting.trainer_checks import (
     check_trainer,
     is_fast_dev_run,
-    require_new_output,
+    set_epochs,
     usable_options,
 )
-from ptq4vm.pipeline.fit.record import FitRecord, describe_fit
-from ptq4vm.pipeline.fit.resume import (
+from ptq4vm.phases.loggers import continue_wandb_run
+from ptq4vm.phases.recording.callbacks import add_recording_
+from ptq4vm.phases.recording.folder import claim_folder
+from ptq4vm.phases.recording.record import describe_fit
+from ptq4vm.phases.recording.summary import FitSummary
+from ptq4vm.pipeline.fit_resume import (
     Experiment,
-    avoid_finished,
-    claim_folder,
-    claim_logs,
-    claim_version,
     find_finished,
     find_requeued,
     find_resumed,
@@ -70,13 +65,12 @@ from ptq4vm.pipeline.run.trainers import start_other_ranks, trainer_settings
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.choices import Choice
-from ptq4vm.settings.decide import add_rule_keys
-from ptq4vm.settings.explicit import read_sources
 from ptq4vm.settings.export import ExportOptions
-from ptq4vm.settings.notices import chosen_keys
+from ptq4vm.settings.sources import read_sources
 from ptq4vm.utils.files import owned
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.terminal import format_command
 
 _DRAWN = "PTQ4VM_PARENT_DRAWS"
 """Environment variable that marks the ranks which Lightning launches after the draw."""
@@ -124,10 +118,7 @@ class PhaseCLI(LightningCLI):
         return super().init_parser(epilog=TRUST, **kwargs)
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
-        """Add ``--base``, ``--network``, ``--recipe`` and the keys that `decide` reads."""
-        add_rule_keys(parser)
-        text = "turn off the built-in photographs that the settings so far give the source Auto"
-        parser.add_argument("--no_photographs", type=bool | None, help=text)
+        """Add ``--base`` and ``--network``."""
         parser.add_argument(
             "--base", type=str | None, help="in a YAML file: path of the file with its defaults"
         )
@@ -137,15 +128,9 @@ class PhaseCLI(LightningCLI):
             help="as for quantize: a name, or the path of a function that returns a network of "
             "your own, such as my_file.make",
         )
-        parser.add_argument(
-            "--recipe",
-            type=str | None,
-            help="recipe of quantize whose method gives the model its defaults; auto: that of its "
-            "bits. Steps, data and trainer stay the fit's own",
-        )
 
     def parse_arguments(self, parser: LightningArgumentParser, args: Any) -> None:
-        """Resolve the settings, using the recipe as defaults, and handle ``--print_config``."""
+        """Parse the settings, with those of a stopped fit, and handle ``--print_config``."""
         argv, printing = split_print_config(args)
         sources = read_sources(argv)
         find_classes_beside(source.file for source in sources if source.file)
@@ -155,19 +140,19 @@ class PhaseCLI(LightningCLI):
         scored = None if self.command == "fit" else self.resumed or self.result
         # Open the network first, since loading a checkpoint needs it.
         self.network = open_given_network(given, sources)
-        recipe_notes, defaults, of_recipe = recipe_argv(given, scored, sources)
-        sources = [*of_recipe, *sources]
-        self.stated = chosen_keys(sources)
-        super().parse_arguments(parser, [self.command, *defaults, *argv[1:]])
+        stopped = read_stopped(self.resumed, is_fit=self.command == "fit")
+        super().parse_arguments(parser, with_stored_settings(argv, given, stopped, self.resumed))
         settings = self.config[self.command]
         settings.base = None  # the base files are already in argv
         join_seeds(settings, given)
         require_effect(settings)
         go_online_(settings, argv)
-        seed = given_seed(given)
-        notes = decide_fit(settings, sources, self.network, self.resumed, seed, scored)
-        print_notes([*recipe_notes, *notes])
+        print_notes(choose_models_(settings, self.network, stopped, given_seed(given), scored))
         if printing:
+            with suppress(PTQ4VMError, ValueError):  # without a model, those settings stay `auto`
+                parts = Namespace(model=settings.model, data=settings.data)
+                created = self._parser(self.command).instantiate(parts)
+                write_choices_(settings, created.model, created.data)
             parser.parse_args([self.command, *printing], self.config, defaults=False)
         # Otherwise Lightning would silently override these settings with the checkpoint's values.
         settings.ckpt_path = None
@@ -194,21 +179,21 @@ class PhaseCLI(LightningCLI):
         kwargs |= {name: options[name] for name in ("accelerator", "devices")}
         with trainer_settings():
             trainer = super().instantiate_trainer(**kwargs)
-        callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-        # Skip callbacks that the config already lists, possibly with custom settings.
-        callbacks += default_picture_callbacks(trainer)
-        for kind in (PromptStop, CalibrationHistograms, FitRecord, FitSummary):
-            if not any(isinstance(callback, kind) for callback in callbacks):
-                callbacks.append(kind())
+        trainer.callbacks.append(PromptStop())  # type: ignore[attr-defined]
+        self.record = add_recording_(trainer, self._summary())
         return trainer
 
+    def _summary(self) -> FitSummary:
+        return FitSummary(partial(format_command, "--ckpt_path"), in_python=False)
+
     def after_instantiate_classes(self) -> None:
-        """Pass the config to the phase."""
+        """Pass the config to the phase, and store what the phase has chosen in it."""
         settings = self.config[self.command]
         self.model.arguments = settings.model.init_args.as_dict()
         self.model.optimizer_settings = optimizer_settings(settings)
-        paths = [path for path in self.stated if path.startswith("model.")]
-        self.model.stated = {path.split(".")[1] for path in paths}
+        write_choices_(settings, self.model, self.datamodule)
+        if self.command == "fit":
+            set_epochs(self.model, self.trainer)
         if self.result is not None:
             load_result_(self.model, self.result)
         if settings.network is not None and self.network != self.model.network.name:
@@ -291,12 +276,7 @@ class PhaseCLI(LightningCLI):
             # Two fits with the same output would overwrite each other.
             locks.enter_context(owned(Path(self.model.output)))
         message = message or self._describe_weights()
-        loggers = configured_loggers(self.config[self.command])
-        if all(logger.get("version") is None for logger in loggers):
-            claim_version(self.trainer)
-        else:
-            claim_logs(self.trainer.loggers)
-        self._use_folder(claim_folder(self.trainer))
+        self._use_folder()
         if self.command == "fit":
             self._try_export()
             for line in self.datamodule.describe(self.model.needs_many_people):
@@ -334,26 +314,23 @@ class PhaseCLI(LightningCLI):
             reason = str(error).partition("\n")[0].removesuffix(", or add --export false.")
             warnings.warn(f"The model of this fit will run only in PyTorch. {reason}", stacklevel=1)
 
-    def _use_folder(self, folder: Path) -> None:
-        """Direct the config, record, checkpoints and quantized model to one folder."""
-        if self.command == "fit" and self.model.output is None:
-            self.model.output = folder / self.model.output_name
-            require_new_output(self.model, self.trainer)
+    def _use_folder(self) -> None:
+        """Claim the folder of the command, and save the config there."""
         if self.command == "fit":
-            folder = avoid_finished(folder)
+            folder = self.record.claim(self.trainer, self.model)
+            self.record.facts = {
+                "experiment": self.experiment.key,
+                "options": self.experiment.options,
+            }
+        else:
+            folder = claim_folder(self.trainer)
         if "settings" not in read_record(folder):
             require_not_inputs([folder / CONFIG], self._configurations)
             require_replaceable([folder / CONFIG], _is_saved_config)
         self.model.requeue_folder = folder / "checkpoints"
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
-            if isinstance(callback, LoggedConfig | FitRecord) and callback.folder is None:
+            if isinstance(callback, LoggedConfig):
                 callback.folder = folder
-            if isinstance(callback, FitRecord):
-                if callback._experiment is not None:  # an earlier fit has used this callback
-                    callback.folder = folder
-                callback._experiment = self.experiment
-            if isinstance(callback, ModelCheckpoint) and callback.dirpath is None:
-                callback.dirpath = str(folder / "checkpoints")
 
 
 def _is_saved_config(path: Path) -> bool:

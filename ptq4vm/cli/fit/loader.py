@@ -15,13 +15,14 @@ from torch.multiprocessing.spawn import ProcessRaisedException
 from ptq4vm.cli import normalize_arguments
 from ptq4vm.cli.fit.lightning_cli import PhaseCLI
 from ptq4vm.cli.fit.python_options import PythonOptions
-from ptq4vm.cli.fit.summary import FitSummary
+from ptq4vm.cli.fit.settings import write_choices_
 from ptq4vm.cli.parsing.errors import why_not_instantiated
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.seeds import isolated_seed
+from ptq4vm.phases.recording.summary import FitSummary
 from ptq4vm.utils import distributed
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 
@@ -77,6 +78,10 @@ def _require_forkable(trainer: L.Trainer) -> None:
         )
 
 
+def _as_option(path: Path) -> str:
+    return f"'ckpt_path': {str(path)!r} to the options of load_fit"
+
+
 class _DeferredCLI(PhaseCLI):
     """The ``fit`` command, paused after it has created its objects."""
 
@@ -85,6 +90,14 @@ class _DeferredCLI(PhaseCLI):
     def __init__(self, argv: list[str], configurations: list[Path], options: PythonOptions) -> None:
         self._options = options
         super().__init__(["fit", *argv], configurations)
+
+    def _summary(self) -> FitSummary:
+        return FitSummary(_as_option)
+
+    def after_instantiate_classes(self) -> None:
+        """Store what the phase has chosen in the settings that ``config.yaml`` gets, too."""
+        super().after_instantiate_classes()
+        write_choices_(self._plain_settings, self.model, self.datamodule)
 
     def instantiate_classes(self) -> None:
         """Instantiate with the user's objects, which ``config.yaml`` can't hold."""
@@ -113,8 +126,6 @@ class _DeferredCLI(PhaseCLI):
         for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, LoggedConfig):
                 callback.config, callback.already_saved = self._plain_settings, False
-            if isinstance(callback, FitSummary):
-                callback.in_python = True
         if (name := arguments.pop("ckpt_path")) is not None:
             self.resume_from(name, self.trainer.default_root_dir)
         with _as_command():

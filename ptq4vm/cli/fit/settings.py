@@ -1,81 +1,123 @@
-"""Resolve the settings of a fit with the rules in :mod:`ptq4vm.settings.decide`."""
+"""What the command adds to the settings of a fit: its network, its start, and a stopped fit's."""
 
+import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from jsonargparse import ArgumentParser, Namespace
+from jsonargparse import Namespace
 
 from ptq4vm.cli.fit.checkpoints import choose_start, describe_start
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.jobs import require_resumable
-from ptq4vm.models.base import MattingModel
-from ptq4vm.models.custom_network import is_path, open_network, with_any_weights
+from ptq4vm.models.custom_network import is_path, open_network
 from ptq4vm.models.registry import origin_of
-from ptq4vm.phases import (
-    BlockReconstructionModule,
-    BlockReconstructionSettings,
-    GACSettings,
-    PTQPhase,
-    SlimSettings,
-)
+from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
-from ptq4vm.phases.fitting.initial_model import (
-    Seed,
-    latest_checkpoint,
-    latest_slim,
-    load_initial_model,
-)
+from ptq4vm.phases.fitting.initial_model import Seed, latest_slim
 from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
 from ptq4vm.phases.fitting.seeds import SEEDS
-from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.settings.choices import import_class, require_known_classes
-from ptq4vm.settings.decide import (
-    Job,
-    Values,
-    changed,
-    data_arguments,
-    decide,
-    is_auto,
-    keep_stored,
-)
-from ptq4vm.settings.explicit import Source, explicit_keys
+from ptq4vm.settings.choices import require_known_classes
+from ptq4vm.settings.defaults import AUTO, PLAIN_DATA
 from ptq4vm.settings.network import merge_network
+from ptq4vm.settings.sources import Source, read_sources
 
 
 def open_given_network(given: Namespace, sources: Sequence[Source]) -> str | None:
-    """Load ``--network``, or a custom network from the phase or recipe, and return its name."""
+    """Load ``--network``, or a custom network that the phase names, and return its name."""
     choice, of_phase = merge_network(sources), given.get("model.init_args.network")
     if choice is None and isinstance(of_phase, str) and is_path(of_phase):
         choice = of_phase
-    if choice is None and of_phase is None and given.get("recipe") not in (None, "auto"):
-        of_recipe = open_recipe(given.recipe).network
-        choice = of_recipe if is_path(of_recipe) else None
     name = None if choice is None else open_network(choice)
     if name is not None and of_phase not in (None, name, choice):
         raise PTQ4VMError(f"--network is {name}, but --model.network {of_phase}. Give only one.")
     return name
 
 
-def decide_fit(
+def read_stopped(resumed: str | None, *, is_fit: bool) -> dict[str, Any]:
+    """Return the content of the Lightning checkpoint that a command opens; empty without one."""
+    if resumed is None or not Path(resumed).is_file():
+        return {}
+    stopped = WholeCheckpoints().load_checkpoint(resumed)
+    if is_fit:
+        require_resumable(stopped, resumed)
+    return stopped
+
+
+def with_stored_settings(
+    argv: Sequence[str], given: Namespace, stopped: Mapping[str, Any], path: str | None
+) -> list[str]:
+    """Let the settings in a checkpoint take the place of the shipped files and of the defaults.
+
+    The user's own files and options override them.
+
+    Raises:
+        PTQ4VMError: The checkpoint names a class that the command doesn't.
+    """
+    contract = stopped.get(CONTRACT) or {}
+    class_path = given.get("model.class_path", "")
+    if contract.get("phase") != class_path.rpartition(".")[2]:  # the phase reports a mismatch
+        return list(argv)
+    stored = _stored_settings(stopped)
+    require_known_classes(stored, to_jsonable(given.as_dict()), path)
+    place = 1
+    for number, arg in enumerate(argv, 1):
+        for source in read_sources([arg]) if arg.startswith("--config=") else ():
+            if source.is_shipped:
+                place = number
+            else:
+                _remove_settings_(stored, source)
+    stored["model"] = {"class_path": class_path, "init_args": stored["model"]}
+    return [*argv[:place], f"--config={json.dumps(stored)}", *argv[place:]]
+
+
+def _remove_settings_(stored: dict[str, Any], source: Source) -> None:
+    for path in source.paths:
+        *groups, name = path.split(".")
+        values: Any = stored
+        for group in groups:
+            values = values.get(group) if isinstance(values, dict) else None
+        if isinstance(values, dict):
+            values.pop(name, None)
+
+
+def _stored_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings in a checkpoint that a shipped file or a default can set."""
+    contract = checkpoint[CONTRACT]
+    kinds = (BlockReconstructionSettings, GACSettings, SlimSettings)
+    names = {field.name for kind in kinds for field in fields(kind)} - {"flow", "flow_weights"}
+    model = {name: value for name, value in contract.items() if name in names}
+    trainer = {"max_epochs": contract.get("max_epochs")}
+    if "granularity" in contract:  # block reconstruction sets its own epochs
+        model["qconfig"], trainer = contract["qconfig"], {}
+        model["target"] = checkpoint.get("hyper_parameters", {}).get("target")
+    data = checkpoint.get(VideoMattingDataModule.CHECKPOINT_HYPER_PARAMS_KEY, {})
+    names = {*PLAIN_DATA, "augment", "labels", "public_people"} - {
+        "seed",
+        "val_clips",
+        "val_frames",
+    }
+    data = {name: value for name, value in data.items() if name in names}
+    return to_jsonable({"model": model, "data": data, "trainer": trainer})  # type: ignore[no-any-return]
+
+
+def choose_models_(
     settings: Namespace,
-    sources: Sequence[Source],
     network: str | None,
-    resumed: str | None,
+    stopped: Mapping[str, Any],
     seed: Seed,
     scored: str | Path | None,
 ) -> list[str]:
-    """Finalize the settings in place. Return messages about the initial model and the changes.
+    """Set the float network and the model that the fit starts from; return messages about it.
 
     Args:
-        settings: settings of the command.
-        sources: the config files and options behind the settings, in order.
+        settings: settings of the command, which are changed in place.
         network: result of :func:`open_given_network`.
-        resumed: Lightning checkpoint to resume from, if any.
+        stopped: result of :func:`read_stopped`.
         seed: seed of the command.
         scored: the checkpoint or the result that the command scores; None for a fit.
     """
@@ -84,97 +126,30 @@ def decide_fit(
         settings.network = origin_of(network) or network  # lets config.yaml reproduce the fit
         if "network" in model:  # GAC gets its network from its checkpoint instead
             model.network = network
-    is_file = resumed is not None and Path(resumed).is_file()
-    stopped = WholeCheckpoints().load_checkpoint(resumed) if is_file else {}
-    if is_file and scored is None:
-        require_resumable(stopped, resumed)
-    contract = stopped.get(CONTRACT)
-    start: list[str] = []
+    notes: list[str] = []
     # The phase reports a missing model later, and --print_config works without a model.
     with suppress(PTQ4VMError):
         if "checkpoint" in model:
-            model.checkpoint, start = choose_start(model.checkpoint, seed, stopped, scored)
+            model.checkpoint, notes = choose_start(model.checkpoint, seed, stopped, scored)
         elif model.get("slim") is not None:
-            checksum = contract.get("slim") if isinstance(contract, dict) else None
-            model.slim = latest_slim(model.slim, seed, checksum)
-            start = [describe_start(model.slim, seed)]
-
-    kind = import_class(settings.model.class_path)
-    is_same = isinstance(contract, dict) and contract.get("phase") == kind.__name__
-
-    def resumed_settings(values: Values) -> tuple[object, Values] | None:
-        if not is_same:  # the fit is new, or the phase will report the mismatch
-            return None
-        kept = keep_stored(values, _stored_values(stopped, values), explicit_keys(sources))
-        require_known_classes(kept, values, resumed)
-        return resumed, kept
-
-    # Don't adapt the settings to the network when resuming without a matching resume fingerprint:
-    # nothing would restore the fit's original data settings.
-    known = _find_network(settings.model) if resumed is None or is_same else None
-    job = Job(sources, known, issubclass(kind, BlockReconstructionModule), resumed_settings)
-    groups = {"model": model, "data": settings.data, "trainer": settings.trainer}
-    given = to_jsonable({name: group.as_dict() for name, group in groups.items()})
-    values, notes = decide(given, job)
-    for name, group in groups.items():
-        for key, value in changed(given[name], values[name]).items():
-            if key == "source":
-                group.source.init_args = Namespace(**value["init_args"])
-            else:
-                group[key] = Namespace(**value) if key == "qconfig" else value
-    # The values are final.
-    settings.follow_network = settings.follow_rounding = settings.no_photographs = None
-    settings.saved_target = model.get("target")
-    return [*start, *notes]
+            model.slim = latest_slim(model.slim, seed, (stopped.get(CONTRACT) or {}).get("slim"))
+            notes = [describe_start(model.slim, seed)]
+    return notes
 
 
-def _find_network(model: Namespace) -> MattingModel | None:
-    """Return the phase's network, or None on an error, which the phase will report later."""
-    arguments = model.init_args
-    with suppress(PTQ4VMError, TypeError, ValueError):
-        if isinstance(arguments.get("network"), str):
-            return with_any_weights(arguments.network, arguments.get("downsample_ratio", 1.0))
-        if "checkpoint" in arguments and not isinstance(arguments.get("weights"), Namespace):
-            return load_initial_model(latest_checkpoint(arguments.checkpoint))[0]
-        parser = ArgumentParser()  # only the user's code knows the network, so build the phase
-        parser.add_subclass_arguments(PTQPhase, "model", fail_untyped=False)
-        return parser.instantiate(Namespace(model=model)).model.teacher  # type: ignore[no-any-return]
-    return None
-
-
-def _stored_values(checkpoint: dict[str, Any], today: Values) -> Values:
-    """Return the current values, overridden by the values stored in a checkpoint.
-
-    The overrides cover every setting that recipes and shipped config files provide.
-    """
-    contract = checkpoint[CONTRACT]
-    model = {"qconfig": today["model"].get("qconfig", {}) | contract["qconfig"]}
-    for kind in (BlockReconstructionSettings, GACSettings, SlimSettings):
-        for field in fields(kind):
-            is_optional = field.default is None
-            if field.name not in ("flow", "flow_weights") and (
-                field.name in contract or is_optional
-            ):
-                model[field.name] = contract.get(field.name)
-    if contract.get("flow") == "dis":  # for RAFT, the fingerprint lacks the path of the weights
-        model |= {"flow": "dis", "flow_weights": None}
-    if "target" in checkpoint.get("hyper_parameters", {}):
-        model["target"] = checkpoint["hyper_parameters"]["target"]
-    # Block reconstruction sets its own epochs.
-    trainer = {} if "granularity" in contract else {"max_epochs": contract.get("max_epochs")}
-    if stopping := contract.get("callbacks", {}).get("EarlyStopping"):  # it counts validations
-        trainer["check_val_every_n_epoch"] = stopping.get("check_val_every_n_epoch")
-    data = data_arguments(contract["data"]) if contract.get("data") else {}
-    source = today["data"].get("source")
-    saved = checkpoint.get(VideoMattingDataModule.CHECKPOINT_HYPER_PARAMS_KEY, {}).get("source")
-    if is_auto(source) and is_auto(saved):
-        photographs = {"photographs": saved["init_args"]["photographs"]}
-        data["source"] = source | {"init_args": source["init_args"] | photographs}
-    return {
-        "model": {name: model.get(name, value) for name, value in today["model"].items()},
-        "data": today["data"] | data,
-        "trainer": today["trainer"] | trainer,
-    }
+def write_choices_(settings: Namespace, phase: PTQPhase, data: VideoMattingDataModule) -> None:
+    """Let the phase choose the settings that are left out, and write them into ``settings``."""
+    phase.choose_data(data, settings.trainer.check_val_every_n_epoch)
+    for name, value in phase.chosen.items():
+        key = name if name.startswith("data.") else f"model.init_args.{name}"
+        if settings.get(key) == AUTO:  # a subclass may hide the setting
+            settings[key] = value
+    if (
+        phase.epochs is None
+        and settings.trainer.max_epochs is None
+        and settings.trainer.max_steps == -1
+    ):
+        settings.trainer.max_epochs = phase.defaults()["max_epochs"]
 
 
 def join_seeds(settings: Namespace, given: Namespace) -> None:
@@ -187,7 +162,7 @@ def join_seeds(settings: Namespace, given: Namespace) -> None:
     if isinstance(seed, int) and not 0 <= seed < SEEDS:
         raise PTQ4VMError(f"Expected seed_everything from 0 to {SEEDS - 1}, got {seed}.")
     if "seed_everything" not in given:
-        settings.seed_everything = settings.data.seed % SEEDS
+        settings.seed_everything = given.get("data.seed", 0) % SEEDS
     elif "data.seed" not in given and not isinstance(settings.seed_everything, bool):
         settings.data.seed = settings.seed_everything
 

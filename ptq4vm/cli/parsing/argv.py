@@ -121,8 +121,8 @@ def with_base_configurations(argv: Sequence[str]) -> list[str]:
             bases = with_bases(file)[:-1]
             if bases and bases[-1].parent.resolve() == recipes_folder().resolve():
                 raise PTQ4VMError(
-                    f"The base of {file} is a recipe. Run `{QUANTIZE} {file}`. In a fit, write "
-                    f"`recipe: {bases[-1].stem}`, or name a base such as fit/biq_w8a8.yaml."
+                    f"The base of {file} is a recipe. Run `{QUANTIZE} {file}`. For a fit, name a "
+                    "base such as fit/biq_w8a8.yaml."
                 )
             require_command(FIT, [*bases, file])
             _refuse_null_sections([*bases, file])

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from ptq4vm.cli.parsing.argv import split_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_classes_beside, with_bases
-from ptq4vm.settings.explicit import read_sources
 from ptq4vm.settings.network import merge_network
+from ptq4vm.settings.sources import read_sources
 
 _TAKE_WEIGHTS = ("matte", "export", "evaluate", "benchmark")
 """Commands whose model may be a file of float weights, which needs the network's name."""

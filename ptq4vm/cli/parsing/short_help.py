@@ -10,9 +10,10 @@ or brecq_w4a4, then gac_ofa_w4a4. fit/slim.yaml trains the decoder of the recipe
   ptq4vm {command} --config fit/biq_w8a8.yaml --data.root CLIPS
 
   --config FILE            settings in YAML; may be repeated, later files take precedence
-  --recipe NAME            recipe of quantize that gives the model its defaults; auto: by its bits
   --model CLASS            BlockReconstructionModule (BIQ), GACModule or SlimModule
-  --model.SETTING VALUE    a setting of the model, such as --model.qconfig.bits W4A4
+  --model.qconfig.bits B   BIQ: bits of weights (W) and activations (A), such as W8A8, W4A8 or W4A4
+  --model.target RUNTIME   BIQ: openvino (default), onnxruntime, tensorrt, litert or executorch
+  --model.SETTING VALUE    another setting of the model; those that you leave out suit the bits
   --data.SETTING VALUE     a setting of the clips, such as --data.num_sequences 16
   --trainer.SETTING VALUE  a setting of Lightning's Trainer, such as --trainer.devices 2
   --seed_everything N      random seed of the fit and its clips; --data.seed N sets it too
@@ -41,7 +42,7 @@ command to resume after an interruption.
 All settings: --help=all
 """
 _TASKS = {
-    "fit": "one phase of quantize",
+    "fit": "one phase of quantization",
     "validate": "the validation of a model",
     "test": "the test of a model",
     "predict": "a model on clips",

@@ -5,17 +5,18 @@ class for each of the two. The hooks of :class:`BlockReconstructionModule` call 
 and are listed in the order in which Lightning calls them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import lightning.pytorch as L
 import torch
-from torch import Tensor, nn
+from torch import Generator, Tensor, nn
 
 from ptq4vm.calibration.activation_cache import BlockWalk
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.calibration.dataset import CalibrationSet
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
@@ -39,6 +40,7 @@ from ptq4vm.phases.biq.plan import (
     warn_of_settings,
 )
 from ptq4vm.phases.biq.stages import AnyStage, RetrainingStage
+from ptq4vm.phases.fitting.custom_loader import read_loader
 from ptq4vm.phases.fitting.initial_model import latest_slim, load_slim_of
 from ptq4vm.phases.fitting.snapshot import substituted
 from ptq4vm.phases.optimizers import (
@@ -53,13 +55,19 @@ from ptq4vm.phases.solver.custom import find_solver
 from ptq4vm.phases.solver.outliers import find_outlier_sequences
 from ptq4vm.quantizers import QConfig, QuantizedLayer, disable_quantization, find_rounding
 from ptq4vm.settings.choices import import_choices
+from ptq4vm.settings.defaults import Values, single_frames
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.keywords import BlockReconstructionKeywords
-from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
-from ptq4vm.settings.targets import find_target
-from ptq4vm.types import MattingClip, MattingOutput
+from ptq4vm.settings.phases import BlockReconstructionSettings, left_out
+from ptq4vm.settings.targets import choose_quantizers
+from ptq4vm.types import CalibrationClip, MattingClip, MattingOutput
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption, Unpack
+
+if TYPE_CHECKING:
+    QConfigOption = QConfig | str
+else:
+    QConfigOption = QConfig  # with a union, the parser would lose the options of its fields
 
 _MOVED_WEIGHTS = "ptq4vm_moved_weights"
 _SCORED_SEQUENCES = 2
@@ -69,12 +77,15 @@ _SCORED_SEQUENCES = 2
 class BlockReconstructionModule(PTQPhase):
     """Quantizes a network block by block against the float network's own blocks.
 
-    The defaults are plain QDrop, which is weaker than the shipped fits. For those, use
-    :func:`ptq4vm.load_fit`, as in ``load_fit("fit/biq_w8a8.yaml", {"data.root": "clips"})``.
+    The defaults give our best model for the bits: the weights are solved, and each setting that is
+    left out comes from :mod:`ptq4vm.settings.defaults`. For QDrop, pass ``rounding="adaround"``.
 
     Each epoch trains one block, so the phase sets the trainer's epochs. The hooks call
     :class:`~ptq4vm.phases.biq.method.BlockReconstruction`, which implements the method. Each step
     takes a batch of sequences. The datamodule's ``steps_per_epoch`` sets the epoch length.
+
+    The clips may also come from a DataLoader of tensors (B, T, 3, H, W) in [0, 1], of one size. It
+    is read once before the first block, and each block then takes as many steps as it has batches.
 
     With ``retrain_factor``, the blocks of a part learn together, for several epochs. A step then
     takes a frame or four crops for each sequence of the batch.
@@ -86,11 +97,12 @@ class BlockReconstructionModule(PTQPhase):
         network: registry name of the network, or the float network itself.
         weights: ``official``, or a file with the float network's weights.
         downsample_ratio: the network's body works at this fraction of the frame's size.
-        qconfig: bits, grids and placement of the quantizers.
-        output: path of the quantized checkpoint.
+        qconfig: bits, grids and placement of the quantizers; in Python also just ``"W4A8"``.
+        output: path of the quantized checkpoint; by default in the folder of the fit.
         scoring: ``float`` or ``png8`` metrics.
         target: integer runtime to deploy to, as in ``quantize``. It sets the ``qconfig`` options
-            that the runtime needs. By default ``qconfig`` is unchanged.
+            that the runtime needs. None leaves ``qconfig`` as it is. ``auto`` is OpenVINO for
+            solved weights, if it can run the quantizers.
         slim: model from a :class:`SlimModule`, quantized instead of the float network; a folder
             selects its newest model. Its blocks are the targets, since the float network has
             different channels. Scores are against the float network.
@@ -101,16 +113,16 @@ class BlockReconstructionModule(PTQPhase):
             :func:`~ptq4vm.graph.quantize_network` fails.
 
     Example:
-        >>> from ptq4vm.phases import BlockReconstructionModule
-        >>> from ptq4vm.quantizers import QConfig
-        >>> phase = BlockReconstructionModule(qconfig=QConfig("W4A8"), drop_prob=0.0)
-        >>> phase.settings.drop_prob, len(phase.blocks)
-        (0.0, 25)
+        >>> from ptq4vm import BlockReconstructionModule
+        >>> phase = BlockReconstructionModule(qconfig="W4A8", drop_prob=0.1)
+        >>> phase.settings.drop_prob, phase.settings.rounding_lr, len(phase.blocks)
+        (0.1, 0.015, 25)
     """
 
     settings: BlockReconstructionSettings
     epoch_is = "block"
-    logged = ("biq/nearest", "biq/rec", "biq/round", "biq/block", "biq/soft", "biq/hard")
+    log_name = "biq"
+    takes_loader = True
     keeps_sequences = True
     reconstruction_class: type[BlockReconstruction] = BlockReconstruction
     """Class that reconstructs a block unless ``granularity`` is ``layer``; can be overridden."""
@@ -120,22 +132,21 @@ class BlockReconstructionModule(PTQPhase):
         network: str | MattingModel = "rvm_mobilenetv3",
         weights: str = "official",
         downsample_ratio: float = 1.0,
-        qconfig: QConfig = QConfig(),  # noqa: B008  (frozen)
+        qconfig: QConfigOption = QConfig(),  # noqa: B008  (frozen)
         output: PathOption | None = None,
         scoring: Scoring = "float",
-        target: TargetName | None = None,
+        target: TargetName | Literal["auto"] | None = "auto",
         slim: PathOption | None = None,
         **settings: Unpack[BlockReconstructionKeywords],
     ) -> None:
-        stated = set(settings)
-        if settings.get("retrain_factor"):  # the default rates are for QDrop
-            for name in RETRAINING_RATES.keys() - stated:
-                settings.setdefault(f"retrain_{name}", RETRAINING_RATES[name])  # type: ignore[misc]
-        options = BlockReconstructionSettings(**settings)  # type: ignore[arg-type]  # takes classes
-        if isinstance(qconfig, Mapping):  # from the hyperparameters of a checkpoint
+        given = BlockReconstructionSettings(**settings)  # type: ignore[arg-type]  # takes classes
+        if isinstance(qconfig, str):
+            qconfig = QConfig(qconfig)
+        elif isinstance(qconfig, Mapping):  # from the hyperparameters of a checkpoint
             qconfig = QConfig(**qconfig)
-        if target is not None:
-            qconfig = find_target(target).fit(qconfig).used()
+        self._defaults = given.defaults(qconfig.bits)
+        options = given.chosen(qconfig.bits)
+        qconfig, target, of_quantizers = choose_quantizers(qconfig, target, self._defaults)
         options.require_placement(qconfig)
         find_rounding(options.rounding)  # fail early if a custom class has an error
         find_solver(options.solver)
@@ -144,7 +155,9 @@ class BlockReconstructionModule(PTQPhase):
         start = teacher if slim is None else load_slim_of(teacher, slim)
         quantized = quantize_network(start, qconfig)
         super().__init__(quantized, qconfig, teacher, options, output, scoring)
+        self.chosen = of_quantizers | {name: getattr(options, name) for name in left_out(given)}
         source = weights if isinstance(network, str) else None
+        self._in_memory = [teacher] if source is None else []
         origin = quantized.float_model = describe_float_model(teacher, source, self._probe)
         self.save_settings(
             network=teacher.name,
@@ -163,8 +176,12 @@ class BlockReconstructionModule(PTQPhase):
         self._has_ended = False
         self._moved_weights: bool = False
         """Whether the steps have changed any integer weight so far."""
-        self.stated = stated
+        self._loader_order: Tensor | None = None
+        """Order of the clips of a DataLoader; None with a datamodule."""
         self._make_plan(qconfig)
+
+    def defaults(self) -> Values:  # noqa: D102
+        return self._defaults | single_frames(self.model_bits, self._teacher[0])
 
     def _make_plan(self, qconfig: QConfig) -> None:
         parts = choose_parts(self.network, qconfig, self.settings)
@@ -281,8 +298,9 @@ class BlockReconstructionModule(PTQPhase):
     def setup(self, stage: str) -> None:
         """Warn about settings that have no effect, then prepare the data."""
         if stage == "fit" and self.trainer.is_global_zero:
-            is_usual = self.reconstruction_class is BlockReconstruction
-            stated = self.stated if is_usual else {*self.stated, "reconstruction_class"}
+            stated = vars(self.settings).keys() - self.chosen.keys()
+            if self.reconstruction_class is not BlockReconstruction:
+                stated.add("reconstruction_class")
             warn_of_settings(self.settings, stated, len(self._retrained))
             if not self._retrained and "retrain_factor" not in stated and self.qconfig is not None:
                 warn_of_other_network(self.network, self.qconfig, self.settings)
@@ -307,8 +325,17 @@ class BlockReconstructionModule(PTQPhase):
         super().on_fit_start()
         if self.retrainings:
             complete_optimizer_(self.trainer.optimizers[0], self._retrained_groups())
-        clips = self.calibration.calibration_set
-        share = distributed.shard(range(len(clips)))
+        clips: CalibrationSet | list[CalibrationClip]
+        if self.matting_data is None:
+            clips, batch_size = read_loader(self.trainer, self._make_teacher(self.teacher))
+            share: Sequence[int] = range(len(clips))
+            self._loader_order = torch.randperm(
+                len(clips), generator=Generator().manual_seed(self.seed)
+            )
+        else:
+            clips = self.matting_data.calibration_set
+            batch_size = self.matting_data.local_batch_size
+            share = distributed.shard(range(len(clips)))
         store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
         layers = {block: list(named.values()) for block, named in self.layers.items()}
         float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
@@ -319,7 +346,7 @@ class BlockReconstructionModule(PTQPhase):
             self.network,
             float_twin,
             layers,
-            batch_size=self.calibration.local_batch_size,
+            batch_size=batch_size,
             float_sequences=None if self.learns else _SCORED_SEQUENCES,
         )
         self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)
@@ -351,7 +378,16 @@ class BlockReconstructionModule(PTQPhase):
         if not self.learns:
             # Lightning requires a loss, at least with several ranks, so return a dummy.
             return torch.zeros((), device=self.device, requires_grad=True)
+        if self._loader_order is not None:
+            batch = self._cached_sequences(self._loader_order, batch_idx)
         return self.current_stage.loss(self, batch, batch_idx)
+
+    def _cached_sequences(self, order: Tensor, batch_idx: int) -> Tensor:
+        """Return the indices that stand for a batch of a DataLoader, whose clips are cached."""
+        size = self.walk.batch_size
+        first = (self.current_epoch * int(self.trainer.num_training_batches) + batch_idx) * size
+        places = torch.arange(first, first + size) % len(order)
+        return order[places] * distributed.world_size()  # as indices into the clips of all ranks
 
     def _log_losses(self, prefix: str, terms: dict[str, Tensor], total: Tensor) -> None:
         """Log the terms, and show the total in the progress bar, as means over the ranks."""
@@ -381,7 +417,7 @@ class BlockReconstructionModule(PTQPhase):
 
     def on_fit_end(self) -> None:
         """Fold the learned parameters into the weights and write the quantized checkpoint."""
-        has_chosen_rate = self.settings.learn_rounding and "rounding_lr" in self.stated
+        has_chosen_rate = self.settings.learn_rounding and "rounding_lr" not in self.chosen
         if has_chosen_rate and not (self._moved_weights or self._retrained):
             report_unchanged_weights(self.trainer, "rounding_lr", self.settings.rounding_lr)
         solved = {"solved": True} if self.settings.solves else {}

@@ -58,7 +58,7 @@ def warn_of_settings(
 
     Args:
         settings: settings of the fit.
-        stated: settings that the user chose, plus ``reconstruction_class`` if it is overridden.
+        stated: settings that weren't left out, plus ``reconstruction_class`` if it is overridden.
         retrained: number of retrained blocks.
     """
     if not retrained:
@@ -82,24 +82,19 @@ def warn_of_settings(
                 f"{name} has no effect in the {retrained} retrained blocks. To apply it to all "
                 "blocks, set retrain_factor to 0."
             )
-    for name, tuned in RETRAINING_RATES.items():
+    for name in RETRAINING_RATES:
         is_overridden = getattr(settings, f"retrain_{name}") is not None
         if is_overridden and name in stated and f"retrain_{name}" not in stated:
             _warn(
                 f"{name} has no effect in the {retrained} retrained blocks. For these, set "
                 f"retrain_{name}."
             )
-        if not is_overridden and name not in stated and getattr(settings, name) != tuned:
-            _warn(
-                f"Retrained blocks follow {name}, which is {getattr(settings, name):g}, but are "
-                f"tuned for {tuned:g}. To choose their rate, set retrain_{name}."
-            )
 
 
 def warn_of_other_network(
     network: MattingModel, qconfig: QConfig, settings: BlockReconstructionSettings
 ) -> None:
-    """Warn if the recipe asks for retraining but this network doesn't support it."""
+    """Warn if the defaults ask for retraining but this network doesn't support it."""
     would_retrain = (
         settings.retrain_factor and settings.solves and qconfig.fewest_activation_bits <= 4
     )

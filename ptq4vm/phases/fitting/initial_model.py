@@ -91,7 +91,7 @@ def latest_checkpoint(path: Places | None, seed: Seed | None = None) -> Path:
     if path is None:
         raise PTQ4VMError(
             "checkpoint is None. If that is the `output` of block reconstruction, BIQ wrote no "
-            "model: give it an `output`, or add FitRecord() to its Trainer, and fit it first."
+            "model yet: fit it first."
         )
     checkpoints = list_checkpoints(path)
     if checkpoints:

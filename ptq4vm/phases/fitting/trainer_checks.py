@@ -15,11 +15,9 @@ from lightning.pytorch.callbacks import (
     BatchSizeFinder,
     EarlyStopping,
     LearningRateFinder,
-    ModelCheckpoint,
     ModelPruning,
     SpikeDetection,
     StochasticWeightAveraging,
-    Timer,
     WeightAveraging,
 )
 from lightning.pytorch.strategies import DDPStrategy
@@ -27,13 +25,10 @@ from lightning.pytorch.strategies import DDPStrategy
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.devices import usable_accelerator, usable_devices
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
-from ptq4vm.utils.progress import print_notes
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
 
-_DEFAULT_MAX_EPOCHS = 1000
-"""Lightning's default ``max_epochs`` for a Trainer without any limit."""
 _REFUSED = {
     BaseFinetuning: "the phase decides which parameters learn",
     BatchSizeFinder: "its trial steps would change the model",
@@ -45,7 +40,7 @@ _REFUSED = {
 
 
 def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
-    """Check the options of a Trainer, and set ``max_epochs`` if the phase determines it.
+    """Check the options of a Trainer.
 
     Raises:
         PTQ4VMError: an option doesn't suit the phase, or the output exists.
@@ -61,14 +56,10 @@ def check_trainer(phase: "PTQPhase", trainer: L.Trainer, stage: str) -> None:
         strategy.checkpoint_io = WholeCheckpoints()
     if stage != "fit":
         return
-    if phase.epochs is None:
-        _require_end(trainer)
-    else:
-        _set_epochs(phase, trainer, phase.epochs)
+    set_epochs(phase, trainer)
     check_callbacks(phase, trainer)
-    _check_early_stopping(phase, trainer)
-    _validate_for_monitors(trainer)
-    require_new_output(phase, trainer)
+    if not phase.has_chosen_output:
+        require_new_output(phase, trainer)
 
 
 def require_new_output(phase: "PTQPhase", trainer: L.Trainer) -> None:
@@ -76,7 +67,7 @@ def require_new_output(phase: "PTQPhase", trainer: L.Trainer) -> None:
     if phase.writes(trainer) and Path(phase.output).exists():  # type: ignore[arg-type]
         raise PTQ4VMError(
             f"{phase.output} exists already. Remove it, or choose another `output` (--model.output "
-            "in a command). Without one, `lightning fit` and `load_fit` write into a new folder."
+            "in a command). Without one, a fit writes into a new folder."
         )
 
 
@@ -86,17 +77,6 @@ def require_unused(trainer: L.Trainer) -> None:
         raise PTQ4VMError(
             "This Trainer has counted the steps of an earlier fit, and would skip as many in this "
             "one. Create a new Trainer for each fit."
-        )
-
-
-def check_validation_interval(trainer: L.Trainer, steps: int | None) -> None:
-    """Raise a PTQ4VMError if ``val_check_interval`` is longer than an epoch of ``steps``."""
-    interval = trainer.val_check_interval
-    is_within_epoch = trainer.limit_val_batches and trainer.check_val_every_n_epoch is not None
-    if is_within_epoch and isinstance(interval, int) and steps is not None and interval > steps:
-        raise PTQ4VMError(
-            f"val_check_interval is {interval}, but an epoch has {steps} steps. Lower it, or add "
-            "--trainer.check_val_every_n_epoch null to count steps across epochs."
         )
 
 
@@ -181,31 +161,25 @@ def is_fast_dev_run(trainer: L.Trainer) -> bool:
     return bool(trainer.fast_dev_run)  # type: ignore[attr-defined]
 
 
-def max_epochs(trainer: L.Trainer) -> int:
-    """Return the number of epochs as Lightning resolves it; -1 for no limit."""
-    if trainer.max_epochs:
-        return trainer.max_epochs
-    callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-    has_timer = any(isinstance(callback, Timer) for callback in callbacks)
-    return -1 if has_timer or trainer.max_steps != -1 else _DEFAULT_MAX_EPOCHS
-
-
-def _require_end(trainer: L.Trainer) -> None:
-    if max_epochs(trainer) == -1 and trainer.max_steps == -1:
-        raise PTQ4VMError(
-            "max_epochs is missing: the learning rate decays over all epochs, so max_time is not "
-            "enough. Set the Trainer's `max_epochs` (--trainer.max_epochs)."
-        )
-
-
-def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
-    """Set the trainer's ``max_epochs`` to the phase's epoch count; raise if they conflict."""
-    if is_fast_dev_run(trainer):
+def set_epochs(phase: "PTQPhase", trainer: L.Trainer) -> None:
+    """Give a Trainer without a limit the phase's number of epochs; raise if they conflict."""
+    epochs = phase.epochs
+    if epochs is None:
+        if trainer.max_epochs is None and trainer.max_steps == -1:
+            trainer.fit_loop.max_epochs = phase.chosen["max_epochs"] = phase.defaults()[
+                "max_epochs"
+            ]
+        elif trainer.max_epochs == trainer.max_steps == -1:
+            raise PTQ4VMError(
+                "The fit needs an end, since the learning rate decays over all epochs. Set the "
+                "Trainer's `max_epochs` (--trainer.max_epochs), or leave it out."
+            )
+    elif is_fast_dev_run(trainer):
         # Run one step per epoch and validate at the end. Lightning would stop after the first step.
         trainer.fit_loop.epoch_loop.max_steps = -1
         trainer.check_val_every_n_epoch = epochs
         trainer.fit_loop.max_epochs = epochs
-    elif max_epochs(trainer) in (-1, _DEFAULT_MAX_EPOCHS, epochs):
+    elif trainer.max_epochs in (None, -1, epochs):
         trainer.fit_loop.max_epochs = epochs
     else:
         require_unused(trainer)  # an earlier fit may have set max_epochs
@@ -214,6 +188,11 @@ def _set_epochs(phase: "PTQPhase", trainer: L.Trainer, epochs: int) -> None:
             "block, and several for a retrained part. Leave it out; in Python, pass phase.epochs. "
             "To train longer, raise steps_per_epoch of the data."
         )
+
+
+def max_epochs(trainer: L.Trainer) -> int:
+    """Return the number of epochs; -1 if only the steps are limited."""
+    return -1 if trainer.max_epochs is None else trainer.max_epochs
 
 
 def check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
@@ -234,34 +213,3 @@ def check_callbacks(phase: "PTQPhase", trainer: L.Trainer) -> None:
                 f"{type(phase).__name__} can't run with this {type(callback).__name__}: "
                 f"{reasons[0]}. Leave it out."
             )
-
-
-def _check_early_stopping(phase: "PTQPhase", trainer: L.Trainer) -> None:
-    """Check EarlyStopping's metric up front; Lightning checks it only after the first epoch."""
-    callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-    packages = {type(part).__module__.partition(".")[0] for part in (phase, *callbacks)}
-    if packages - {"lightning", "ptq4vm"}:
-        return  # a custom class may log other metrics
-    names = list(phase.logged)
-    if trainer.limit_val_batches:
-        names += [*phase.val_metrics, *phase.val_fidelity]
-    for callback in callbacks:
-        if isinstance(callback, EarlyStopping) and callback.monitor not in names:
-            raise PTQ4VMError(
-                f"EarlyStopping can't monitor {callback.monitor!r}. Choose one of "
-                f"{', '.join(names)}."
-            )
-
-
-def _validate_for_monitors(trainer: L.Trainer) -> None:
-    """Validate after every epoch, instead of only at the end, if a callback watches the scores."""
-    callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-    watchers = [each for each in callbacks if isinstance(each, EarlyStopping | ModelCheckpoint)]
-    is_watched = any(str(each.monitor).startswith("val/") for each in watchers)
-    if is_watched and (trainer.check_val_every_n_epoch or 0) > max_epochs(trainer) > 0:
-        _note("check_val_every_n_epoch is 1: a callback monitors the validation scores")
-        trainer.check_val_every_n_epoch = 1
-
-
-def _note(change: str) -> None:
-    print_notes([f"changed     trainer.{change}"])

@@ -2,9 +2,10 @@
 
 import warnings
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import lightning.pytorch as L
 import torch
@@ -32,7 +33,6 @@ from ptq4vm.phases.fitting.initial_model import (
     with_start,
 )
 from ptq4vm.phases.gac.method import (
-    TERMS,
     begin_global_calibration,
     keep_authors_parameters_,
     loss_terms,
@@ -49,11 +49,17 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.quantizers import cached_weights
+from ptq4vm.settings.defaults import Values, gac_defaults
 from ptq4vm.settings.keywords import GACKeywords
-from ptq4vm.settings.phases import GACSettings, require_truth, warn_of_window
+from ptq4vm.settings.phases import GACSettings, left_out, require_truth, warn_of_window
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption, Unpack
+
+if TYPE_CHECKING:
+    Start = list[PathOption] | PathOption | PTQPhase
+else:
+    Start = list[PathOption] | PathOption  # the list first, or --print_config makes it a path
 
 _BYTES_PER_PIXEL = 4000
 """Training memory per frame pixel, rounded up; measured with RVM MobileNetV3."""
@@ -80,16 +86,16 @@ class GACModule(PTQPhase):
     The clips come from a :class:`~ptq4vm.data.VideoMattingDataModule`, or from a DataLoader of
     tensors (B, T, 3, H, W) in [0, 1]. With a DataLoader, teacher and flow run in every step.
 
-    The defaults are weaker than the shipped fit. To get its settings, use :func:`ptq4vm.load_fit`
-    with ``fit/gac_ofa_w4a4.yaml``.
+    The defaults suit the start: after solved weights, GAC takes few steps at low rates. A Trainer
+    without a limit gets the epochs of :mod:`ptq4vm.settings.defaults`.
 
     Args:
         checkpoint: the quantized checkpoint to start from, as block reconstruction writes it, or
             the ``.ckpt`` of a finished fit. Given one or more folders, the newest model is used,
-            preferably from the same sweep trial, seed or SLURM job.
+            preferably from the same sweep trial, seed or SLURM job. In Python, also a fitted phase.
         weights: the teacher: ``official``, a file of float weights, or the float network itself. By
             default the weights that the checkpoint was made from.
-        output: path of the quantized checkpoint.
+        output: path of the quantized checkpoint; by default in the folder of the fit.
         scoring: ``float`` or ``png8`` metrics.
         settings: fields of :class:`GACSettings`.
 
@@ -97,34 +103,23 @@ class GACModule(PTQPhase):
         PTQ4VMError: there is no alpha to learn from; the checkpoint can't be read.
 
     Example:
-        >>> import tempfile
-        >>> from pathlib import Path
-        >>> import lightning.pytorch as L
-        >>> from ptq4vm import VideoMattingDataModule, load_model
-        >>> from ptq4vm.phases import BlockReconstructionModule, GACModule
-        >>> folder = Path(tempfile.mkdtemp())
-        >>> data = VideoMattingDataModule(num_sequences=1, seq_length=2, height=64, width=96)
-        >>> quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-        >>> quiet |= {"accelerator": "cpu", "limit_val_batches": 0, "enable_checkpointing": False}
-        >>> quiet |= {"default_root_dir": folder}
-        >>> start, end = folder / "biq.safetensors", folder / "gac.safetensors"
-        >>> nearest = {"learn_rounding": False, "learn_scales": False}
-        >>> phase = BlockReconstructionModule(output=start, **nearest)
-        >>> L.Trainer(max_epochs=phase.epochs, **quiet).fit(phase, datamodule=data)
-        >>> phase = GACModule(start, output=end, flow_weight=0.0)
-        >>> L.Trainer(max_epochs=1, **quiet).fit(phase, datamodule=data)
-        >>> load_model(end).qconfig.bits
-        'W8A8'
+        >>> from lightning.pytorch import Trainer
+        >>> from ptq4vm import BlockReconstructionModule, GACModule, VideoMattingDataModule
+        >>> data = VideoMattingDataModule("clips")
+        >>> biq = BlockReconstructionModule(qconfig="W4A4", rounding="adaround")
+        >>> Trainer().fit(biq, datamodule=data)  # doctest: +SKIP
+        >>> Trainer().fit(GACModule(biq), datamodule=data)  # doctest: +SKIP
     """
 
     settings: GACSettings
     _shown_loss = "gac/loss"
+    checkpoint: Path
+    log_name = "gac"
     takes_loader = True
 
     def __init__(
         self,
-        # The list comes first, or --print_config turns a list into a path.
-        checkpoint: list[PathOption] | PathOption,
+        checkpoint: Start,
         weights: str | MattingModel | None = None,
         output: PathOption | None = None,
         scoring: Scoring = "float",
@@ -132,12 +127,17 @@ class GACModule(PTQPhase):
     ) -> None:
         options = GACSettings(**settings)
         if options.flow == "raft" and options.flow_weight == 0:
-            message = "flow is raft, but flow_weight 0 turns OFA off. For OFA, set it to 0.05."
+            message = "flow is raft, but flow_weight 0 turns OFA off. For OFA, leave it out."
             warnings.warn(message, stacklevel=1)
+        if isinstance(checkpoint, PTQPhase):
+            weights = weights or checkpoint.in_memory_weights
+            checkpoint = checkpoint.fitted_model()
         checkpoint = latest_checkpoint(checkpoint)
         network, qconfig = load_initial_model(checkpoint)
         self._start = weights_checksum(network)
         self._is_solved = is_solved(checkpoint)
+        chosen = {name: self.defaults()[name] for name in left_out(options)}
+        options = replace(options, **chosen)
         if isinstance(weights, torch.nn.Module):
             teacher, source = float_network(weights), None
         else:
@@ -150,14 +150,12 @@ class GACModule(PTQPhase):
                 "the same float network."
             )
         super().__init__(network, qconfig, teacher, options, output, scoring)
+        self.chosen = chosen
+        self._in_memory = [teacher] if source is None else []
         origin = describe_float_model(teacher, source, self._probe)
         network.float_model = network.float_model or origin
         self.save_settings(checkpoint=checkpoint.resolve(), weights=origin["weights"])
         self.checkpoint = checkpoint
-        """The file that the fit starts from."""
-        terms = [name for name in TERMS if getattr(options, f"{name}_weight")]
-        self.logged = ("gac/loss", *(f"gac/{name}" for name in terms))
-        self.stated = set(settings)
         self._trains = False
         self._retrained = retrained_blocks(checkpoint, network)
         self._encoder_share = retrained_encoder(network, self._retrained)
@@ -172,6 +170,9 @@ class GACModule(PTQPhase):
         )
         if options.authors_code:
             keep_authors_parameters_(network, teacher)
+
+    def defaults(self) -> Values:  # noqa: D102
+        return gac_defaults(is_solved=self._is_solved)
 
     def _fixed_share(self) -> float:
         if self.settings.fixed_blocks == "retrained":
@@ -314,8 +315,7 @@ class GACModule(PTQPhase):
                 if isinstance(callback, WeightAveraging):
                     callback.on_train_end(self.trainer, self)
         layers = quantized_layers(self.network).values()
-        has_chosen_rate = self.settings.weight_lr > 0 and "weight_lr" in self.stated
-        if has_chosen_rate and not has_moved_weights(layers):
+        if self.settings.weight_lr > 0 and not has_moved_weights(layers):
             report_unchanged_weights(self.trainer, "weight_lr", self.settings.weight_lr)
         origin = {"flow": self.settings.flow_weight, "start": self._start}
         solved = {"solved": True} if self._is_solved else {}

@@ -26,6 +26,7 @@ from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
 from ptq4vm.phases.slim.channels import choose_channels, input_moments
+from ptq4vm.settings.defaults import SLIM, Values
 from ptq4vm.settings.keywords import SlimKeywords
 from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.utils import distributed
@@ -47,7 +48,7 @@ class SlimModule(PTQPhase):
         network: registry name of an RVM, or the float network itself.
         weights: ``official``, or a file with the float network's weights.
         downsample_ratio: the network's body works at this fraction of the frame's size.
-        output: path of the slim model.
+        output: path of the slim model; by default in the folder of the fit.
         scoring: ``float`` or ``png8`` metrics.
         settings: fields of :class:`SlimSettings`.
 
@@ -63,7 +64,7 @@ class SlimModule(PTQPhase):
     network: RobustVideoMatting
     teacher: RobustVideoMatting
     settings: SlimSettings
-    logged = ("slim/loss", "slim/teacher", "slim/margin", "slim/fgr", "slim/coherence")
+    log_name = "slim"
     keeps_sequences = True
     output_name = SLIM_CHECKPOINT
     _shown_loss = "slim/loss"
@@ -95,6 +96,9 @@ class SlimModule(PTQPhase):
             convolution.requires_grad_(True)
         self._has_channels = False
         self._alphas: list[Tensor] = []
+
+    def defaults(self) -> Values:  # noqa: D102
+        return SLIM
 
     def configure_optimizers(self) -> Any:
         """Return Muon with per-tensor learning rates, since weight magnitudes vary 100-fold."""

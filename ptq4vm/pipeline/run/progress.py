@@ -21,7 +21,7 @@ from ptq4vm.graph.blocks import named_blocks, owns
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import GACSettings
 from ptq4vm.phases.biq.plan import choose_parts
-from ptq4vm.phases.callbacks import BLOCKWISE_WORK, crop_work
+from ptq4vm.pipeline.run.work import BLOCKWISE_WORK, crop_work
 from ptq4vm.reporting.run_folder import LOG, now
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.utils import distributed
@@ -63,11 +63,13 @@ def work_of_rows(
         elif isinstance(options, GACSettings):
             work = frames * settings.scaled(settings.gac_epochs)
         elif options.learns:
-            size, total = settings.batch("block", method)
-            batch_size = data.batches(size, None, total).local_batch_size
-            samples = settings.steps(method) * batch_size
+            plan = settings.plans(method)[bits]
+            options = options.chosen(plan.bits)
+            steps, size, total = settings.block_counts(method, bits, teacher)
+            size, total = settings.scaled_batch(size, total)
+            samples = settings.scaled(steps) * data.batches(size, None, total).local_batch_size
             work, share = BLOCKWISE_WORK * frames, 1.0
-            for part in choose_parts(teacher, settings.plans(method)[bits], options):
+            for part in choose_parts(teacher, plan, options):
                 work += part.epochs(options.retrain_factor or 0) * samples * part.work(data.size)
                 for block in named_blocks(teacher, part.blocks):
                     share -= sum(shares[layer] for layer in shares if owns(block, layer))

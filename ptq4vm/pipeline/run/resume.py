@@ -29,7 +29,6 @@ from ptq4vm.pipeline.run.custom_code import (
 from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.result import PICTURES, TABLE
 from ptq4vm.pipeline.run.trainers import list_callbacks
-from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.page import REPORT
 from ptq4vm.reporting.results import FLOAT
@@ -45,6 +44,7 @@ from ptq4vm.reporting.run_folder import (
     SHEET,
     read_record,
 )
+from ptq4vm.reporting.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.settings.batches import GLOBAL_BATCHES
 from ptq4vm.settings.choices import Choice, import_choices
 from ptq4vm.settings.phases import BlockReconstructionSettings
@@ -132,15 +132,6 @@ def is_alike(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
 
 def _compare(stored: Mapping[str, Any], now: Mapping[str, Any], ignored: Sequence[str]) -> str:
     return differences(_without_paths(stored, ignored), _without_paths(now, ignored))
-
-
-def has_same_clips(stored: Mapping[str, Any], data: VideoMattingDataModule) -> bool:
-    """Return True if a run used these clips."""
-    try:
-        data.setup("fit")
-        return data.content().items() <= (stored.get("content") or {}).items()
-    except PTQ4VMError:
-        return False
 
 
 def choose_folder(

@@ -40,11 +40,6 @@ def write_fit_config(
     # Keep the reproduced fit outside the run folder, which would otherwise hold several models.
     trainer["default_root_dir"] = f"runs/{folder.parent.name}_{folder.name}"
     trainer |= {"max_epochs": epochs, "check_val_every_n_epoch": 1000}
-    resumable = {"filename": "last", "enable_version_counter": False}
-    resumable["save_on_train_epoch_end"] = True
-    trainer["callbacks"] = [
-        {"class_path": "lightning.pytorch.callbacks.ModelCheckpoint", "init_args": resumable}
-    ]
     arguments = dict(phase.hparams)
     if (origin := origin_of(phase.network.name)) is not None and arguments["weights"] is None:
         del arguments["weights"]  # a custom network brings its own weights
@@ -53,12 +48,7 @@ def write_fit_config(
     seed = data.seed % SEEDS
     if seed != data.seed:
         clips["seed"] = data.seed
-    config = {
-        "seed_everything": seed,
-        "model": model,
-        "data": clips,
-        "trainer": trainer,
-    }
+    config = {"seed_everything": seed, "model": model, "data": clips, "trainer": trainer}
     if origin is not None:
         config["network"] = origin
     with atomic_write(folder / CONFIG) as part:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from pathlib import Path
@@ -27,11 +27,20 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule, PTQPhase
-from ptq4vm.phases.callbacks import PromptStop, WorkProgress, continue_wandb_run, wandb_run_id
+from ptq4vm.phases.callbacks import PromptStop
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
-from ptq4vm.pipeline.fit.record import FitRecord
-from ptq4vm.pipeline.fit.resume import claim_logs, find_resumable, remove_hpc_checkpoints
+from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
+from ptq4vm.phases.recording.folder import claim_logs
+from ptq4vm.phases.recording.record import FitRecord
+from ptq4vm.phases.recording.score_cache import (
+    NOISY,
+    ClipCounter,
+    cache_path,
+    mean_scores,
+    measure_once,
+)
+from ptq4vm.pipeline.fit_resume import find_resumable, remove_hpc_checkpoints
 from ptq4vm.pipeline.run.progress import (
     EXPORT_IN_FRAMES,
     WORK_IN_FRAMES,
@@ -45,8 +54,7 @@ from ptq4vm.pipeline.run.resume import read_facts, require_row
 from ptq4vm.pipeline.run.row_config import write_fit_config
 from ptq4vm.pipeline.run.tracking import Tracking
 from ptq4vm.pipeline.run.trainers import Trainers
-from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
-from ptq4vm.pipeline.stored_settings import as_json
+from ptq4vm.pipeline.run.work import WorkProgress
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import Cost, ResultRow, measured
 from ptq4vm.reporting.camera_noise import PerFrameScores
@@ -66,6 +74,7 @@ from ptq4vm.reporting.run_folder import (
     with_noise_ratios,
     write_roles,
 )
+from ptq4vm.reporting.stored_settings import as_json
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
@@ -121,15 +130,13 @@ class Run:
         """Start the other ranks if the trainer has several; each runs the whole command."""
         self._trainers.launch()
 
-    def begin(
-        self, teacher: MattingModel, settings: QuantizeSettings, stated: Collection[str] = ()
-    ) -> None:
+    def begin(self, teacher: MattingModel, settings: QuantizeSettings) -> None:
         """Record and log the seed, weights, data and trainer options of this launch.
 
         Unlike the settings, this metadata may change when the run is resumed.
         """
         options = {key: value for key, value in self._trainers.options.items() if value is not None}
-        qconfig = next(iter(settings.run_plans().values())).to_dict()
+        qconfig = settings.plain()["qconfig"]
         del qconfig["bits"]
         facts = {
             "seed": self.data.seed,
@@ -140,8 +147,8 @@ class Run:
             "mask": teacher.mask,
         }
         record = read_record(self.folder)
-        facts["stated"] = record.get("stated", sorted(stated))  # keep the first launch's keys
         claim_logs(self.tracking.loggers)
+        name_wandb_run(self.tracking.loggers, self.folder.name, self.folder.name, "quantize")
         continue_wandb_run(self.tracking.loggers, record.get("wandb_run"))
         facts["wandb_run"] = wandb_run_id(self.tracking.loggers)
         record_start(self.folder, as_json(facts), self._began)

@@ -18,9 +18,3 @@ trainer:
   default_root_dir: runs/nearest
   check_val_every_n_epoch: 1000
   log_every_n_steps: 1
-  callbacks:
-    - class_path: lightning.pytorch.callbacks.ModelCheckpoint
-      init_args:
-        filename: last
-        enable_version_counter: false
-        save_on_train_epoch_end: true

@@ -13,7 +13,7 @@ from jobs import SMALL, execute, flags
 from slurm import use_slurm
 
 from ptq4vm.phases import PTQPhase
-from ptq4vm.pipeline.fit.resume import claim_folder, claim_version
+from ptq4vm.pipeline.fit_resume import claim_folder, claim_version
 from ptq4vm.reporting.run_folder import read_record
 
 pytestmark = [

@@ -15,8 +15,8 @@ from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
 from ptq4vm.models.custom_network import open_network
 from ptq4vm.recipes import recipes_folder
-from ptq4vm.settings.explicit import read_sources
 from ptq4vm.settings.network import merge_network
+from ptq4vm.settings.sources import read_sources
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ptq4vm.pipeline.scoring.summary import FitScores
+from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.reporting.results import Fidelity, Scores
 

@@ -16,7 +16,7 @@ from ptq4vm.pipeline import QuantizeSettings
 from ptq4vm.pipeline.recipe import Recipe
 from ptq4vm.pipeline.run.resume import describe_run
 from ptq4vm.pipeline.run.settings import decide_run
-from ptq4vm.settings.explicit import read_sources
+from ptq4vm.settings.sources import read_sources
 
 EARLIER = """
 base: w4a4

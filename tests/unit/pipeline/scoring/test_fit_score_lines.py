@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from ptq4vm.pipeline.scoring.summary import FitScores
+from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.reporting.results import Fidelity, Scores
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 

@@ -1,34 +1,26 @@
-"""Choose the folder of a new fit, and find the checkpoint to resume from."""
+"""Find the checkpoint that a command resumes, among the fits in a folder."""
 
 import os
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from copy import copy
-from itertools import count
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import lightning.pytorch as L
-from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
-from lightning.pytorch.plugins.environments import SLURMEnvironment
-
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.model_files import START_CHECKPOINT, newest_first
+from ptq4vm.model_files import newest_first
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 from ptq4vm.phases.fitting.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
+from ptq4vm.phases.recording.folder import read_if_intact
 from ptq4vm.recipes import recipes_folder
-from ptq4vm.reporting.run_folder import METRICS, NOISE, RECORD, ROLES, Record, read_record
-from ptq4vm.settings.explicit import Source
+from ptq4vm.reporting.run_folder import RECORD, Record, read_record
+from ptq4vm.settings.sources import Source
 from ptq4vm.utils.digests import short_hash
-from ptq4vm.utils.overwrite import require_replaceable
-from ptq4vm.utils.progress import print_notes
 from ptq4vm.utils.user_code import describe_edits, edited_classes, edited_modules
 
 _CHECKPOINT_GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Glob pattern under ``default_root_dir`` for each of Lightning's special checkpoint names."""
-_GROUPS = ("model", "data", "network", "recipe", "seed_everything", "optimizer", "lr_scheduler")
+_GROUPS = ("model", "data", "network", "seed_everything", "optimizer", "lr_scheduler")
 _TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
 _NODE_LOCAL = ("data.root", "data.cache_dir", "data.num_workers")
 """Settings that may differ on each node, and so don't identify a fit."""
@@ -37,110 +29,6 @@ _SHIPPED = "config"
 
 Saved = dict[Path, Record]
 """Maps each checkpoint path to the record of its fit, newest first."""
-
-
-# ---- the folder of a new fit ---------------------------------------------------------------------
-
-
-def claim_folder(trainer: L.Trainer) -> Path:
-    """Create and return the folder of a fit, such as ``lightning_logs/version_0``.
-
-    If a CSV or TensorBoard logger writes under ``default_root_dir``, the fit uses that logger's
-    folder. Other loggers, such as W&B, have no such folder, so the fit gets the next free version
-    number. The folder is created immediately, so that a concurrent fit takes the next number.
-    """
-    logger = _folder_logger(trainer)
-    folder = _new_version(trainer.default_root_dir) if logger is None else Path(logger.log_dir)
-    folder.mkdir(parents=True, exist_ok=True)
-    return folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
-
-
-def avoid_finished(folder: Path) -> Path:
-    """Return ``folder``, or create one next to it if it has the record of an existing model.
-
-    Raises:
-        OutputError: The folder isn't a fit's, and has files that a fit would replace.
-    """
-    record = _read_if_intact(folder)
-    if "settings" not in record:
-        files = [folder / name for name in (RECORD, METRICS, NOISE, ROLES, START_CHECKPOINT)]
-        require_replaceable(files, lambda _: False)
-    if not record.get("finished") or not Path(record.get("model", "")).is_file():
-        return folder
-    free = next(sibling for sibling in _siblings(folder.resolve()) if _create(sibling))
-    print_notes([f"folder      {folder} has a finished fit, so this fit is recorded in {free}"])
-    return free
-
-
-def _siblings(folder: Path) -> Iterator[Path]:
-    return (folder.with_name(f"{folder.name}_{number}") for number in count(1))
-
-
-def claim_logs(loggers: Iterable[Logger]) -> list[Logger]:
-    """Create a free version folder for each logger without a version; return those loggers.
-
-    Lightning counts the folders first and creates its own later, so jobs that start together
-    would pick the same number.
-    """
-    claimed: list[Logger] = []
-    for logger in loggers:
-        # The loggers have no public way to tell whether the version is set, or to change it.
-        is_open = isinstance(logger, CSVLogger | TensorBoardLogger) and logger._version is None
-        if is_open and "://" not in str(logger.save_dir):
-            while not _create(Path(logger.log_dir)):  # type: ignore[arg-type]
-                logger._version = int(logger.version) + 1  # type: ignore[attr-defined,arg-type]
-            claimed.append(logger)
-    return claimed
-
-
-def claim_version(trainer: L.Trainer) -> None:
-    """Create the loggers' folders, switching to a free version if another fit has taken one.
-
-    Under SLURM, Lightning uses the job ID as the version of every fit in the job.
-    """
-    claimed = claim_logs(trainer.loggers)
-    logger = _folder_logger(trainer)
-    if logger is None or logger in claimed or _create(Path(logger.log_dir)):
-        return
-    taken = Path(logger.log_dir)
-    if isinstance(logger.version, str) or logger.version == SLURMEnvironment.job_id():
-        folders = _siblings(taken)
-    else:
-        folders = (taken.with_name(f"version_{number}") for number in count(int(logger.version)))
-    free = next(folder for folder in folders if _create(folder))
-    renamed = copy(logger)
-    renamed._version, renamed._experiment = free.name, None
-    trainer.loggers = [renamed if each is logger else each for each in trainer.loggers]
-
-
-def _folder_logger(trainer: L.Trainer) -> CSVLogger | TensorBoardLogger | None:
-    """Return the first logger that has a numbered folder below ``default_root_dir``."""
-    root = Path(trainer.default_root_dir).resolve()
-    for logger in trainer.loggers:
-        is_numbered = isinstance(logger, CSVLogger | TensorBoardLogger)
-        if is_numbered and Path(logger.log_dir).resolve().is_relative_to(root):  # type: ignore[arg-type]
-            return logger  # type: ignore[return-value]
-    return None
-
-
-def _new_version(root: str) -> Path:
-    first = CSVLogger(root)
-    folders = (Path(first.root_dir, f"version_{number}") for number in count(int(first.version)))
-    return next(folder for folder in folders if _create(folder))
-
-
-def _create(folder: Path) -> bool:
-    """Create a folder; return False if it exists. Only one of several processes gets True."""
-    try:
-        folder.mkdir(parents=True)
-    except FileExistsError:
-        if not folder.is_dir():
-            raise
-        return False
-    return True
-
-
-# ---- the checkpoint that a command resumes -------------------------------------------------------
 
 
 class Experiment(NamedTuple):
@@ -279,13 +167,7 @@ def find_resumable(folder: Path) -> str | None:
 def _list_saved(root: str | Path, *names: str) -> Saved:
     """Return the checkpoints under ``root`` that match ``names`` (``last``, ``hpc``)."""
     paths = [path for name in names for path in Path(root).glob(_CHECKPOINT_GLOBS[name])]
-    return {path: _read_if_intact(path.parent.parent) for path in newest_first(paths)}
-
-
-def _read_if_intact(folder: Path) -> Record:
-    with suppress(PTQ4VMError):  # a damaged record of another fit must not stop this fit
-        return read_record(folder)
-    return {}
+    return {path: read_if_intact(path.parent.parent) for path in newest_first(paths)}
 
 
 # ---- SLURM's requeues ----------------------------------------------------------------------------
@@ -324,7 +206,7 @@ def find_finished(
     """
     edits = {}
     for path in Path(root).rglob(RECORD):
-        record = _read_if_intact(path.parent)
+        record = read_if_intact(path.parent)
         if record.get("slurm_job") != slurm_job() or not record.get("finished"):
             continue
         stored = record["settings"]

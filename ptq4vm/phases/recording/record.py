@@ -1,12 +1,15 @@
 """Record a fit, so that `ptq4vm runs` and `compare` can read it like a `quantize` run."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import lightning.pytorch as L
+from lightning.pytorch.callbacks import ModelCheckpoint
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.coverage import cost_on
@@ -15,16 +18,14 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import bits_label, read_header
 from ptq4vm.model_files import START_CHECKPOINT
 from ptq4vm.models import weights_checksum
-from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.callbacks import wandb_run_id
 from ptq4vm.phases.fitting.folding import ReportingCallback
 from ptq4vm.phases.fitting.initial_model import copy_initial_model, sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
-from ptq4vm.pipeline.fit.resume import Experiment, avoid_finished, claim_folder
-from ptq4vm.pipeline.scoring.fit import describe_scoring, score_fit
-from ptq4vm.pipeline.scoring.summary import FitScores
-from ptq4vm.pipeline.stored_settings import FORMAT_VERSION, as_json
+from ptq4vm.phases.loggers import name_wandb_run, wandb_run_id
+from ptq4vm.phases.recording.folder import avoid_finished, claim_folder
+from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.phases.recording.scoring import describe_scoring, score_fit
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.coverage import coverage_values
@@ -43,11 +44,15 @@ from ptq4vm.reporting.run_folder import (
     record_start,
     write_roles,
 )
+from ptq4vm.reporting.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import parsed
+
+if TYPE_CHECKING:
+    from ptq4vm.phases.base import PTQPhase
 
 _ROW = "fit"
 """Method name of a fit's row in the results table."""
@@ -62,7 +67,7 @@ _CUSTOM_LOADER_SETTINGS = {
 
 
 class FitRecord(ReportingCallback):
-    """Callback that makes a custom Trainer write the same records as ``ptq4vm fit``.
+    """Callback that writes the record of a fit. Each phase adds one, unless the Trainer has one.
 
     ``run.json`` records versions, code and every setting that affects the model or its score. Its
     ``finished`` key is set when the fit completes. The scores of the saved model then go to
@@ -88,7 +93,9 @@ class FitRecord(ReportingCallback):
         self.scores: FitScores | None = None
         self._coverage: dict[str, Coverage] = {}
         self._began = now()
-        self._experiment: Experiment | None = None
+        self.facts: dict[str, Any] = {}
+        """What the command that runs the fit adds to the record."""
+        self._claimed: Path | None = None
 
     def results(self) -> dict[str, Any]:
         """Return the folder and scores, for a worker process to send to the main process."""
@@ -101,32 +108,36 @@ class FitRecord(ReportingCallback):
         scores, expected = results["scores"], "the scores of a fit"
         self.scores = parsed(scores, FitScores | None, expected, "A process", "Fit again.")
 
+    def claim(self, trainer: L.Trainer, phase: PTQPhase) -> Path:
+        """Create the folder of the next fit, and name its W&B run; in the main process only.
+
+        This must happen before Lightning's setup, in which the loggers take their folders.
+        """
+        if self._claimed is None:
+            self._claimed = avoid_finished(Path(self.folder or claim_folder(trainer)))
+            title, kind = _title(phase, trainer), type(phase).__name__
+            name_wandb_run(trainer.loggers, f"{title}/{self._claimed.name}", title, kind)
+        return self._claimed
+
     def setup(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
-        """Choose the folder."""
+        """Direct the model and the checkpoints to the folder, unless they have their own place."""
         if stage != "fit" or is_fast_dev_run(trainer):
             return
-        self.folder = distributed.broadcast_from_main(
-            lambda: avoid_finished(Path(self.folder or claim_folder(trainer)))
-        )
-        self.scores = None
-        if pl_module.output is None:
-            pl_module.output = Path(self.folder, pl_module.output_name)
+        folder = distributed.broadcast_from_main(self.claim, trainer, pl_module)
+        self.folder, self.scores, self._claimed = folder, None, None
+        pl_module.use_folder(folder)
+        for callback in trainer.checkpoint_callbacks:
+            if isinstance(callback, ModelCheckpoint) and callback.dirpath is None:
+                callback.dirpath = str(folder / "checkpoints")
 
     def on_fit_start(self, trainer: L.Trainer, pl_module: Any) -> None:
         """Write the settings."""
         if self.folder is not None and trainer.is_global_zero and not is_fast_dev_run(trainer):
-            begin_fit_record(
-                Path(self.folder),
-                pl_module,
-                pl_module.matting_data,
-                trainer,
-                self._began,
-                self._experiment,
-            )
+            _begin_record(Path(self.folder), pl_module, trainer, self._began, self.facts)
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Score the model that was written, and mark the fit as finished."""
-        if stage != "predict" and isinstance(pl_module, PTQPhase) and trainer.is_global_zero:
+        if stage != "predict" and trainer.is_global_zero:
             self._coverage = describe_scoring(trainer, pl_module, stage)
             for logger in trainer.loggers if self._coverage else ():
                 logger.log_hyperparams(coverage_values(self._coverage))
@@ -179,24 +190,11 @@ def describe_fit(
     return as_json(settings)  # type: ignore[no-any-return]
 
 
-def begin_fit_record(
-    folder: Path,
-    phase: PTQPhase,
-    data: VideoMattingDataModule | None,
-    trainer: L.Trainer,
-    began: str,
-    experiment: Experiment | None = None,
+def _begin_record(
+    folder: Path, phase: PTQPhase, trainer: L.Trainer, began: str, of_command: Mapping[str, Any]
 ) -> None:
-    """Write ``run.json``: commit, versions, settings, and the fit's initial model.
-
-    Args:
-        folder: folder of the fit.
-        phase: the phase to fit.
-        data: the datamodule; None for a custom DataLoader.
-        trainer: the trainer that runs the fit.
-        began: when the command began, from :func:`ptq4vm.reporting.run_folder.now`.
-        experiment: the options of the command.
-    """
+    """Write ``run.json``: commit, versions, settings, and the fit's initial model."""
+    data = phase.matting_data
     settings, start = describe_fit(phase, data, trainer), _describe_start(phase)
     facts = {
         "seed": settings["data"]["seed"],
@@ -208,8 +206,8 @@ def begin_fit_record(
         "wandb_run": wandb_run_id(trainer.loggers),
         "sweep_trial": sweep_trial(),
         "slurm_job": slurm_job(),
-        "experiment": experiment and experiment.key,
-        "options": experiment and experiment.options,
+        "chosen": phase.chosen,
+        **of_command,
         "mask": phase.network.mask,
         "code_folders": [name for name in CODE_FOLDERS if name in sys.path],
         "finished": None,
@@ -225,7 +223,7 @@ def begin_fit_record(
 
 def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
     """Return the path, seed and settings of the phase's initial model; None if it has none."""
-    model = getattr(phase, "checkpoint", None) or getattr(phase, "slim", None)
+    model = phase.checkpoint or getattr(phase, "slim", None)
     if not isinstance(model, Path):
         return None
     start = {"model": str(model.resolve()), "seed": None, "settings": None}

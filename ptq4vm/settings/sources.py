@@ -1,10 +1,6 @@
-"""Tracking of which settings are set explicitly, and by which file or option.
+"""The files and options of a command, each with the settings that it has."""
 
-Settings are named by their paths without ``init_args``, such as ``gac.lr``. A group's path stands
-for all of its settings. jsonargparse merges the values, and ``decide.py`` then applies its rules.
-"""
-
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import pairwise
 from os.path import isfile
@@ -16,10 +12,7 @@ from jsonargparse import get_loader
 
 from ptq4vm.errors import flat_settings
 from ptq4vm.recipes import parse_config, recipes_folder
-from ptq4vm.settings.batches import BATCH_PATHS
 from ptq4vm.utils.yaml_files import SECTIONS
-
-_RECIPE = "recipe."
 
 
 class Source(NamedTuple):
@@ -64,38 +57,3 @@ def read_sources(argv: Sequence[str]) -> list[Source]:
         if isinstance(value, dict):
             sources.append(Source(value, file))
     return sources
-
-
-def explicit_keys(sources: Sequence[Source]) -> set[str]:
-    """Return the paths that the user set explicitly, plus ``recipe.NAME`` for a shipped recipe.
-
-    Shipped files don't count: they may change between the start of a job and its resumption.
-    """
-    own = [source for source in sources if not source.is_shipped]
-    recipes = [each.file.stem for each in sources if each.file and each.is_in(recipes_folder())]
-    stated = {path for source in own for path in source.paths}
-    for local, total, _ in BATCH_PATHS:  # One kind of batch size also decides the other kind.
-        last = last_source(sources, local, total)
-        if not last.is_shipped and (last.paths.get(local) or last.paths.get(total)):
-            stated |= {local, total}
-    return stated | {f"{_RECIPE}{name}" for name in recipes[-1:]}  # The others are its bases.
-
-
-def last_source(sources: Sequence[Source], *paths: str) -> Source:
-    """Return the last source that sets one of these paths, or an empty source."""
-    return next((each for each in reversed(sources) if each.paths.keys() & paths), Source({}))
-
-
-def chosen_recipe(stated: Collection[str]) -> str | None:
-    """Return the shipped recipe that the user selected, directly or as a base."""
-    return next((name.removeprefix(_RECIPE) for name in stated if name.startswith(_RECIPE)), None)
-
-
-def is_explicit(path: str, stated: Collection[str]) -> bool:
-    """Return whether ``stated`` contains this path, a parent group, or a setting below the path."""
-    return is_covered(path, stated) or any(name.startswith(f"{path}.") for name in stated)
-
-
-def is_covered(path: str, stated: Collection[str]) -> bool:
-    """Return whether ``stated`` contains this path or one of its parent groups."""
-    return any(f"{path}.".startswith(f"{name}.") for name in stated)

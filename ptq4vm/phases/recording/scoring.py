@@ -1,8 +1,11 @@
 """Score a finished fit, reusing the results of its last validation and of the score cache."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
+from typing import TYPE_CHECKING
 
 import lightning.pytorch as L
 import torch
@@ -15,9 +18,8 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
-from ptq4vm.phases import GACModule, MattingModule, PTQPhase
 from ptq4vm.phases.fitting.initial_model import load_initial_model
-from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
+from ptq4vm.phases.fitting.matting_module import FloatMattes, MattingModule, NoisyFrames
 from ptq4vm.phases.fitting.pictures import (
     PANELS,
     decode_picture,
@@ -25,8 +27,14 @@ from ptq4vm.phases.fitting.pictures import (
     log_picture,
     picture_loggers,
 )
-from ptq4vm.pipeline.scoring.cache import NOISY, ClipCounter, cache_path, mean_scores, measure_once
-from ptq4vm.pipeline.scoring.summary import FitScores
+from ptq4vm.phases.recording.score_cache import (
+    NOISY,
+    ClipCounter,
+    cache_path,
+    mean_scores,
+    measure_once,
+)
+from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
 from ptq4vm.settings.scoring import Coverage
@@ -35,6 +43,9 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.progress import WorkBar
 from ptq4vm.utils.terminal import plain_console
+
+if TYPE_CHECKING:
+    from ptq4vm.phases.base import PTQPhase
 
 _TITLES = {
     "float_model": "the float model",
@@ -112,7 +123,7 @@ class _Scorer:
             "result": MattingModule(phase.network, *metrics),
         }
         self.cached = {"noise": NOISY}
-        if isinstance(phase, GACModule):
+        if phase.checkpoint is not None:
             self.modules["start"] = MattingModule(load_initial_model(phase.checkpoint)[0], *metrics)
             self.cached["start"] = digest_file(phase.checkpoint)
         self.validated: dict[str, PerFrameScores] = {"result": {}}

@@ -1,6 +1,6 @@
-"""The summary that `ptq4vm fit` prints when it ends."""
+"""The summary that a fit prints when it ends."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,19 +11,30 @@ from ptq4vm.models.registry import callers_models, origin_of
 from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
-from ptq4vm.pipeline.fit.record import FitRecord
-from ptq4vm.reporting import read_run
+from ptq4vm.phases.recording.record import FitRecord
+from ptq4vm.reporting.advice import fit_model, matte_command, network_option
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
-from ptq4vm.reporting.summary import fit_model, network_option, next_command
+from ptq4vm.reporting.run_folder import read_run
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.terminal import format_command, plain_console
 
 
-class FitSummary(L.Callback):
-    """Print the scores and files of a finished fit, or how to resume an interrupted fit."""
+def _as_argument(path: Path) -> str:
+    return f"ckpt_path={str(path)!r} to Trainer.fit"
 
-    in_python = False
-    """True if the fit comes from `load_fit`, whose options are written differently."""
+
+class FitSummary(L.Callback):
+    """Print the scores and files of a finished fit, or how to resume an interrupted fit.
+
+    Args:
+        resume_option: returns what the user must add to resume from a checkpoint.
+        in_python: False in a command, whose network every other command can open too.
+    """
+
+    def __init__(
+        self, resume_option: Callable[[Path], str] = _as_argument, in_python: bool = True
+    ) -> None:
+        self.resume_option, self.in_python = resume_option, in_python
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Print the scores and files. :class:`FitRecord` must run before this callback."""
@@ -49,7 +60,7 @@ class FitSummary(L.Callback):
         name = pl_module.network.name
         # No command can open a network that only this process knows.
         needs_python = self.in_python and name in callers_models() and origin_of(name) is None
-        usage = next_command(run, "VIDEO")
+        usage = matte_command(run, "VIDEO", fit_model(run), pl_module.network.mask)
         got_worse = bool(run.record.get("better_start"))
         if needs_python:
             model = fit_model(run) if got_worse else pl_module.output
@@ -73,9 +84,7 @@ class FitSummary(L.Callback):
         if not paths or not pl_module.is_fitting or not trainer.is_global_zero:
             return
         latest = max(paths, key=lambda path: path.stat().st_mtime)
-        option = format_command("--ckpt_path", latest)
-        if self.in_python:
-            option = f"'ckpt_path': {str(latest)!r} to the options of load_fit"
+        option = self.resume_option(latest)
         plain_console().print(f"To resume, add {option}", soft_wrap=True)
         is_last = latest.name.startswith("last")
         exception.advice = f"resume with {'--ckpt_path last' if is_last else option}."

@@ -1,1 +1,0 @@
-"""The folder of a Lightning fit: its record, its recipe, and the checkpoint to resume from."""

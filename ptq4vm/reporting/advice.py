@@ -1,0 +1,50 @@
+"""Which model of a run to use, and the options that a command needs to open it."""
+
+from pathlib import Path
+
+from ptq4vm.model_files import START_CHECKPOINT
+from ptq4vm.recipes import read_settings
+from ptq4vm.reporting.best_row import has_no_gain
+from ptq4vm.reporting.results import ResultRow
+from ptq4vm.reporting.run_folder import RunFolder
+from ptq4vm.utils.terminal import format_command
+
+_MASK_OPTIONS = {None: [], "first": ["--mask", "first.png"], "each": ["--mask", "masks.mp4"]}
+
+
+def matte_command(run: RunFolder, clip: str, model: Path, mask: str | None) -> str:
+    """Return the command that mattes a clip with a model of the run, which may take a mask."""
+    options = ["--model", model, *network_option(run), *_MASK_OPTIONS[mask]]
+    return format_command("ptq4vm", "matte", clip, *options, "--alpha", "alpha.mp4")
+
+
+def fit_model(run: RunFolder) -> Path:
+    """Return the model to use after a fit: its own, or its start if the fit made it worse."""
+    if not run.record.get("better_start"):
+        return run.checkpoint(run.bits[0])
+    start = run.folder / START_CHECKPOINT
+    return start if start.is_file() else run.folder
+
+
+def network_option(run: RunFolder) -> list[str]:
+    """Return the option that names a user's network; nothing if the model opens without."""
+    if run.record.get("exported") and not any(better_start(run, row) for row in run.final.values()):
+        return []
+    for path in sorted(run.folder.glob("config.yaml" if run.is_fit else "*/*/config.yaml")):
+        if read_settings(path).get("network") not in (None, run.settings["network"]):
+            return ["--config", str(path)]
+    return []
+
+
+def better_start(run: RunFolder, row: ResultRow) -> ResultRow | None:
+    """Return the row of the user's checkpoint that a row started from, unless it is worse."""
+    name = run.settings.get("rows", {}).get(row.method, {}).get("start")
+    start = next((each for each in run.rows if (each.plan, each.method) == (row.plan, name)), None)
+    if start is None or checkpoint_of(run, start) is None:
+        return None
+    return start if has_no_gain(row, start) else None
+
+
+def checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:
+    """Return the user's checkpoint that a row only scores; None for a row that the run made."""
+    return run.settings["rows"][row.method].get("checkpoint")  # type: ignore[no-any-return]
