@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 from inspect import getfullargspec
+from types import NoneType
+from typing import get_args
 
 import docstring_parser
 import yaml
@@ -108,15 +110,18 @@ def split_print_config(args: list[str]) -> tuple[list[str], list[str]]:
 
 
 def _require_values(parser: ArgumentParser, config: Namespace) -> None:
-    """Reject null for a setting with a non-null default, and a plain value given for a group."""
+    """Reject null for a setting that isn't optional, and a plain value given for a group."""
     defaults = parser.get_defaults()
     for key in {name.split(".")[0] for name, _ in defaults.items()}:
         if isinstance(defaults[key], Namespace) and not isinstance(config.get(key), Namespace):
             raise PTQ4VMError(f"{key} must be a group of settings, not {config.get(key)!r}.")
+    # The parser has no public way to get the type of a setting.
+    kinds = {action.dest: getattr(action, "_typehint", None) for action in parser._actions}
     for key, default in defaults.items():
         # A key may be absent, since each data source class has different keys.
         is_set = key in config and not key.startswith("trainer.")
-        if default is not None and is_set and config[key] is None:
+        is_optional = default is None or NoneType in get_args(kinds.get(key))
+        if is_set and not is_optional and config[key] is None:
             raise PTQ4VMError(f"{key} has no value. Give one, or leave it out.")
 
 
