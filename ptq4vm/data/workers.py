@@ -60,9 +60,8 @@ def worker_options(
     if count > 0 and _SHARED_MEMORY.is_dir():
         size = sum(part.nbytes for part in tree_leaves(make_batch()) if isinstance(part, Tensor))
         free = shutil.disk_usage(_SHARED_MEMORY).free
-        memory = available_memory()
-        if is_pinned and memory is not None:
-            free = min(free, memory // 2)
+        if is_pinned:
+            free = min(free, available_memory() // 2)
         free //= distributed.world_size()
         # Each worker prefetches two batches, and the trainer holds two more.
         fitting = max(0, (free // max(size, 1) - 2) // 2)

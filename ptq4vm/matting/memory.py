@@ -1,7 +1,5 @@
 """Memory estimates for matting."""
 
-import os
-
 from ptq4vm.utils.machine import available_memory
 
 _STREAM, _PIXEL = 130e6, 170
@@ -14,7 +12,4 @@ with one thread. On many cores, FFmpeg's decoder takes up to 0.3 GB more.
 
 def count_fitting(pixels: int) -> int:
     """Return how many clips fit into memory at a time, at least 1."""
-    free = available_memory()
-    if free is None:
-        return os.cpu_count() or 1
-    return max(int(free / (_STREAM + _PIXEL * pixels)), 1)
+    return max(int(available_memory() / (_STREAM + _PIXEL * pixels)), 1)

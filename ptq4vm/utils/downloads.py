@@ -1,27 +1,20 @@
 """Downloads into the cache, verified by checksum."""
 
-import math
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
-from email.utils import parsedate_to_datetime
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
-from ssl import SSLCertVerificationError, SSLEOFError
-from urllib.error import HTTPError, URLError
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.digests import sha256_of
 
-_CONNECT_SECONDS = 10
-_PAUSES = (1, 3, 9)
-"""Seconds before each further try on a connection that dropped."""
-_BUSY = (429, 502, 503, 504)
-"""HTTP statuses of a busy server or proxy that may answer later."""
-_GONE = (404, 410, 451)
-_LONGEST_PAUSE = 60
-"""Most seconds to wait for a busy server before each further try."""
+_TIMEOUT = 10
+_PAUSES = (1, 3)
+"""Seconds before each further try."""
 
 Report = Callable[[str], None]
 Attempt = Callable[[Path], None]
@@ -31,40 +24,9 @@ Attempt = Callable[[Path], None]
 class SourceError(Exception):
     """Failure of one source, after which the next one is tried."""
 
-    remedy = "Connect to the network"
-
-
-class UntrustedError(SourceError):
-    """Certificate that this computer doesn't trust, for example of a company's proxy."""
-
-    remedy = (
-        "Set SSL_CERT_FILE to the certificate file of your network, which its administrator has, "
-        "and check the clock of this computer"
-    )
-
 
 class GoneError(SourceError):
     """File that the server no longer has."""
-
-    remedy = "The file is no longer there. Update ptq4vm"
-
-
-class DroppedError(SourceError):
-    """Connection that broke during the download; worth another try."""
-
-
-class BusyError(SourceError):
-    """Answer of a busy server; worth another try later."""
-
-    remedy = "Run the command again later; a limit on downloads can last half an hour"
-
-    def __init__(self, message: str, seconds: float) -> None:
-        super().__init__(message)
-        self.seconds = seconds
-        """Seconds that the server asks to wait; 0 if it doesn't say."""
-        if seconds:
-            wait = f"{seconds:.0f} s" if seconds < 120 else f"{math.ceil(seconds / 60)} min"
-            self.remedy = f"The server asks to wait {wait}. Run the command again after that"
 
 
 def fetch_file(
@@ -110,7 +72,7 @@ def _fetch(
     fresh: Path, path: Path, sha256: str, sources: Mapping[str, Attempt], say: Report
 ) -> None:
     """Write the file to ``fresh`` from the first source that has it."""
-    reasons, remedy = [], SourceError.remedy
+    reasons = []
     failure = None
     for origin, attempt in sources.items():
         say(f"Downloading {path.name} from {origin}")
@@ -120,86 +82,41 @@ def _fetch(
         except SourceError as error:
             say(f"Download failed: {error}")
             reasons.append(f"\n  {origin}: {error}")
-            if remedy == SourceError.remedy:
-                remedy = error.remedy
             fresh.unlink(missing_ok=True)
             failure = error
         else:
             return
     raise PTQ4VMError(
-        f"Can't download {path.name} (sha256 {sha256}):{''.join(reasons)}\n{remedy}, or save the "
-        f"file as {path} yourself."
+        f"Can't download {path.name} (sha256 {sha256}):{''.join(reasons)}\nCheck the network (a "
+        f"proxy may need SSL_CERT_FILE) and run the command again, or save the file as {path}."
     ) from failure
 
 
 def from_url(url: str, fresh: Path, report: Report | None = None) -> None:
-    """Download a file. Start again if the connection breaks or the server is busy.
+    """Download a file, in up to three tries.
 
     Args:
         url: Address of the file.
         fresh: Path to write it to.
-        report: Callback that receives a line before each wait for a busy server.
+        report: Callback that receives a line before each further try.
 
     Raises:
         SourceError: The download failed.
     """
-    for pause in _PAUSES:
+    for pause in (*_PAUSES, None):
         try:
-            _download(url, fresh)
-        except DroppedError:
-            time.sleep(pause)
-        except BusyError as error:
-            if error.seconds > _LONGEST_PAUSE:
-                raise
-            seconds = error.seconds or 5 * pause
+            with urlopen(url, timeout=_TIMEOUT) as answer:
+                content = answer.read()
+            break
+        except (OSError, HTTPException) as error:
+            if isinstance(error, HTTPError) and error.code == HTTPStatus.NOT_FOUND:
+                raise GoneError(str(error)) from error
+            if pause is None:
+                raise SourceError(str(error)) from error
             if report is not None:
-                report(f"The server is busy ({error}). Trying again in {seconds:.0f} s")
-            time.sleep(seconds)
-        else:
-            return
-    _download(url, fresh)
-
-
-def _download(url: str, fresh: Path) -> None:
-    with fresh.open("wb") as file:
-        file.writelines(_received(url))
-
-
-def _received(url: str) -> Iterator[bytes]:
-    """Yield the content of a file as it arrives."""
-    count = 0
-    try:
-        with urlopen(url, timeout=_CONNECT_SECONDS) as answer:
-            while chunk := answer.read(1 << 20):
-                count += len(chunk)
-                yield chunk
-            expected = answer.headers["Content-Length"]
-    except URLError as error:  # no connection, or an error page
-        message = f"{type(error).__name__}: {error}"
-        if isinstance(error, HTTPError) and error.code in _BUSY:
-            raise BusyError(message, _seconds_until(error.headers["Retry-After"])) from error
-        if isinstance(error, HTTPError) and error.code in _GONE:
-            raise GoneError(message) from error
-        if isinstance(error.reason, ConnectionResetError | ConnectionAbortedError | SSLEOFError):
-            raise DroppedError(message) from error
-        if isinstance(error.reason, SSLCertVerificationError):
-            raise UntrustedError(message) from error
-        raise SourceError(message) from error
-    except (OSError, HTTPException) as error:
-        raise DroppedError(f"{type(error).__name__}: {error}") from error
-    # http.client takes the end of the connection for the end of the file.
-    if expected is not None and count < int(expected):
-        raise DroppedError(f"the connection ended after {count} of {expected} bytes")
-
-
-def _seconds_until(moment: str | None) -> float:
-    """Return the seconds of ``Retry-After``, which has their number or a date; 0 for neither."""
-    if moment is None or moment.isdecimal():
-        return float(moment or 0)
-    try:
-        return max(0.0, parsedate_to_datetime(moment).timestamp() - time.time())
-    except (ValueError, OverflowError):
-        return 0.0
+                report(f"{error}. Trying again in {pause} s")
+            time.sleep(pause)
+    fresh.write_bytes(content)
 
 
 def _check_sum(fresh: Path, sha256: str) -> None:

@@ -7,18 +7,19 @@ import os
 import re
 import reprlib
 import shutil
-import socket
 import stat
-import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import IO, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import uuid4
+
+from filelock import FileLock, Timeout
+from pydantic_core import from_json
 
 from ptq4vm.errors import OutputError, PTQ4VMError, reason, remedy
 from ptq4vm.utils.processes import is_running, this_process
@@ -26,8 +27,6 @@ from ptq4vm.utils.values import use_builtin_fields_
 
 _ABANDONED_AFTER = 24 * 3600.0
 """Seconds after the last write at which another machine's temporary file counts as abandoned."""
-_DEEPEST = 32
-"""Maximum nesting of JSON; files of ptq4vm have at most six levels."""
 _LARGEST = 1e100
 """Maximum magnitude of finite numbers, so that charts can compute with them."""
 _LEAVES = (str, int, float, bool, NoneType)
@@ -40,19 +39,17 @@ _RECENT = 32
 def cache_folder() -> Path:
     """Return ``$PTQ4VM_CACHE``, else ``$XDG_CACHE_HOME/ptq4vm``, else ``~/.cache/ptq4vm``.
 
-    Containers often run as a user without a home, or with one that can't be written. The cache then
-    is in the folder for temporary files.
+    Raises:
+        PTQ4VMError: the user has no home folder.
     """
-    if chosen := os.environ.get("PTQ4VM_CACHE"):
-        return Path(os.path.expanduser(chosen))  # noqa: PTH111  Path raises without a home
-    base = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
-    folder = Path(os.path.expanduser(base), "ptq4vm")  # noqa: PTH111
-    if folder.is_dir():  # perhaps filled before, and read-only
-        return folder
-    parent = next(path for path in folder.parents if path.exists())
-    if folder.parts[0] != "~" and os.access(parent, os.W_OK):
-        return folder
-    return Path(tempfile.gettempdir(), f"ptq4vm-{os.getuid() if hasattr(os, 'getuid') else 0}")
+    default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "ptq4vm")
+    folder = Path(os.environ.get("PTQ4VM_CACHE") or default)
+    try:
+        return folder.expanduser()
+    except RuntimeError as error:
+        raise PTQ4VMError(
+            f"There is no home folder for the cache {folder}. Set PTQ4VM_CACHE to a full path."
+        ) from error
 
 
 # ---- writing -----------------------------------------------------------------------------------
@@ -175,8 +172,7 @@ def _remove_made() -> None:
 def owned(place: Path, folder: bool = False) -> Iterator[None]:
     """Use a file or folder exclusively among processes, inside the context.
 
-    This locks a hidden file. The system releases the lock when the process ends in any way. File
-    systems without locks don't enforce it.
+    This locks a hidden file. The system releases the lock when the process ends in any way.
 
     Args:
         place: file to be written, or folder.
@@ -186,17 +182,22 @@ def owned(place: Path, folder: bool = False) -> Iterator[None]:
         OutputError: another process owns it, or the lock file can't be written.
     """
     path = place / ".lock" if folder else place.with_name(f".{place.name}.lock")
+    lock = FileLock(path, blocking=False, thread_local=False)
     with _writing(path):
-        lock = _acquire(path, place)
+        try:
+            lock.acquire()
+        except Timeout:
+            raise OutputError(
+                f"{place} is in use by another process. Wait for it to finish, or choose another "
+                "place.",
+                place,
+            ) from None
     try:
         yield
     finally:
-        if not lock.closed:  # it is closed in forked processes
-            if sys.platform == "win32":  # which removes a file only if no process has it open
-                lock.close()
-            with suppress(FileNotFoundError, PermissionError):
-                path.unlink()
-            lock.close()
+        if lock.is_locked:  # it isn't in forked processes
+            _remove(path)  # FileLock would leave its file among the results
+            lock.release()
 
 
 def is_owned(folder: Path) -> bool:
@@ -208,46 +209,6 @@ def is_owned(folder: Path) -> bool:
             return False
     except OutputError:
         return True
-
-
-def _acquire(path: Path, place: Path) -> IO[str]:
-    """Open and lock a file that names its owner."""
-    # FileLock leaves its file behind, and can't tell who has it.
-    from filelock import lock_descriptor
-
-    while True:
-        lock = path.open("a+", encoding="utf-8")
-        try:
-            is_ours = lock_descriptor(lock.fileno(), blocking=False)
-        except OSError:  # the file system has no locks
-            is_ours = True
-        if not is_ours:
-            with lock:
-                owner = _read_owner(lock)
-            raise OutputError(
-                f"{place} is in use by {owner}. Wait for it to finish, or choose another place.",
-                place,
-            )
-        with suppress(FileNotFoundError):
-            if os.path.samestat(os.fstat(lock.fileno()), path.stat()):
-                break
-        lock.close()  # the previous owner has removed this file in the meantime
-    # Loader workers, which may outlive this process for some seconds, must not keep the lock.
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=lock.close)
-    lock.truncate(0)
-    # Windows locks the first byte, and refuses to read it. The owner therefore follows a space.
-    lock.write(f" process {os.getpid()} on {socket.gethostname()}")
-    lock.flush()
-    return lock
-
-
-def _read_owner(lock: IO[str]) -> str:
-    try:
-        lock.seek(1 if sys.platform == "win32" else 0)
-        return lock.read().strip() or "another process"
-    except OSError:  # a Windows share refuses to read any part of a locked file
-        return "another process"
 
 
 # ---- reading -----------------------------------------------------------------------------------
@@ -269,37 +230,12 @@ def decode_text(data: bytes, errors: str = "strict") -> str:
 
 
 def parse_json(text: str | bytes) -> Any:
-    """Parse JSON within limits that all later code can handle.
-
-    Allowed are at most 32 levels, integers below 2^64, other finite numbers up to 1e100 in
-    magnitude, and text that can be encoded and has no NUL character.
+    """Parse JSON, which may have infinity and NaN.
 
     Raises:
-        ValueError: the text isn't such JSON.
+        ValueError: the text isn't JSON, or is nested too deeply.
     """
-    try:
-        content = json.loads(text, parse_float=parse_number)
-    except RecursionError as error:
-        raise ValueError("it is nested too deeply") from error
-    level = [content]
-    for _ in range(_DEEPEST):
-        for value in level:
-            if isinstance(value, str):
-                value.encode()  # lone surrogates raise a ValueError
-                if "\0" in value:
-                    raise ValueError("it has a text with a NUL character")
-            elif isinstance(value, int) and abs(value) >= 2**64:
-                raise ValueError("it has an integer of more than 64 bits")
-        level = [inner for value in level for inner in _inside(value)]
-        if not level:
-            return content
-    raise ValueError(f"it is nested more than {_DEEPEST} levels deep")
-
-
-def _inside(value: Any) -> Iterable[Any]:
-    if isinstance(value, dict):
-        return (*value.keys(), *value.values())
-    return value if isinstance(value, list) else ()
+    return from_json(text)
 
 
 def parse_number(text: str) -> float:
@@ -334,7 +270,7 @@ def read_json(
     try:
         if not path.is_file():
             raise OSError("it doesn't exist")
-        content = parse_json(path.read_bytes())
+        content = parse_json(decode_text(path.read_bytes()))
     except (ValueError, OSError) as error:
         raise PTQ4VMError(f"Can't read {path} as JSON: {error}. {remedy}") from error
     return validate(content, kind, expected, path, remedy)

@@ -1,6 +1,5 @@
 """YAML settings, read as people write them."""
 
-import locale
 import os
 import re
 from collections.abc import Callable
@@ -20,12 +19,10 @@ _MAX_DEPTH = 50
 _NAME_OF_DIGITS = re.compile(r"0\d+|(?<!\d)\d+([_:T -]\d+)+")
 """Names such as 0012, 20250101_120000 and 2025-01-01, which YAML reads as 10, 20250101120000 and a
 date."""
-
-
-_SPACE = "[ \\t\u00a0\u2000-\u200b\u202f\u205f\u3000\ufeff]"
-"""Spaces, also those of web pages and chats, and invisible characters."""
-_MARGIN = re.compile(f"^{_SPACE}*(?:-{_SPACE}+)*(?:[^:'\"#\\s]+:(?:{_SPACE}+|$))?", re.MULTILINE)
-"""Indentation, list marks and key of a line, with the spaces that YAML needs there."""
+_ODD_SPACE = re.compile(
+    r"^[ -]*(?:[\w.]+: *)?([\u00a0\u2000-\u200b\u202f\u205f\u3000])", re.MULTILINE
+)
+"""A space of web pages and chats in the indentation or after a key, where YAML takes it as text."""
 SECTIONS = (
     "model", "model.init_args", "model.init_args.qconfig", "data", "trainer", "qconfig", "slim",
     "block_reconstruction", "gac",
@@ -41,27 +38,41 @@ def read_yaml(path: Path) -> Any:
 
     Raises:
         OSError: The file can't be read.
-        PTQ4VMError: Its encoding is unknown, or it is too large.
+        PTQ4VMError: It isn't Unicode, is ambiguous, or is too large.
         yaml.YAMLError: It isn't YAML.
     """
-    return parse_yaml(_read_text(path))
+    with path.open("rb") as file:
+        data = file.read(_MAX_BYTES + 1)
+    if len(data) > _MAX_BYTES:
+        raise PTQ4VMError(f"{path} has more than {_MAX_BYTES:,} bytes. Name a configuration.")
+    try:
+        return parse_yaml(decode_text(data))
+    except UnicodeDecodeError as error:
+        raise PTQ4VMError(f"{path} is not in UTF-8: {error}. Save it as UTF-8.") from error
+    except PTQ4VMError as error:
+        raise PTQ4VMError(f"{path}: {error}") from error
 
 
 def parse_yaml(text: str, load: Callable[[str], Any] | None = None) -> Any:
     """Parse settings as people write them.
 
-    Names of digits stay names, ``~`` and variables are expanded, and spaces copied from a web page
-    are ordinary ones. A section with nothing below it, such as ``trainer:``, is left out.
+    Names of digits stay names, and ``~`` and variables are expanded. A section with nothing below
+    it, such as ``trainer:``, is left out.
 
     Args:
         text: YAML.
         load: parser to use; by default PyYAML's.
 
     Raises:
-        PTQ4VMError: A key is given twice, or the settings are too large.
+        PTQ4VMError: A key is given twice, a space isn't a plain one, or the settings are too large.
         yaml.YAMLError: It isn't YAML.
     """
-    text = _MARGIN.sub(_with_plain_spaces, text)
+    if space := _ODD_SPACE.search(text):
+        line = text.count("\n", 0, space.end()) + 1
+        raise PTQ4VMError(
+            f"Line {line} of a configuration has the special space U+{ord(space[1]):04X}, as "
+            "copied from a web page. Replace it with a plain space."
+        )
     with suppress(yaml.YAMLError):  # reported below
         _require_limits(text)
     text = quote_names(text)
@@ -147,27 +158,6 @@ def _require_unique_keys(node: yaml.Node | None, seen: set[int]) -> None:
                 )
             lines[name] = line
         _require_unique_keys(child, seen)
-
-
-def _with_plain_spaces(margin: re.Match[str]) -> str:
-    visible = re.sub("[\u200b\ufeff]", "", margin[0])
-    return re.sub(_SPACE, lambda space: space[0] if space[0] == "\\t" else " ", visible)
-
-
-def _read_text(path: Path) -> str:
-    """Read text in any Unicode encoding, or in the system's own, in which Windows saves it."""
-    with path.open("rb") as file:
-        data = file.read(_MAX_BYTES + 1)
-    if len(data) > _MAX_BYTES:
-        raise PTQ4VMError(f"{path} has more than {_MAX_BYTES:,} bytes. Name a configuration.")
-    try:
-        return decode_text(data)
-    except ValueError:
-        pass
-    try:
-        return data.decode(locale.getencoding())
-    except ValueError as error:
-        raise PTQ4VMError(f"{path} is not in UTF-8: {error}. Save it as UTF-8.") from error
 
 
 def quote_names(text: str) -> str:

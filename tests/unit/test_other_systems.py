@@ -11,8 +11,10 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import filelock  # noqa: F401  (libraries ask for the system when they are imported)
+import joblib  # noqa: F401
 import onnxruntime  # noqa: F401
 import openvino  # noqa: F401
+import psutil  # noqa: F401
 import pytest
 from forked import Forked
 from jobs import SMALL, flags, write_clips
@@ -53,7 +55,6 @@ def quantize_and_matte(folder):
     """Quantize the tiny network, time its graph, and matte a clip with that."""
     take_away()
     tiny, cli = import_module("tiny"), import_module("ptq4vm.cli")
-    import_module("ptq4vm.utils.machine")._available_on_windows = lambda: 8 * 10**9  # asks kernel32
     weights = tiny.save_weights(folder / "tiny.safetensors")
     clip = folder / "judged/set/two"
     quantize = f"quantize tiny --weights {weights} --data {clip} --recipe w8a8 --size 32x48"

@@ -19,12 +19,6 @@ from ptq4vm.utils import downloads
 NAMES = {"ort.js": b"api", "wasm.js": b"loader", "wasm.wasm": b"code"}
 
 
-class Answer(io.BytesIO):
-    """Answer of a server that doesn't say how long it is."""
-
-    headers = dict.fromkeys(["Content-Length"])
-
-
 def package():
     """Return a package with the runtime's files and another one."""
     packed = io.BytesIO()
@@ -46,6 +40,7 @@ def content(monkeypatch, tmp_path):
     no_npm, unreachable = FileNotFoundError("no program npm"), URLError("no route to host")
     monkeypatch.setattr(web, "run_program", Mock(side_effect=no_npm))
     monkeypatch.setattr(downloads, "urlopen", Mock(side_effect=unreachable))
+    monkeypatch.setattr(downloads, "_PAUSES", ())
     return content
 
 
@@ -64,7 +59,7 @@ def test_npm_is_asked_first_and_then_the_cache(content, monkeypatch):
 
 
 def test_without_npm_the_public_registry_is_asked(content, monkeypatch):
-    source = Mock(return_value=Answer(content))
+    source = Mock(return_value=io.BytesIO(content))
     monkeypatch.setattr(downloads, "urlopen", source)
     assert web.fetch_web_runtime() == NAMES
     url = "https://registry.npmjs.org/onnxruntime-web/-/onnxruntime-web-1.30.0.tgz"
@@ -72,7 +67,7 @@ def test_without_npm_the_public_registry_is_asked(content, monkeypatch):
 
 
 def test_another_package_is_refused(content, monkeypatch):
-    monkeypatch.setattr(downloads, "urlopen", lambda url, timeout: Answer(content + b"more"))
+    monkeypatch.setattr(downloads, "urlopen", lambda url, timeout: io.BytesIO(content + b"more"))
     with pytest.raises(PTQ4VMError, match="expected sha256"):
         web.fetch_web_runtime()
     assert not web.web_runtime_archive().exists()

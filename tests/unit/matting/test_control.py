@@ -1,6 +1,5 @@
 """Tests of what services need: cancelling, limits, errors by kind."""
 
-import os
 import threading
 from types import SimpleNamespace
 
@@ -106,8 +105,7 @@ def test_errors_tell_the_source_from_the_output(tmp_path, model, video):
 ])  # fmt: skip
 def test_memory_limits_the_number_of_streams(tmp_path, monkeypatch, limit, used, expected):
     """A clip of 1920x1080 takes 0.5 GB, of 8 GB or of the 2 GB that a container has left."""
-    monkeypatch.setattr(machine, "sys", SimpleNamespace(platform="linux"))
-    (tmp_path / "meminfo").write_text("MemTotal:  9000000 kB\nMemAvailable:  8000000 kB\n")
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=8_192_000_000))
     if limit is not None:
         prefix = "total_" if used is None else ""
         folder = (tmp_path / limit).parent
@@ -115,16 +113,9 @@ def test_memory_limits_the_number_of_streams(tmp_path, monkeypatch, limit, used,
         (tmp_path / limit).write_text("3000000000\n")
         (tmp_path / (used or "memory/memory.usage_in_bytes")).write_text("1500000000\n")
         (folder / "memory.stat").write_text(f"{prefix}inactive_file 500000000\nother 7\n")
-    free = memory.available_memory(tmp_path / "meminfo", tmp_path)
+    free = memory.available_memory(tmp_path)
     monkeypatch.setattr(memory, "available_memory", lambda: free)
     assert memory.count_fitting(1920 * 1080) == expected
-
-
-def test_half_of_a_macs_memory_counts_as_free(monkeypatch):
-    sizes = {"SC_PHYS_PAGES": 2**19, "SC_PAGE_SIZE": 2**14}  # 8 GiB
-    monkeypatch.setattr(machine, "sys", SimpleNamespace(platform="darwin"))
-    monkeypatch.setattr(os, "sysconf", sizes.get, raising=False)
-    assert memory.count_fitting(3840 * 2160) == 2
 
 
 def test_this_system_tells_its_free_memory():

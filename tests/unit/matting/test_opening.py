@@ -17,7 +17,6 @@ from ptq4vm.deploy.parity import ParityError
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting import ExportedModel, cpu, matte_video, open_model
 from ptq4vm.quantizers import QConfig
-from ptq4vm.utils import machine
 
 SIZE = 36, 52
 
@@ -200,20 +199,6 @@ def test_without_pytorch_a_wrong_model_is_told(cache, tmp_path):
     assert "torch isn't installed" in name
     assert "torch isn't installed" in weights
     assert "run has no finished quantized.safetensors" in run
-
-
-@pytest.mark.parametrize(("files", "limit"), [
-    ({"cpu.max": "150000 100000"}, 2),
-    ({"cpu.max": "max 100000"}, None),
-    ({"cpu/cpu.cfs_quota_us": "400000", "cpu/cpu.cfs_period_us": "100000"}, 4),
-    ({"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, None),
-    ({}, None),
-])  # fmt: skip
-def test_limits_of_containers(tmp_path, files, limit):
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
-    assert machine._container_limit(tmp_path) == limit
 
 
 def test_float16_is_for_float_networks_in_pytorch(network):

@@ -1,15 +1,14 @@
 import errno
 import os
 import signal
-import socket
 import stat
 import subprocess
 import sys
-import tempfile
 import time
+import warnings
+from contextlib import ExitStack
 from pathlib import Path
 
-import filelock
 import pytest
 
 from ptq4vm.errors import PTQ4VMError
@@ -144,16 +143,11 @@ def test_files_have_the_mode_of_the_umask(tmp_path):
 
 def test_a_place_has_one_owner(tmp_path):
     place = tmp_path / "run"
-    process, pid = start(OWNS, place)
-    owner = f"is in use by process {pid} on {socket.gethostname()}"
-    with pytest.raises(PTQ4VMError, match=owner), owned(place, folder=True):
+    process, _ = start(OWNS, place)
+    with pytest.raises(PTQ4VMError, match="run is in use"), owned(place, folder=True):
         pass
     kill(process)
-    with (
-        owned(place, folder=True),
-        pytest.raises(PTQ4VMError, match=f"process {os.getpid()}"),
-        owned(place, True),
-    ):
+    with owned(place, folder=True), pytest.raises(PTQ4VMError, match="in use"), owned(place, True):
         pass
     assert not list(place.iterdir())
 
@@ -171,23 +165,36 @@ def test_a_dead_owners_place_is_taken_over(tmp_path, forked):
     kill(process)
     try:
         assert (tmp_path / ".lock").exists()
-        with owned(tmp_path, folder=True), pytest.raises(PTQ4VMError, match=f"{os.getpid()} on"):
+        with owned(tmp_path, folder=True), pytest.raises(PTQ4VMError, match="in use"):
             owned(tmp_path, folder=True).__enter__()
     finally:
         if forked:
             os.kill(int(child), signal.SIGKILL)
 
 
-def test_what_a_dead_owner_left_is_free_and_so_is_a_place_without_locks(tmp_path, monkeypatch):
-    def no_locks(*_, **__):
+@pytest.mark.posix
+def test_a_file_system_without_locks_can_be_used(tmp_path, monkeypatch):
+    def no_locks(*_):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
-    (tmp_path / ".lock").write_text("process 12 on elsewhere")
-    with owned(tmp_path, folder=True):
-        pass
-    monkeypatch.setattr(filelock, "lock_descriptor", no_locks)
-    with owned(tmp_path, folder=True), owned(tmp_path, folder=True):
-        pass
+    monkeypatch.setattr("fcntl.flock", no_locks)
+    with warnings.catch_warnings(action="ignore"), owned(tmp_path, folder=True):
+        assert files.is_owned(tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.posix
+def test_a_forked_worker_that_leaves_the_context_does_not_release_the_place(tmp_path):
+    with ExitStack() as stack:
+        stack.enter_context(owned(tmp_path, folder=True))
+        worker = os.fork()
+        if worker == 0:
+            try:
+                stack.close()
+            finally:
+                os._exit(0)
+        os.waitpid(worker, 0)
+        assert files.is_owned(tmp_path)
 
 
 def test_of_many_that_start_at_once_one_gets_it(tmp_path):
@@ -234,7 +241,7 @@ def test_a_windows_share_says_otherwise_that_a_place_is_in_use(tmp_path, monkeyp
             raise PermissionError(errno.EACCES, "Permission denied") from None
 
     monkeypatch.setattr(fcntl, "flock", flock)
-    with owned(tmp_path, folder=True), pytest.raises(PTQ4VMError, match=f"process {os.getpid()}"):
+    with owned(tmp_path, folder=True), pytest.raises(PTQ4VMError, match="in use"):
         owned(tmp_path, folder=True).__enter__()
 
 
@@ -244,22 +251,15 @@ def test_a_long_process_forgets_the_names_of_finished_files(tmp_path):
     assert len(files._made) < 50
 
 
-def test_the_cache_is_in_the_home_folder_unless_there_is_none_to_write_to(tmp_path, monkeypatch):
+def test_the_cache_is_in_the_home_folder_if_there_is_one(tmp_path, monkeypatch):
     for name in ("PTQ4VM_CACHE", "XDG_CACHE_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("USERPROFILE" if sys.platform == "win32" else "HOME", str(tmp_path))
     assert files.cache_folder() == tmp_path / ".cache" / "ptq4vm"
 
-    monkeypatch.setattr(os, "access", lambda *_: False)
-    assert files.cache_folder().parent == Path(tempfile.gettempdir())
-    (tmp_path / ".cache" / "ptq4vm").mkdir(parents=True)  # in a read-only image
-    assert files.cache_folder() == tmp_path / ".cache" / "ptq4vm"
-
-    monkeypatch.undo()
-    for name in ("PTQ4VM_CACHE", "XDG_CACHE_HOME"):
-        monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(os.path, "expanduser", lambda path: path)  # as for an unknown user
-    assert files.cache_folder().parent == Path(tempfile.gettempdir())
+    with pytest.raises(PTQ4VMError, match="Set PTQ4VM_CACHE"):
+        files.cache_folder()
 
 
 @pytest.mark.posix

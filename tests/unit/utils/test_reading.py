@@ -23,11 +23,7 @@ class Config:
     names: tuple[str, ...] = ()
 
 
-@pytest.mark.parametrize(
-    "text",
-    ["[" * 10_000 + "]" * 10_000, "[" * 33 + "]" * 33, "1" * 400, "1" * 5000, "1e308", str(2**64),
-     '"\\ud800"', '"\\u0000"', '{"\\u0000": 1}', "{", ""],
-)  # fmt: skip
+@pytest.mark.parametrize("text", ["[" * 10_000 + "]" * 10_000, "1" * 5000, '"\\ud800"', "{", ""])
 def test_json_that_nothing_can_work_with_is_refused(text, tmp_path):
     with pytest.raises(ValueError):  # noqa: PT011  (includes JSONDecodeError)
         parse_json(text)
@@ -35,6 +31,13 @@ def test_json_that_nothing_can_work_with_is_refused(text, tmp_path):
     path.write_text(text)
     with pytest.raises(PTQ4VMError, match=r"file\.json as JSON"):
         read_json(path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_json_is_read_as_editors_save_it(tmp_path, encoding):
+    path = tmp_path / "file.json"
+    path.write_bytes('{"büro": [Infinity, 0.1]}\r\n'.encode(encoding))
+    assert read_json(path) == {"büro": [float("inf"), 0.1]}
 
 
 def test_what_is_no_file_is_refused(tmp_path):

@@ -1,6 +1,5 @@
 """Tests of settings as people write them."""
 
-import locale
 from pathlib import Path
 
 import pytest
@@ -22,16 +21,14 @@ def test_numbers_and_broken_files_stay_as_they_are():
         assert quote_names(text) == text
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
-def test_settings_are_read_in_their_encoding(tmp_path, monkeypatch, encoding):
-    monkeypatch.setattr(locale, "getencoding", lambda: "cp1252")  # as on Windows
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_settings_are_read_in_their_encoding(tmp_path, encoding):
     path = tmp_path / "a.yaml"
     path.write_bytes("output: runs/büro\n".encode(encoding))
     assert read_yaml(path) == {"output": "runs/büro"}
 
 
-def test_an_unknown_encoding_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr("locale.getencoding", lambda: "UTF-8")
+def test_an_unknown_encoding_is_named(tmp_path):
     (tmp_path / "a.yaml").write_bytes("output: büro".encode("cp1252"))
     with pytest.raises(PTQ4VMError, match=r"a\.yaml .*UTF-8"):
         read_yaml(tmp_path / "a.yaml")
@@ -58,15 +55,22 @@ def test_commands_read_settings_as_they_are_meant(tmp_path, monkeypatch, capsys)
     assert settings["data"]["held_out"] == ["0012", 13, "20250101_120000"]
 
 
-def test_spaces_copied_from_a_web_page_are_ordinary_ones(tmp_path):
-    text = (
-        "base:\u00a0quick\n"
-        "data:\n\u00a0 root:\u202f/clips\n\u2003\u200b\u2003bits:\n  -\u00a0W8A8\n"
-        "\u200bfile: Screenshot -\u00a09.41.00\u202fAM.png\n"
-    )
-    (tmp_path / "a.yaml").write_text(text, encoding="utf-8")
-    assert read_yaml(tmp_path / "a.yaml") == {
-        "base": "quick",
-        "data": {"root": "/clips", "bits": ["W8A8"]},
-        "file": "Screenshot -\u00a09.41.00\u202fAM.png",
-    }
+@pytest.mark.parametrize(
+    "line", ["base:\u00a0quick", "\u00a0 root: /clips", "  -\u202fW8A8", "\u200bbits: W8A8"]
+)
+def test_a_space_copied_from_a_web_page_is_named_with_its_line(tmp_path, line):
+    (tmp_path / "a.yaml").write_text(f"data:\n{line}\n", encoding="utf-8")
+    with pytest.raises(PTQ4VMError, match=r"a\.yaml: Line 2 .* space U\+"):
+        read_yaml(tmp_path / "a.yaml")
+
+
+def test_special_spaces_in_a_name_are_kept(tmp_path):
+    name = "Screenshot -\u00a09.41.00\u202fAM.png"
+    (tmp_path / "a.yaml").write_text(f"file: {name}\n", encoding="utf-8")
+    assert read_yaml(tmp_path / "a.yaml") == {"file": name}
+
+
+def test_a_double_key_is_named_with_its_file(tmp_path):
+    (tmp_path / "a.yaml").write_text("data: {seed: 1}\ndata: {root: clips}\n")
+    with pytest.raises(PTQ4VMError, match=r"a\.yaml: data is given twice.* 1 and 2"):
+        read_yaml(tmp_path / "a.yaml")

@@ -275,12 +275,6 @@ def test_a_reset_during_the_handshake_is_tried_again(footage, tmp_path, monkeypa
     assert (tmp_path / "data/people/two.avi").is_file()
 
 
-def test_a_long_wait_is_told_at_once(footage, tmp_path, monkeypatch):
-    fail_for(monkeypatch, "two.avi", [HTTPError("", 429, "Busy", {"Retry-After": "1800"}, None)])
-    with pytest.raises(PTQ4VMError, match="wait 30 min"):
-        fetch(footage, tmp_path)
-
-
 def test_the_working_directory_is_filled_and_causes_no_warning(footage, tmp_path, monkeypatch):
     (tmp_path / "data").mkdir()
     monkeypatch.chdir(tmp_path / "data")
