@@ -8,7 +8,7 @@ from typing import Any
 
 from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.calibration.sampling import ClipsTooShort
-from ptq4vm.data.evaluation import working_size
+from ptq4vm.data.sources.videos import working_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import find_checkpoint, load_quantized
 from ptq4vm.graph.float_model import find_weights

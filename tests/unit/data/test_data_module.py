@@ -30,7 +30,7 @@ from ptq4vm.data import (
     workers,
 )
 from ptq4vm.data.calibration.sampling import draw_sequences
-from ptq4vm.data.evaluation import collate_chunk
+from ptq4vm.data.evaluation.loader import collate_chunk
 from ptq4vm.data.sources.base import LEAST
 from ptq4vm.data.sources.composites import BackgroundClips
 from ptq4vm.data.workers import choose_workers, worker_options

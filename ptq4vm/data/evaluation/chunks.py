@@ -1,135 +1,37 @@
-"""What gets scored: the clips, their frames, their downsample ratio and the protocol.
-
-Fits, ``validate``, ``test``, ``quantize`` and ``evaluate`` all score :class:`EvaluationChunks`.
-"""
+"""Evaluation clips in chunks, with their downsample ratio, protocol and float mattes."""
 
 import copy
 import math
 import warnings
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple, Self
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
-from torch.utils.data import DataLoader, Dataset, Subset
-from torch.utils.data.distributed import DistributedSampler
+from torch.utils.data import Dataset
 
-from ptq4vm.data.calibration.dataset import CalibrationSet, build_sequences
 from ptq4vm.data.calibration.people import require_people
-from ptq4vm.data.calibration.sampling import SequencePlace, draw_sequences
-from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES, in_held_out_folders, names_videos
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.scan.files import cover_crop_clip
-from ptq4vm.data.scan.inventory import WITH_ALPHA
-from ptq4vm.data.sources.base import HELD_OUT_FOLDER, ClipSource, DataSettings, Progress
-from ptq4vm.data.sources.builtin import Builtin
-from ptq4vm.data.sources.composites import CutOuts, Foregrounds, ScoredPeople
-from ptq4vm.data.sources.image_folders import EvaluationTree
+from ptq4vm.data.sources.base import ClipSource, Progress
 from ptq4vm.data.sources.videos import Videos, working_size
 from ptq4vm.data.storage import CheckedFiles, file_name, make_folder
-from ptq4vm.data.workers import worker_options
-from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.scoring import LEAST_ALPHA, Protocol, choose_protocol, has_person
-from ptq4vm.types import FlowEstimator, MattingClip, Teacher
+from ptq4vm.types import MattingClip, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.quiet import ShardWarning
 from ptq4vm.video.cuts import CutDetector
 
-HELD_OUT_CLIPS, HELD_OUT_FRAMES = 8, 24
-Scenes = tuple[CutOuts, list[SequencePlace], int]
-"""Source, locations and length of the sequences of held-out people."""
-_UNSCALED_CHUNK = 6
-_PEOPLE_CLIPS, _PEOPLE_FRAMES = 16, 3
-"""Limits on the held-out videos that a fit scores besides its evaluation set: clips and frames."""
 _PROBES = 32
 """Number of frames to check for people if a video starts without any."""
 _CLEAR_ALPHA = 10 * LEAST_ALPHA
 """Mean alpha above which a single frame counts as showing a person."""
 _LEVELS = 65535
 """Alpha is stored in 16 bits; the step is about 1 % of the smallest errors that are scored."""
-
-
-def open_evaluation(settings: DataSettings) -> ClipSource:
-    """Return the source of evaluation clips; raise a PTQ4VMError if files are missing."""
-    settings = replace(settings, scored=True, enlarge=1.0)
-    if settings.score_held_out and settings.folders("foregrounds") and not names_videos(settings):
-        names = settings.held_out or ["*"]  # "*": every clip in folders such as test
-        return ScoredPeople(settings.folder("foregrounds")).open(replace(settings, held_out=names))
-    if settings.score_held_out:
-        if not settings.held_out:
-            raise PTQ4VMError(
-                "--data.score_held_out needs the names of the videos to score. Name them with "
-                "--data.held_out, or leave out --data.score_held_out."
-            )
-        return _at_working_size(_open_named(settings), settings)
-    if settings.evaluation == HELD_OUT_FOLDER and (videos := _open_folders(settings)):
-        return _at_working_size(videos, settings)
-    if settings.evaluation is not None:
-        return _open_composites(settings.evaluation, replace(settings, held_out=["*"]))
-    return Builtin().open(settings)
-
-
-def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> "EvaluationChunks":
-    """Return the held-out videos at native size, or the evaluation clips if there are none."""
-    is_named = names_videos(settings) or (settings.score_held_out and type(evaluation) is Videos)
-    source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
-    frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
-    return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
-
-
-def open_other_people(
-    settings: DataSettings, evaluation: ClipSource, warmup: int = 0
-) -> "EvaluationChunks | None":
-    """Return the first frames of the held-out videos, to score besides the evaluation clips.
-
-    An image folder dataset has true alpha, but may show the same people as the calibration set. The
-    result is None if there are no held-out videos, or if they are already the evaluation clips.
-    ``warmup`` adds frames for a recurrent state that grows slowly.
-    """
-    if isinstance(evaluation, Videos):
-        return None
-    videos = _open_named(settings) if names_videos(settings) else _open_folders(settings)
-    if videos is None:
-        return None
-    clips = settings.eval_clips or _PEOPLE_CLIPS
-    frames = min(settings.eval_frames or _PEOPLE_FRAMES, _PEOPLE_FRAMES) + warmup
-    return EvaluationChunks(_at_working_size(videos, settings), settings.eval_chunk, clips, frames)
-
-
-def _open_named(settings: DataSettings) -> Videos:
-    return Videos(settings.folder("videos")).open(replace(settings, scored=True, size=None))
-
-
-def _open_folders(settings: DataSettings) -> Videos | None:
-    clips = in_held_out_folders(settings)
-    return Videos().use_entries(settings.root / HELD_OUT_FOLDER, clips, settings) if clips else None
-
-
-def _at_working_size(videos: Videos, settings: DataSettings) -> Videos:
-    if settings.framing == "whole":
-        videos.own_sizes = True
-    else:
-        videos.size = working_size(*videos.read(0, 0, 1).src.shape[-2:])
-    return videos
-
-
-def _open_composites(folder: str, settings: DataSettings) -> ClipSource:
-    """Open an image folder dataset, or a folder of people with alpha, for evaluation.
-
-    Portraits keep their original backgrounds. Foregrounds are composited over photographs.
-    """
-    people = settings.entries(folder, *WITH_ALPHA)
-    if not people or settings.entries(folder, "composite"):
-        return EvaluationTree(folder).open(replace(settings, size=None, labels=True))
-    if all(clip.kind == "portrait" for clip in people):
-        return Foregrounds(folder, as_taken=True).open(replace(settings, size=None))
-    return ScoredPeople(folder).open(settings)
 
 
 class Chunk(NamedTuple):
@@ -400,150 +302,3 @@ class EvaluationChunks(Dataset[MattingClip]):
 
 def _codes(pha: Tensor) -> Tensor:
     return (pha * _LEVELS).round().to(torch.int32).to(torch.uint16)
-
-
-class NoFrames(Dataset[MattingClip]):
-    """One chunk without frames, for ranks without clips in a distributed evaluation."""
-
-    def __len__(self) -> int:
-        return 1
-
-    def __getitem__(self, index: int) -> MattingClip:
-        """Return an empty clip, (0, 3, 1, 1)."""
-        return MattingClip(torch.zeros(0, 3, 1, 1))
-
-
-def collate_chunk(chunks: list[MattingClip]) -> MattingClip:
-    """Add a batch dimension to one chunk: (1, T, C, H, W); name and start are unchanged.
-
-    Raises:
-        ValueError: There is more than one chunk. Chunks differ in length and recurrent state.
-    """
-    if len(chunks) != 1:
-        raise ValueError(f"Expected a batch size of 1 in evaluation, got {len(chunks)} chunks.")
-    return tree_map_only(Tensor, lambda part: part[None], chunks[0])  # type: ignore[no-any-return]
-
-
-def evaluation_loader(
-    clips: Dataset[MattingClip], by_clip: list[list[int]], num_workers: int
-) -> DataLoader[MattingClip]:
-    """Return a loader for this rank's shard. A clip is never split across ranks.
-
-    ``by_clip`` lists the chunk indices of each clip.
-    """
-    share = list(chain.from_iterable(distributed.shard(by_clip)))
-    chunks: Dataset[MattingClip] = Subset(clips, share) if share else NoFrames()
-    # Lightning would replace any other sampler, and split clips across ranks.
-    sampler = DistributedSampler[int](chunks, num_replicas=1, rank=0, shuffle=False)
-    options = worker_options(num_workers, lambda: chunks[0])
-    return DataLoader(chunks, sampler=sampler, collate_fn=collate_chunk, **options)
-
-
-class HeldOutClips(Dataset[MattingClip]):
-    """Cached sequences of people excluded from calibration, as clips without true alpha."""
-
-    def __init__(
-        self, sequences: CalibrationSet, names: list[str], downsample_ratio: float | None = None
-    ) -> None:
-        self.sequences, self.names, self.downsample_ratio = sequences, names, downsample_ratio
-
-    def __len__(self) -> int:
-        return len(self.sequences)
-
-    @property
-    def num_frames(self) -> int:
-        """Total number of frames of all clips."""
-        return len(self) * len(self.sequences[0].src)
-
-    def by_clip(self) -> list[list[int]]:
-        """Return the chunk indices of each clip. Here, every clip is a single chunk."""
-        return [[number] for number in range(len(self))]
-
-    def __getitem__(self, index: int) -> MattingClip:
-        """Return one clip, (T, C, H, W)."""
-        sequence = self.sequences[index]
-        # If the model takes a mask, the mask is the fourth channel.
-        src, mask = sequence.src[:, :3], sequence.src[:, 3:]
-        return MattingClip(
-            src,
-            name=self.names[index],
-            float_pha=sequence.teacher_pha,
-            mask=mask if mask.shape[1] else None,
-            downsample_ratio=self.downsample_ratio,
-        )
-
-
-def draw_held_out(scenes: CutOuts, progress: Progress | None = None) -> Scenes:
-    """Sample sequences of held-out people, short enough to fit into a shot of every person.
-
-    Returns:
-        The scenes, the location of each sequence, and frames per sequence: at most
-        ``HELD_OUT_FRAMES``, and at most the longest shot of each person.
-    """
-    length = HELD_OUT_FRAMES
-    count = min(HELD_OUT_CLIPS, len(scenes))
-    for clip in range(count):  # only the first `count` clips get sampled
-        if progress is not None:
-            progress(clip, count, "reading held-out clips")
-        length = min(length, scenes.longest_shot(clip, length))
-    places = draw_sequences(scenes, HELD_OUT_CLIPS, length, seed=0, progress=progress)
-    return scenes, places, length
-
-
-def draw_held_out_scenes(
-    settings: DataSettings, evaluation: ClipSource, progress: Progress | None = None
-) -> Scenes:
-    """Return held-out people on held-out backgrounds, the sampled sequences and their length.
-
-    The sources must name one folder of videos and one of backgrounds. The scenes have the
-    resolution of the evaluation clips.
-
-    Raises:
-        PTQ4VMError: No source has videos or backgrounds, or ``held_out`` matches none of them.
-    """
-    # Match the evaluation size: difficulty depends on how much of the frame a person fills.
-    size = settings.size
-    if not isinstance(evaluation, Builtin):
-        height, width = evaluation.read(0, 0, 1).src.shape[-2:]
-        size = height, width
-    scenes = CutOuts(settings.folder("videos"), settings.folder("backgrounds"))
-    held_out = replace(
-        settings, scored=True, size=size, enlarge=1.0, seed=0, num_sequences=HELD_OUT_CLIPS
-    )
-    return draw_held_out(scenes.open(replace(held_out, settle=0)), progress)
-
-
-def build_held_out(
-    scenes: Scenes,
-    settings: DataSettings,
-    content: str,
-    teacher: Teacher,
-    flow: FlowEstimator,
-    folder: Path,
-    progress: Progress | None = None,
-    files: CheckedFiles | None = None,
-) -> HeldOutClips:
-    """Build this rank's shard of the missing sequences of held-out people.
-
-    The float model cuts the people out and provides the reference alpha. ``content`` is the
-    fingerprint of the frames. See :func:`build_sequences` for the other arguments.
-    """
-    source, places, length = scenes
-    ratio = auto_downsample_ratio(*source.size) if source.size else 1.0
-    teacher = teacher.at_ratio(ratio)
-    source.use(teacher.finder or teacher)
-    plain = replace(
-        settings, seq_length=length, labels=False, augment=False, enlarge=1.0, settle=0, seed=0
-    )
-    sequences = build_sequences(
-        places,
-        plain,
-        key={"clips": content, "size": source.size, "ratio": ratio, **settings.framing_key()},
-        teacher=teacher,
-        flow=flow,
-        folder=folder,
-        progress=progress,
-        files=files,
-        what="held-out people",
-    )
-    return HeldOutClips(sequences, [source.names[place.clip] for place in places], ratio)
