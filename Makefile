@@ -4,8 +4,7 @@
 # `make test-windows` and `make test-arm` run a short check under Wine and QEMU, before a release.
 # `make test-phone` runs .tflite files on a software GPU and compiles them for an NPU, before a release.
 # `make test-install` runs short fits from a wheel, and from git with pre-releases of dependencies, before a release.
-# `make results` compares the recipes and other methods on public data that it fetches, or on a folder of yours, with
-# DATA=folder [VIDEOS=subfolder]. That takes hours; SCALE=1/50 is a trial. `make bench` measures speed.
+# `make bench` measures the speed of exported models.
 # `make study [DATA=folder]` tests the paper's claims and scores the full fits. It takes many hours; rerun it to resume.
 # `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
 # `make paper DATA=folder [SCALE=1/200] [EVALUATION=subfolder]` runs the paper's comparison, at a share of the published lengths.
@@ -15,7 +14,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal
 
-.PHONY: demo test test-all stress test-windows test-arm test-phone test-install lint docs results study bench gpu paper clean
+.PHONY: demo test test-all stress test-windows test-arm test-phone test-install lint docs study bench gpu paper clean
 
 demo: $(VENV)/installed
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
@@ -61,31 +60,24 @@ lint: $(VENV)/installed-dev
 docs: $(VENV)/installed-dev
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --fresh-env --quiet docs site
 
-results: $(VENV)/installed
-	$(BIN)/pip install --quiet --editable ".[peers]"
-	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(if $(DATA),,$(BIN)/ptq4vm data runs/data)
-	$(BIN)/python benchmarks/results.py --root "$(or $(DATA),runs/data)" \
-		$(if $(VIDEOS),--videos "$(VIDEOS)") $(if $(SCALE),--scale "$(SCALE)")
-
 study: $(VENV)/installed
 	$(BIN)/pip install --quiet --editable ".[peers]"
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
 	$(if $(DATA),,$(BIN)/ptq4vm data runs/data)
-	$(BIN)/python benchmarks/study.py --root "$(or $(DATA),runs/data)"
+	$(BIN)/python -m benchmarks.study --root "$(or $(DATA),runs/data)"
 
 bench: $(VENV)/installed-test
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(BIN)/python benchmarks/speed.py
+	$(BIN)/python -m benchmarks.speed.runtimes
 
 gpu: $(VENV)/installed
-	$(BIN)/python benchmarks/gpu.py $(if $(MINUTES),--minutes $(MINUTES))
-	$(BIN)/python benchmarks/scaling.py --accelerator gpu --root "$(or $(DATA),builtin)"
+	$(BIN)/python -m benchmarks.gpu $(if $(MINUTES),--minutes $(MINUTES))
+	$(BIN)/python -m benchmarks.speed.scaling --accelerator gpu --root "$(or $(DATA),builtin)"
 
 paper: $(VENV)/installed
 	@test -n "$(DATA)" || { echo "Name the data folder: make paper DATA=FOLDER [SCALE=1/200]"; exit 2; }
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(BIN)/python benchmarks/paper.py --root "$(DATA)" --scale "$(or $(SCALE),1)" \
+	$(BIN)/python -m benchmarks.study.paper --root "$(DATA)" --scale "$(or $(SCALE),1)" \
 		$(if $(EVALUATION),--evaluation "$(EVALUATION)")
 
 $(VENV)/bin/python:

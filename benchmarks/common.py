@@ -4,9 +4,7 @@ import os
 import subprocess
 import sys
 from argparse import ArgumentParser, RawDescriptionHelpFormatter
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from collections.abc import Sequence
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import fmean
@@ -16,14 +14,13 @@ import yaml
 from rich.console import Console
 
 from ptq4vm.utils.files import atomic_write
-from ptq4vm.utils.machine import available_cores, available_memory
+from ptq4vm.utils.machine import available_cores
 from ptq4vm.video.frames import Frame
 
 DOCUMENTS = Path(__file__).parents[1] / "docs"
 CONSOLE = Console(highlight=False)
 CORES = available_cores()
-RUN_BYTES = 8 * 10**9
-"""Memory that is set aside for a run of `quantize`."""
+PROGRAM = (sys.executable, "-m", "ptq4vm")
 QUANTIZE = ("-m", "ptq4vm", "quantize")
 
 
@@ -40,16 +37,13 @@ def write_config(path: Path, config: dict[str, Any]) -> Path:
     return path
 
 
-def quantize(
-    config: dict[str, Any], output: Path, jobs: int = 1, program: Sequence[str] = QUANTIZE
-) -> Path:
+def quantize(config: dict[str, Any], output: Path, jobs: int = 1) -> Path:
     """Run `ptq4vm quantize` in a process of its own, with its log beside the run's folder.
 
     Args:
         config: Configuration.
         output: The run's folder.
         jobs: Processes that share the cores.
-        program: Arguments of Python for another program with `--config` and `--output`.
 
     Returns:
         ``output``.
@@ -59,7 +53,7 @@ def quantize(
     """
     file, log = write_config(output.with_suffix(".yaml"), config), output.with_suffix(".log")
     CONSOLE.print(f"{output}: see {log}", soft_wrap=True)
-    command = [sys.executable, *program, "--config", str(file)]
+    command = [sys.executable, *QUANTIZE, "--config", str(file)]
     environment = {**os.environ, "OMP_NUM_THREADS": str(max(1, CORES // jobs))}
     with log.open("w") as out:
         done = subprocess.run(
@@ -70,18 +64,6 @@ def quantize(
         *_, last = log.read_text().strip().splitlines() or [""]
         raise SystemExit(f"{output} failed with status {done.returncode}; see {log}: {last}")
     return output
-
-
-def runs_at_a_time() -> int:
-    """Return the number of runs that get a core each, and enough memory."""
-    free = available_memory() or 0
-    return max(1, min(CORES, free // RUN_BYTES))
-
-
-def quantize_all(configs: Mapping[Path, dict[str, Any]]) -> list[Path]:
-    """Run configurations, given by their runs' folders, side by side; return the folders."""
-    with ThreadPoolExecutor(runs_at_a_time()) as pool:
-        return list(pool.map(partial(quantize, jobs=CORES), configs.values(), configs))
 
 
 def to_and_fro(frames: Sequence[Frame], count: int) -> list[Frame]:

@@ -4,7 +4,7 @@ The float network is exported once and quantized by each tool, on the calibratio
 ``ptq4vm quantize`` uses with the same data settings, with the float network's recurrent states. The
 quantized graphs are scored as ``ptq4vm evaluate`` scores those of ptq4vm.
 
-    python benchmarks/peers.py --data.root ROOT
+    python -m benchmarks.peers --data.root ROOT
 """
 
 import contextlib
@@ -24,11 +24,11 @@ import lightning.pytorch as L
 import numpy as np
 import onnx
 import torch
-from common import CONSOLE
 from jsonargparse import DefaultHelpFormatter
 from numpy.typing import NDArray
 from torch import Tensor
 
+from benchmarks.common import CONSOLE
 from ptq4vm import evaluate
 from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.parsing.errors import ArgumentParser
@@ -77,8 +77,8 @@ uint8 activations; min-max and percentile ranges) and with NNCF (mixed preset, f
 correction). Score each quantized network and the float network on the evaluation clips, NNCF's in
 OpenVINO, the others in ONNX Runtime.
 
-  python benchmarks/peers.py --data.root ROOT
-  python benchmarks/peers.py --data.root ROOT --peers [nncf] --data.num_sequences 40
+  python -m benchmarks.peers --data.root ROOT
+  python -m benchmarks.peers --data.root ROOT --peers [nncf] --data.num_sequences 40
 
 ROOT contains videomatte240k_layout/, backgrounds/ and evaluation/, as for the recipes in
 lightning_configs/quantize. Equal data settings select the same frames as the recipes; the default
@@ -415,7 +415,7 @@ def main(args: list[str] | None = None) -> int:
     A `PTQ4VMError` is printed in one line without a traceback; the status is then 2.
     """
     parser = ArgumentParser(
-        prog="benchmarks/peers.py", description=_HELP, formatter_class=_HelpFormatter
+        prog="python -m benchmarks.peers", description=_HELP, formatter_class=_HelpFormatter
     )
     parser.add_argument(
         "--config",

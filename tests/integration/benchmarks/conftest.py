@@ -27,7 +27,7 @@ def small_benchmark(script, tmp_path, monkeypatch):
         rows[footage / f"wall-{number}.png"] = ["background", "0", "-"]
     rows[layouts.write_all(footage / "street.avi", layouts.shot(20, 5))] = ["background", "2", "-"]
 
-    true_alpha = script("true_alpha")
+    true_alpha = script("study.true_alpha")
     lines = [true_alpha.SourceFile._fields]
     for path, cells in rows.items():
         lines.append([path.stem, *cells, "a/b", "c", path.name, sha256_of(path), "CC0", "Ann"])

@@ -1,4 +1,4 @@
-"""Tests of benchmarks/gpu.py in its smallest form, on a pretended GPU."""
+"""Tests of benchmarks/gpu in its smallest form, on a pretended GPU."""
 
 import json
 import os
@@ -25,9 +25,9 @@ def gpu(script, tmp_path, monkeypatch):
     """Return the script, whose parts are few and small, and run in this process."""
     weights = tiny.save_weights(tmp_path / "tiny.safetensors")
     line = f"--sizes 192x320 --network tiny --weights {weights} --output {tmp_path}/gpu"
-    parts = script("gpu_parts")
-    speed = script("gpu_speed")
-    gpu = script("gpu", line)
+    parts = script("gpu.parts")
+    speed = script("gpu.speed")
+    gpu = script("gpu.__main__", line)
     monkeypatch.setenv("PTQ4VM_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
     monkeypatch.setattr(speed, "WARMUP", 2)
@@ -46,10 +46,10 @@ def gpu(script, tmp_path, monkeypatch):
 
     def run_process(arguments, log, seconds):
         with log.open("a") as out, redirect_stdout(out), redirect_stderr(out):
-            if arguments[0] == "-m":
+            if arguments[1] == "ptq4vm":
                 return execute("", *arguments[2:])
             with monkeypatch.context() as patch:
-                patch.setattr(sys, "argv", [*arguments, "--frames=2"])
+                patch.setattr(sys, "argv", [*arguments[1:], "--frames=2"])
                 return speed.main() or 0
 
     monkeypatch.setattr(gpu, "list_parts", list_parts)
@@ -83,6 +83,15 @@ def test_each_part_is_run_and_a_broken_one_stops_no_other(gpu, tmp_path, capsys)
     assert all(f"| {title} |" in printed for title in titles)
 
 
+@pytest.mark.usefixtures("_coarse_ranges")
+def test_the_fits_of_the_check_run(script, tmp_path):
+    weights = tiny.save_weights(tmp_path / "tiny.safetensors")
+    small = flags("data.", **SMALL, settle=0)
+    for command in script("gpu.parts").list_fits(tmp_path, "tiny", weights):
+        assert execute("", *command[2:], *small, "--trainer.accelerator=cpu") == 0
+    assert (tmp_path / "whole.safetensors").is_file()
+
+
 def test_what_has_no_time_is_named(gpu, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", [*sys.argv, "--minutes=0"])
     with pretend_gpus():
@@ -92,12 +101,12 @@ def test_what_has_no_time_is_named(gpu, tmp_path, monkeypatch):
 
 def test_without_a_gpu_nothing_is_measured(script, monkeypatch, capsys):
     monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
-    assert script("gpu").main() == 0
+    assert script("gpu.__main__").main() == 0
     assert "torch finds no GPU" in capsys.readouterr().out
 
 
 def test_a_part_that_hangs_is_ended(script, tmp_path):
-    run_process = script("gpu_parts").run_process
+    run_process = script("gpu.parts").run_process
     log = tmp_path / "log"
     assert run_process(["-c", "import time; time.sleep(60)"], log, 0.1) is None
     assert run_process(["-c", "print('said'); exit(3)"], log, 60) == 3
@@ -105,7 +114,7 @@ def test_a_part_that_hangs_is_ended(script, tmp_path):
 
 
 def test_processes_that_end_with_different_networks_fail(script, monkeypatch):
-    parts = script("gpu_parts")
+    parts = script("gpu.parts")
     phase = Namespace(network=tiny.TinyMatting())
     monkeypatch.setattr("ptq4vm.utils.distributed.gather", lambda checksum: [checksum] * 2)
     parts.EqualRanks().on_fit_end(None, phase)
@@ -115,7 +124,7 @@ def test_processes_that_end_with_different_networks_fail(script, monkeypatch):
 
 
 def test_a_run_is_killed_once_in_its_second_block(script, tmp_path, monkeypatch):
-    callback = script("gpu_parts").KilledOnce()
+    callback = script("gpu.parts").KilledOnce()
     killed = []
     monkeypatch.setattr("os.kill", lambda *call: killed.append(call))
     for epoch in (0, 1, 1):
@@ -127,7 +136,7 @@ def test_a_run_is_killed_once_in_its_second_block(script, tmp_path, monkeypatch)
 def test_a_row_that_fails_stops_no_other_and_is_named(script, tmp_path, monkeypatch):
     weights = tiny.save_weights(tmp_path / "tiny.safetensors")
     line = f"--size 32x48 --network tiny --weights {weights} --output {tmp_path}/rows.json"
-    speed = script("gpu_speed", line)
+    speed = script("gpu.speed", line)
 
     def fail():
         raise torch.OutOfMemoryError("CUDA out of memory.\nMore")
@@ -139,7 +148,7 @@ def test_a_row_that_fails_stops_no_other_and_is_named(script, tmp_path, monkeypa
     rows = json.loads((tmp_path / "rows.json").read_text())["rows"]
     assert [row["name"] for row in rows] == ["32x48, first", "32x48, second", "32x48, third"]
     assert rows[1]["error"] == "OutOfMemoryError: CUDA out of memory."
-    problems = script("gpu").list_problems({"speed": {"rows": rows, "error": "status 1"}})
+    problems = script("gpu.__main__").list_problems({"speed": {"rows": rows, "error": "status 1"}})
     assert problems[0] == "32x48, second: OutOfMemoryError: CUDA out of memory."
     assert len(problems) == 2
 
@@ -149,7 +158,7 @@ def test_sums_of_codes_are_integers_on_a_cpu(script, tmp_path, monkeypatch):
     network = calibrated(tiny.TinyMatting(), QConfig(), (32, 48))
     path = tmp_path / "quantized.safetensors"
     save_quantized(network, QConfig(), path, {})
-    assert script("gpu_sums", f"{path} --device cpu --output {tmp_path}/rows.json").main() == 0
+    assert script("gpu.sums", f"{path} --device cpu --output {tmp_path}/rows.json").main() == 0
     rows = json.loads((tmp_path / "rows.json").read_text())["rows"]
     assert [row["not integers"] for row in rows] == [0, 0]
     assert max(row["levels off"] for row in rows) < 0.1
@@ -157,7 +166,7 @@ def test_sums_of_codes_are_integers_on_a_cpu(script, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("status", "expected"), [(1, 0), (0, 1)])
 def test_the_end_after_a_failure_is_timed(script, tmp_path, monkeypatch, status, expected):
-    failure = script("gpu_failure")
+    failure = script("gpu.failure")
     text = f"{failure.FAILURE}{{}} s"
     code = f"import time; print({text!r}.format(time.time())); exit({status})"
     monkeypatch.setattr(sys, "argv", ["", f"--output={tmp_path}/a/rows.json", "--", "-c", code])

@@ -4,7 +4,6 @@ import importlib
 import importlib.util
 import json
 from functools import partial
-from pathlib import Path
 
 import cv2
 import numpy as np
@@ -18,14 +17,12 @@ from ptq4vm.deploy import export_onnx
 from ptq4vm.matting.runtimes import open_session
 from ptq4vm.models import create_model, registry
 
-BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 HEIGHT, WIDTH = 48, 64
 
 
 @pytest.fixture
-def peers(monkeypatch):
-    monkeypatch.syspath_prepend(str(BENCHMARKS))
-    return importlib.import_module("peers")
+def peers(script):
+    return script("peers")
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Tests of benchmarks/study.py, its other entry points, error_maps.py and testset.py."""
+"""Tests of benchmarks/study, error_maps.py and testset.py."""
 
 import csv
 import re
@@ -31,7 +31,7 @@ def read_list(path):
 
 
 def test_the_test_set_is_pinned_and_shares_no_file_with_the_data(script):
-    files, data = read_list(script("testset").LIST), read_list(public.LIST)
+    files, data = read_list(script("study.testset").LIST), read_list(public.LIST)
     for column in ("name", "sha256"):  # both lists share one download cache
         further = {file[column] for file in files} - {file[column] for file in data}
         assert len(further) == len(files) >= 21
@@ -43,7 +43,7 @@ def test_the_test_set_is_pinned_and_shares_no_file_with_the_data(script):
 
 
 def test_intervals_are_over_scenes_and_ratios_within_seeds(script):
-    tables = script("study_tables")
+    tables = script("study.tables")
     before = [{"a": 2, "b": 4, "c": 8}, {"a": 8, "b": 4, "c": 2}]
     after = [{"c": 8, "b": 1, "a": 1}, {"c": 8, "b": 4, "a": 2}]
     interval = ttest_rel(np.log([2**0.5, 2, 8]), np.log([4, 4, 4])).confidence_interval()
@@ -60,14 +60,14 @@ def test_the_backgrounds_of_a_scene_count_as_one_sample(script):
         "set/a_bay": {"mad": [5, 7]},
         "set/b_bay": {"mad": [2]},
     }
-    assert script("study_scores").scene_means(errors, "mad") == {"set/a": 4, "set/b": 2}
+    assert script("study.scores").scene_means(errors, "mad") == {"set/a": 4, "set/b": 2}
 
 
 def test_each_row_has_its_seeds_and_its_baselines(script):
-    fits = script("study_fits")
+    fits = script("study.fits")
     runs = fits.plan_runs(fits.FITS, None)
     assert Counter(run.fit for run in runs) == {name: fit.seeds for name, fit in fits.FITS.items()}
-    pairs = script("study_tables").comparisons(dict.fromkeys(runs))
+    pairs = script("study.tables").comparisons(dict.fromkeys(runs))
     starts = {names: [str(run) for run in by_run.values()] for names, by_run in pairs.items()}
     assert starts == {
         ("qdrop_gac", "qdrop"): ["qdrop-0", "qdrop-1"],
@@ -84,7 +84,7 @@ def test_each_row_has_its_seeds_and_its_baselines(script):
 
 
 def test_the_published_grids_are_those_of_the_published_file(script, capsys):
-    options = script("study_fits").FITS["grids"].options
+    options = script("study.fits").FITS["grids"].options
     with pytest.raises(SystemExit, match="0"):
         execute(f"fit {options} --print_config")
     model = yaml.safe_load(capsys.readouterr().out)["model"]["init_args"]
@@ -94,7 +94,7 @@ def test_the_published_grids_are_those_of_the_published_file(script, capsys):
 
 
 def test_cpu_time_adds_up_over_resumed_fits_or_is_unknown(script, tmp_path):
-    fits = script("study_fits")
+    fits = script("study.fits")
     run, path = fits.Run("qdrop", 0), tmp_path / "qdrop-0.time.json"
     busy = [sys.executable, "-c", "import time\nwhile time.process_time() < 0.2: pass"]
     fits._run_timed(busy, path, resumes=True)
@@ -105,10 +105,10 @@ def test_cpu_time_adds_up_over_resumed_fits_or_is_unknown(script, tmp_path):
 
 
 def test_the_minutes_of_a_fit_follow_those_of_its_start(script):
-    Run = script("study_fits").Run
+    Run = script("study.fits").Run
     minutes = {("qdrop", 0): 4, ("qdrop", 1): 6, ("qdrop_ofa", 0): 10, ("qdrop_ofa", 1): None}
     records = {Run(*run): SimpleNamespace(cpu_minutes=value) for run, value in minutes.items()}
-    minutes_cell = script("study_tables").minutes_cell
+    minutes_cell = script("study.tables").minutes_cell
     assert minutes_cell([Run("qdrop_ofa", 0), Run("qdrop_ofa", 1)], records) == "5 + 10"
     assert minutes_cell([Run("qdrop_ofa", 1)], records) == "6 + –"
 
@@ -116,22 +116,18 @@ def test_the_minutes_of_a_fit_follow_those_of_its_start(script):
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("--studies ablation", "Use --fits"),
         ("--only qdrop --fits qdrop_ofa --seeds 4", ": qdrop-4, qdrop_ofa-4.$"),
-        ("--only gac-0 --fits published", ": grids-0, grids_full_gac-0.$"),
+        ("--only gac-0 --fits grids_full_gac", ": grids-0, grids_full_gac-0.$"),
     ],
 )
 def test_a_wrong_option_gets_advice(script, line, advice):
     with pytest.raises(SystemExit, match=advice):
-        script("claims", f"--root data {line}").main()
+        script("study.__main__", f"--root data {line}").main()
 
 
 @pytest.fixture
 def study(script, small_benchmark, tmp_path, monkeypatch, _tiny_for_rvm, _coarse_ranges):
     """Return a function that runs a script on small data, and returns its fits' commands."""
-    # Modules of earlier tests would keep their own imports, without the replacements below.
-    for name in [name for name in sys.modules if name.startswith(("error_maps", "study"))]:
-        del sys.modules[name]
     monkeypatch.chdir(tmp_path)
     layouts.write_foregrounds(tmp_path / "data/videomatte240k_layout")
     layouts.write_backgrounds(tmp_path / "data/backgrounds")
@@ -145,18 +141,18 @@ def study(script, small_benchmark, tmp_path, monkeypatch, _tiny_for_rvm, _coarse
     lines = ["name use starts repository commit path bytes sha256 licence"]
     lines += [f"{p.stem} judge 0 a/b c {p.name} 0 {sha256_of(p)} MIT" for p in files]
     (tmp_path / "list.tsv").write_text("\n".join(lines).replace(" ", "\t"))
-    monkeypatch.setattr("testset.LIST", tmp_path / "list.tsv")
+    monkeypatch.setattr("benchmarks.study.testset.LIST", tmp_path / "list.tsv")
 
-    def run(name, line):
+    def run(line, name="study.__main__"):
         commands = []
 
         def fit_in_process(command, check):
             commands.append(" ".join(command))
             if "fit" not in command:
-                return SimpleNamespace(returncode=script("peers").main(command[2:]))
+                return SimpleNamespace(returncode=script("peers").main(command[3:]))
             return SimpleNamespace(returncode=execute("", *command[command.index("fit") :]))
 
-        monkeypatch.setattr("study_fits.subprocess", SimpleNamespace(run=fit_in_process))
+        monkeypatch.setattr("benchmarks.study.fits.subprocess", SimpleNamespace(run=fit_in_process))
         data = " ".join(map(str, flags("data.", **SMALL, steps_per_epoch=1, settle=0)))
         small = f"{data} --data.source.photographs=false --trainer.limit_val_batches=0"
         script(name, f"--root data {small} {line}").main()
@@ -173,10 +169,10 @@ def rows_of(text, title):
 
 def test_a_stopped_study_resumes_and_its_fits_are_reused(study, document, tmp_path):
     with pytest.raises(SystemExit, match="brecq-1 did not finish"):
-        study("claims", "--only brecq-1 --trainer.max_steps=1")
+        study("--only brecq-1 --trainer.max_steps=1")
 
     page = document("results.md", "claims")
-    brecq, gac = study("claims", "--seeds 1 2 --fits brecq_ofa")
+    brecq, gac = study("--seeds 1 2 --fits brecq_ofa --tables claims")
     assert "--ckpt_path=last" in brecq
     assert re.search(r"--seed_everything=1 .*--model.checkpoint=\S+brecq-1", gac)
     to_truth, to_float = rows_of(page.read_text(), "BRECQ + GAC + OFA")
@@ -186,17 +182,17 @@ def test_a_stopped_study_resumes_and_its_fits_are_reused(study, document, tmp_pa
     assert len(list(tmp_path.glob("runs/study/scores/*/worst/brecq_ofa-1/1-*.jpg"))) == 4
 
     page = document("results.md", "quality")
-    assert study("quality", "--seeds 1 --fits brecq_ofa") == []
+    assert study("--seeds 1 --fits brecq_ofa --tables quality") == []
     before = rows_of(page.read_text(), "BRECQ")[0][0]
     after = rows_of(page.read_text(), "BRECQ + GAC + OFA")[0][0]
     assert float(after) / float(before) == pytest.approx(float(to_float[2]), abs=0.02)
 
 
 def test_finished_rows_have_the_scores_of_evaluate(study, document, tmp_path, capsys):
-    study("study", "--only brecq-0")
+    study("--only brecq-0")
     page = document("results.md", "true_alpha")
     capsys.readouterr()
-    assert study("study", "--finished --tables true_alpha") == []
+    assert study("--finished --tables true_alpha") == []
     printed = capsys.readouterr().out
     assert "\nold\n" in page.read_text()
     assert not rows_of(printed, "QDrop")
@@ -214,21 +210,21 @@ def test_finished_rows_have_the_scores_of_evaluate(study, document, tmp_path, ca
 
 def test_records_give_the_tables_without_fits_or_clips(study, document, tmp_path):
     page = document("results.md", "true_alpha")
-    study("study", "--fits brecq --tables true_alpha --records records")
+    study("--fits brecq --tables true_alpha --records records")
     table = page.read_text()
     assert len(rows_of(table, "BRECQ")) == 3
     for folder in ("data", "runs", "cache"):
         shutil.rmtree(tmp_path / folder)
 
     page = document("results.md", "true_alpha")
-    assert study("study", "--fits brecq --records records") == []
+    assert study("--fits brecq --records records") == []
     assert page.read_text() == table
 
 
 def test_the_published_tables_are_those_of_the_records(script, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    shutil.copytree(ROOT / "benchmarks/records", "records")
-    script("study", "--root none --records records --finished").main()
+    shutil.copytree(ROOT / "benchmarks/study/records", "records")
+    script("study.__main__", "--root none --records records --finished").main()
     rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("|")]
     page = (ROOT / "docs/results.md").read_text(encoding="utf-8")
     tables = re.findall(r"<!-- table (?:true_alpha|quality|claims) -->(.*?)<!--", page, re.DOTALL)
@@ -236,7 +232,7 @@ def test_the_published_tables_are_those_of_the_records(script, tmp_path, monkeyp
 
 
 def test_the_picture_shows_the_camera_clip_with_the_median_gain(script):
-    error_maps = script("error_maps")
+    error_maps = script("figures.error_maps")
     gains = {"dog-woman": 5, "green-wall": 1, "grid-man-i": 2, "library-man-heygen": 0.1}
     before = {f"held_out/{name}.mp4": 10 * gain for name, gain in gains.items()}
     after = dict.fromkeys(before, 10)
@@ -247,7 +243,7 @@ def test_the_picture_shows_the_camera_clip_with_the_median_gain(script):
 def test_the_picture_is_a_loop_of_all_frames_with_a_credit(study, document, tmp_path, capsys):
     (tmp_path / "data/held_out/b.avi").rename(tmp_path / "data/held_out/green-wall.avi")
     images = document("results.md", "quality").with_name("images")
-    assert len(study("error_maps", "")) == 3
+    assert len(study("", "figures.error_maps")) == 3
     assert "mdn/dom-examples" in capsys.readouterr().out
     with Image.open(images / "error_maps.webp") as loop:
         assert (loop.n_frames, loop.info["loop"]) == (6, 0)
@@ -258,8 +254,8 @@ def test_the_picture_is_a_loop_of_all_frames_with_a_credit(study, document, tmp_
 def test_every_fit_of_the_study_runs(study, script, document):
     pytest.importorskip("nncf")
     page = document("results.md", "true_alpha")
-    fits = script("study_fits").FITS
-    assert len(study("study", "--seeds 0 --videos clips")) == len(fits)
+    fits = script("study.fits").FITS
+    assert len(study("--seeds 0 --data.source.videos=clips")) == len(fits)
     for fit in fits.values():
         assert len(rows_of(page.read_text(), fit.title)) == 3
     assert rows_of(page.read_text(), "NNCF")[0][:2] == ["W8A8", "–"]

@@ -1,4 +1,4 @@
-"""Tests of benchmarks/true_alpha.py and compositing.py."""
+"""Tests of benchmarks/study/true_alpha.py and compositing.py."""
 
 import csv
 import re
@@ -22,9 +22,9 @@ def read_layer(folder):
 
 
 def test_the_files_are_pinned_and_in_no_other_list(script):
-    true_alpha = script("true_alpha")
+    true_alpha = script("study.true_alpha")
     files = read_list(true_alpha.LIST)
-    others = read_list(public.LIST) + read_list(script("testset").LIST)
+    others = read_list(public.LIST) + read_list(script("study.testset").LIST)
     for column in ("name", "sha256"):  # all lists share one download cache
         further = {file[column] for file in files} - {file[column] for file in others}
         assert len(further) == len(files)
@@ -49,14 +49,14 @@ def test_the_key_is_linear_and_keeps_only_the_person(script, screen, color, mixe
     frame[10:, 30:60] = (200, 90, 60)
     frame[10:, 60:68] = mixed  # an excess of 60, next to the person
     frame[:8, :8] = 0  # a dark corner
-    cutout = script("compositing").chroma_key(frame, screen, 0, 80)
+    cutout = script("study.compositing").chroma_key(frame, screen, 0, 80)
     assert 255 * cutout[25, 45] == pytest.approx([200, 90, 60, 255])
     assert 255 * cutout[25, 64] == pytest.approx(np.array([*despilled, 255]) / 4, abs=0.01)
     assert not cutout[:, :26].any()
 
 
 def test_a_moving_person_stays_on_the_lower_edge_and_keeps_their_color(script):
-    compositing = script("compositing")
+    compositing = script("study.compositing")
     pha = np.zeros((128, 192))
     pha[32:] = 1
     fgr = np.where(pha[..., None], (1.0, 0, 0), (0, 1.0, 0))

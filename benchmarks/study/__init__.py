@@ -1,0 +1,1 @@
+"""Quality of the fits, and the claims of the paper."""
