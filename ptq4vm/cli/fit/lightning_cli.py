@@ -2,6 +2,7 @@
 
 import os
 import warnings
+from argparse import SUPPRESS
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -30,13 +31,13 @@ from ptq4vm.cli.fit.settings import (
     with_stored_settings,
     write_choices_,
 )
-from ptq4vm.cli.fit.sweeps import go_online_
-from ptq4vm.cli.parsing.errors import ShortErrors
+from ptq4vm.cli.parsing.errors import ArgumentParser, ShortErrors
 from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
+from ptq4vm.cli.parsing.sweeps import go_online_
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases import GACModule, PTQPhase
+from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase, SlimModule
 from ptq4vm.phases.callbacks import LoggedConfig, PromptStop
 from ptq4vm.phases.fitting.data_progress import data_progress
 from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal
@@ -77,7 +78,16 @@ _DRAWN = "PTQ4VM_PARENT_DRAWS"
 
 
 class _Parser(ShortErrors, LightningArgumentParser):
-    """Lightning's parser, with short errors."""
+    """Lightning's parser, with short errors, and with the settings of each phase in its help."""
+
+    def format_help(self) -> str:
+        """Return Lightning's help, which names only the classes of the model, and their options."""
+        texts = [super().format_help()]
+        for phase in (BlockReconstructionModule, GACModule, SlimModule):
+            parser = ArgumentParser(usage=SUPPRESS, add_help=False)
+            parser.add_class_arguments(phase, "model", fail_untyped=False)
+            texts += [f"With --model {phase.__name__}:", parser.format_help()]
+        return "\n".join(texts)
 
 
 class PhaseCLI(LightningCLI):

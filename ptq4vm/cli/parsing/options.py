@@ -10,9 +10,9 @@ import yaml
 from jsonargparse import Namespace, get_loader, set_loader
 from rich.progress import BarColumn, MofNCompleteColumn, TimeRemainingColumn
 
-from ptq4vm.cli.fit.sweeps import go_online_
 from ptq4vm.cli.parsing.argv import configurations_first
 from ptq4vm.cli.parsing.errors import ArgumentParser
+from ptq4vm.cli.parsing.sweeps import go_online_
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
