@@ -1,8 +1,10 @@
 """The full fits, the demo and the README's Python, with the tiny network on the smallest clips."""
 
 import re
+from functools import partial
 from pathlib import Path
 
+import layouts
 import pytest
 import tiny
 from forked import Forked, program, ranks
@@ -108,25 +110,29 @@ def test_two_ranks_retrain():
     assert read_header(Path(run.record["model"]))["made"]["retrained_blocks"]
 
 
-def test_the_python_of_the_readme_gives_an_eight_bit_model(monkeypatch):
-    load_fit = ptq4vm.load_fit
-
-    def shortened(config, stated):
-        return load_fit(config, stated | SHORT | TINY)
-
-    monkeypatch.setattr(ptq4vm, "load_fit", shortened)
+@pytest.mark.usefixtures("_tiny_for_rvm")
+def test_the_python_of_the_readme_writes_two_eight_bit_models(monkeypatch):
+    Path("clips").mkdir()
+    for seed in range(2):
+        layouts.write_all(Path(f"clips/{seed}.avi"), layouts.shot(seed, 6))
+    small = partial(ptq4vm.VideoMattingDataModule, **SMALL, settle=1, steps_per_epoch=2)
+    monkeypatch.setattr(ptq4vm, "VideoMattingDataModule", small)
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     (script,) = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
-    names = {}
-    exec(script, names)
-    assert names["model"].qconfig.bits == "W8A8"
+    exec(script, {})
+    for version, phase in enumerate(["block_reconstruction", "gac"]):
+        folder = Path(f"lightning_logs/version_{version}")
+        assert load_model(folder).qconfig.bits == "W8A8"
+        assert read_header(folder / "quantized.safetensors")["made"]["phase"] == phase
+        for name in ("run.json", "metrics.json", "noise.json", "checkpoints/last.ckpt"):
+            assert (folder / name).is_file()
 
 
 @pytest.mark.usefixtures("_tiny_for_rvm")
 def test_the_example_with_your_own_trainer_runs_both_phases():
     page = (ROOT / "docs" / "experiments.md").read_text(encoding="utf-8")
-    section = page.partition("### With your own Trainer")[2]
+    section = page.partition("## In Python")[2]
     names = {}
     exec(re.search(r"```python\n(.*?)```", section, re.DOTALL)[1], names)
     assert read_header(names["gac"].output)["made"]["phase"] == "gac"
-    assert load_model(names["gac"].output).qconfig.bits == "W4A8"
+    assert names["model"].qconfig.bits == "W4A8"

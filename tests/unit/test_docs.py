@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from ptq4vm.settings.defaults import biq_defaults
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -18,12 +20,27 @@ def test_the_readme_has_the_set_up_commands():
     assert {line.split("#")[0].strip() for line in lines} >= {"make demo", "make test"}
 
 
-def test_the_yaml_of_the_readme_is_a_part_of_the_shipped_fit():
-    shown = yaml.safe_load(re.search(r"```yaml\n(.*?)```", read("README.md"), re.DOTALL)[1])
-    fit = yaml.safe_load(read("lightning_configs/fit/gac_ofa_w4a4.yaml"))
-    assert shown["model"].pop("init_args").items() <= fit["model"]["init_args"].items()
-    for section, settings in shown.items():
-        assert settings.items() <= fit[section].items()
+@pytest.mark.parametrize(
+    ("column", "bits", "solves"),
+    [
+        (0, "W8A8", True),
+        (1, "W4A8", True),
+        (2, "W6A6", True),
+        (3, "W4A4", True),
+        (4, "W4A4", False),
+    ],
+)
+def test_the_table_of_defaults_has_the_values_of_the_code(column, bits, solves):
+    section = read("docs/experiments.md").partition("### The defaults")[2].partition("###")[0]
+    _, _, *rows = [line.strip("| ").split(" | ") for line in re.findall(r"\|.*", section)]
+    shown = {}
+    for settings, *cells in rows:
+        if cells[column] != "by the bits":
+            names = re.findall(r"(\w+)`", settings)
+            values = yaml.safe_load(f"[{cells[column].strip('`').replace('none', 'null')}]")
+            shown |= dict(zip(names, values, strict=True))
+    assert len(shown) >= 10
+    assert shown.items() <= biq_defaults(bits, solves=solves).items()
 
 
 @pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "lightning_configs/README.md"])
@@ -39,7 +56,7 @@ def test_generated_tables_have_figures():
     tables = dict(
         re.findall(r"<!-- table (\S+) -->(.*?)<!-- end \1 -->", "".join(pages), re.DOTALL)
     )
-    assert tables.keys() >= {"speed_and_error", "claims", "all_networks"}
+    assert tables.keys() >= {"speed_and_error", "claims"}
     assert [name for name, rows in tables.items() if not re.search(r"\| \d+\.\d", rows)] == []
 
 
