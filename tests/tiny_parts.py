@@ -31,10 +31,6 @@ class Encoder(Part):
     def suits(network, qconfig):
         return isinstance(network, tiny.TinyMatting) and qconfig.fewest_activation_bits < 8
 
-    @staticmethod
-    def work(size):
-        return 1.0
-
     def draw(self, number, batch_size):
         gain = Random(self.seed + number).uniform(0.5, 1)
         return {name: gain * x[:batch_size] for name, x in self.sample.items()}

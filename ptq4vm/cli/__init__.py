@@ -11,31 +11,20 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
-from pathlib import Path
 from types import FrameType
 
 from ptq4vm import __version__
 from ptq4vm.cli.memory import explain_memory
 from ptq4vm.cli.parsing.argv import (
-    configurations_first,
+    LIGHTNING_COMMANDS,
     did_you_mean,
-    list_configurations,
-    with_base_configurations,
-    with_home,
-    with_long_config,
-    with_null_for_none,
-    with_plain_dashes,
-    with_shipped_configurations,
-    with_underscores,
+    normalize_arguments,
     with_wildcards_expanded,
 )
 from ptq4vm.cli.parsing.short_help import SHORT_HELP
 from ptq4vm.errors import PTQ4VMError, remedy
-from ptq4vm.recipes import with_decoded_files
-from ptq4vm.settings.batches import with_one_batch_size
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 
-_LIGHTNING = ("fit", "validate", "test", "predict")
 _HELP = """\
 Post-training quantization for video matting models.
 
@@ -49,8 +38,7 @@ Quantize a model to 8 or 4 bits:
 Use it:
   ptq4vm matte VIDEO --model RUN --alpha alpha.mp4
                                               cut people out of a video
-  ptq4vm export RUN --size 288x512 --out FILE
-                                              write a file for other programs
+  ptq4vm export RUN                           write a file for other programs
   ptq4vm web RUN --out DIR                    write a web page that mattes in the browser
 Compare:
   ptq4vm evaluate MODEL --data CLIPS          score mattes against ground truth or the float model
@@ -64,7 +52,7 @@ Other commands:
   ptq4vm validate|test|predict --config FILE  the other commands of Lightning
 
 MODEL is rvm_mobilenetv3, rvm_resnet50, modnet, a weights file, or a run folder.
-RUN is a run folder written by quantize.
+RUN is the folder of a fit or of quantize.
 `ptq4vm COMMAND --help` explains the options of a command, `ptq4vm --version` prints the version.
 """
 
@@ -87,7 +75,7 @@ _COMMANDS = {
     "report": ("commands.runs.run_report", _NOTHING),
     "weights": ("commands.export.run_weights", _NOTHING),
     "data": ("commands.public_data.run_data", _RESUME),
-    **dict.fromkeys(_LIGHTNING, ("fit.lightning_cli.run_lightning", _AGAIN)),
+    **dict.fromkeys(LIGHTNING_COMMANDS, ("fit.lightning_cli.run_lightning", _AGAIN)),
 }
 """For each command: its lazily imported function, and the advice to print after an interruption."""
 
@@ -147,7 +135,6 @@ def _begin_program() -> list[str]:
 
 
 def _run(args: list[str]) -> None:
-    args = with_plain_dashes(args)
     if not args or args[0] in ("-h", "--help"):
         sys.stdout.write(_HELP)
         return
@@ -171,7 +158,7 @@ def _run(args: list[str]) -> None:
     module, function = _COMMANDS[args[0]][0].rsplit(".", 1)
     command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
     try:
-        if args[0] in _LIGHTNING:
+        if args[0] in LIGHTNING_COMMANDS:
             command([args[0], *argv], configurations)
         else:
             command(argv)
@@ -179,21 +166,6 @@ def _run(args: list[str]) -> None:
         if opens_model and not end.code and {"-h", "--help"} & set(argv):
             sys.stdout.write(network_option.HELP)  # after the parser's own help
         raise
-
-
-def normalize_arguments(command: str, argv: list[str]) -> tuple[list[str], list[Path]]:
-    """Return the arguments for a command's parser, and the config files that the user named."""
-    if command in _LIGHTNING:
-        argv = with_long_config(argv)
-    argv = with_shipped_configurations(with_home(with_underscores(argv)))
-    if command in (*_LIGHTNING, "quantize"):
-        argv = with_null_for_none(argv)
-    configurations = list_configurations(argv)
-    if command in _LIGHTNING:
-        argv = with_one_batch_size(with_base_configurations(argv))
-    if command != "quantize":  # quantize orders its files together with its recipe
-        argv = with_decoded_files(configurations_first(argv))
-    return argv, configurations
 
 
 # ---- exit status ---------------------------------------------------------------------------------

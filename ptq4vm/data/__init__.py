@@ -6,7 +6,7 @@
 * `inputs` defines `Auto`, which chooses the sources for a data folder.
 * `calibration` samples, augments, builds and loads the calibration set. `workers` configures the
   DataLoader workers.
-* `storage` implements the cache. `code_digest` and `teacher_keys` contribute to its keys.
+* `storage` implements the cache. `teacher_keys` contributes to its keys.
 * `evaluation` and `fit_clips` provide the clips to score. `masks` adds input masks to frames.
 * `datamodule` ties everything together, using `prepared` and `hyperparameters`.
 

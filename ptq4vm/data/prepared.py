@@ -1,6 +1,8 @@
 """Prepared sources, sequences and mattes, shared by a datamodule and its views."""
 
 import math
+import shutil
+import weakref
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -9,7 +11,6 @@ from typing import Any
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.calibration import dataset
 from ptq4vm.data.calibration.sampling import SequencePlace, draw_from_all, fingerprint_sequences
-from ptq4vm.data.code_digest import digest_code, digest_other_code
 from ptq4vm.data.fit_clips import FitClips, within_limit
 from ptq4vm.data.inputs import Auto, find_default_folders
 from ptq4vm.data.scan.files import require_matches
@@ -26,6 +27,7 @@ from ptq4vm.types import FlowEstimator, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.user_code import can_recur, digest_classes, is_custom
 from ptq4vm.video.archives import refuse_archive
 from ptq4vm.video.frames import require_size
 
@@ -65,7 +67,8 @@ class PreparedData:
     def settings(self) -> DataSettings:
         """Settings with the sources found in the root."""
         given = self.unresolved
-        if not any(map(digest_code, given.sources)):  # a custom source may read archives
+        # A custom source may read archives.
+        if not any(is_custom(type(source)) for source in given.sources):
             for name in (".", *given.folders(*FOLDERS), given.evaluation or "."):
                 refuse_archive(given.root / name)
         return find_default_folders(given.resolved())
@@ -230,10 +233,6 @@ class PreparedData:
     def calibration_key(self) -> dict[str, Any]:
         """Return the cache key of the calibration set. Frames count by content, not by path."""
         key = {**self.settings.calibration(), "content": self.calibration_content}
-        code = {type(source).__name__: digest_code(source) for source in self.sources}
-        users_code = {name: digest for name, digest in code.items() if digest is not None}
-        if users_code:
-            key["code"] = users_code
         return {**key, "format": FORMAT_VERSION}
 
     def build(
@@ -251,8 +250,8 @@ class PreparedData:
                 "devices."
             )
         key = self.calibration_key() | {"size": settings.size, "settle": settle}
-        if other_code := list(filter(None, map(digest_other_code, self.sources))):
-            key["other_code"] = distributed.gather(other_code)[0]  # the ranks share a folder
+        if code := digest_classes(map(type, self.sources)):
+            key["code"] = code = distributed.gather(code)[0]  # the ranks share a folder
         self.calibration_set = dataset.build_sequences(
             self.places,
             settings,
@@ -263,6 +262,10 @@ class PreparedData:
             progress=progress,
             files=self.files,
         )
+        if distributed.is_main_process() and not all(map(can_recur, code.values())):
+            # No later job can use this set, so it must not fill the cache.
+            remove = partial(shutil.rmtree, self.calibration_set.folder, ignore_errors=True)
+            weakref.finalize(self.calibration_set, remove)
 
     def add_references(
         self, teacher: Teacher, flow: FlowEstimator, cache: Path, progress: Progress | None

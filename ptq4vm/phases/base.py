@@ -32,11 +32,10 @@ from ptq4vm.phases.fitting.checkpoints import (
     RETRAINED,
     TEACHER,
 )
-from ptq4vm.phases.fitting.data_progress import DataProgress
 from ptq4vm.phases.fitting.folding import FoldingModule
 from ptq4vm.phases.fitting.gradients import average_step_, mean_losses
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
-from ptq4vm.phases.fitting.progress_lines import ProgressLines
+from ptq4vm.phases.fitting.progress import show_progress_
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
 from ptq4vm.phases.fitting.resume_checks import describe_resumption, require_same_fit
 from ptq4vm.phases.fitting.resume_fingerprint import ResumeFingerprint, own_settings, to_jsonable
@@ -170,7 +169,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             set_epochs(self, trainer)
 
     def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callbacks for resuming, the final validation and progress; add the record."""
+        """Return the callbacks for resuming and the final validation; add record and bar."""
         self._limit_threads_of_fork()  # this is the first hook that runs in a forked process
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # must run before the callbacks' setup
@@ -182,14 +181,13 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
                 and distributed.is_main_process()
             ):
                 record.claim(self.trainer, self)
-        progress = DataProgress()
         if self._has_trainer:
             drop_anonymous(self.trainer.loggers)
-            progress.begin(self.trainer, self.matting_data)
+            show_progress_(self.trainer, self.matting_data)
         unfinished = RefuseUnfinished(needs_all_epochs=self.epochs is not None)
         resuming = [FirstCheckpoint(), LastGoodCheckpoint(), DeferredRequeue()]
         ending = [LastValidation(), unfinished, FreeOnException()]
-        return [*super().configure_callbacks(), *resuming, *ending, progress, ProgressLines()]
+        return [*super().configure_callbacks(), *resuming, *ending]
 
     def setup(self, stage: str) -> None:
         """Create the calibration set with the teacher's mattes and the flow, unless it exists."""

@@ -1,7 +1,6 @@
 """Find the checkpoint that a command resumes, among the fits in a folder."""
 
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,7 +15,6 @@ from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, read_record
 from ptq4vm.settings.sources import Source
 from ptq4vm.utils.digests import short_hash
-from ptq4vm.utils.user_code import describe_edits, edited_classes, edited_modules
 
 _CHECKPOINT_GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Glob pattern under ``default_root_dir`` for each of Lightning's special checkpoint names."""
@@ -192,41 +190,26 @@ def find_requeued(root: str | Path, experiment: Experiment, data: Path | None) -
     return None if newest is None or own[newest].get("finished") else str(newest)
 
 
-def find_finished(
-    root: str | Path, settings: Mapping[str, Any], can_resume: bool = False
-) -> Path | None:
-    """Return the folder of a fit with these settings that this SLURM job has finished.
+def find_finished(root: str | Path, settings: Mapping[str, Any]) -> Path | None:
+    """Return the folder of a fit with these settings and code that this SLURM job has finished.
 
     Args:
         root: folder of the fits.
         settings: settings of the command's fit.
-        can_resume: whether the job has an unfinished checkpoint of this command. A finished fit
-            with other variables is then an earlier fit of the script. Otherwise it counts, and
-            warns. A fit from before an edit never counts.
     """
-    edits = {}
     for path in Path(root).rglob(RECORD):
         record = read_if_intact(path.parent)
         if record.get("slurm_job") != slurm_job() or not record.get("finished"):
             continue
-        stored = record["settings"]
-        if _comparable(stored) == _comparable(settings) and Path(record["model"]).is_file():
-            code = settings["fit"].get("code", {})
-            before = stored["fit"].get("code")
-            if not edited_classes(before, code, with_values=False) and not edited_modules(record):
-                edits[path.parent] = describe_edits(before, code)
-    folder = min(edits, key=edits.__getitem__, default=None)  # the same code comes first
-    if folder is not None and edits[folder]:
-        if can_resume:
-            return None
-        warnings.warn(f"Since {folder} was finished, {edits[folder]} changed.", stacklevel=1)
-    return folder
+        is_same = _comparable(record["settings"]) == _comparable(settings)
+        if is_same and Path(record["model"]).is_file():
+            return path.parent
+    return None
 
 
 def _comparable(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out the digests of the code, and the data folder, which may be a node's own copy."""
-    data, fit = settings["data"] | {"root": None}, settings["fit"] | {"code": None}
-    return {**settings, "data": data, "fit": fit}
+    """Leave out the data folder, which may be a node's own copy."""
+    return {**settings, "data": settings["data"] | {"root": None}}
 
 
 def _list_job_checkpoints(root: str | Path, experiment: Experiment, *names: str) -> Saved:

@@ -44,11 +44,11 @@ from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.recipes import DEFAULT_RECIPE
 from ptq4vm.reporting import ResultRow
 from ptq4vm.reporting.best_row import choose_row
-from ptq4vm.reporting.run_folder import CODE_ORIGIN, read_record, read_run, record_end, record_facts
+from ptq4vm.reporting.run_folder import read_record, read_run, record_end, record_facts
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings
 from ptq4vm.utils import distributed
-from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.progress import WorkBar, print_notes
 from ptq4vm.utils.quiet import quiet_lightning
 from ptq4vm.video import require_size
 
@@ -154,17 +154,9 @@ def quantize(
 
     checksum = weights_checksum(teacher)
     with requeue_on_signal(trainer):
-        folder, described = choose_folder(
-            output, numbered, described, checksum, data, run.progress, probe
-        )
+        folder, described = choose_folder(output, numbered, described, checksum, data, probe)
     run.use(folder)
     finished = read_result(run.folder, size, export)
-    cells = described.get(CODE_ORIGIN, {}).get("cells")
-    if cells and read_record(run.folder).get("finished"):
-        run.progress.announce(
-            f"edits of {', '.join(cells)} in a cell can be missed; for a new run, choose another "
-            "output"
-        )
     if finished is not None and not run.has_loggers:
         claim(run.folder, described)  # the clips may have moved
         run.progress.announce(f"{run.folder} was finished on {read_run(run.folder).when} UTC")
@@ -174,7 +166,7 @@ def quantize(
 
     run.launch()
     run.use(distributed.gather(run.folder)[0])  # only rank 0 has looked for running jobs
-    with requeue_on_signal(trainer), run.owned(), run.progress.show(), teacher.evaluating():
+    with requeue_on_signal(trainer), run.owned(), teacher.evaluating():
         if export and settings.target is not None:
             check_exportable(teacher, ExportOptions(settings.target))
         distributed.run_on_main(claim, run.folder, described, probe)
@@ -186,7 +178,6 @@ def quantize(
         if AUTO in plans:
             plans[AUTO] = _choose_bits(run, teacher, plans[AUTO], settings.auto_budget)
         frame_size = size or choose_size(teacher, data.size)
-        run.estimate(teacher, settings, frame_size if export else None)
 
         # Quantize by BIQ, then GAC, and score each model.
         rows = [run.score(run.folder / "float.json", "float", teacher)]
@@ -219,7 +210,6 @@ def quantize(
             return result
         torch.set_num_threads(threads)  # Lightning split the threads among the ranks
         write_table(result, settings.scoring, run.coverage)
-        run.progress.drop_total()
 
         # Export the models, and measure their speed.
         networks = load_networks(read_run(run.folder))
@@ -228,7 +218,7 @@ def quantize(
         if export:
             run.progress.say("exporting the models and measuring their speed")
             try:
-                with run.progress.second_bar() as bar:
+                with WorkBar(transient=True) as bar:
                     models = export_and_benchmark(
                         run.folder,
                         networks,
@@ -285,7 +275,7 @@ def _choose_bits(run: Run, teacher: MattingModel, plan: QConfig, budget: float) 
     run.progress.say("AUTO: measuring how sensitive each layer is")
     path = run.folder / AUTO / "sensitivity.json"
     bits = (BASE_BITS, *CANDIDATE_BITS)
-    with run.on_device(teacher), run.progress.second_bar() as progress:
+    with run.on_device(teacher), WorkBar(transient=True) as progress:
         # All ranks repeat the measurement: waiting ranks would exceed the process group's timeout.
         sensitivity = distributed.gather(
             measure_sensitivity(teacher, run.data, bits, plan, path=path, progress=progress)

@@ -9,14 +9,13 @@ from ptq4vm.reporting.pictures import LayerBar, Strip, draw_sensitivity, draw_st
 from ptq4vm.reporting.results import Cost, Fidelity, ResultRow, write_metrics, write_speeds
 from ptq4vm.reporting.run_folder import read_run
 from ptq4vm.reporting.tables import markdown_table, render_table, speed_cells
-from ptq4vm.utils.progress import SteadyProgress, WorkBar, measured
+from ptq4vm.utils.progress import WorkBar, measured
 
 __all__ = [
     "Cost",
     "Fidelity",
     "LayerBar",
     "ResultRow",
-    "SteadyProgress",
     "Strip",
     "WorkBar",
     "compare_runs",

@@ -1,71 +1,65 @@
 """Progress of work, also without a terminal, and what it took."""
 
-import threading
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import IO, TYPE_CHECKING, Any, Self
 
-from rich.progress import (
-    BarColumn,
-    MofNCompleteColumn,
-    Progress,
-    TimeElapsedColumn,
-    TimeRemainingColumn,
-)
+from rich.console import Console
+from tqdm import tqdm
 
 from ptq4vm.utils.processes import peak_memory
-from ptq4vm.utils.terminal import plain_console, text_column
+from ptq4vm.utils.terminal import plain_console
 
 if TYPE_CHECKING:  # commands that only matte don't import PyTorch
     import torch
 
 LINE_SECONDS = 25.0
-"""Seconds between lines without a terminal: at least one per half minute."""
+"""Least number of seconds between two lines of progress in a log."""
 
 
-class SteadyProgress(Progress):
-    """Rich progress bars on a terminal; elsewhere, periodic lines for the last unfinished task.
+class Bar(tqdm):  # type: ignore[misc]
+    """A tqdm bar on a terminal or in a notebook, and an occasional line in a log.
+
+    It is text on one line, which needs neither widgets nor a cursor that moves up.
 
     Args:
-        columns: as for :class:`rich.progress.Progress`.
-        every: seconds between the lines.
-        options: as for :class:`rich.progress.Progress`.
+        file: stream to write to; by default standard output.
+        options: as for :class:`tqdm.tqdm`.
     """
 
-    def __init__(self, *columns: Any, every: float = LINE_SECONDS, **options: Any) -> None:
-        super().__init__(*columns, **options)
-        self._every = every
-        self._stopped = threading.Event()
-        self._thread: threading.Thread | None = None
+    monitor_interval = 0  # no thread, since the process may fork
 
-    def start(self) -> None:
-        """Show the bars, or start writing lines."""
-        super().start()
-        has_bars = self.console.is_terminal or self.console.is_jupyter
-        if self._thread is None and not has_bars and not self.disable:
-            self._stopped.clear()
-            self._thread = threading.Thread(
-                target=self._write_lines, name="steady progress", daemon=True
-            )
-            self._thread.start()
+    def __init__(self, file: IO[str] | None = None, **options: Any) -> None:
+        file = file or sys.stdout
+        self._is_log = not file.isatty() and "ipykernel" not in sys.modules
+        if self._is_log:
+            options |= {"file": _LogLines(file), "ncols": 0}
+        else:
+            options |= {"file": file, "dynamic_ncols": True}
+        super().__init__(position=0, miniters=0, **options)
 
-    def stop(self) -> None:
-        """Stop the bars or the lines."""
-        self._stopped.set()
-        if self._thread is not None:
-            self._thread.join()
-            self._thread = None
-        super().stop()
+    def display(self, msg: str | None = None, pos: int | None = None) -> bool:
+        """Draw the bar. A log doesn't get a bar at zero, whose label may still be the old one."""
+        return not (self._is_log and self.n == 0) and bool(super().display(msg, pos))
 
-    def _write_lines(self) -> None:
-        while not self._stopped.wait(self._every):
-            unfinished = [task for task in self.tasks if not task.finished]
-            for task in unfinished[-1:]:  # earlier ones wait for it
-                share = "" if task.total is None else f", {task.percentage:.0f} %"
-                line = f"{task.description}{share}, after {round(task.elapsed or 0)} s"
-                self.console.print(line, highlight=False, markup=False)
+
+class _LogLines:
+    """A stream that passes on one redraw of a bar as a line, at most every ``LINE_SECONDS``."""
+
+    _last = time.monotonic()
+    """Time of the last line. All bars share it, so a series of short bars prints lines too."""
+
+    def __init__(self, file: IO[str]) -> None:
+        self._file = file
+
+    def write(self, text: str) -> None:
+        if text.strip() and time.monotonic() - _LogLines._last >= LINE_SECONDS:
+            _LogLines._last = time.monotonic()
+            self._file.write(f"{text.strip()}\n")
+            self._file.flush()
 
 
 def print_notes(notes: Sequence[str]) -> None:
@@ -79,30 +73,42 @@ def print_notes(notes: Sequence[str]) -> None:
 class WorkBar:
     """Progress bar shown while work is unfinished: ``bar(done, total, description)``.
 
-    A context manager, which removes the bar at its end.
+    A context manager, which closes the bar at its end. Only rank 0 shows it.
+
+    Args:
+        console: console to whose stream the bar is written; by default standard output.
+        disable: True to show nothing.
+        transient: True to erase a finished bar.
     """
 
-    def __init__(self, **options: Any) -> None:
-        self._options = options
-        self._bar: SteadyProgress | None = None
+    def __init__(
+        self, console: Console | None = None, disable: bool = False, transient: bool = False
+    ) -> None:
+        self._file = None if console is None else console.file
+        self._disable, self._transient = disable, transient
+        self._bar: Bar | None = None
 
     def __call__(self, done: int, total: int, what: str) -> None:
-        """Update the bar and close it when ``done`` reaches ``total``."""
+        """Update the bar, and close it when ``done`` reaches ``total``."""
+        # Without that module there is one process, which may lack PyTorch.
+        distributed = sys.modules.get("ptq4vm.utils.distributed")
+        if self._disable or (distributed is not None and not distributed.is_main_process()):
+            return
+        if self._bar is not None and done < self._bar.n:  # the next piece of work
+            self.close()
         if self._bar is None:
-            what_column = text_column("{task.description}")
-            times = (TimeElapsedColumn(), text_column("left:"), TimeRemainingColumn())
-            columns = (what_column, BarColumn(), MofNCompleteColumn(), *times)
-            self._bar = SteadyProgress(*columns, **self._options)
-            self._task = self._bar.add_task(what, total=total)
-            self._bar.start()
-        self._bar.update(self._task, completed=done, total=total, description=what)
+            leave = not self._transient
+            self._bar = Bar(self._file, desc=what, total=total, initial=done, leave=leave)
+        self._bar.total = total
+        self._bar.set_description(what, refresh=self._bar.desc.removesuffix(": ") != what)
+        self._bar.update(done - self._bar.n)
         if done >= total:
             self.close()
 
     def close(self) -> None:
-        """Remove the bar."""
+        """Close the bar."""
         if self._bar is not None:
-            self._bar.stop()
+            self._bar.close()
             self._bar = None
 
     def __enter__(self) -> Self:

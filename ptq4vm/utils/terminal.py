@@ -4,41 +4,26 @@ import os
 import re
 import shlex
 import sys
-from importlib.util import find_spec
+import threading
+from typing import Any
 
 from rich.console import Console
-from rich.progress import TextColumn
+from tqdm import tqdm
+
+# tqdm's default lock is shared between processes, so a killed rank would block the others.
+tqdm.set_lock(threading.RLock())
+
+
+class _Console(Console):
+    def print(self, *objects: Any, **options: Any) -> None:
+        """Print above the progress bars."""
+        with tqdm.external_write_mode(self.file):
+            super().print(*objects, **options)
 
 
 def plain_console(*, stderr: bool = False) -> Console:
     """Return a console that prints ``[markup]`` and ``:emoji:`` literally, also in tables."""
-    live = False if is_plain_cell() else None  # None lets Rich decide
-    return Console(
-        stderr=stderr,
-        markup=False,
-        emoji=False,
-        highlight=False,
-        force_terminal=live,
-        force_jupyter=live,
-    )
-
-
-def is_plain_cell() -> bool:
-    """Return whether the output goes to a notebook cell in which a bar can't be redrawn.
-
-    A kernel needs ipywidgets for bars, and its forks can't use widgets. A command in a cell seems
-    to have a terminal, but the page can't move the cursor up.
-    """
-    if Console().is_jupyter:
-        import multiprocessing  # commands start faster without it
-
-        return find_spec("ipywidgets") is None or multiprocessing.parent_process() is not None
-    return "JPY_PARENT_PID" in os.environ
-
-
-def text_column(template: str) -> TextColumn:
-    """Return a text column of a progress bar that prints markup literally."""
-    return TextColumn(template, markup=False)
+    return _Console(stderr=stderr, markup=False, emoji=False, highlight=False, force_jupyter=False)
 
 
 def format_command(*words: object) -> str:

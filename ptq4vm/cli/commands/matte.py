@@ -6,10 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rich.progress import ProgressColumn, Task
-from rich.text import Text
-
-from ptq4vm.cli.parsing.options import COLUMNS, command, console, parse_size
+from ptq4vm.cli.parsing.options import command, console, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.clip import ClipResult
 from ptq4vm.matting.jobs import MatteSettings, matte_clips, name_outputs
@@ -17,17 +14,9 @@ from ptq4vm.matting.live import Screen, matte_live
 from ptq4vm.matting.model import Backend, Precision, Ratio
 from ptq4vm.matting.opening import RuntimeName, open_model
 from ptq4vm.matting.outputs import MatteOutputs
-from ptq4vm.utils.progress import SteadyProgress
-from ptq4vm.utils.terminal import text_column
+from ptq4vm.utils.progress import Bar
 from ptq4vm.video.cuts import CutList
 from ptq4vm.video.videos import open_frames
-
-
-class _FramesPerSecond(ProgressColumn):
-    def render(self, task: Task) -> Text:
-        """Render the speed of the last seconds, or of the whole task when it is finished."""
-        speed = task.finished_speed or task.speed
-        return Text("" if speed is None else f"{speed:.1f} fps")
 
 
 @command
@@ -122,19 +111,23 @@ def run_matte(
         mask=mask,
         working_size=working_size,
     )
-    with SteadyProgress(*COLUMNS, _FramesPerSecond(), console=console) as progress:
-        task = progress.add_task("matting", total=None)
+    with Bar(desc="matting", unit=" frames") as bar:
+
+        def count(done: int, total: int | None) -> None:
+            bar.total = total
+            bar.update(done - bar.n)
+
         results = matte_clips(
             open_model(model, network, runtime, device, precision),
             clips,
             settings,
-            lambda done, total: progress.update(task, completed=done, total=total),
+            count,
             _print_backend,
             keep=not is_one,
         )
         if all(result.error is None for result in results):
             # Complete the bar: the frame count of some videos was only an estimate.
-            progress.tasks[0].total = progress.tasks[0].completed
+            bar.total = bar.n
     if is_one and results[0].error is not None:
         raise results[0].error
     for result in results:
@@ -180,13 +173,12 @@ def _matte_camera(
 ) -> None:
     """Matte a camera until Ctrl-C, and print the number of frames per second."""
     done, start = 0, 0.0
-    with SteadyProgress(text_column("{task.description}"), console=console) as progress:
-        task = progress.add_task("Starting. Press Ctrl-C to stop", total=None)
+    with Bar(desc="Starting", bar_format="{desc}. Press Ctrl-C to stop") as bar:
 
         def count(frames: int) -> None:
             nonlocal done, start
             done, start = frames, start or time.perf_counter()
-            progress.update(task, completed=frames)
+            bar.n = frames
 
         with suppress(KeyboardInterrupt):
             matte_live(
@@ -199,9 +191,7 @@ def _matte_camera(
                 size=size,
                 threads=threads,
                 report=lambda _: _print_backend(backend),
-                status=lambda line: progress.update(
-                    task, description=f"{line}. Press Ctrl-C to stop"
-                ),
+                status=bar.set_description_str,
                 working_size=working_size,
             )
         speed = (done - 1) / (time.perf_counter() - start) if done > 1 else 0.0

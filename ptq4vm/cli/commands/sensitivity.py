@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.cli.parsing.argv import split_options
-from ptq4vm.cli.parsing.early_check import check_options
 from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.cli.parsing.network_option import open_named_network
 from ptq4vm.cli.parsing.options import TRUST, console, make_parser, parse_settings
@@ -22,9 +21,6 @@ def run_sensitivity(args: list[str]) -> None:
     if name := open_named_network(args):
         files, options = split_options(split_options(args, "--network")[1], "--config")
         args = [*files, f"--config=network: {name}", *options]
-    names = {arg.partition("=")[0] for arg in args}
-    if not names & {"-h", "--help", "--config"}:  # a config file may supply the model
-        check_options(make_options(), args)
     from ptq4vm.data import VideoMattingDataModule
 
     parser = make_options()
@@ -38,6 +34,7 @@ def make_options() -> ArgumentParser:
     """Return a parser for all settings except ``data``, which needs Lightning."""
     parser = make_parser(_sensitivity, "data", "qconfig")
     parser.epilog = TRUST
+    parser.allow_abbrev = False
     parser.add_argument(
         "--config", action="config", help="YAML file; may be repeated, later files take precedence"
     )

@@ -39,7 +39,7 @@ from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase, SlimModule
 from ptq4vm.phases.callbacks import LoggedConfig, PromptStop
-from ptq4vm.phases.fitting.data_progress import data_progress
+from ptq4vm.phases.fitting.progress import show_progress_
 from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal
 from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.phases.fitting.trainer_checks import (
@@ -172,7 +172,6 @@ class PhaseCLI(LightningCLI):
         root, name = given.get("trainer.default_root_dir") or ".", given.get("ckpt_path")
         is_fit = self.command == "fit"
         requeued = find_requeued(root, self.experiment, given.get("data.root")) if is_fit else None
-        self._is_requeued = requeued is not None
         self.resume_from(requeued or name, root)
         if not is_fit and self.resumed is None and self.saved_fit is not None:
             self.result = find_result(self.saved_fit, given)
@@ -218,7 +217,7 @@ class PhaseCLI(LightningCLI):
         with self._running() as locks:
             if is_restarted() and not is_fast_dev_run(self.trainer):
                 described = describe_fit(self.model, self.datamodule, self.trainer)
-                if folder := find_finished(root, described, can_resume=self._is_requeued):
+                if folder := find_finished(root, described):
                     print_notes([f"skipped     this job had finished {folder} before its requeue"])
                     return
             self._run(locks, arguments)
@@ -253,14 +252,14 @@ class PhaseCLI(LightningCLI):
         if not parent_draws:
             os.environ[_DRAWN] = "1"
             locks.callback(os.environ.pop, _DRAWN)
-        with data_progress(self.trainer, self.datamodule):
-            if self._runs_command_in_each_rank():
-                self._start_ranks()
-            if self.trainer.is_global_zero:
-                self._prepare(locks)
-            elif not parent_draws:
-                # Under srun and torchrun, waiting for rank 0 could exceed the group's timeout.
-                self.model.check(self.trainer, self.datamodule, self.command, self.resumed)
+        show_progress_(self.trainer, self.datamodule)
+        if self._runs_command_in_each_rank():
+            self._start_ranks()
+        if self.trainer.is_global_zero:
+            self._prepare(locks)
+        elif not parent_draws:
+            # Under srun and torchrun, waiting for rank 0 could exceed the group's timeout.
+            self.model.check(self.trainer, self.datamodule, self.command, self.resumed)
         self._call_trainer(**{**arguments, "ckpt_path": self.resumed})
 
     def _call_trainer(self, **arguments: Any) -> None:

@@ -2,20 +2,25 @@
 
 import glob
 import os
-import re
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import find_shipped, is_empty, read_settings, recipes_folder, with_bases
+from ptq4vm.recipes import (
+    find_shipped,
+    is_empty,
+    read_settings,
+    recipes_folder,
+    with_bases,
+    with_decoded_files,
+)
+from ptq4vm.settings.batches import with_one_batch_size
 from ptq4vm.settings.file_kinds import FIT, QUANTIZE, require_command
 
+LIGHTNING_COMMANDS = ("fit", "validate", "test", "predict")
 _MAPPINGS = ("rows", "layer_bits", "dict_kwargs")
 """Settings with user-defined keys. Dashes in these keys must be preserved."""
-
-
-_OPTION_WITH_SPACE = re.compile(r"^--\S*[\u00a0\u202f]|[\u00a0\u202f]--")
 
 
 def did_you_mean(arg: str, known: Iterable[str]) -> str:
@@ -24,52 +29,57 @@ def did_you_mean(arg: str, known: Iterable[str]) -> str:
     return f" Did you mean {matches[0]}?" if matches else ""
 
 
-def with_plain_dashes(argv: Sequence[str]) -> list[str]:
-    """Restore ``--`` where a web page or chat app has turned it into an en or em dash.
+def normalize_arguments(command: str, argv: Sequence[str]) -> tuple[list[str], list[Path]]:
+    """Return the arguments for a command's parser, and the config files that the user named.
 
     Raises:
-        PTQ4VMError: An option has a non-breaking space next to it, as pasted text often does.
+        PTQ4VMError: A config file is empty, lacks its base, or is meant for another command.
     """
+    words = normalize_words(command, argv)
+    configurations = list_configurations(words)
+    if command in LIGHTNING_COMMANDS:
+        words = with_one_batch_size(with_base_configurations(words))
+    if command != "quantize":  # quantize orders its files together with its recipe
+        words = with_decoded_files(configurations_first(words))
+    return words, configurations
+
+
+def normalize_words(command: str, argv: Sequence[str]) -> list[str]:
+    """Resolve dashes in option names, ``-c``, ``~``, ``None`` and the names of shipped files."""
+    is_lightning = command in LIGHTNING_COMMANDS
+    is_sweepable = is_lightning or command == "quantize"
+    words: list[str] = []
     for arg in argv:
-        if _OPTION_WITH_SPACE.search(arg):
-            raise PTQ4VMError(
-                f"{arg!r} has a non-breaking space, as copied text often does. Type an ordinary "
-                "space instead."
-            )
-    return [re.sub(r"^[\u2013\u2014]-?(?=[a-z])", "--", arg) for arg in argv]
+        if is_lightning and arg.startswith("-c"):  # Lightning's short form
+            arg = "--config" if arg == "-c" else f"--config={arg[2:].removeprefix('=')}"
+        is_option = arg.startswith("--") and "--" not in words
+        name, equals, value = arg.partition("=") if is_option else ("", "", arg)
+        # The shell doesn't expand --out=~/a.mkv, and Path would drop a slash at the end.
+        value = os.path.expanduser(value)  # noqa: PTH111
+        if is_sweepable and equals and value == "None" and not Path(value).exists():
+            value = "null"  # a W&B agent passes Python's None
+        if value and (name == "--config" or words[-1:] == ["--config"]):
+            value = _find_configuration(value)
+        words.append(f"{_with_underscores(name)}{equals}{value}")
+    return words
 
 
-def with_underscores(argv: Sequence[str]) -> list[str]:
-    """Replace dashes with underscores in option names, so that both spellings work."""
-    end = argv.index("--") if "--" in argv else len(argv)
-    return [*map(_with_underscores, argv[:end]), *argv[end:]]
-
-
-def _with_underscores(arg: str) -> str:
-    if not arg.startswith("--"):
-        return arg
-    name, equals, value = arg[2:].partition("=")
-    groups = name.split(".")
+def _with_underscores(option: str) -> str:
+    groups = option[2:].split(".")
     for level, group in enumerate(groups):
         groups[level] = group.replace("-", "_")
         if groups[level] in _MAPPINGS:
             break
-    return f"--{'.'.join(groups)}{equals}{value}"
+    return option[:2] + ".".join(groups)
 
 
-def with_long_config(argv: Sequence[str]) -> list[str]:
-    """Expand ``-c``, which Lightning's commands also accept, to ``--config``."""
-    return ["--config" if arg == "-c" else re.sub("^-c=?", "--config=", arg) for arg in argv]
-
-
-def with_home(argv: Sequence[str]) -> list[str]:
-    """Expand ``~`` where the shell doesn't, as in ``--out=~/a.mkv``."""
-    expanded = []
-    for arg in argv:
-        name, equals, value = arg.partition("=") if arg.startswith("--") else ("", "", arg)
-        value = os.path.expanduser(value)  # noqa: PTH111  Path would drop a slash at the end
-        expanded.append(f"{name}{equals}{value}")
-    return expanded
+def _find_configuration(name: str) -> str:
+    """Resolve a name such as ``fit/biq_w8a8.yaml`` to the file in the package."""
+    if is_empty(name):
+        raise PTQ4VMError(
+            f"The configuration {name} is empty. Write settings into it, or leave it out."
+        )
+    return str(find_shipped(name) or name)
 
 
 def with_wildcards_expanded(argv: Sequence[str]) -> list[str]:
@@ -83,22 +93,6 @@ def with_wildcards_expanded(argv: Sequence[str]) -> list[str]:
         paths = glob.glob(arg.replace("[", "[[]")) if is_pattern else []  # noqa: PTH207
         expanded += sorted(paths) or [arg]
     return expanded
-
-
-def with_shipped_configurations(argv: Sequence[str]) -> list[str]:
-    """Resolve paths such as ``--config fit/biq_w8a8.yaml`` to the files in the package."""
-    found: list[str] = []
-    for arg in argv:
-        option = "--config=" if arg.startswith("--config=") else ""
-        is_configuration = option or found[-1:] == ["--config"]
-        shipped = find_shipped(arg.removeprefix(option)) if is_configuration else None
-        found.append(arg if shipped is None else f"{option}{shipped}")
-        if is_configuration and is_empty(arg.removeprefix(option)):
-            raise PTQ4VMError(
-                f"The configuration {arg.removeprefix(option)} is empty. Write settings into it, "
-                "or leave it out."
-            )
-    return found
 
 
 def list_configurations(argv: Sequence[str]) -> list[Path]:
@@ -138,13 +132,6 @@ def _refuse_null_sections(files: Iterable[Path]) -> None:
         for name in ("data", "trainer"):
             if settings.get(name, {}) is None:
                 raise PTQ4VMError(f"{name} in {file} must be a group of settings, not null.")
-
-
-def with_null_for_none(argv: Sequence[str]) -> list[str]:
-    """Replace Python's ``None``, which a W&B agent passes, with YAML's ``null``."""
-    if Path("None").exists():
-        return list(argv)
-    return [re.sub(r"^(--[^=]+=)None$", r"\1null", arg) for arg in argv]
 
 
 def split_options(argv: Sequence[str], *groups: str) -> tuple[list[str], list[str]]:

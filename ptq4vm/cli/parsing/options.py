@@ -8,7 +8,6 @@ from typing import get_args
 import docstring_parser
 import yaml
 from jsonargparse import Namespace, get_loader, set_loader
-from rich.progress import BarColumn, MofNCompleteColumn, TimeRemainingColumn
 
 from ptq4vm.cli.parsing.argv import configurations_first
 from ptq4vm.cli.parsing.errors import ArgumentParser
@@ -19,17 +18,9 @@ from ptq4vm.matting.opening import RuntimeName
 from ptq4vm.recipes import parse_config
 from ptq4vm.settings.frames import WORKING_SIDE
 from ptq4vm.settings.sizes import parse_size as parse_size
-from ptq4vm.utils.terminal import plain_console, text_column
+from ptq4vm.utils.terminal import plain_console
 
 console = plain_console()
-COLUMNS = (
-    text_column("{task.description}"),
-    BarColumn(),
-    MofNCompleteColumn(),
-    TimeRemainingColumn(),
-)
-"""Columns of a progress bar."""
-
 
 TRUST = (
     "A configuration is code: its class_path can name any installed class, whose module is "

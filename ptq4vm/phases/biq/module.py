@@ -407,9 +407,8 @@ class BlockReconstructionModule(PTQPhase):
             self.current_stage.end(self)
 
     def on_train_batch_end(self, outputs: Any, batch: Tensor, batch_idx: int) -> None:
-        """Report the step, and set the next learning rates, as a scheduler would."""
+        """Set the next learning rates, as a scheduler would."""
         self._end_stage()  # a subclass may have replaced optimizer_step
-        self.current_stage.report_step(self, outputs, batch_idx)
         if not self.trainer.is_last_batch:
             self._set_learning_rates(self.current_epoch, batch_idx + 1)
         elif self.current_epoch + 1 < self.epochs:

@@ -6,7 +6,7 @@ no state: everything that it learns is in the module, which saves it in checkpoi
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -80,9 +80,6 @@ class BlockStage(Stage):
         """Return the built-in terms of ``phase.losses``."""
         return compare_outputs(outputs, targets)
 
-    def report_step(self, phase: BIQ, outputs: Any, batch_idx: int) -> None:
-        """Do nothing: callbacks follow a block through Lightning's own hooks."""
-
     def end(self, phase: BIQ) -> None:
         """Harden the block's rounding, and log the loss before and after hardening."""
         soft, hard = phase.reconstruction.end()
@@ -143,14 +140,6 @@ class RetrainingStage(Stage):
     def compare(self, phase: BIQ, outputs: Maps, targets: Maps) -> dict[str, Tensor]:
         """Return the built-in terms of ``phase.losses``."""
         return self.retraining(phase).part.compare(outputs, targets)
-
-    def report_step(self, phase: BIQ, outputs: Any, batch_idx: int) -> None:
-        """Call ``on_retraining_step`` of the callbacks that have it."""
-        step, steps = self.position(phase, phase.current_epoch, batch_idx)
-        loss = outputs["loss"] * phase.trainer.accumulate_grad_batches  # Lightning divided it
-        for callback in phase.trainer.callbacks:  # type: ignore[attr-defined]
-            if hasattr(callback, "on_retraining_step"):
-                callback.on_retraining_step(phase, step + 1, steps, loss)
 
     def end(self, phase: BIQ) -> None:
         """Copy the learned weights to the quantized layers, and round them."""

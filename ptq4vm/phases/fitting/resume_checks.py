@@ -18,7 +18,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import CONTRACT, INTERRUPTED, RETRAINING, TEACHER
 from ptq4vm.phases.fitting.resume_position import reached
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
-from ptq4vm.utils.user_code import describe_edits, edited_modules
+from ptq4vm.utils.user_code import describe_edits
 
 
 def require_same_fit(
@@ -97,24 +97,18 @@ def _check_edits(
     before: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None, fitting: bool
 ) -> None:
     """Warn if custom code has changed. Refuse to pass a finished fit off as the new code's."""
-    edits = describe_edits(before.get("code"), now.get("code", {}))
-    stored, sources = ((each.get("data") or {}).get("code", {}) for each in (before, now))
-    if not edits and stored != sources:
-        edits = f"the files of {', '.join(sorted(stored | sources))}"
-    record = record_of(Path(path)) if fitting and path is not None else {}
-    if record.get("finished"):
-        edits = edits or ", ".join(edited_modules(record))
-        if edits:
-            raise PTQ4VMError(
-                f"{path} is from a finished fit, and {edits} changed since then. Start again "
-                "without a checkpoint."
-            )
-    if edits:
-        warnings.warn(
-            f"Since {path} was saved, {edits} changed. If that affects the model, start again "
-            "without a checkpoint.",
-            stacklevel=1,
+    edits = describe_edits(before.get("code"), now.get("code"))
+    if not edits:
+        return
+    if fitting and path is not None and record_of(Path(path)).get("finished"):
+        raise PTQ4VMError(
+            f"{path} is from a finished fit. Since then, {edits}. Start again without a checkpoint."
         )
+    warnings.warn(
+        f"Since {path} was saved, {edits}. If that affects the model, start again without a "
+        "checkpoint.",
+        stacklevel=1,
+    )
 
 
 def require_shapes(

@@ -49,8 +49,8 @@ class ResumeFingerprint:
 
     def __init__(self, teacher_key: str) -> None:
         self.teacher_key = teacher_key
-        self._code: dict[str, str] | None = None
-        """Digests of the phase's custom classes, from before the fit could change their state."""
+        self._code: dict[tuple[type, ...], dict[str, str]] = {}
+        """Digests of the custom classes, from before the fit could change their state."""
 
     def describe(
         self,
@@ -90,10 +90,11 @@ class ResumeFingerprint:
     def _digest_code(
         self, phase: "PTQPhase", data: VideoMattingDataModule | None
     ) -> dict[str, str]:
-        if self._code is None:
-            self._code = digest_classes(phase._classes())
         of_data = [] if data is None else [data, *data.sources]
-        return self._code | digest_classes(map(type, of_data))
+        classes = (*phase._classes(), *map(type, of_data))
+        if classes not in self._code:
+            self._code[classes] = digest_classes(classes)
+        return self._code[classes]
 
 
 def own_settings(phase: "PTQPhase") -> dict[str, Any]:

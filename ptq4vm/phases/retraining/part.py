@@ -68,11 +68,6 @@ class Part(ABC):
     def suits(network: MattingModel, qconfig: QConfig) -> bool:
         """Return whether the network has this part and ``qconfig`` makes retraining worthwhile."""
 
-    @staticmethod
-    @abstractmethod
-    def work(size: tuple[int, int]) -> float:
-        """Return the time of a step at batch size 1, relative to one GAC frame."""
-
     @abstractmethod
     def draw(self, number: int, batch_size: int) -> Batch:
         """Sample the batch with this index; batches are numbered globally across ranks."""

@@ -43,10 +43,6 @@ class _RVMPart(Part):
         has_usual_grids = (qconfig.placement, qconfig.activation_grid) == ("deploy", "affine")
         return is_mobilenet and has_usual_grids and qconfig.fewest_activation_bits < 8
 
-    @staticmethod
-    def work(size: tuple[int, int]) -> float:
-        return 10_000 / math.prod(size)  # a step on crops costs 10,000 pixels; measured on a CPU
-
     def prepare_(self, network: MattingModel) -> None:
         """Fill dead channels with copies of the channels whose rounding error matters most."""
         expanding = expanding_blocks(network.get_submodule("backbone"))
@@ -136,10 +132,6 @@ class DeepPart(_RVMPart):
         self.sample = {name: x.to(self._frames.device) for name, x in views.items()}
         features = self.run(self.teacher, self.sample)
         self._distance = FeatureDistance(list(self._WEIGHTS.values()), features)
-
-    @staticmethod
-    def work(size: tuple[int, int]) -> float:  # noqa: D102
-        return 0.8
 
     def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
         return self._views(self._measured + number * batch_size, batch_size)

@@ -20,13 +20,6 @@ from ptq4vm.migrations.formats import upgrade
 from ptq4vm.migrations.jobs import why_not_resumable
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.resume_fingerprint import describe_callbacks
-from ptq4vm.pipeline.run.custom_code import (
-    describe_change,
-    describe_code,
-    keep_stored_code,
-    needs_new_run,
-)
-from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.result import PICTURES, TABLE
 from ptq4vm.pipeline.run.trainers import list_callbacks
 from ptq4vm.quantizers import QConfig
@@ -50,7 +43,8 @@ from ptq4vm.settings.choices import Choice, import_choices
 from ptq4vm.settings.phases import BlockReconstructionSettings
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.utils.files import read_json, write_json
-from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.progress import WorkBar, print_notes
+from ptq4vm.utils.user_code import describe_edits, digest_classes
 
 _PROBE = "probe.json"
 """File with the output fingerprint of a custom float model."""
@@ -103,7 +97,8 @@ def describe_run(
     described |= _describe_trainer(trainer or {})
     if callbacks := describe_callbacks(list_callbacks(trainer or {})):
         described["callbacks"] = callbacks
-    described |= describe_code(_list_classes(settings, data))
+    if code := digest_classes(_list_classes(settings, data)):
+        described["code"] = code
     return {"format_version": FORMAT_VERSION, **as_json(described)}
 
 
@@ -140,7 +135,6 @@ def choose_folder(
     settings: Mapping[str, Any],
     weights: str,
     data: VideoMattingDataModule,
-    progress: RunProgress,
     probe: Probe | None = None,
 ) -> tuple[Path, dict[str, Any]]:
     """Return the folder of the run with these settings, weights and clips, or a new folder.
@@ -151,7 +145,6 @@ def choose_folder(
         settings: settings of the run, from :func:`describe_run`.
         weights: checksum of the float weights.
         data: calibration and evaluation clips.
-        progress: progress bar, shown if clips have to be read.
         probe: output fingerprint of the float network.
 
     Returns:
@@ -166,18 +159,16 @@ def choose_folder(
         and _is_unchanged(folder, weights)
         and not _network_mismatch(folder, probe)
     ):
-        stored = _read_settings(folder)
-        return folder, keep_stored_code(folder, stored, {**stored, **settings})
+        return folder, {**_read_settings(folder), **settings}
     # Sample the calibration sequences now, since only the sampled frames are compared.
-    with progress.show():
-        data.setup("fit", progress.update)
-        content = {"weights": weights, **data.content(progress.update)}
+    with WorkBar(transient=True) as bar:
+        data.setup("fit", bar)
+        content = {"weights": weights, **data.content(bar)}
     settings = {**settings, "content": content}
     is_array = numbered and "SLURM_ARRAY_TASK_ID" in os.environ
     # SLURM array tasks start together. Without a lock, all would choose the same free folder.
     with FileLock(output.with_name(f".{output.name}.choice")) if is_array else nullcontext():
         folder = _find_folder(output, numbered, settings, probe)
-        settings = keep_stored_code(folder, _read_settings(folder), settings)
         if is_array:
             claim(folder, settings, probe)
     return folder, settings
@@ -189,11 +180,10 @@ def find_same_run(output: Path, numbered: bool, settings: Mapping[str, Any]) -> 
     See :func:`choose_folder` for the arguments. Weights and clips may have changed since.
     """
     # The added keys are omitted if unused.
-    names = {*settings, "trainer", "callbacks", "slim_steps", *GLOBAL_BATCHES} - {CODE_ORIGIN}
+    names = {*settings, "trainer", "callbacks", "slim_steps", *GLOBAL_BATCHES}
     for folder, stored in list_runs(output, numbered):
         is_same = all(stored.get(name) == settings.get(name) for name in names)
-        is_same = is_same and not why_not_resumable(read_record(folder))
-        if is_same and not describe_change(stored, settings):
+        if is_same and not why_not_resumable(read_record(folder)):
             return folder
     return None
 
@@ -209,11 +199,8 @@ def find_interrupted(output: Path, numbered: bool, settings: Mapping[str, Any]) 
     for folder, stored in list_runs(output, numbered):
         record = read_record(folder)
         is_stopped = not record.get("finished") and not why_not_resumable(record)
-        if (
-            is_stopped
-            and is_alike(stored, settings)
-            and not needs_new_run(folder, stored, settings)
-        ):
+        is_same_code = stored.get("code") == settings.get("code")
+        if is_stopped and is_same_code and is_alike(stored, settings):
             return folder
     return None
 
@@ -254,9 +241,9 @@ def _find_folder(
     for folder in _candidates(output, numbered):
         stored = _read_settings(folder)
         changed = _find_changes(folder, settings) or _network_mismatch(folder, probe)
-        if not changed and needs_new_run(folder, stored, settings):
-            changed = f"{describe_change(stored, settings)} changed"
-            note = f"new run     {changed} since {folder}"
+        if stored and not changed:
+            changed = describe_edits(stored.get("code"), settings.get("code"))
+            note = f"new run     since {folder}, {changed}" if changed else note
         if not stored and (taken := _find_foreign_file(folder, settings)):
             if not numbered:
                 raise OutputError(

@@ -18,11 +18,9 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.coverage import calibration_paths, cost_on, describe_clips, describe_scenes
 from ptq4vm.data.evaluation import HELD_OUT_CLIPS
 from ptq4vm.data.sources.roles import fingerprint_calibration
-from ptq4vm.data.sources.videos import working_size
 from ptq4vm.flow import create_flow
-from ptq4vm.graph import bits_label, load_quantized, trace
+from ptq4vm.graph import bits_label, load_quantized
 from ptq4vm.graph.teacher import scoring_copy
-from ptq4vm.graph.trace import example_frame
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
@@ -41,22 +39,14 @@ from ptq4vm.phases.recording.score_cache import (
     measure_once,
 )
 from ptq4vm.pipeline.fit_resume import find_resumable, remove_hpc_checkpoints
-from ptq4vm.pipeline.run.progress import (
-    EXPORT_IN_FRAMES,
-    WORK_IN_FRAMES,
-    RunProgress,
-    slim_work,
-    time_shares,
-    work_of_rows,
-)
+from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.pipeline.run.resume import read_facts, require_row
 from ptq4vm.pipeline.run.row_config import write_fit_config
 from ptq4vm.pipeline.run.tracking import Tracking
 from ptq4vm.pipeline.run.trainers import Trainers
-from ptq4vm.pipeline.run.work import WorkProgress
 from ptq4vm.quantizers import QConfig
-from ptq4vm.reporting import Cost, ResultRow, measured
+from ptq4vm.reporting import Cost, ResultRow, WorkBar, measured
 from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT, coverage_values
 from ptq4vm.reporting.results import Scores, read_scores, write_scores
@@ -100,11 +90,7 @@ class Run:
         self._began = now()
         self._trainers = Trainers(trainer)
         self.tracking = Tracking(self._trainers.loggers(), self._trainers.callbacks())
-        self._shares: dict[str, float] = {}
         self.coverage: dict[str, Coverage] = {}
-        self._fit_work: dict[str, float] = {}
-        self._slim_work = self._scoring_work = 0.0
-        self._scored_frame = 1.0
 
     def use(self, folder: Path) -> None:
         """Set the run folder."""
@@ -170,11 +156,11 @@ class Run:
             self.progress.announce(line)
         distributed.run_on_main(write_roles, self.folder, self.data.root, self.data.roles())
         self.progress.say("building the calibration set")
-        with self.on_device(teacher):
+        with self.on_device(teacher), WorkBar(transient=True) as bar:
             sees, flow = make_teacher(teacher), create_flow("dis")
-            self.data.attach(sees, flow, self.progress.update)
+            self.data.attach(sees, flow, bar)
             reference = make_teacher(scoring_copy(teacher), sees.key)
-            self.data.add_references(reference, flow, self.progress.update)
+            self.data.add_references(reference, flow, bar)
         distributed.run_on_main(self._write_sheet)
         clips, prepared = self.data.evaluation_set, self.data._prepared
         self.coverage = {
@@ -183,10 +169,6 @@ class Run:
         if prepared.held_out is not None:
             self.coverage[SCORED_HELD_OUT] = describe_scenes(prepared.held_out, teacher)
         distributed.run_on_main(self._record_clips)
-        pixels = math.prod(clips.largest_size) * self.coverage[SCORED].ratios[0] ** 2
-        self._scored_frame = pixels / (math.prod(self.data.size) * teacher.downsample_ratio**2)
-        scored_frames = clips.num_frames + self.data.held_out_frames
-        self._scoring_work = scored_frames * self._scored_frame
 
     def _record_clips(self) -> None:
         facts: dict[str, Any] = coverage_values(self.coverage)
@@ -200,46 +182,6 @@ class Run:
     def _write_sheet(self) -> None:
         with atomic_write(self.folder / SHEET) as part:
             Image.fromarray(self.data.calibration_set.sheet()).save(part, "JPEG", quality=85)
-
-    def estimate(
-        self, teacher: MattingModel, settings: QuantizeSettings, exported: tuple[int, int] | None
-    ) -> None:
-        """Set the total of the progress bar, and print the estimated duration of a new run.
-
-        Args:
-            teacher: float model.
-            settings: settings of the run.
-            exported: height and width for which the models will be exported; None for no export.
-        """
-        self._shares = time_shares(trace(teacher, example_frame(teacher)))
-        self._fit_work = work_of_rows(settings, self.data, teacher, self._shares)
-        self._slim_work = slim_work(settings, self.data)
-        num_bits = len(settings.bits)
-        fits = self._slim_work + sum(self._fit_work.values())
-        # The float model is scored twice, on frames with and without camera noise.
-        scorings = (len(self._fit_work) + 2) * self._scoring_work
-        self.progress.restart(fits + scorings)
-
-        is_resumed = any(self.folder.glob("*/*.safetensors"))
-        if is_resumed:
-            return
-        calibration = WORK_IN_FRAMES * (fits + scorings) / distributed.world_size()
-        export = 0.0
-        if exported is not None:
-            exported_pixels = math.prod(working_size(*exported)) / math.prod(self.data.size)
-            export = EXPORT_IN_FRAMES * (num_bits + 1) * exported_pixels
-        minutes = (calibration + export) * self._time_frame(teacher) / 60
-        self.progress.announce(f"this takes about {max(1, round(minutes))} min")
-
-    def _time_frame(self, teacher: MattingModel) -> float:
-        """Return the time that the float model takes for a calibration frame, in seconds."""
-        with self.on_device(teacher), torch.inference_mode():
-            frame = torch.zeros_like(example_frame(teacher, *self.data.size))
-            clip = frame.expand(1, 3, -1, -1, -1)
-            teacher.unroll(clip)  # warm-up
-            start = time.perf_counter()
-            float(teacher.unroll(clip).pha.mean())  # float() synchronizes with the GPU
-            return (time.perf_counter() - start) / clip.shape[1]
 
     @cached_property
     def device(self) -> torch.device:
@@ -259,11 +201,7 @@ class Run:
     def _make_trainer(
         self, folder: Path, callbacks: Iterable[L.Callback] = (), **options: Any
     ) -> L.Trainer:
-        work = WorkProgress(
-            self.progress.advance, self._shares, self._scored_frame, self.progress.skip
-        )
-        callbacks_of_run = (work, PromptStop())
-        return self._trainers.make(folder, [*callbacks, *callbacks_of_run], **options)
+        return self._trainers.make(folder, [*callbacks, PromptStop()], **options)
 
     @isolated_seed()
     def fit(
@@ -287,11 +225,9 @@ class Run:
         """
         folder = output.with_suffix("")
         row = f"{output.parent.name}/{output.stem}"
-        work = self._fit_work.get(row, self._slim_work)
         title = f"{output.parent.name.upper()}: {title}"
         if distributed.broadcast_from_main(output.is_file):
             self.progress.say(f"{title} (done before)")
-            self.progress.skip(work)
             return
         self.progress.say(title)
         L.seed_everything(self.data.seed % SEEDS, verbose=False)
@@ -304,7 +240,7 @@ class Run:
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True
         )
         resume = distributed.broadcast_from_main(find_resumable, folder)
-        with measured(self.device) as usage, self.progress.step(work):
+        with measured(self.device) as usage:
             phase = make()
             prefix = f"{row}/"
             phase.log_prefix = prefix
@@ -396,7 +332,6 @@ class Run:
         """Return the scores of a network, measured unless they are cached at ``path``."""
         checksum = weights_checksum(network)
         if distributed.broadcast_from_main(path.is_file):
-            self.progress.skip(self._scoring_work)
             return distributed.broadcast_from_main(read_scores, path, checksum)
 
         self.progress.say(title)
@@ -406,19 +341,18 @@ class Run:
         module = kind(network, self.scoring, clips.protocol)
         measure = partial(self._test, path.parent, module, len(clips.clips()), datamodule=self.data)
         held_out: PerFrameScores = {}
-        with self.progress.step(self._scoring_work):
-            if kind is NoisyFrames:
-                cached = cache_path(clips, NOISY, self.scoring, self.device)
-                per_frame = measure_once(cached, measure)
-            else:
-                per_frame = measure()
-            distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)
+        if kind is NoisyFrames:
+            cached = cache_path(clips, NOISY, self.scoring, self.device)
+            per_frame = measure_once(cached, measure)
+        else:
+            per_frame = measure()
+        distributed.run_on_main(write_sorted_json, path.with_suffix(FRAMES), per_frame)
 
-            people = self.data.held_out_dataloader()
-            if people is not None:
-                held_out = self._test(path.parent, module, HELD_OUT_CLIPS, dataloaders=people)
-                frames_path = path.with_suffix(HELD_OUT_FRAMES)
-                distributed.run_on_main(write_sorted_json, frames_path, held_out)
+        people = self.data.held_out_dataloader()
+        if people is not None:
+            held_out = self._test(path.parent, module, HELD_OUT_CLIPS, dataloaders=people)
+            frames_path = path.with_suffix(HELD_OUT_FRAMES)
+            distributed.run_on_main(write_sorted_json, frames_path, held_out)
         scores = mean_scores(per_frame, held_out)
         distributed.run_on_main(write_scores, path, scores, checksum)
         return distributed.broadcast_from_main(read_scores, path, checksum)
@@ -429,10 +363,11 @@ class Run:
         """Score a network on ``total`` clips. ``clips`` is passed on to ``Trainer.test``."""
         # Requeue checkpoints in this folder may belong to another row.
         distributed.run_on_main(remove_hpc_checkpoints, folder / "evaluation")
-        with self.progress.second_bar() as progress:
+        with WorkBar(transient=True) as progress:
             count = ClipCounter(progress, "scoring", total)
             counting = LambdaCallback(on_test_batch_start=lambda _, __, chunk, *___: count(chunk))
-            trainer = self._make_trainer(folder / "evaluation", [counting], logger=False)
+            quiet = {"logger": False, "enable_progress_bar": False}
+            trainer = self._make_trainer(folder / "evaluation", [counting], **quiet)
             trainer.test(module, verbose=False, **clips)
         return module.gather_per_frame()
 

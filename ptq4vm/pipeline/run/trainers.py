@@ -15,6 +15,7 @@ import torch
 from lightning.fabric import Fabric
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
+from lightning.pytorch.callbacks import ProgressBar
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities import rank_zero_only
@@ -107,7 +108,6 @@ class Trainers:
         ]
         settings = {
             "devices": 1,
-            "enable_progress_bar": False,
             "enable_model_summary": False,
             "log_every_n_steps": 10,
             **{key: value for key, value in self.options.items() if value is not None},
@@ -117,6 +117,9 @@ class Trainers:
             "default_root_dir": folder,
             "callbacks": [*users_callbacks, *callbacks],
         }
+        if settings.get("enable_progress_bar") is False:  # Lightning refuses a user's bar then
+            kept = [each for each in settings["callbacks"] if not isinstance(each, ProgressBar)]
+            settings["callbacks"] = kept
         if "strategy" in settings:
             settings["strategy"] = deepcopy(settings["strategy"])  # a Trainer takes it over
         with trainer_settings():

@@ -1,18 +1,16 @@
 """What a fit prints without a terminal."""
 
 import re
-import threading
-from itertools import count
-from queue import Queue
-from types import SimpleNamespace
+import sys
 
 import lightning.pytorch as L
 import pytest
 import tiny
 from jobs import NEAREST, QUIET, SMALL, execute, flags, make_data
+from lightning.pytorch.callbacks import RichProgressBar
 
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.fitting import progress_lines
+from ptq4vm.utils import progress
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -20,65 +18,36 @@ pytestmark = [
 ]
 
 
-@pytest.fixture
-def console(monkeypatch):
-    """Return a console that gets lines all the time; each step takes a minute by the clock."""
-    lines = Queue()
-    console = SimpleNamespace(is_terminal=False, is_jupyter=False, lines=lines)
-    console.print = lambda line, **_: lines.put(line)
-    monkeypatch.setattr(progress_lines, "plain_console", lambda: console)
-    monkeypatch.setattr(progress_lines, "LINE_SECONDS", 0.005)
-    monkeypatch.setattr(progress_lines, "monotonic", count(0, 60).__next__)
-    return console
+@pytest.fixture(autouse=True)
+def _all_lines(monkeypatch):
+    monkeypatch.setattr(progress, "LINE_SECONDS", 0)
+    monkeypatch.delitem(sys.modules, "ipykernel", raising=False)
 
 
-def fit(cache, folder, **options):
+def fit(data, folder, **options):
     phase = BlockReconstructionModule(tiny.TinyMatting().eval())
     trainer = L.Trainer(**{**QUIET, "default_root_dir": folder, **options})
-    trainer.fit(phase, make_data(cache, steps_per_epoch=2))
+    trainer.fit(phase, data)
+    return phase
 
 
-def next_line(console):
-    for _ in range(console.lines.qsize() + 1):  # the last one may have been under way
-        console.lines.get(timeout=60)
-    return console.lines.get(timeout=60)
+def test_lines_name_the_block_and_a_quiet_fit_has_none(cache, tmp_path, capsys):
+    data = make_data(cache, steps_per_epoch=2)
+    phase = fit(data, tmp_path, enable_progress_bar=True)
+    log = capsys.readouterr().out
+    assert "calibration sequences: " in log
+    for number, block in enumerate(phase.blocks, 1):
+        assert re.search(rf"^block {number}/3 {block.name}: 100% 2/2 .*loss=", log, re.MULTILINE)
+    assert "\r" not in log
+    fit(data, tmp_path)
+    assert not re.search(r"\d% \d", capsys.readouterr().out)
 
 
-def test_lines_have_block_loss_and_time_left(console, cache, tmp_path):
-    lines = []
-
-    class LongEpochEnd(L.Callback):
-        def on_train_epoch_end(self, *_):
-            lines.append(next_line(console))
-
-    fit(cache, tmp_path, enable_progress_bar=True, callbacks=[LongEpochEnd()])
-    assert [re.sub(r"loss \d[^,]*", "loss X", line) for line in lines] == [
-        "block 1/3, step 2/2, loss X, about 0:04:00 left",
-        "block 2/3, step 2/2, loss X, about 0:02:00 left",
-        "block 3/3, step 2/2, loss X",
-    ]
-    assert not [thread for thread in threading.enumerate() if "print_lines" in thread.name]
-
-
-def test_lines_of_retraining_have_the_steps_of_its_part(console, cache, tmp_path):
-    lines = []
-
-    class Retraining(L.Callback):
-        def on_train_epoch_end(self, trainer, phase):
-            for callback in trainer.callbacks:
-                if isinstance(callback, progress_lines.ProgressLines):
-                    callback.on_retraining_step(phase, 7, 40, 0.5)
-            lines.append(next_line(console))
-
-    fit(cache, tmp_path, enable_progress_bar=True, callbacks=[Retraining()])
-    assert re.fullmatch(r"block 1/3, retraining step 7/40, loss .*, about 0:04:00 left", lines[0])
-
-
-@pytest.mark.parametrize(("has_bar", "is_terminal"), [(False, False), (True, True)])
-def test_no_lines_in_a_quiet_fit_or_on_a_terminal(has_bar, is_terminal, console, cache, tmp_path):
-    console.is_terminal = is_terminal
-    fit(cache, tmp_path, enable_progress_bar=has_bar)
-    assert console.lines.empty()
+def test_a_configured_bar_of_the_user_stays(cache, tmp_path):
+    bar = RichProgressBar(leave=True)
+    data = make_data(cache, steps_per_epoch=1)
+    phase = fit(data, tmp_path, enable_progress_bar=True, callbacks=[bar])
+    assert phase.trainer.progress_bar_callback is bar
 
 
 @pytest.mark.usefixtures("_tiny_for_rvm")

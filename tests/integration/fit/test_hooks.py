@@ -1,5 +1,6 @@
 """Custom classes in the cells of a notebook: they take effect, and so do their edits."""
 
+import gc
 import json
 import re
 import warnings
@@ -107,17 +108,15 @@ def test_the_base_class_is_gptq_and_no_solver_leaves_no_trace(cache):
     assert weights_checksum(named.network) == weights_checksum(usual.network)
 
 
-def test_a_random_solver_resumes_exactly_also_without_a_stored_digest(cache, cells, monkeypatch):
+def test_a_random_solver_resumes_exactly_also_without_a_stored_digest(cache, cells):
     settings = {"solver": cells.Stochastic, **RETRAINED}
     expected = weights_checksum(fit(cache, **settings).network)
     checkpoint = torch.load("saved/epoch=0.ckpt", weights_only=True)
     del checkpoint["ptq4vm"]["code"]
     torch.save(checkpoint, "legacy.ckpt")
     for resumed in ("saved/epoch=0.ckpt", "legacy.ckpt"):
-        assert weights_checksum(fit(cache, resumed=resumed, **settings).network) == expected
-    run_cell(monkeypatch, "GAIN = 0.5")
-    with pytest.warns(UserWarning, match="variables of Stochastic"):
-        fit(cache, resumed="saved/epoch=0.ckpt", **settings)
+        with pytest.warns(UserWarning, match="Stochastic may have changed"):
+            assert weights_checksum(fit(cache, resumed=resumed, **settings).network) == expected
 
 
 @pytest.mark.parametrize("name", ["Stochastic", "Codes", "Range", "Loss", "Blocks", "Gray"])
@@ -132,7 +131,7 @@ def test_a_fit_resumes_with_edited_code_and_warns(cache, cells, monkeypatch, nam
     }[name]
     fit(cache, **settings)
     run_cell(monkeypatch, EDIT)
-    with pytest.warns(UserWarning, match=f"code of {name}"):
+    with pytest.warns(UserWarning, match=f"{name} may have changed"):
         fit(cache, resumed="saved/epoch=0.ckpt", **settings)
 
 
@@ -141,6 +140,10 @@ def test_clips_are_built_again_after_an_edit_of_a_function(cache, cells, monkeyp
         run_cell(monkeypatch, code)
         clips = fit(cache, source=cells.Gray).calibration.calibration_set
         assert float(clips[0].src.mean()) == pytest.approx(brightness, abs=0.01)
+    folder = clips.folder
+    del clips
+    gc.collect()
+    assert not folder.exists()  # no later job could use it
 
 
 def run(cache, source=None, **row):
@@ -158,25 +161,13 @@ def test_a_run_with_an_explicit_output_refuses_edited_code(cache, cells, monkeyp
     }[name]
     run(cache, **settings)
     run_cell(monkeypatch, EDIT)
-    with pytest.raises(PTQ4VMError, match=f"code of {name}"):
+    with pytest.raises(PTQ4VMError, match=f"{name} may have changed"):
         run(cache, **settings)
 
 
-def test_a_run_is_found_after_its_cell_ran_again_and_without_a_digest(cache, cells, monkeypatch):
+def test_a_result_is_shown_also_after_its_folder_has_moved(cache, cells):
     result = run(cache, options={"rounding": cells.Codes})
     assert repr(result) == str(result)
-    model, path = Path("run/w8a8/mine.safetensors"), Path("run/settings.json")
-    written = model.stat().st_mtime_ns
-    run_cell(monkeypatch, "\n\n" + CODE)
-    run(cache, options={"rounding": cells.Codes})
-
-    stored = json.loads(path.read_text())
-    assert "solver" not in stored["block_reconstruction"]
-    del stored["code"]
-    path.write_text(json.dumps(stored))
-    run(cache, options={"rounding": cells.Codes})
-    assert model.stat().st_mtime_ns == written
-    assert "code" in json.loads(path.read_text())  # so that the next edit is noticed
     Path("run").rename("moved")
     assert "QuantizeResult" in repr(result)
 

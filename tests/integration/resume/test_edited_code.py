@@ -1,7 +1,6 @@
 """Jobs whose custom classes, variables or files have changed since they were started."""
 
 import importlib
-import json
 import sys
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from ptq4vm.pipeline import Method
 from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
-from ptq4vm.utils.files import owned
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -106,41 +104,24 @@ def quantize(cache, stop=False, numbered=True):
 
 
 @pytest.mark.usefixtures("_no_report")
-@pytest.mark.parametrize("numbered", [True, False])
-def test_a_stopped_run_resumes_with_other_variables_but_never_passes_for_them(cache, numbered):
-    write(*TIME)
+@pytest.mark.parametrize(
+    ("first", "second", "changed"), [((), EDIT, "code"), (TIME, TIME, "variables")]
+)
+def test_a_stopped_run_is_not_resumed_after_an_edit(cache, first, second, changed):
+    write(*first)
     quantize(cache, stop=True)
-    write(*TIME)
-    with pytest.warns(UserWarning, match="variables of Shrunk"):
-        assert quantize(cache, numbered=numbered) == "run"
-    assert quantize(cache) == "run_2"
-
-
-@pytest.mark.usefixtures("_no_report")
-@pytest.mark.parametrize(("change", "changed"), [(SHRINK, "files"), (EDIT, "code")])
-def test_a_stopped_run_is_not_resumed_after_an_edit(cache, change, changed):
-    write()
-    quantize(cache, stop=True)
-    write(*change)
+    write(*second)
     with pytest.raises(PTQ4VMError, match=f"{changed} of Shrunk"):
         quantize(cache, numbered=False)
     assert quantize(cache) == "run_2"
 
 
 @pytest.mark.usefixtures("_no_report")
-def test_a_stopped_run_is_passed_over_after_an_edit_or_if_it_is_another_jobs(cache, monkeypatch):
-    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "7")
-    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
-    write(*TIME)
+def test_a_stopped_run_resumes_with_the_same_code(cache):
+    write()
     quantize(cache, stop=True)
-    write(*EDIT)
-    assert quantize(cache) == "run_2"
-    write(*TIME)
-    with owned(Path("run"), folder=True):
-        assert quantize(cache) == "run_3"
-    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
-    write(*TIME)
-    assert quantize(cache) == "run_4"
+    write()
+    assert quantize(cache) == "run"
 
 
 def test_a_finished_run_is_reused_only_with_the_same_files(cache, capsys):
@@ -148,53 +129,30 @@ def test_a_finished_run_is_reused_only_with_the_same_files(cache, capsys):
     assert quantize(cache) == "run"
     write()
     assert quantize(cache) == "run"
-    assert "cell" not in capsys.readouterr().out
     write(*SHRINK)
-    with pytest.raises(PTQ4VMError, match="files of Shrunk"):
+    with pytest.raises(PTQ4VMError, match="code of Shrunk"):
         quantize(cache, numbered=False)
     assert quantize(cache) == "run_2"
-    assert "files of Shrunk changed since run" in capsys.readouterr().err
+    assert "since run, the code of Shrunk changed" in capsys.readouterr().err
     models = {Path(name, "w8a8/mine.safetensors").read_bytes() for name in ("run", "run_2")}
     assert len(models) == 2
     assert open_recipe("run/settings.json").settings.block_steps == 1
 
 
 @pytest.mark.usefixtures("_no_report")
-def test_a_finished_run_without_hashes_of_files_is_reused_and_a_cell_gets_a_line(cache, capsys):
+def test_a_finished_run_of_a_cell_is_never_reused(cache):
     write()
     del sys.modules["mine"].__file__
-    quantize(cache)
-    assert "can be missed" not in capsys.readouterr().out
-    stored = json.loads(Path("run/settings.json").read_text())
-    del stored["code_origin"]
-    Path("run/settings.json").write_text(json.dumps(stored))
-    assert quantize(cache) == "run"
-    assert capsys.readouterr().out.count("Shrunk in a cell can be missed") == 1
-
-
-@pytest.mark.usefixtures("_no_report")
-def test_a_requeued_job_keeps_its_own_finished_run(cache, monkeypatch):
-    write(*TIME)
-    quantize(cache)
-    use_slurm(monkeypatch, "")
-    write(*TIME)
-    assert quantize(cache) == "run_2"
-    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    write(*TIME)
-    with pytest.warns(UserWarning, match="variables of Shrunk"):
-        assert quantize(cache) == "run_2"
-    write(*EDIT)
-    assert quantize(cache) == "run_3"
+    assert [quantize(cache), quantize(cache)] == ["run", "run_2"]
 
 
 def test_a_requeued_job_skips_its_finished_fit(monkeypatch, capsys):
     use_slurm(monkeypatch, "")
-    write(*TIME)
+    write()
     assert execute(BIQ, *DATA, UNSCORED) == 0
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    write(*TIME)
-    with pytest.warns(UserWarning, match="variables of BIQ"):
-        assert execute(BIQ, *DATA, UNSCORED) == 0
+    write()
+    assert execute(BIQ, *DATA, UNSCORED) == 0
     assert "skipped" in capsys.readouterr().err
     assert len(list(Path("runs").rglob("run.json"))) == 1
     write("START = 0.0", "START = 1.0")

@@ -1,74 +1,69 @@
 import io
 import sys
-import threading
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import torch
 from rich.console import Console
-from rich.progress import BarColumn
 
-from ptq4vm.utils.progress import SteadyProgress, WorkBar, measured
-
-
-class Pipe(io.StringIO):
-    """Stream other than a terminal that signals output."""
-
-    def __init__(self):
-        super().__init__()
-        self.written = threading.Event()
-
-    def write(self, text):
-        if "after" in text:
-            self.written.set()
-        return super().write(text)
+from ptq4vm.utils import distributed, progress
+from ptq4vm.utils.progress import Bar, WorkBar, measured
 
 
-def test_lines_come_without_a_terminal_while_nothing_is_told():
-    pipe = Pipe()
-    bar = SteadyProgress(BarColumn(), console=Console(file=pipe, width=100), every=0.01)
-    bar.add_task("a [b] [/c] long step", total=4, completed=1)
-    bar.update(bar.add_task("done", total=1), completed=1)
-    with bar:
-        assert pipe.written.wait(60)
-    lines = [line for line in pipe.getvalue().splitlines() if "after" in line]
-    assert lines[0].startswith("a [b] [/c] long step, 25 %, after 0 s")
-    assert not any(line.startswith("done") for line in lines)
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("steady")]
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
 
 
-def test_a_task_that_waits_for_a_later_one_writes_no_lines():
-    pipe = Pipe()
-    bar = SteadyProgress(BarColumn(), console=Console(file=pipe, width=100), every=0.01)
-    bar.add_task("whole run", total=None)
-    bar.add_task("part", total=4, completed=1)
-    with bar:
-        assert pipe.written.wait(60)
-    lines = [line for line in pipe.getvalue().splitlines() if "after" in line]
-    assert {line.split(",")[0] for line in lines} == {"part"}
+def test_a_log_gets_a_whole_line_every_25_seconds(monkeypatch):
+    clock, log = SimpleNamespace(now=0), io.StringIO()
+    monkeypatch.delitem(sys.modules, "ipykernel", raising=False)
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(progress._LogLines, "_last", 0)
+    seconds = count(1)
+    for name in ("one", "[two]"):
+        with Bar(log, desc=name, total=40, mininterval=0) as bar:
+            for _ in range(40):
+                clock.now = next(seconds)
+                bar.update()
+    lines = [line.split()[:3] for line in log.getvalue().split("\n")]
+    assert lines == [
+        ["one:", "62%", "25/40"], ["[two]:", "25%", "10/40"], ["[two]:", "88%", "35/40"], [],
+    ]  # fmt: skip
+    assert not {"\r", "\x1b"} & set(log.getvalue())
 
 
-def test_a_terminal_gets_bars_and_no_lines():
-    screen = Pipe()
-    with SteadyProgress(
-        console=Console(file=screen, width=100, force_terminal=True), every=0.001
-    ) as bar:
-        bar.add_task("step", total=4)
-        assert bar._thread is None
-    assert "step" in screen.getvalue()
+@pytest.mark.parametrize("is_notebook", [False, True])
+def test_a_terminal_and_a_notebook_get_bars_on_one_line(monkeypatch, is_notebook):
+    screen = io.StringIO() if is_notebook else Terminal()
+    if is_notebook:
+        monkeypatch.setitem(sys.modules, "ipykernel", SimpleNamespace())
+    with Bar(screen, desc="outer", total=4), Bar(screen, desc="inner", total=4):
+        assert "\router:   0%|" in screen.getvalue()
+        assert "\rinner:   0%|" in screen.getvalue()
+    assert "\x1b" not in screen.getvalue()
 
 
-def test_a_work_bar_is_there_while_there_is_work():
-    pipe = Pipe()
-    with WorkBar(console=Console(file=pipe, width=100)) as bar:
-        assert bar._bar is None
+def test_a_work_bar_ends_with_its_work():
+    screen = Terminal()
+    with WorkBar(Console(file=screen)) as bar:
+        assert screen.getvalue() == ""
         bar(0, 2, "one")
-        assert bar._bar is not None
         bar(2, 2, "one")
-        assert bar._bar is None
         bar(1, 3, "two")
-        assert bar._bar is not None
-    assert bar._bar is None
-    assert [word in pipe.getvalue() for word in ("one", "two")] == [True, True]
+    one, two, rest = (line.rpartition("\r")[2] for line in screen.getvalue().split("\n"))
+    assert one.startswith("one: 100%")
+    assert two.startswith("two:  33%")
+    assert rest == ""
+
+
+def test_other_ranks_show_no_work_bar(monkeypatch):
+    monkeypatch.setattr(distributed, "is_main_process", lambda: False)
+    screen = Terminal()
+    with WorkBar(Console(file=screen)) as bar:
+        bar(1, 2, "one")
+    assert screen.getvalue() == ""
 
 
 @pytest.mark.skipif(

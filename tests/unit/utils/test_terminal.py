@@ -36,23 +36,21 @@ def test_tables_show_headings_titles_and_cells_as_they_are(capsys):
 
 def test_a_run_says_its_rows_as_they_are(tmp_path, capsys):
     run = Run(tmp_path, None, {}, "float")
-    with run.progress.show():
-        for name in NAMES:
-            run.progress.say(name)
+    for name in NAMES:
+        run.progress.say(name)
     output = capsys.readouterr().out
     assert all(name in output for name in NAMES)
     lines = (tmp_path / "log.txt").read_text().splitlines()
     assert [line.split(" ", 1)[1] for line in lines] == list(NAMES)
 
 
-def test_consoles_and_columns_are_made_in_one_place():
+def test_consoles_are_made_in_one_place():
     calls = set()
     for path in SOURCES:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 calls.add((path.name, node.func.id))
-    places = {(file, name) for file, name in calls if name in ("Console", "TextColumn")}
-    assert places == {("terminal.py", "Console"), ("terminal.py", "TextColumn")}
+    assert {file for file, name in calls if name.endswith("Console")} == {"terminal.py"}
 
 
 def test_the_shell_of_this_system_passes_on_the_words_of_a_formatted_command():

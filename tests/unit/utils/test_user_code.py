@@ -1,91 +1,128 @@
-"""Which edits change the digest of a custom class, and which don't."""
+"""Digests of custom classes: equal for the same code, and never after an edit."""
+
+import importlib
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
 
 import pytest
 from cells import run_cell
 
-from ptq4vm.quantizers import RangeFinder
-from ptq4vm.utils.user_code import digest_classes, edited_classes
+from ptq4vm.phases import Solver
+from ptq4vm.utils.user_code import can_recur, describe_edits, digest_classes
 
-HELPERS = "def imported(x): return x + 101\ndef unused(): return 901"
-CODE = """
-import argparse, dataclasses, functools
-import my_helpers, torch
-from torch import floor as step
+FILES = {
+    "my_solver.py": """
+import time
+from my_parts.base import Base
+from my_values import GAIN
 
-GAIN, TABLE, MEAN = 102, {"a": [103], "b": {"x", "y"}}, torch.tensor([104.0])
-args = argparse.Namespace(size=105, resume=902)
-calls, seen, last, UNUSED = 0, {"x": []}, {}, 903
-
-def deep(x, by=106): return deep(x - 1) if x > 0 else by + 107
-@torch.no_grad()
-def decorated(x): return deep(x) + 108
-@functools.cache
-def cached(): return 109
-def adding(amount): return lambda x: x + amount
-STEPS = [adding(110), functools.partial(deep, by=111)]
-
-@dataclasses.dataclass
-class Options:
-    level: int
-options = Options(112)
-
-class Base(torch.nn.Module):
-    @staticmethod
-    def static(): return 113
+STARTED = time.time()
+KEPT = {"a", "b", "c", "d"}
 
 class Mine(Base):
-    factor, count = 114, 0
-
-    @property
-    def size(self): return args.size + 115
-
-    def forward(self, x):
-        'Docstring 904'
-        global calls
-        calls += 1  # comment 905
-        Mine.count += 1
-        seen["x"].append(x)
-        last["x"] = x
-        x = my_helpers.imported(decorated(x)) + cached() + sum(f(x) * 116 for f in STEPS)
-        return step(MEAN).clamp(min=x) * GAIN * TABLE["a"][0] * options.level
-"""
+    passes = 2
+    def codes(self):
+        import my_lazy
+        return GAIN * my_lazy.change(101) in KEPT
+""",
+    "my_parts/__init__.py": "",
+    "my_parts/base.py": "from .tools import shrink\nclass Base:\n    step = shrink  # 102",
+    "my_parts/tools.py": "def shrink(x): return x - 103",
+    "my_values.py": "GAIN = 104",
+    "my_lazy.py": "def change(x): return x + 105",
+    "my_unused.py": "OTHER = 901",
+}
 
 
-def digest(monkeypatch, old="", new=""):
-    run_cell(monkeypatch, HELPERS.replace(old, new), "my_helpers")
-    return digest_classes([run_cell(monkeypatch, CODE.replace(old, new)).Mine])
+def forget():
+    for name in [name for name in sys.modules if name.startswith("my_")]:
+        del sys.modules[name]
 
 
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [*((str(number), "7") for number in range(101, 117)), ("floor", "ceil"), ("min=", "max=")],
-)
-def test_an_edit_of_anything_in_use_is_noticed(monkeypatch, old, new):
-    assert edited_classes(digest(monkeypatch), digest(monkeypatch, old, new)) == ["Mine"]
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    Path("my_parts").mkdir()
+    yield
+    forget()
 
 
-@pytest.mark.parametrize("number", range(901, 906))
-def test_other_edits_keep_the_digest(monkeypatch, number):
-    assert digest(monkeypatch) == digest(monkeypatch, str(number), "7")
+def load(old="", new=""):
+    """Write the user's files, and import the class as a new job would."""
+    for name, text in FILES.items():
+        Path(name).write_text(text.replace(old, new))
+    forget()
+    importlib.invalidate_caches()
+    return importlib.import_module("my_solver").Mine
 
 
-def test_counters_and_logs_of_the_class_keep_the_digest(monkeypatch):
-    before = digest(monkeypatch)
-    cells = run_cell(monkeypatch, "Mine()(2)")
-    assert cells.calls == 1
-    assert digest_classes([cells.Mine]) == before
+def digest(kind):
+    return digest_classes([kind])
 
 
-def test_code_and_values_are_told_apart(monkeypatch):
-    before = digest(monkeypatch)
-    assert not edited_classes(before, digest(monkeypatch, "102", "7"), with_values=False)
-    assert edited_classes(before, digest(monkeypatch, "107", "7"), with_values=False)
+@pytest.mark.parametrize("old", ["101", "102", "103", "104", "105"])
+def test_an_edit_of_any_imported_file_is_noticed(old):
+    before = digest(load())
+    assert describe_edits(before, digest(load(old, "7"))) == "the code of Mine changed"
 
 
-@pytest.mark.parametrize("stored", [None, {}, {"Mine": "cpython-27:0:0"}])
-def test_what_cannot_be_compared_counts_as_unchanged(monkeypatch, stored):
-    assert edited_classes(stored, digest(monkeypatch)) == []
+def test_other_files_and_a_start_time_keep_the_digest():
+    assert digest(load()) == digest(load("901", "7"))
+    assert "my_lazy" not in sys.modules
+
+
+def test_every_process_and_folder_has_the_same_digest(tmp_path):
+    expected = str(digest(load()))
+    Path("moved").mkdir()
+    for path in tmp_path.glob("my_*"):
+        path.rename(Path("moved", path.name))
+    code = "from ptq4vm.utils.user_code import digest_classes; import my_solver; "
+    code += "print(digest_classes([my_solver.Mine]))"
+    environment = os.environ | {"PYTHONHASHSEED": "1"}
+    line = [sys.executable, "-c", code]
+    assert subprocess.check_output(line, cwd="moved", env=environment).decode().strip() == expected
+
+
+@pytest.mark.parametrize("code", ["GAIN = 0.5", "Mine.passes = 3", "KEPT.add('e')"])
+def test_a_variable_that_a_script_sets_is_noticed(code):
+    kind = load()
+    before = digest(kind)
+    exec(code, vars(sys.modules["my_solver"]))
+    assert describe_edits(before, digest(kind)) == "the variables of Mine changed"
+
+
+def test_a_file_that_is_edited_after_its_import_never_passes_for_the_new_code():
+    kind = load()
+    time.sleep(0.02)  # the resolution of file times
+    Path("my_parts/tools.py").write_text("def shrink(x): return x - 7")
+    assert not can_recur(digest(kind)["Mine"])
+    reloaded = importlib.reload(sys.modules["my_solver"]).Mine  # it still has the old shrink
+    assert not can_recur(digest(reloaded)["Mine"])
+    assert can_recur(digest(load("103", "7"))["Mine"])
+    assert not can_recur(digest(kind)["Mine"])
+
+
+def test_code_from_a_cell_or_a_function_never_recurs(monkeypatch):
+    class Local(Solver):
+        pass
+
+    patched = load()
+    cell = run_cell(monkeypatch, "class Cell: pass\ndef codes(self): return 0")
+    patched.codes = cell.codes
+    for kind in (cell.Cell, Local, patched):
+        assert f"{kind.__name__} may have changed" in describe_edits(digest(kind), digest(kind))
 
 
 def test_built_in_classes_have_no_digest():
-    assert digest_classes([RangeFinder]) == {}
+    assert digest(Solver) == {}
+    assert describe_edits(None, {}) == ""
+
+
+@pytest.mark.parametrize("stored", [None, {"Mine": "cpython-311:0123456789ab:0123456789ab"}])
+def test_what_cannot_be_compared_counts_as_changed(stored):
+    assert describe_edits(stored, digest(load())) == "the code of Mine changed"

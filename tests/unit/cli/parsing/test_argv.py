@@ -9,17 +9,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-from jobs import refused
 
 from ptq4vm import cli
-from ptq4vm.cli.parsing.argv import (
-    configurations_first,
-    with_home,
-    with_long_config,
-    with_plain_dashes,
-    with_underscores,
-    with_wildcards_expanded,
-)
+from ptq4vm.cli.parsing.argv import configurations_first, normalize_words, with_wildcards_expanded
 from ptq4vm.cli.parsing.options import command
 
 
@@ -34,7 +26,7 @@ from ptq4vm.cli.parsing.options import command
     ],
 )
 def test_dashes_in_names_of_options_alone_become_underscores(typed, expected):
-    assert " ".join(with_underscores(typed.split())) == expected
+    assert " ".join(normalize_words("matte", typed.split())) == expected
 
 
 def test_every_command_takes_dashes(capsys, tmp_path):
@@ -53,7 +45,7 @@ def test_a_tilde_is_the_home_folder(capsys, monkeypatch, tmp_path):
     monkeypatch.setenv("HOME", "/home/me")
     words = ["~/clip.mp4", "--alpha=~/a.mkv", "--model", "~", "--background=#0a80ff", "a~b"]
     expected = "/home/me/clip.mp4 --alpha=/home/me/a.mkv --model /home/me --background=#0a80ff a~b"
-    assert " ".join(with_home(words)) == expected
+    assert " ".join(normalize_words("matte", words)) == expected
     settings = {"output": "~/runs/mine", "weights": "~/a.pth", "data": {"held_out": ["~/b"]}}
     (tmp_path / "mine.yaml").write_text(yaml.safe_dump(settings))
     with pytest.raises(SystemExit):
@@ -84,7 +76,7 @@ def test_options_follow_configurations(typed, expected):
 def test_the_short_form_of_config_becomes_the_long_one():
     words = "-c a.yaml -c=b.yaml -cc.yaml --ckpt_path my-c"
     expected = "--config a.yaml --config=b.yaml --config=c.yaml --ckpt_path my-c"
-    assert " ".join(with_long_config(words.split())) == expected
+    assert " ".join(normalize_words("fit", words.split())) == expected
 
 
 def test_an_option_of_fit_wins_over_a_configuration_behind_it(capsys):
@@ -101,18 +93,13 @@ def test_the_package_is_the_program():
     assert subprocess.check_output(line, text=True) == f"ptq4vm {version('ptq4vm')}\n"
 
 
-def test_long_dashes_of_copied_commands_are_options(capsys):
-    assert with_plain_dashes(["a.mp4", "\u2014alpha", "\u2013cuts=off", "\u2014"]) == [
-        "a.mp4", "--alpha", "--cuts=off", "\u2014",
-    ]  # fmt: skip
-    assert cli.main(["\u2014version"]) == 0
-    assert version("ptq4vm") in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("word", ["a.mp4\u00a0--alpha", "--alpha\u00a0a.mp4"])
-def test_a_copied_space_beside_an_option_is_named(word, capsys):
-    assert "non-breaking space" in refused(capsys, "matte", word)
-    with_plain_dashes(["Screenshot 9.41.00\u202fAM.png"])  # as macOS names them
+def test_none_of_a_sweep_is_null_and_a_shipped_file_is_found(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    words = ["--model.solver=None", "--config", "fit/biq_w8a8.yaml"]
+    solver, _, file = normalize_words("fit", words)
+    assert solver == "--model.solver=null"
+    assert Path(file).is_file()
+    assert normalize_words("matte", ["--alpha=None"]) == ["--alpha=None"]
 
 
 @pytest.mark.posix

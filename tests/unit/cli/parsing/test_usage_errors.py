@@ -3,10 +3,6 @@
 import pytest
 from jobs import refused
 
-from ptq4vm.cli.commands.quantize import make_options
-from ptq4vm.cli.parsing.early_check import check_options
-from ptq4vm.errors import PTQ4VMError
-
 TINY = "--model BlockReconstructionModule --model.network tiny"
 
 
@@ -17,6 +13,13 @@ TINY = "--model BlockReconstructionModule --model.network tiny"
         ("matte clip.mp4 --aplha a.mp4", "--aplha|--alpha?"),
         ("evaluate MODEL --data . --clps 3", "--clps|--clips?"),
         ("quantize --data.num_sequenzes 4", "--data.num_sequenzes|--data.num_sequences?"),
+        ("quantize --block_step 3", "--block_step.|--block_steps?"),
+        ("sensitivity modnet --sequenzes 3", "--sequenzes|--sequences?"),
+        ("matte clip.mp4 --runtime x", "--runtime|openvino|pytorch|value: x"),
+        ("quantize --data.source no.Such", "--data.source|no.Such|No module named 'no'"),
+        (f"fit {TINY} --model.qconfig.weight_grid 3", "--model.qconfig.weight_grid|affine|3"),
+        ("quantize --data builtin --gac.affine per_chanel", "--gac.affine|per_channel"),
+        ("sensitivity modnet --qconfig.placement ful", "--qconfig.placement|full"),
         ("quantize --block_steps many", "--block_steps|int|many"),
         ("quantize --qconfig.range_method foo", "range_method|minmax|foo"),
         ("quantize --data.source Videos --data.source.video x", "Videos|--data.source.videos?"),
@@ -31,6 +34,7 @@ def test_a_mistyped_option_is_answered_in_a_line(line, parts, capsys):
         assert part in answer
     assert "usage" not in answer
     assert len(answer) < 250
+    assert len(answer.strip().splitlines()) == 1
 
 
 @pytest.mark.parametrize("command", ["quantize", "fit"])
@@ -43,17 +47,3 @@ def test_an_empty_configuration_is_called_empty(tmp_path, capsys, command, text)
 def test_a_mistyped_setting_of_a_file_is_answered_in_a_line(tmp_path, capsys):
     (tmp_path / "mine.yaml").write_text("data: {heigt: 64}")
     assert "--data.height?" in refused(capsys, f"quantize --config {tmp_path}/mine.yaml")
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "--print_config --gac.lr 1",
-        "--data.source+ Videos --data.source.videos v --data.seed -1 --block_steps 3",
-        "--trainer.devices 2 --rows.brecq.options.warmup=0 --config mine.yaml --bits [W4A4]",
-    ],
-)
-def test_the_early_check_leaves_options_to_lightning(line):
-    check_options(make_options(), line.split())
-    with pytest.raises(PTQ4VMError, match="--gac_epochs"):
-        check_options(make_options(), [*line.split(), "--gac_epochs", "many"])
