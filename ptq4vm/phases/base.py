@@ -230,8 +230,9 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
 
     def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Log the highest learning rate, and average the gradients and losses over all ranks."""
-        rate = max(group["lr"] for group in optimizer.param_groups)
-        self.log(f"{self.log_name}/lr", torch.tensor(rate))  # Lightning copies numbers to the GPU
+        if rates := [group["lr"] for group in optimizer.param_groups]:  # round-to-nearest has none
+            # A tensor, since Lightning would copy a number to the GPU.
+            self.log(f"{self.log_name}/lr", torch.tensor(max(rates)))
         if self.trainer.world_size > 1:
             losses, self._losses = self._losses, {}
             self._log_means(average_step_(optimizer, losses))
