@@ -9,7 +9,7 @@ from typing import Any
 import yaml
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.migrations.configs import upgrade_config
+from ptq4vm.migrations.configs import upgrade_config, upgrade_phase
 from ptq4vm.utils.yaml_files import parse_yaml, read_yaml
 
 DEFAULT_RECIPE = "w8a8"
@@ -205,13 +205,16 @@ def settings_of_run(
         for source in map(dict, data.pop("sources"))
     ]
     data |= {"height": height, "width": width, "source": sources}
-    data.setdefault("framing", "center")
+    data = {"framing": "center", "colored_light": 0.0, "eval_frames": None} | data  # if not stored
     if own_clips:
         for name in ("root", "source", "held_out", "score_held_out", "evaluation", "eval_clips"):
             del data[name]
     qconfig = {name: value for name, value in stored["qconfig"].items() if name != "bits"}
     settings = {**stored, "qconfig": qconfig, "data": data, "output": str(path.parent)}
     del settings["content"], settings["format_version"]
+    settings.setdefault("block_global_batch_size", None)
+    for name in settings.keys() & {"block_reconstruction", "gac"}:
+        settings[name] = upgrade_phase(settings[name])
     for name in ("callbacks", "code", "code_origin"):
         settings.pop(name, None)  # only described; the run's folder says if they differ
     return settings

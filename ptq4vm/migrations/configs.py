@@ -32,6 +32,17 @@ _RETRAINING_RATES = {
     "retrain_affine_lr": 5e-3,
 }
 """Constants in version 0.4."""
+_EARLIER_DATA = {
+    "settle": 0, "colored_light": 0.0, "val_clips": None, "val_frames": None,
+    "global_batch_size": None,
+}  # fmt: skip
+_EARLIER_BIQ = {
+    "rounding": "adaround", "scale_inputs": False, "affine_lr": 0.0, "retrain_factor": None,
+}  # fmt: skip
+_EARLIER_GAC = dict.fromkeys(
+    ("log_weight", "flow_of", "vary", "fixed_blocks", "scale_lr", "warmup_steps")
+)
+"""What a version did before it had these settings. Today's defaults are another method."""
 
 
 def upgrade_config(config: Any) -> Any:
@@ -39,17 +50,37 @@ def upgrade_config(config: Any) -> Any:
     data = config.get("data") if isinstance(config, dict) else None
     if not isinstance(data, dict) or not data.keys() >= _ALWAYS_SAVED:
         return config
+    is_earlier = "follow_network" in config or "val_frames" not in data
+    data = upgrade_data(data)
+    has_folder = data.get("root") not in (None, "builtin") and data["framing"] != "center"
+    if is_earlier and has_folder and data.get("source") is None:
+        data["source"] = {"class_path": "ptq4vm.data.Auto"}  # without the built-in people
     config = {key: value for key, value in config.items() if key not in _RULES}
-    config = with_public_paths({**config, "data": upgrade_data(data)})
+    config = with_public_paths({**config, "data": data})
     model = config.get("model")
     arguments = model.get("init_args") if isinstance(model, dict) else None
     if not isinstance(arguments, dict):
         return config
     if isinstance(arguments.get("qconfig"), dict):
         arguments["qconfig"] = current_qconfig(arguments["qconfig"])
+        if is_earlier and arguments.get("target"):  # the target overrode the saved value
+            arguments["qconfig"]["depthwise_granularity"] = "auto"
     if arguments.get("retrain_factor") and "retrain_scale_lr" not in arguments:
         arguments |= _RETRAINING_RATES
+    config["model"]["init_args"] = upgrade_phase(arguments)
     return config
+
+
+def upgrade_phase(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the saved arguments of a phase, with the settings that their version lacked."""
+    upgraded = dict(arguments)
+    if {"drop_prob", "granularity", "warmup", "rounding_weight"} <= arguments.keys():
+        upgraded = _EARLIER_BIQ | upgraded
+        if "qconfig" in arguments:  # a run of `quantize` has these two outside of its phases
+            upgraded.setdefault("target", None)
+    elif {"affine", "truth_weight", "fgr_weight", "state_weight"} <= arguments.keys():
+        upgraded = _EARLIER_GAC | upgraded
+    return upgraded
 
 
 def upgrade_data(data: Mapping[str, Any]) -> dict[str, Any]:
@@ -57,6 +88,7 @@ def upgrade_data(data: Mapping[str, Any]) -> dict[str, Any]:
     upgraded = {name: value for name, value in data.items() if name not in BESIDE_SOURCE}
     if data.keys() >= _ALWAYS_SAVED:
         upgraded.setdefault("framing", "center")  # the only one up to version 0.2
+        upgraded = _EARLIER_DATA | upgraded
     if data.keys() >= BESIDE_SOURCE:
         names = data["source"] if isinstance(data["source"], list) else [data["source"]]
         upgraded["source"] = []

@@ -13,6 +13,7 @@ from lightning.fabric.plugins import TorchCheckpointIO
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.checkpoints import upgrade_layer_bits_
+from ptq4vm.migrations.configs import upgrade_phase
 from ptq4vm.settings.choices import require_known_classes
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.torch_files import load_plain
@@ -55,6 +56,7 @@ def without_imports(source: Any, given: Mapping[str, Any]) -> Any:
     upgrade_layer_bits_(content)
     for key in _ARGUMENTS:
         stored = content.get(key, {})
+        stored |= upgrade_phase(stored)
         # With these two, Lightning has jsonargparse import and create the classes in the others.
         stored.pop("_instantiator", None)
         stored.pop("_class_path", None)
