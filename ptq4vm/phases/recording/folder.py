@@ -70,21 +70,32 @@ def claim_logs(loggers: Iterable[Logger]) -> list[Logger]:
 
 
 def _claim_version(trainer: L.Trainer) -> None:
-    """Create the loggers' folders, switching to a free version if another fit has taken one.
-
-    Under SLURM, Lightning uses the job ID as the version of every fit in the job.
-    """
+    """Create the loggers' folders, switching to a free version if another fit has taken one."""
     claimed = claim_logs(trainer.loggers)
     logger = _folder_logger(trainer)
-    if logger is None or logger in claimed or logger.version != SLURMEnvironment.job_id():
+    if logger is None or logger in claimed:
         return
     taken = Path(logger.log_dir)
-    if _create(taken):
+    if _create(taken) or not _is_of_other_fit(logger):
         return
     free = next(folder for folder in _siblings(taken) if _create(folder))
     renamed = copy(logger)
     renamed._version, renamed._experiment = free.name, None
     trainer.loggers = [renamed if each is logger else each for each in trainer.loggers]
+
+
+def _is_of_other_fit(logger: CSVLogger | TensorBoardLogger) -> bool:
+    """Return whether the existing folder of a logger with a fixed version is another fit's.
+
+    Lightning fixes the version as soon as anything reads it. A stopped fit may resume there.
+    """
+    if logger.version == SLURMEnvironment.job_id():  # the version of every fit in the job
+        return True
+    if logger._experiment is not None:  # this logger has written there
+        return False
+    folder = Path(logger.log_dir)
+    was_just_claimed = not any(folder.iterdir())
+    return was_just_claimed or bool(read_if_intact(folder).get("finished"))
 
 
 def _folder_logger(trainer: L.Trainer) -> CSVLogger | TensorBoardLogger | None:
