@@ -26,6 +26,18 @@ SMALL = {
     "eval_frames": 2,
 }  # fmt: skip
 """Settings of the smallest data."""
+PLAIN = {
+    "enlarge": 1.0, "settle": 0, "colored_light": 0.0, "seed": 0, "global_batch_size": None,
+    "steps_per_epoch": None, "val_clips": None, "val_frames": None,
+}  # fmt: skip
+"""Settings of data that are the same for every phase: one pass over the sequences in an epoch."""
+PLAIN_GAC = {
+    "truth_weight": 0.5, "teacher_weight": 0.5, "l1_weight": 1.0, "mse_weight": 5.0,
+    "log_weight": None, "feature_weight": 0.0, "flow_weight": 0.05, "flow_of": None,
+    "scale_bias": False, "lr": 1e-3, "scale_lr": None, "warmup_steps": None, "max_grad_norm": 1.0,
+    "average": 0.0, "vary": None, "fixed_blocks": None,
+}  # fmt: skip
+"""Settings of GAC with one rate, on the stored clips, whose result is its last step."""
 QUIET = {
     "accelerator": "cpu", "devices": 1, "logger": False, "enable_progress_bar": False,
     "enable_model_summary": False, "enable_checkpointing": False, "limit_val_batches": 0,
@@ -42,14 +54,18 @@ def stress(*values):
 
 def make_data(cache, **settings):
     """Return small data with a cache."""
-    return VideoMattingDataModule(**{**SMALL, "cache_dir": cache, **settings})
+    return VideoMattingDataModule(**{**SMALL, **PLAIN, "cache_dir": cache, **settings})
 
 
 def quantize(data, output, network="rvm_mobilenetv3", weights="official", trainer=None, **settings):
-    """Call `ptq4vm.quantize`; ``block_reconstruction`` and ``gac`` are dictionaries."""
-    for name, kind in (("block_reconstruction", BlockReconstructionSettings), ("gac", GACSettings)):
-        if name in settings:
-            settings[name] = kind(**settings[name])
+    """Call `ptq4vm.quantize`, by default with QDrop and plain GAC on single sequences.
+
+    ``block_reconstruction`` and ``gac`` are dictionaries.
+    """
+    blocks = {"rounding": "adaround", **settings.get("block_reconstruction", {})}
+    settings["block_reconstruction"] = BlockReconstructionSettings(**blocks)
+    settings["gac"] = GACSettings(**PLAIN_GAC | settings.get("gac", {}))
+    settings = {"block_steps": 100, "block_global_batch_size": None, **settings}
     with pytest.MonkeyPatch.context() as patch:
         skip_export(patch.setattr)
         return quantize_network(
@@ -57,10 +73,10 @@ def quantize(data, output, network="rvm_mobilenetv3", weights="official", traine
         )
 
 
-def decided(recipe, network=None, numbered=True, **changes):
+def decided(recipe, network=None, **changes):
     """Return a recipe on built-in clips as it runs, by default on a network like RVM."""
     job = replace(open_recipe(recipe, "builtin"), **{"output": Path("no run"), **changes})
-    return decide_run(job, network or TinyMatting(), numbered)
+    return decide_run(job, network or TinyMatting())
 
 
 def open_settings(recipe):
@@ -98,7 +114,8 @@ def program_without_report(*args):
 
 def flags(group="", **settings):
     """Return settings, below a group such as ``data.``, as options of a command."""
-    return [f"--{group}{name}={value}" for name, value in settings.items()]
+    values = {name: "null" if value is None else value for name, value in settings.items()}
+    return [f"--{group}{name}={value}" for name, value in values.items()]
 
 
 def execute(line, *more):

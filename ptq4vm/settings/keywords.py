@@ -6,6 +6,7 @@ Each class mirrors a dataclass of settings, which has the defaults and the docum
 from typing import Literal, TypedDict
 
 from ptq4vm.settings.choices import Choice
+from ptq4vm.settings.defaults import AutoBool, AutoFloat, AutoInt
 from ptq4vm.settings.phases import FlowName
 from ptq4vm.settings.slim import Widths
 from ptq4vm.utils.annotations import PathOption
@@ -21,23 +22,23 @@ class FlowKeywords(TypedDict, total=False):
 class BlockReconstructionKeywords(FlowKeywords, total=False):
     """Fields of :class:`~ptq4vm.phases.BlockReconstructionSettings`."""
 
-    scale_inputs: bool
+    scale_inputs: AutoBool
     learn_rounding: bool
     learn_scales: bool
     rounding: Choice | type
-    drop_prob: float
-    rounding_lr: float
-    scale_lr: float
-    affine_lr: float
+    drop_prob: AutoFloat
+    rounding_lr: AutoFloat
+    scale_lr: AutoFloat
+    affine_lr: AutoFloat
     absolute_scales: bool
     rounding_weight: float
     warmup: float
     solver: Choice | type | None
     granularity: Literal["block", "layer"]
-    retrain_factor: int | None
-    retrain_rounding_lr: float | None
-    retrain_scale_lr: float | None
-    retrain_affine_lr: float | None
+    retrain_factor: AutoInt | None
+    retrain_rounding_lr: AutoFloat | None
+    retrain_scale_lr: AutoFloat | None
+    retrain_affine_lr: AutoFloat | None
 
 
 class GACKeywords(FlowKeywords, total=False):
@@ -57,7 +58,7 @@ class GACKeywords(FlowKeywords, total=False):
     authors_code: bool | None
     affine: Literal["per_channel", "per_layer"]
     scale_bias: bool
-    lr: float
+    lr: AutoFloat
     absolute_scales: bool
     weight_lr: float
     max_grad_norm: float
@@ -65,7 +66,7 @@ class GACKeywords(FlowKeywords, total=False):
     average: float
     vary: float | Literal["auto"] | None
     fixed_blocks: float | Literal["retrained", "auto"] | None
-    scale_lr: float | None
+    scale_lr: AutoFloat | None
     warmup_steps: int | None
 
 

@@ -36,7 +36,8 @@ def public_callables():
 def is_option(value, name):
     """Return whether an argument is a PathOption, which only type checkers tell from a Path."""
     classes = [kind for kind in getattr(value, "__mro__", ()) if "ptq4vm" in kind.__module__]
-    return any(re.search(rf"{name}: \S*PathOption", inspect.getsource(kind)) for kind in classes)
+    pattern = rf"{name}: (\S*PathOption|Start)"  # the start of GAC is an alias with PathOption
+    return any(re.search(pattern, inspect.getsource(kind)) for kind in classes)
 
 
 def test_the_signatures_allow_text():
@@ -69,7 +70,9 @@ def test_files_and_folders_of_data():
 @pytest.mark.slow
 @pytest.mark.usefixtures("_folder", "_coarse_ranges", "_no_report")
 def test_a_fit_its_model_and_its_tables(cache):
-    phase = ptq4vm.BlockReconstructionModule("tiny", "tiny.pth", output="fit/quantized.safetensors")
+    phase = ptq4vm.BlockReconstructionModule(
+        "tiny", "tiny.pth", output="fit/quantized.safetensors", target=None
+    )
     trainer = L.Trainer(**QUIET | {"limit_val_batches": 1}, callbacks=[FitRecord("fit")])
     trainer.fit(phase, make_data(cache))
     trainer.save_checkpoint("last.ckpt")

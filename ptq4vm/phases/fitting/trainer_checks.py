@@ -166,9 +166,8 @@ def set_epochs(phase: "PTQPhase", trainer: L.Trainer) -> None:
     epochs = phase.epochs
     if epochs is None:
         if trainer.max_epochs is None and trainer.max_steps == -1:
-            trainer.fit_loop.max_epochs = phase.chosen["max_epochs"] = phase.defaults()[
-                "max_epochs"
-            ]
+            phase.chosen["max_epochs"] = phase.defaults()["max_epochs"]
+            trainer.fit_loop.max_epochs = phase.chosen["max_epochs"]
         elif trainer.max_epochs == trainer.max_steps == -1:
             raise PTQ4VMError(
                 "The fit needs an end, since the learning rate decays over all epochs. Set the "

@@ -34,7 +34,10 @@ def require_slimmable(network: MattingModel, settings: SlimSettings) -> RobustVi
         PTQ4VMError: The network isn't RVM, it downsamples, or the widths don't make it slimmer.
     """
     if not isinstance(network, RobustVideoMatting):
-        raise PTQ4VMError(f"Only RVM has a slim decoder, not {network.name}. Use recipe w8a8.")
+        raise PTQ4VMError(
+            f"Only RVM has a slim decoder, not {network.name}. Quantize it as it is: "
+            "`fit --config fit/biq_w8a8.yaml`, or `quantize --recipe w8a8`."
+        )
     if network.downsample_ratio != 1:
         raise PTQ4VMError(
             f"A slim decoder learns at the size of the data, not at downsample_ratio "

@@ -52,7 +52,7 @@ def main(folder, processes, fail=False):
         data.steps_per_epoch = STEPS
         L.seed_everything(0)
         phase = BlockReconstructionModule(
-            "tiny", weights, qconfig=QConfig("W4A4"), drop_prob=0.0, output=biq
+            "tiny", weights, qconfig=QConfig("W4A4"), rounding="adaround", drop_prob=0.0, output=biq
         )
         trainer = L.Trainer(**settings, callbacks=[Keeper(folder)], max_epochs=phase.epochs)
         trainer.fit(phase, datamodule=data)

@@ -13,6 +13,7 @@ from torch import nn
 from ptq4vm import QConfig
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.phases.gac.method import TERMS as GAC_TERMS
 from ptq4vm.utils import distributed
 
 pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -63,7 +64,7 @@ def fit_both_phases(cache):
     logged |= fit(gac, cache, max_epochs=1)
     for prefix in ("biq", "retrain/first", "gac"):
         assert {name: logged[f"{prefix}/{name}"] for name in MEANS} == MEANS
-    built_in = sum(logged[name] for name in gac.logged if name != "gac/loss")
+    built_in = sum(logged.get(f"gac/{name}", 0) for name in GAC_TERMS)
     assert logged["gac/loss"] == pytest.approx(built_in + (16 + 49) / 2)
     assert gac.used.item() == pytest.approx(-1e-3 * 1e-3 / 2)
     assert gac.unused.grad is None

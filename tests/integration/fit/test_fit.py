@@ -12,7 +12,7 @@ import torch
 import wandb
 import yaml
 from forked import Forked, program, ranks
-from jobs import SMALL, contents, end_wandb, execute, flags, make_data, refused
+from jobs import PLAIN_GAC, SMALL, contents, end_wandb, execute, flags, make_data, refused
 
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
@@ -37,6 +37,7 @@ def trained(tmp_path_factory, cache):
 
 def write_config(folder, cache):
     model = {"network": "tiny", "weights": "tiny.safetensors", "affine_lr": 0.01}
+    model["rounding"] = "adaround"
     settings = {
         "model": {"class_path": "ptq4vm.phases.BlockReconstructionModule", "init_args": model},
         "data": {**SMALL, "source": "Builtin", "steps_per_epoch": 2, "cache_dir": str(cache)},
@@ -60,6 +61,7 @@ def gac(*more):
     Path("gac.yaml").write_text(yaml.safe_dump(settings))
     line = "fit --config gac.yaml --model GACModule --trainer.default_root_dir gac"
     model = {"checkpoint": "lightning_logs", "weights": "tiny.safetensors", "flow_weight": 0.0}
+    model = PLAIN_GAC | model
     return execute(line, *flags("model.", **model), *more)
 
 
@@ -219,9 +221,10 @@ def test_global_calibration_is_resumed_from_its_own_start(folder):
 
 
 def test_last_is_the_newest_checkpoint_of_all_versions(folder, capsys):
+    (last,) = Path().rglob("*.ckpt")
+    other = last.rename(last.with_name("other.ckpt"))
     assert "last.ckpt" in refused(capsys, "fit --config config.yaml --ckpt_path last")
-    (checkpoint,) = Path().rglob("*.ckpt")
-    last = checkpoint.rename(checkpoint.with_name("last.ckpt"))
+    other.rename(last)
     assert execute("fit --config config.yaml --ckpt_path last") == 0
     assert str(last) in capsys.readouterr().out
 

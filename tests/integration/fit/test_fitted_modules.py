@@ -55,6 +55,7 @@ def write_start(data):
 
 
 def make_biq(kind=BlockReconstructionModule, **settings):
+    settings.setdefault("rounding", "adaround")
     return kind(network="tiny", weights="tiny.pth", qconfig=QConfig("W4A4"), **settings)
 
 
@@ -223,9 +224,9 @@ def test_block_reconstruction_keeps_its_last_checkpoints(data):
     assert len(list(Path("kept").iterdir())) == 2
 
 
-def test_early_stopping_gets_its_validations(start, data):
+def test_early_stopping_ends_gac(start, data):
     stop = EarlyStopping("val/mad_to_float", patience=1, min_delta=1000)
-    trainer = L.Trainer(**SCORING, max_epochs=6, check_val_every_n_epoch=1000, callbacks=[stop])
+    trainer = L.Trainer(**SCORING, max_epochs=6, callbacks=[stop])
     trainer.fit(GACModule(start), data)
     assert trainer.current_epoch == 2
 

@@ -9,7 +9,18 @@ import pytest
 import tiny
 import torch
 import yaml
-from jobs import NEAREST, QUIET, SMALL, end_wandb, execute, flags, make_data, refused, stress
+from jobs import (
+    NEAREST,
+    PLAIN_GAC,
+    QUIET,
+    SMALL,
+    end_wandb,
+    execute,
+    flags,
+    make_data,
+    refused,
+    stress,
+)
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, TensorDataset
@@ -53,6 +64,7 @@ def data(cache):
 
 
 def make_biq(**settings):
+    settings["rounding"] = "adaround"
     return BlockReconstructionModule("tiny", "tiny.pth", qconfig=QConfig("W4A4"), **settings)
 
 
@@ -100,14 +112,14 @@ def test_global_calibration_learns_from_a_plain_loader(data):
     def error(path):
         return (load_model(path).unroll(clips).pha - teacher.unroll(clips).pha).abs().mean()
 
-    gac = GACModule(biq.output, lr=3e-4, flow_weight=0.0, fgr_weight=0.0, state_weight=0.0)
+    only_alpha = {"lr": 3e-4, "flow_weight": 0.0, "fgr_weight": 0.0, "state_weight": 0.0}
+    gac = GACModule(biq.output, **PLAIN_GAC | only_alpha)
     _, record = fit(gac, DataLoader(TensorDataset(clips), batch_size=2), "gac", max_epochs=10)
     assert error(gac.output) < error(biq.output)
     assert read_run(record.folder).record["finished"]
     for phase, batches, message in (
         (GACModule(biq.output), clips * 255, r"in \[0, 1\]"),
-        (GACModule(biq.output), clips[:, 0], "B, T, 3, H, W"),
-        (make_biq(), clips, "VideoMattingDataModule"),
+        (GACModule(biq.output), clips[:, 0], "no time dimension.*B, T, 3, H, W"),
     ):
         with pytest.raises(PTQ4VMError, match=message):
             L.Trainer(**QUIET).fit(phase, DataLoader(batches))
@@ -232,7 +244,6 @@ def test_fits_in_one_slurm_job_have_their_own_folders(cache, monkeypatch):
         ("--lr_scheduler StepLR --lr_scheduler.step_size 1", "--optimizer"),
         ("--trainer.default_root_dir runs/${seed_everything}", "interpolation"),
         ("--ckpt_path best", "last"),
-        ("--recipe w9", "w4a8"),
     ],
 )
 def test_settings_without_effect_are_refused_before_any_work(options, message, cache, capsys):

@@ -10,7 +10,7 @@ from pathlib import Path
 import lightning.pytorch as L
 import pytest
 import tiny
-from jobs import QUIET, make_data
+from jobs import PLAIN_GAC, QUIET, make_data
 from lightning.pytorch import callbacks
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.loggers import CSVLogger
@@ -122,9 +122,11 @@ def fit(tmp_path_factory, cache):
 
     def run(name, output, **options):
         if name == "biq":
-            phase = BlockReconstructionModule("tiny", weights, qconfig=qconfig, output=output)
+            phase = BlockReconstructionModule(
+                "tiny", weights, qconfig=qconfig, output=output, rounding="adaround"
+            )
         else:
-            phase = GACModule(folder / "biq.safetensors", output=output)
+            phase = GACModule(folder / "biq.safetensors", output=output, **PLAIN_GAC)
             options.setdefault("max_epochs", 2)
         data = make_data(cache, steps_per_epoch=2)
         record = FitRecord(output.with_suffix(""))

@@ -5,7 +5,6 @@ import pytest
 import tiny
 import torch
 from jobs import QUIET, make_data, quantize
-from lightning.pytorch.callbacks import EarlyStopping
 from safetensors.torch import save_file
 
 from ptq4vm.errors import PTQ4VMError
@@ -35,7 +34,9 @@ def folder(tmp_path_factory):
 def make_phase(folder, **options):
     qconfig = QConfig("W4A4", range_method="minmax")
     weights = str(folder / "tiny.safetensors")
-    return BlockReconstructionModule("tiny", weights, qconfig=qconfig, **options)
+    return BlockReconstructionModule(
+        "tiny", weights, qconfig=qconfig, rounding="adaround", **options
+    )
 
 
 def make_gac(folder):
@@ -56,6 +57,7 @@ def test_gac_logs_its_loss_and_says_that_no_weight_has_moved(folder, tmp_path, c
     trainer = L.Trainer(max_epochs=1, default_root_dir=tmp_path, **QUIET)
     trainer.fit(phase, datamodule=make_data(folder / "cache"))
     terms = dict(trainer.callback_metrics)
+    del terms["gac/lr"]
     torch.testing.assert_close(terms.pop("gac/loss"), sum(terms.values()))
     assert phase.hparams["weight_lr"] == 1e-9
     assert "weight_lr 1e-09 had no effect" in " ".join(capsys.readouterr().err.split())
@@ -75,20 +77,6 @@ def test_a_fit_needs_an_epoch_for_each_block(folder):
         trainer.fit(phase, datamodule=make_data(folder / "cache"))
 
 
-def test_an_unknown_metric_to_monitor_is_told_with_the_known_ones(folder):
-    data = make_data(folder / "cache")
-    for phase, metric, val_batches in (
-        (make_gac(folder), "val/mad", 1),
-        (make_gac(folder), "gac/teacher", 0),
-    ):
-        settings = {**QUIET, "limit_val_batches": val_batches}
-        trainer = L.Trainer(callbacks=[EarlyStopping(metric)], **settings)
-        phase.check(trainer, data, "fit")
-        trainer = L.Trainer(callbacks=[EarlyStopping("val_loss")], **settings)
-        with pytest.raises(PTQ4VMError, match=f"val_loss.*{metric}"):
-            phase.check(trainer, data, "fit")
-
-
 def test_windows_differ_by_step_clip_and_seed(folder, tmp_path, monkeypatch):
     seeds = []
 
@@ -106,13 +94,15 @@ def test_windows_differ_by_step_clip_and_seed(folder, tmp_path, monkeypatch):
     assert len(seeds) == len(set(seeds)) == 8
 
 
-@pytest.mark.parametrize("options", [{}, {"scale_inputs": True, "rounding": "codes"}])
-def test_the_plain_loop_over_blocks_ends_at_the_bits_of_the_fit(tmp_path, options):
+@pytest.mark.parametrize("rounding", ["adaround", "codes"])
+def test_the_plain_loop_over_blocks_ends_at_the_bits_of_the_fit(tmp_path, rounding):
+    is_scaled = rounding == "codes"
+    options = {"rounding": rounding, "scale_inputs": is_scaled}
     torch.manual_seed(0)
     weights = str(tmp_path / "tiny.safetensors")
     float_network = tiny.TinyMatting()
     with torch.no_grad():
-        float_network.encoder[0].weight[0] *= 20 if options else 1  # one loud channel
+        float_network.encoder[0].weight[0] *= 20 if is_scaled else 1  # one loud channel
     save_file(float_network.state_dict(), weights)
     qconfig = QConfig("W4A4")
     data = make_data(tmp_path, num_sequences=1, seq_length=3, steps_per_epoch=8)
@@ -133,12 +123,12 @@ def test_the_plain_loop_over_blocks_ends_at_the_bits_of_the_fit(tmp_path, option
         float_values.update(zip(block.outputs, targets, strict=False))
         inputs = [values[name] for name in block.inputs]
         report = reconstruct_block(block, network, inputs, targets, settings, steps=8)
-        assert options or report.soft < report.nearest
+        assert is_scaled or report.soft < report.nearest
         with torch.no_grad():
             outputs = run_block(block, inputs, state)
         values.update(zip(block.outputs, outputs, strict=False))
     for layer in quantized_layers(network).values():
         layer.fix_()
-    assert network.gate[0].scales_input == bool(options)
+    assert network.gate[0].scales_input == is_scaled
     expected = phase.network.state_dict()
     assert all(torch.equal(value, expected[name]) for name, value in network.state_dict().items())

@@ -16,7 +16,6 @@ from torchvision.transforms.functional import ten_crop, to_tensor
 
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.callbacks import WorkProgress
 from ptq4vm.quantizers import QConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("official_weights")]
@@ -91,12 +90,10 @@ def test_retrained_last_blocks_give_a_closer_matte_than_solved_ones(tmp_path, ca
 
 
 @small
-def test_retraining_shows_its_progress(tmp_path, cache, capsys):
-    work = []
-    trainer = {"callbacks": [WorkProgress(work.append, shares={})], "enable_progress_bar": True}
-    fit(tmp_path, cache, trainer, retrain_factor=4)
-    assert sum(amount > 0 for amount in work) == 8 + 2
-    assert "from decode1 on, for 2 steps" in capsys.readouterr().out
+def test_retraining_shows_its_progress(tmp_path, cache, capsys, monkeypatch):
+    monkeypatch.setattr("ptq4vm.utils.progress.LINE_SECONDS", 0)
+    fit(tmp_path, cache, {"enable_progress_bar": True}, retrain_factor=4)
+    assert "decode1: 100%" in capsys.readouterr().out
 
 
 @small

@@ -185,12 +185,10 @@ def test_only_a_setting_of_the_user_is_named(command, bits, given, named, cache)
     words = [f"--model.qconfig.bits={bits}", "--data.steps_per_epoch=1", *flags("model.", **given)]
     if command == "quantize":
         line = "quantize tiny --weights tiny.pth --data builtin --block_steps 1 --trainer.devices 1"
-        words = [f"--bits=[{bits}]", *flags("block_reconstruction.", **given)]
+        words = ["--recipe=w4a4", f"--bits=[{bits}]", *flags("block_reconstruction.", **given)]
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        assert (
-            execute(line, "--recipe=w4a4", *words, *flags("data.", **SMALL, cache_dir=cache)) == 0
-        )
+        assert execute(line, *words, *flags("data.", **SMALL, cache_dir=cache)) == 0
     messages = [str(warning.message) for warning in caught]
     idle = [text.split()[0] for text in messages if "no effect" in text or "tuned for" in text]
     assert idle == ([named] if named else [])

@@ -11,7 +11,7 @@ import lightning.pytorch as L
 import numpy as np
 import pytest
 import tiny
-from jobs import QUIET, SMALL, execute, flags, make_data, refused, write_clips
+from jobs import PLAIN, QUIET, SMALL, execute, flags, make_data, refused, write_clips
 from PIL import Image
 
 from ptq4vm import VideoMattingDataModule, evaluate, load_model
@@ -187,7 +187,7 @@ def test_the_float_model_sees_the_frames_that_a_hook_has_changed(hook, cache):
 
     scores = []
     for methods in ({}, {hook: darken}):
-        data = type("Data", (VideoMattingDataModule,), methods)(**SMALL, cache_dir=cache)
+        data = type("Data", (VideoMattingDataModule,), methods)(**SMALL, **PLAIN, cache_dir=cache)
         phase = BlockReconstructionModule("tiny", "tiny.pth")
         trainer = L.Trainer(**QUIET)
         trainer.fit(phase, data)

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import lightning.pytorch as L
 import pytest
@@ -79,16 +80,14 @@ def test_the_last_validation_leaves_the_interval_unchanged(network, cache):
     assert trainer.check_val_every_n_epoch == 5
 
 
-def test_a_cell_shows_the_preparation_and_a_line_per_block(network, monkeypatch, capsys):
-    monkeypatch.setenv("JPY_PARENT_PID", "1")
-    monkeypatch.setenv("FORCE_COLOR", "1")
+def test_a_cell_shows_bars_of_the_preparation_and_of_each_block(network, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "ipykernel", ModuleType("ipykernel"))
     data = make_data(Path("cache"), source=[Builtin(), Builtin()])
     fit_biq(network, data, enable_progress_bar=True)
     shown = capsys.readouterr().out
-    for text in ("drawing sequences", "\ncalibration sequences", "block 2/3, loss"):
-        assert shown.count(text) == 1, shown
-    assert "\x1b" not in shown
-    assert data.progress is None
+    for text in ("drawing sequences", "calibration sequences", "block 2/3"):
+        assert f"\r{text}" in shown
+    assert "\x1b[A" not in shown  # a cell can't move the cursor up
 
 
 @pytest.mark.usefixtures("network", "_tiny_for_rvm")
@@ -103,7 +102,10 @@ def test_an_interrupted_save_names_the_previous_checkpoint(name, cache, monkeypa
 
     monkeypatch.setattr(torch, "save", interrupted)
     data = flags("data.", **SMALL, cache_dir=cache, steps_per_epoch=2)
-    command = f"fit --config fit/qdrop_w4a4.yaml --trainer.callbacks.filename {name}"
+    command = "fit --config fit/qdrop_w4a4.yaml --trainer.callbacks ModelCheckpoint"
+    command += (
+        f" --trainer.callbacks.filename {name} --trainer.callbacks.save_on_train_epoch_end true"
+    )
     assert execute(command, *data) == 130
     (path,) = Path("runs").rglob("*.ckpt")
     shown = capsys.readouterr()

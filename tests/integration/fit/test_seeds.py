@@ -22,6 +22,7 @@ def folder(tmp_path, cache, monkeypatch):
     monkeypatch.chdir(tmp_path)
     tiny.save_weights(Path("tiny.safetensors"))
     model = {"network": "tiny", "weights": "tiny.safetensors", "qconfig": {"bits": "W4A4"}}
+    model["rounding"] = "adaround"  # QDrop draws random masks
     settings = {
         "model": {"class_path": "BlockReconstructionModule", "init_args": model},
         "data": {**SMALL, "num_sequences": 3, "steps_per_epoch": 2, "cache_dir": str(cache)},
@@ -72,7 +73,7 @@ def test_a_resumed_fit_keeps_its_seed(folder, capsys):
 
 def test_seed_everything_counts_in_scripts(folder, cache):
     def train(seed):
-        phase = BlockReconstructionModule("tiny", "tiny.safetensors")
+        phase = BlockReconstructionModule("tiny", "tiny.safetensors", rounding="adaround")
         trainer = L.Trainer(max_epochs=phase.epochs, default_root_dir=folder, **QUIET)
         with isolated_seed():
             if seed is not None:

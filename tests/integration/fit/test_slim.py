@@ -165,7 +165,7 @@ def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, m
     for name in ("people", "held_out"):
         shutil.copytree(tmp_path / "judged" / "set" / "two" / "com", tmp_path / name / "clip")
     options = f"--root {tmp_path} --frames 2"
-    benchmark = script("speed_and_error", f"--w8a8 {run} --fast {run} {run} {options}")
+    benchmark = script("speed.speed_and_error", f"--w8a8 {run} --fast {run} {run} {options}")
     monkeypatch.setattr(benchmark, "SIZE", (32, 48))
     monkeypatch.setattr(benchmark, "SIDES", (36, 24))
     monkeypatch.setattr(benchmark, "PEERS", {"minmax": "ONNX Runtime"})

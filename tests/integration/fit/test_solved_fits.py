@@ -22,6 +22,7 @@ def fit(folder, name, trainer):
     phase = BlockReconstructionModule(
         "tiny", str(folder / "tiny.safetensors"), qconfig=QConfig("W4A8", range_method="minmax"),
         output=folder / f"{name}.safetensors", rounding="solved", learn_scales=False,
+        scale_inputs=False,
     )  # fmt: skip
     data = make_data(folder / "cache", num_sequences=3, height=16, width=32, steps_per_epoch=1)
     L.Trainer(**QUIET | trainer, default_root_dir=folder).fit(phase, datamodule=data)

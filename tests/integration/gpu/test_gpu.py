@@ -341,7 +341,7 @@ def test_a_traced_network_is_calibrated_deterministically(tmp_path):
 
     def calibrate(path):
         qconfig = QConfig(range_method="minmax")
-        biq = BlockReconstructionModule(network, qconfig=qconfig, output=path)
+        biq = BlockReconstructionModule(network, qconfig=qconfig, output=path, rounding="adaround")
         L.Trainer(max_epochs=biq.epochs, **trainer).fit(biq, datamodule=data)
         gac = GACModule(path, network)
         L.Trainer(max_epochs=1, **trainer).fit(gac, datamodule=data)
@@ -365,7 +365,7 @@ def calibrate(folder):
     weights = str(folder / "tiny.safetensors")
     biq = folder / "biq.safetensors"
     phase = BlockReconstructionModule(
-        "tiny", weights, qconfig=QConfig("W4A4"), output=biq, scale_inputs=True
+        "tiny", weights, qconfig=QConfig("W4A4"), output=biq, rounding="adaround", scale_inputs=True
     )
     L.Trainer(max_epochs=phase.epochs, **trainer).fit(phase, datamodule=data)
     phase = GACModule(biq, weights=weights, feature_weight=0.5, weight_lr=1e-3, window=2)

@@ -12,7 +12,7 @@ import pytest
 import tiny
 import torch
 from gpu_work import gpu_work
-from jobs import QUIET, make_data
+from jobs import PLAIN_GAC, QUIET, make_data
 from pretend_device import pretend_gpus
 from torch._subclasses.fake_tensor import FakeTensorMode
 
@@ -118,7 +118,7 @@ def test_the_last_validation_folds_on_the_cpu_as_the_end_of_the_fit_does(tmp_pat
     with pretend_gpus():
         qconfig = QConfig(range_method="minmax")
         phase = BlockReconstructionModule(
-            tiny.TinyMatting().eval(), qconfig=qconfig, affine_lr=1e-3
+            tiny.TinyMatting().eval(), qconfig=qconfig, rounding="adaround", affine_lr=1e-3
         )
         L.Trainer(**trainer).fit(phase, data)
     assert devices == ["cpu", "cpu"]
@@ -140,7 +140,8 @@ def test_a_step_takes_few_kernels_and_waits(tmp_path):
             affine_lr=1e-3,
         )
         L.Trainer(max_epochs=phase.epochs, callbacks=[blocks], **trainer).fit(phase, data)
-        phase = GACModule(path, network, window=2, weight_lr=1e-3, feature_weight=1.0, average=0.98)
+        settings = {"window": 2, "weight_lr": 1e-3, "feature_weight": 1.0, "average": 0.98}
+        phase = GACModule(path, network, **PLAIN_GAC | settings)
         L.Trainer(max_epochs=1, callbacks=[whole], **trainer).fit(phase, data)
     kernels = [work.launches for work in blocks.works + whole.works]
     bounds = (115, 450, 160, 570)  # of the three blocks, and of the whole network

@@ -39,7 +39,8 @@ def measured(cache, tmp_path_factory):
     """Quantize and export RVM; return errors relative to the float model, and those by noise."""
     data = VideoMattingDataModule(
         height=144, width=256, num_sequences=16, seq_length=4, settle=4,
-        eval_clips=3, eval_frames=6, source=Builtin(), cache_dir=cache,
+        eval_clips=3, eval_frames=6, source=Builtin(), cache_dir=cache, enlarge=1,
+        colored_light=0,
     )  # fmt: skip
     folder = tmp_path_factory.mktemp("quality")
     settings = replace(open_settings("quick"), block_steps=8)
@@ -116,7 +117,8 @@ def run_briefly(recipe, cache, folder, **changes):
     """Return the difference to float of each row of a short run, in multiples of camera noise."""
     data = VideoMattingDataModule(
         height=96, width=160, num_sequences=12, seq_length=3, settle=4,
-        eval_clips=3, eval_frames=6, source=Builtin(), cache_dir=cache,
+        eval_clips=3, eval_frames=6, source=Builtin(), cache_dir=cache, enlarge=1,
+        colored_light=0,
     )  # fmt: skip
     settings = replace(open_settings(recipe), **changes)
     with pytest.MonkeyPatch.context() as patch:

@@ -13,7 +13,7 @@ from jobs import SMALL, execute, flags
 from slurm import use_slurm
 
 from ptq4vm.phases import PTQPhase
-from ptq4vm.pipeline.fit_resume import claim_folder, claim_version
+from ptq4vm.phases.recording.folder import claim_folder
 from ptq4vm.reporting.run_folder import read_record
 
 pytestmark = [
@@ -206,6 +206,5 @@ def test_fits_that_choose_the_same_folder_get_different_ones(job, monkeypatch):
         use_slurm(monkeypatch, "")
     trainers = [L.Trainer(accelerator="cpu", default_root_dir="runs") for _ in range(3)]
     assert len({trainer.logger.log_dir for trainer in trainers}) == 1
-    for trainer in trainers:
-        claim_version(trainer)
     assert len({claim_folder(trainer) for trainer in trainers}) == 3
+    assert len({trainer.logger.log_dir for trainer in trainers}) == 3

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 BLOCKS = 3
 QCONFIG = QConfig("W4A8", range_method="minmax")
-BIQ = {"network": "tiny", "qconfig": QCONFIG, "affine_lr": 0.01}
+BIQ = {"network": "tiny", "qconfig": QCONFIG, "rounding": "adaround", "affine_lr": 0.01}
 FIVE = {"num_sequences": 5, "batch_size": 2}
 
 

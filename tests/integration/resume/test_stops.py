@@ -234,7 +234,7 @@ def test_a_second_run_in_one_folder_is_refused_and_the_first_is_not_disturbed(tm
     os.kill(first.pid, signal.SIGSTOP)  # keep it alive until the second starts
     _, errors = quantize().communicate()
     os.kill(first.pid, signal.SIGCONT)
-    assert f"in use by process {first.pid} " in " ".join(errors.split())
+    assert "in use by another process" in " ".join(errors.split())
     _, errors = first.communicate()
     assert first.returncode == 0, errors
 

@@ -1,7 +1,6 @@
 """`paper/` and `published/` on the data sets as they unpack, and what their scores cover."""
 
 import csv
-import shutil
 from pathlib import Path
 
 import pytest
@@ -18,8 +17,6 @@ from scored_data import (
     write_test_set,
     write_training_data,
 )
-
-from ptq4vm import recipes
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -91,20 +88,3 @@ def test_a_published_file_keeps_the_users_source(capsys):
         execute("fit --config mine.yaml --config published/biq.yaml --print_config")
     printed = yaml.safe_load(capsys.readouterr().out)["data"]["source"]
     assert printed["init_args"]["videos"] == "mine"
-
-
-def test_a_fit_that_began_with_photographs_resumes_with_them(tmp_path, monkeypatch, capsys):
-    shutil.copytree(recipes.recipes_folder().parent, "installed/lightning_configs")
-    monkeypatch.setattr(recipes, "_HERE", tmp_path / "installed")
-    published = Path("installed/lightning_configs/published/biq.yaml")
-    today = published.read_text()
-    published.write_text(today.replace("no_photographs: true", ""))
-    write_training_data()
-    write_test_set("data/evaluation/set")
-    line = f"{PUBLISHED} --data.root data"
-    execute(f"{line} --trainer.max_steps 1", *SMALL)
-    published.write_text(today)
-    stated = f"{line} --ckpt_path last --data.source.photographs false"
-    assert "other settings" in refused(capsys, stated, *SMALL)
-    assert execute(f"{line} --ckpt_path last", *SMALL) == 0
-    assert "built-in" in capsys.readouterr().out

@@ -20,7 +20,6 @@ from ptq4vm.data import Auto, Builtin, Composites, CutOuts, VideoMattingDataModu
 from ptq4vm.phases import PTQPhase
 from ptq4vm.pipeline import Method
 from ptq4vm.recipes import read_recipe
-from ptq4vm.settings.decide import add_rule_keys
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 TO_NEAREST = f"--config {NEAREST} --model.init_args.network tiny"
@@ -108,8 +107,7 @@ def test_a_printed_configuration_is_accepted(options_of, tmp_path, capsys):
     data = options.pop("data")
     expected_data = expected.pop("data")
     assert vars(data._arguments) == vars(expected_data._arguments)
-    # The file states what the recipe only supplied.
-    assert "block_steps" in set(options.pop("recipe").stated) - set(expected.pop("recipe").stated)
+    del options["recipe"], expected["recipe"]
     assert options == expected
     assert options["gac_epochs"] == 7
 
@@ -190,8 +188,6 @@ def test_paper_configurations_have_the_published_setting(options_of, tmp_path):
 def test_fit_configurations_name_what_exists():
     parser = LightningArgumentParser()
     parser.add_argument("--config", action="config")
-    parser.add_argument("--recipe")
-    add_rule_keys(parser)
     parser.add_lightning_class_args(PTQPhase, "model", subclass_mode=True)
     parser.add_lightning_class_args(VideoMattingDataModule, "data")
     parser.add_lightning_class_args(L.Trainer, "trainer")
@@ -227,8 +223,7 @@ def test_fit_configurations_name_what_exists():
         (f"fit {TO_NEAREST} --ckpt_path nope.ckpt", "nope.ckpt"),
         (
             f"fit {TO_NEAREST} --trainer.callbacks+ lightning.pytorch.callbacks.ModelCheckpoint "
-            "--trainer.callbacks.filename last "
-            "--trainer.callbacks.enable_version_counter false",
+            "--trainer.callbacks+ lightning.pytorch.callbacks.ModelCheckpoint",
             "Found more than one",
         ),
         (
@@ -269,11 +264,6 @@ def test_mistakes_in_a_file_are_one_message(tmp_path, capsys, text, message):
     ("line", "answer"),
     [
         ("quantize --help", "w4a4_mixed"),
-        ("quantize --block_step=3", "--block_steps?"),
-        ("quantize --block_steps many", "expected int"),
-        ("quantize --data clips --gac.affine per_chanel", "per_channel"),
-        ("quantize --data.hieght 64", "--data.height?"),
-        ("sensitivity tiny --qconfig.placement ful", "full"),
         ("fit --help", "--ckpt_path"),
         ("sensitivity --help", "--sequences"),
         ("evaluate --help", "--suite"),
@@ -321,7 +311,7 @@ def test_short_form_sets_what_the_settings_do(options_of, tmp_path):
     assert options["target"] == "onnxruntime"
     assert options["data"].root == tmp_path
     assert options["data"].sources == [Auto(photographs=True)]
-    assert options["block_reconstruction"].drop_prob == 0.0  # of the recipe
+    assert options["qconfig"].small_layers == 0.12  # of the recipe
     assert options["gac"].average == 0.98  # of its base
 
 

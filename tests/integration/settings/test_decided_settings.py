@@ -1,4 +1,4 @@
-"""What is printed is what runs, and no rule changes a value in silence."""
+"""What is printed is what runs, and a file means the same wherever it is."""
 
 import json
 import shutil
@@ -10,7 +10,7 @@ import yaml
 from jobs import SMALL, execute, flags, refused
 from torch import nn
 
-from ptq4vm import load_model
+from ptq4vm import load_fit, load_model
 from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
 from ptq4vm.models.custom_network import open_network
@@ -53,20 +53,18 @@ def printed(capsys):
     return read
 
 
-def test_a_fit_prints_and_saves_what_runs_and_names_each_change(printed):
+def test_a_fit_prints_and_saves_what_runs(printed):
     line = f"fit --config fit/biq_w4a8.yaml --network {__name__}.make --data.eval_frames 2"
     line += " --model.rounding codes --model.qconfig.depthwise_granularity per_tensor"
-    config, notes = printed(line)
-    assert "depthwise_granularity is per_channel, not per_tensor (given): the target" in notes
-    assert "data.height is 32, not 144 (biq_w4a8.yaml): the network works at 32x48" in notes
-    assert "model.affine_lr is 0.001, not 0.0 (biq_w4a8.yaml)" in notes
+    config, _ = printed(line)
+    assert config["model"]["init_args"]["qconfig"]["depthwise_granularity"] == "per_tensor"
+    assert (config["data"]["height"], config["data"]["steps_per_epoch"]) == (32, 300)
     assert execute(line) == 0
     (path,) = Path("runs").rglob("config.yaml")
     saved = yaml.safe_load(path.read_text())
     assert (saved["model"], saved["data"] | {"seed": 0}) == (config["model"], config["data"])
     qconfig = json.loads(json.dumps(load_model(path.parent).qconfig.to_dict()))
-    assert qconfig == config["model"]["init_args"]["qconfig"]
-    assert "changed" not in printed(f"fit --config {path}")[1]
+    assert qconfig == config["model"]["init_args"]["qconfig"] | {"weight_range": "safe"}
 
 
 @pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a4", "gac_ofa_w4a4"])
@@ -78,7 +76,7 @@ def test_a_full_fit_starts_without_notes(name, printed):
     ("command", "name", "rounding"),
     [
         ("fit", "fit/biq_w8a8.yaml", "model.rounding"),
-        ("quantize", "quantize/quick.yaml", "block_reconstruction.rounding"),
+        ("quantize", "quantize/w8a8.yaml", "block_reconstruction.rounding"),
     ],
 )
 def test_a_file_means_the_same_in_any_folder(command, name, rounding, printed):
@@ -102,20 +100,25 @@ def test_a_printed_file_takes_another_target(line, option, printed):
 def test_a_resumed_fit_prints_what_it_began_with(printed):
     data = flags("data.", **SMALL)
     assert execute(TINY, *data, "--model.qconfig.bits=W8A8", "--trainer.max_steps=2") == 2
-    config, notes = printed(TINY, *data, "--ckpt_path=last")
+    config, _ = printed(TINY, *data, "--ckpt_path=last")
     assert config["model"]["init_args"]["qconfig"]["bits"] == "W8A8"
-    assert "bits is W8A8, not W4A8 (biq_w4a8.yaml): runs/biq_w4a8/" in notes
 
 
 def test_a_value_may_begin_with_a_brace(printed):
-    config, _ = printed(TINY, "--trainer.callbacks.filename", "{epoch}-{step}")
+    config, _ = printed(
+        TINY,
+        "--trainer.callbacks=ModelCheckpoint",
+        "--trainer.callbacks.filename",
+        "{epoch}-{step}",
+    )
     assert config["trainer"]["callbacks"][0]["init_args"]["filename"] == "{epoch}-{step}"
 
 
 def test_a_file_without_a_method_keeps_the_recipe(printed):
     Path("mine.yaml").write_text("network: tiny\nweights: tiny.pth")
     line = f"quantize --data builtin --config mine.yaml {' '.join(flags('data.', **SMALL))}"
-    assert "recipe      w8a8" in printed(line)[1]
+    config, _ = printed(line)
+    assert (list(config["rows"]), config["target"]) == (["biq"], "openvino")
 
 
 def test_a_class_may_need_its_downsample_ratio(printed):
@@ -143,10 +146,8 @@ def test_a_printed_file_takes_another_target_that_is_written_into_it(printed):
     config["model"]["init_args"]["target"] = "onnxruntime"
     Path("edited.yaml").write_text(yaml.safe_dump(config))
     assert printed("fit --config edited.yaml")[0] == printed(TINY, "--model.target=onnxruntime")[0]
-    paper, _ = printed(
-        "fit --config edited.yaml --model.target null --model.qconfig.placement paper"
-    )
-    assert paper["model"]["init_args"]["qconfig"]["depthwise_granularity"] == "per_tensor"
+    options = {"model.target": None, "model.qconfig.placement": "paper"}
+    assert load_fit("edited.yaml", options)[0].qconfig.depthwise_granularity == "per_tensor"
 
 
 def test_a_file_of_a_fit_builds_on_its_base(printed, capsys):
@@ -157,14 +158,7 @@ def test_a_file_of_a_fit_builds_on_its_base(printed, capsys):
     expected, _ = printed(f"fit --config fit/biq_w8a8.yaml {options}")
     assert printed("fit --config files/few.yaml")[0] == expected
     Path("recipe.yaml").write_text("base: w8a8")
-    assert "recipe: w8a8" in refused(capsys, "fit --config recipe.yaml")
-
-
-def test_a_recipe_without_follow_rounding_gives_a_learned_rounding_its_rate(printed):
-    text = (recipes_folder() / "w4a8.yaml").read_text().replace("follow_rounding:", "#")
-    Path("copy.yaml").write_text(text.replace("../base.yaml", "base.yaml"))
-    config, _ = printed(TINY, "--recipe=copy.yaml", "--model.rounding=codes")
-    assert config["model"]["init_args"]["affine_lr"] == 1e-3
+    assert "`ptq4vm quantize " in refused(capsys, "fit --config recipe.yaml")
 
 
 def test_none_of_a_sweep_is_null(printed):

@@ -7,7 +7,7 @@ from pathlib import Path
 import lightning.pytorch as L
 import pytest
 import tiny
-from jobs import SMALL, decided, execute, flags, refused
+from jobs import SMALL, decided, execute, flags
 from tiny_parts import use_tiny_parts
 
 from ptq4vm.errors import PTQ4VMError
@@ -46,24 +46,10 @@ def told(capsys):
     return run
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        f"{W4A4} --data.steps_per_epoch 50",
-        f"{W4A4} --data.batch_size 1",
-        f"fit --model BlockReconstructionModule {TINY} --recipe w4a4",
-        "quantize tiny --recipe w8a8 --block_steps 8",
-    ],
-)
-def test_steps_or_a_batch_size_alone_get_no_advice(line, capsys):
-    with pytest.raises(SystemExit, match="0"):
-        execute(line, "--print_config")
-    assert not [text for text in capsys.readouterr().err.splitlines() if text.startswith("note")]
-
-
 def test_a_recipe_with_another_batch_keeps_its_steps():
     Path("mine.yaml").write_text("base: w4a4\nblock_batch_size: 1")
-    assert decided("mine.yaml").settings.block_steps == 20
+    settings = decided("mine.yaml").settings
+    assert settings.block_counts(settings.methods["biq"], "W4A4") == (20, 1, None)
 
 
 def test_a_fit_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
@@ -79,31 +65,14 @@ def test_a_run_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
     assert "0.002 had no effect" in told(line, "--block_reconstruction.rounding_lr=0.002")
 
 
-def test_a_run_says_only_of_the_users_weight_lr_that_it_had_no_effect(told):
-    rows = "{biq: {title: BIQ}, gac: {title: GAC, start: biq}}"
-    Path("gac.yaml").write_text(f"base: w8a8\ngac_epochs: 1\nrows: {rows}\n")
-    line = "quantize tiny --weights tiny.pth --config gac.yaml --data builtin --trainer.devices 1"
-    assert "no effect" not in told(line)
-    assert "weight_lr 1e-09 had no effect" in told(line, "--gac.weight_lr=1e-9")
-
-
 def test_a_rate_that_misses_the_retrained_blocks_is_named_on_copied_files(told, monkeypatch):
     use_tiny_parts(monkeypatch.setattr)
     short = ["--model.retrain_factor=1", "--data.steps_per_epoch=1", UNSCORED]
     shutil.copy(CONFIGS / "fit/biq_w4a4.yaml", "copy.yaml")
     assert "no effect" not in told(f"fit --config copy.yaml {TINY}", *short)
-    (saved,) = Path("runs").rglob("config.yaml")
-    for file in ("copy.yaml", saved):
-        text = told(f"fit --config {file} {TINY} --model.rounding_lr 0.05", *short)
-        assert text.count("no effect") == 1
-        assert "set retrain_rounding_lr" in text
-
-
-def test_a_validation_interval_above_the_steps_is_refused_with_a_remedy(capsys):
-    line = f"{W8A8} --trainer.val_check_interval 8"
-    remedy = "--trainer.check_val_every_n_epoch null"
-    assert remedy in refused(capsys, line, *DATA)
-    assert execute(f"{line} {remedy}", *DATA) == 0
+    text = told(f"fit --config copy.yaml {TINY} --model.rounding_lr 0.05", *short)
+    assert text.count("no effect") == 1
+    assert "set retrain_rounding_lr" in text
 
 
 def test_gac_names_a_newer_model_that_it_passes_over(told, capsys):

@@ -1,4 +1,4 @@
-"""For any shipped file, option and earlier job, a stated value is used, refused or reported.
+"""For any shipped file, option and earlier job, a stated value is used or refused.
 
 A job runs until it has chosen its folder and checked its checkpoint. The values are then read from
 the objects that Lightning would train with, or from the run whose result the user would get.
@@ -19,7 +19,7 @@ from jobs import JOB, NEAREST, SMALL, execute, flags, stress
 
 from ptq4vm.errors import flat_settings
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
-from ptq4vm.recipes import read_recipe, recipes_folder
+from ptq4vm.recipes import recipes_folder
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -47,10 +47,10 @@ def below(prefix, options):
     return {f"{prefix}{name}": values for name, values in options.items()}
 
 
-def numbers_of(kind):
-    """Return the default and one other value of each flag and float in a class of settings."""
+def numbers_of(settings):
+    """Return the present and one other value of each flag and float in settings."""
     options = {}
-    for name, default in asdict(kind()).items():
+    for name, default in asdict(settings).items():
         if isinstance(default, bool):
             options[name] = [True, False]
         elif isinstance(default, float):
@@ -59,9 +59,9 @@ def numbers_of(kind):
 
 
 BATCH = {"batch_size": [1, 2], "global_batch_size": [1, 2, None]}
-BIQ = numbers_of(BlockReconstructionSettings)
+BIQ = numbers_of(BlockReconstructionSettings().chosen("W8A8"))
 BIQ |= {"rounding": ["codes", "solved"], "retrain_factor": [None, 2], "retrain_scale_lr": [None]}
-GAC = numbers_of(GACSettings) | {"scale_lr": [None, 0.1], "window": [None]}
+GAC = numbers_of(GACSettings(lr=1e-3)) | {"scale_lr": [None, 0.1], "window": [None]}
 
 
 class Reached(Exception):
@@ -77,7 +77,7 @@ class Fit:
         self.resume = ["--ckpt_path=last"]
         self.options = below("data.", DATA | BATCH | {"steps_per_epoch": [3, None]})
         self.options["trainer.accumulate_grad_batches"] = [1, 2]
-        if read_recipe(CONFIGS / file)["data"].get("steps_per_epoch", 0) > 4:
+        if not str(file).endswith("a8.yaml") and file != NEAREST:  # the others take many steps
             self.argv.append("--data.steps_per_epoch=2")
         if "gac" in Path(file).name:
             assert start(Fit(NEAREST), "--trainer.default_root_dir=start") == 0
@@ -85,7 +85,7 @@ class Fit:
             self.options |= below("model.", GAC) | {"trainer.max_epochs": [3]}
         elif "slim" in Path(file).name:
             self.argv.append("--trainer.max_epochs=2")
-            self.options |= below("model.", numbers_of(SlimSettings))
+            self.options |= below("model.", numbers_of(SlimSettings()))
         else:
             self.argv += flags("model.", network="tiny", weights="tiny.pth")
             self.options |= below("model.", BIQ | below("qconfig.", QCONFIG | {"bits": ["W6A6"]}))
@@ -158,7 +158,7 @@ def as_argument(job, path, value, random):
 
 
 def find_outcome(job, path, value, argv, capsys):
-    """Return used, refused or reported; else a description of what happened to the value."""
+    """Return used or refused; else a description of what happened to the value."""
     capsys.readouterr()
     with pytest.MonkeyPatch.context() as patch:
         job.watch(patch)
@@ -166,10 +166,7 @@ def find_outcome(job, path, value, argv, capsys):
             status = start(job, *argv)
         except Reached as reached:
             used = ({"data.colored_light": 0.0} | reached.args[0]).get(path)  # stored only if set
-            if used == value:
-                return "used"
-            is_reported = f"{path} is {used}, not {value}" in capsys.readouterr().err
-            return "reported" if is_reported else f"ignored for {used}"
+            return "used" if used == value else f"ignored for {used}"
     error = capsys.readouterr().err.rpartition("ptq4vm: ")[2]
     return "refused" if status == 2 and path.rpartition(".")[2] in error else f"failed: {error}"
 
@@ -182,9 +179,7 @@ def find_outcome(job, path, value, argv, capsys):
         *(stress(file, "all") for file in MAIN_FILES),
     ],
 )
-def test_a_stated_value_is_used_refused_or_reported(
-    file, draws, cache, tmp_path, monkeypatch, capsys
-):
+def test_a_stated_value_is_used_or_refused(file, draws, cache, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
     tiny.save_weights(Path("tiny.pth"))
@@ -204,8 +199,6 @@ def test_a_stated_value_is_used_refused_or_reported(
         for path, value in chosen:
             argv = [as_argument(job, path, value, random), *([] if state == "none" else job.resume)]
             outcomes[f"{state}: {path}={value}"] = find_outcome(job, path, value, argv, capsys)
-    wrong = [
-        f"{case} {x}" for case, x in outcomes.items() if x not in ("used", "refused", "reported")
-    ]
+    wrong = [f"{case} {x}" for case, x in outcomes.items() if x not in ("used", "refused")]
     assert not wrong, "\n".join(wrong)
     assert "used" in outcomes.values()

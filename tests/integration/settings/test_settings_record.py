@@ -1,6 +1,7 @@
 """The settings with which each shipped configuration runs, as recorded in tests/data/settings.
 
-A record has what differs from defaults.yaml on RVM, and from RVM on the other networks.
+A record has what differs from the fixed values of baseline.yaml on RVM, and from RVM on the
+other networks.
 After an intended change, rewrite them with UPDATE_RECORDS=1, and commit the diff.
 """
 
@@ -15,14 +16,15 @@ from jobs import JOB, NEAREST, SMALL, execute, flags
 from safetensors.torch import save_file
 from torch import nn
 
-from ptq4vm import QConfig, VideoMattingDataModule
 from ptq4vm.errors import flat_settings
 from ptq4vm.models import from_module, registry
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
+from ptq4vm.phases import PTQPhase
+from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 RECORDS = Path(__file__).parents[2] / "data" / "settings"
+BASELINE = yaml.safe_load((RECORDS / "baseline.yaml").read_text())
 RVM = "rvm_mobilenetv3"
 QUANTIZE = "quantize --data builtin"
 FOLDERS = {"fit": "fit", "demo": "fit"} | dict.fromkeys(("quantize", "compare", "paper"), QUANTIZE)
@@ -51,22 +53,16 @@ rows: {mine: {title: Mine, method: brecq, options: {rounding: codes}}}
 """
 
 
-def defaults():
-    kinds = (QConfig, BlockReconstructionSettings, GACSettings, SlimSettings)
-    values = {kind.__name__: asdict(kind()) for kind in kinds}
-    return values | {"data": dict(VideoMattingDataModule().hparams)}
-
-
 def changed(values, usual):
     return {name: value for name, value in values.items() if value != usual.get(name)}
 
 
 def describe(settings):
-    return changed(asdict(settings), asdict(type(settings)()))
+    return changed(to_jsonable(asdict(settings)), BASELINE[type(settings).__name__])
 
 
 def describe_data(data):
-    return changed(data.hparams, VideoMattingDataModule().hparams)
+    return changed(data.hparams, BASELINE["data"])
 
 
 class Reached(Exception):
@@ -79,7 +75,7 @@ def stop_fit(phase, trainer, data, *_):
             "model": describe(phase.settings),
             "qconfig": phase.qconfig and describe(phase.qconfig),
             "data": describe_data(data),
-            "epochs": trainer.max_epochs or "one for each block",
+            "epochs": "one for each block" if phase.epochs else trainer.max_epochs,
         }
     )
 
@@ -89,17 +85,20 @@ def stop_run(name, weights, ratio, settings, data, trainer):
     if settings.slim_steps:
         values["slim"] = describe(settings.slim) | {"steps": settings.slim_steps}
     for key, method in settings.methods.items():
-        row = values[f"row {key}"] = describe(settings.options(method))
+        options = settings.options(method)
         if method.start is None:
-            *_, plan = settings.plans(method).values()
-            row["steps"] = getattr(method, "steps", None) or settings.block_steps
-            row |= {"batch_size": settings.block_batch_size, "qconfig": describe(plan)}
-            total = settings.block_global_batch_size
+            *_, (bits, plan) = settings.plans(method).items()
+            network = JOB.with_any_weights(name, ratio)
+            steps, batch_size, total = settings.block_counts(method, bits, network)
+            row = describe(options.chosen(plan.bits))
+            row |= {"steps": steps, "batch_size": batch_size, "qconfig": describe(plan)}
         else:
+            row = describe(options)
             row |= {"epochs": settings.gac_epochs, "batch_size": settings.gac_batch_size}
             total = settings.gac_global_batch_size
         if total is not None:
             row["global_batch_size"] = total
+        values[f"row {key}"] = row
     raise Reached(values)
 
 
@@ -111,7 +110,6 @@ def weights(tmp_path_factory, cache, official_weights):
         patch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
         # Most of the time would go into parsers, and into the ranges of weights.
         patch.setattr("ptq4vm.cli.commands.quantize.make_options", lambda: None)
-        patch.setattr("ptq4vm.cli.commands.quantize.check_options", lambda *_: None)
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
         Path("rows.yaml").write_text(OWN_ROWS)
         files = {RVM: "official"}
@@ -147,10 +145,6 @@ def assert_recorded(name, values):
     if os.environ.get("UPDATE_RECORDS"):
         path.write_text(yaml.safe_dump(values, sort_keys=False, width=200))
     assert values == yaml.safe_load(path.read_text())
-
-
-def test_defaults():
-    assert_recorded("defaults", defaults())
 
 
 @pytest.mark.parametrize("name", COMMANDS)

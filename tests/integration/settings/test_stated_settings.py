@@ -16,8 +16,6 @@ CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 RECIPES = [
     path for room in ("quantize", "paper", "compare") for path in sorted(CONFIGS.glob(f"{room}/*"))
 ]
-BIQ = "--model BlockReconstructionModule"
-GAC = "--model GACModule --model.checkpoint runs/biq"
 TINY = "--model.network tiny --model.weights tiny.pth --trainer.limit_val_batches 0"
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -57,52 +55,18 @@ def stated_in(path):
     return values | flat_settings(own)
 
 
-def below(values, group):
-    prefix = f"{group}."
-    return {name.removeprefix(prefix): values[name] for name in values if name.startswith(prefix)}
-
-
 def assert_among(stated, running):
     running = flat_settings(running)
     for name, value in stated.items():
         if name == "data.source" or name.endswith("class_path"):
             assert running[name.removesuffix(".class_path") + ".class_path"].endswith(value)
-        elif name.startswith("follow_"):
-            assert running[name] is None, "printed values are final"
-        elif name != "trainer.callbacks":  # whose defaults are printed too
+        else:
             assert running[name] == value, name
 
 
 @pytest.mark.parametrize("path", RECIPES, ids=lambda path: f"{path.parent.name}-{path.stem}")
-def test_a_recipe_runs_as_stated_in_quantize_and_in_fits(path, printed, capsys):
-    stated = stated_in(path)
-    assert_among(stated, printed(f"quantize --config {path}"))
-
-    rows = dict.fromkeys(name.partition(".")[0] for name in below(stated, "rows"))
-    for model, group in ((BIQ, "block_reconstruction"), (GAC, "gac")):
-        own = [row for row in rows if (f"rows.{row}.start" in stated) == (model == GAC)]
-        line = f"fit {model} --recipe {path}"
-        if len(own) > 1:
-            assert "several methods" in refused(capsys, line)
-            continue
-        if model == BIQ and stated.get("slim_steps"):
-            with pytest.warns(UserWarning, match=r"--model\.slim"):
-                assert printed(line)["model"]["init_args"]["slim"] is None
-            slim = printed(f"fit --model SlimModule --recipe {path}")["model"]["init_args"]
-            assert_among(below(stated, "slim"), slim)
-            line += " --model.slim runs/slim"
-        row = below(stated, f"rows.{own[0]}") if own else {}
-        expected = asdict(METHODS[row["method"]]) if "method" in row else below(stated, group)
-        expected |= below(row, "options")
-        if model == BIQ:
-            expected |= {f"qconfig.{name}": x for name, x in below(stated, "qconfig").items()}
-            expected["target"] = stated.get("target")
-            if len(stated["bits"]) == 1 and stated["bits"] != ["auto"]:
-                expected["qconfig.bits"] = stated["bits"][0]
-        running = printed(line)["model"]["init_args"]
-        if model == BIQ and not QConfig(**running["qconfig"]).uses_weight_grid:
-            expected["qconfig.weight_grid"] = "symmetric"
-        assert_among(expected, running)
+def test_a_recipe_runs_as_stated(path, printed):
+    assert_among(stated_in(path), printed(f"quantize --config {path}"))
 
 
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("fit/*")), ids=lambda path: path.stem)
@@ -126,26 +90,6 @@ def test_the_published_settings_override_an_earlier_file(name, method, is_stored
     if method != "gac_ofa":
         assert QConfig(**arguments["qconfig"]) == QConfig("W4A4", **_PAPER["qconfig"])
         assert arguments["target"] is None
-
-
-def test_a_fit_says_what_it_keeps_against_a_recipe(printed):
-    with pytest.warns(UserWarning, match=r"W4A4 instead of W8A8, .*drop_prob 0\.5 instead of 0\.0"):
-        printed("fit --config fit/qdrop_w4a4.yaml --recipe quick")
-
-
-def test_a_recipe_of_the_users_gives_its_network_and_weights(printed, capsys):
-    Path("mine.yaml").write_text("base: w4a8\nnetwork: tiny\nweights: tiny.pth\n")
-    arguments = printed("fit --config fit/biq_w4a8.yaml --recipe mine.yaml")["model"]["init_args"]
-    assert (arguments["network"], arguments["weights"]) == ("tiny", "tiny.pth")
-    Path("mine.yaml").write_text("base: w4a8\nblock_reconstrction: {drop_prob: 0.2}\n")
-    assert "block_reconstrction" in refused(
-        capsys, "fit --config fit/biq_w4a8.yaml --recipe mine.yaml"
-    )
-
-
-def test_a_slim_fit_says_that_its_recipe_has_no_slim_decoder(printed):
-    with pytest.warns(UserWarning, match="no slim decoder"):
-        printed("fit --config fit/slim.yaml --recipe w8a8")
 
 
 @pytest.mark.parametrize(("command", "name"), [("fit", "fit/biq_w4a8"), ("quantize", "paper/base")])

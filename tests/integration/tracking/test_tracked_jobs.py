@@ -14,7 +14,7 @@ from jobs import NEAREST, SMALL, end_wandb, execute, flags, write_clips
 from lightning.pytorch.loggers import WandbLogger
 
 from ptq4vm.cli.commands import quantize_job
-from ptq4vm.phases.callbacks import continue_wandb_run
+from ptq4vm.phases.loggers import continue_wandb_run
 from ptq4vm.pipeline.fit_resume import Experiment, remove_requeued
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.repetitions import group_by_settings

@@ -103,7 +103,7 @@ def test_absorbed_saved_and_loaded_network_computes_the_same(quantized, saved, o
         layer.absorb_affine_()
     absorbed = pha_of(network)
     loaded, loaded_qconfig = opened(saved)
-    assert loaded_qconfig == qconfig
+    assert loaded_qconfig == qconfig.chosen()
     # Not bit-identical: (γ * scale) * code is rounded differently from γ * (scale * code).
     torch.testing.assert_close(absorbed, before, rtol=0, atol=2e-2)
     torch.testing.assert_close(pha_of(loaded), absorbed, rtol=0, atol=2e-2)

@@ -1,4 +1,5 @@
 import copy
+from functools import partial
 
 import onnx
 import pytest
@@ -214,8 +215,9 @@ def test_a_target_sets_what_it_executes():
     fitted = {name: target.fit(qconfig) for name, target in TARGETS.items()}
     by_channel = QConfig("W4A8", depthwise_granularity="per_channel", weight_range="safe")
     assert fitted["openvino"] == TARGETS["openvino"].fit(by_channel) == by_channel
-    assert fitted["onnxruntime"] == QConfig("W4A8", placement="full", weight_range="safe")
-    assert fitted["tensorrt"] == QConfig("W4A8", activation_grid="symmetric", weight_range="full")
+    by_tensor = partial(QConfig, "W4A8", depthwise_granularity="per_tensor")
+    assert fitted["onnxruntime"] == by_tensor(placement="full", weight_range="safe")
+    assert fitted["tensorrt"] == by_tensor(activation_grid="symmetric", weight_range="full")
     for name in ("onnxruntime", "tensorrt"):
         with pytest.raises(PTQ4VMError, match="depthwise_granularity"):
             TARGETS[name].fit(by_channel)

@@ -66,7 +66,7 @@ def test_parents_and_patterns_survive_saving(tmp_path):
     qconfig = QConfig("W4A8", layer_bits={"gate": "W8A8", "cand*": "w6a8"})
     save_quantized(calibrated(qconfig), qconfig, tmp_path / "model.safetensors", {})
     loaded = load_model(tmp_path / "model.safetensors")
-    assert (weight_bits(loaded), loaded.qconfig) == ([8, 8, 6, 8], qconfig)
+    assert (weight_bits(loaded), loaded.qconfig) == ([8, 8, 6, 8], qconfig.chosen())
     assert describe_bits(loaded).split(maxsplit=1)[1] == "3 at W8A8, 1 at W6A8"
 
 
@@ -83,7 +83,7 @@ def test_stored_keys_that_had_no_effect_are_dropped(tmp_path, monkeypatch, key):
     torch.save(checkpoint, tmp_path / "last.ckpt")
     for name in ("model.safetensors", "last.ckpt"):
         loaded = load_model(tmp_path / name)
-        assert (weight_bits(loaded), loaded.qconfig) == ([8, 4, 6, 8], real)
+        assert (weight_bits(loaded), loaded.qconfig) == ([8, 4, 6, 8], real.chosen())
     upgrade_layer_bits_(checkpoint)
     assert checkpoint["ptq4vm"]["qconfig"] == real.to_dict()
 
@@ -107,7 +107,7 @@ def test_a_header_imports_nothing_and_allocates_no_absurd_frame(tmp_path):
     path = tmp_path / "model.safetensors"
     stated = QConfig(range_method="a_module_that_is_missing.Range")
     save_quantized(calibrated(QConfig()), stated, path, {})
-    assert load_model(path).qconfig == stated
+    assert load_model(path).qconfig == stated.chosen()
     with safe_open(path, "pt") as file:
         header = json.loads(file.metadata()["ptq4vm"])
     header["probe"]["size"] = [16000, float("inf")]

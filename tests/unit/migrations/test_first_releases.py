@@ -21,8 +21,8 @@ from ptq4vm.matting import description
 from ptq4vm.migrations.formats import latest, read_stored
 from ptq4vm.phases import GACModule
 from ptq4vm.phases.fitting import checkpoints
-from ptq4vm.pipeline import report_run, stored_settings
-from ptq4vm.reporting import compare_runs, list_runs, read_run, results
+from ptq4vm.pipeline import report_run
+from ptq4vm.reporting import compare_runs, list_runs, read_run, results, stored_settings
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"
 VERSIONS = ("85b4ac7", "b84e1b4")

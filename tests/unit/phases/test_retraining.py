@@ -144,7 +144,7 @@ def test_parts_take_whole_epochs(factor, lengths):
 
 @pytest.mark.parametrize(("recipe", "speeds"), [("w4a4", [2.5, 2.5, 2]), ("full", [1, 1, 1])])
 def test_the_recipes_retrain_at_the_tuned_rates(recipe, speeds):
-    settings = open_settings(recipe).block_reconstruction
+    settings = open_settings(recipe).block_reconstruction.chosen("W4A4")
     assert [settings.retraining_speed(name) for name in RETRAINING_RATES] == speeds
 
 

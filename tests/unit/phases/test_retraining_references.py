@@ -79,6 +79,7 @@ def test_each_tensor_gets_the_rate_of_its_kind(step, factor, gates):
     optimizer = SimpleNamespace(param_groups=retraining.groups())
     # These are 1, 10 and 100 times the tuned rates.
     settings = BlockReconstructionSettings(rounding_lr=0.015, scale_lr=0.1, affine_lr=0.5)
+    settings = settings.chosen("W8A8")  # without rates for retraining
     retraining.set_learning_rates(optimizer, settings, step, 100)
 
     group_of = {x: group for group in optimizer.param_groups for x in group["params"]}

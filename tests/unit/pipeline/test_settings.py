@@ -10,7 +10,6 @@ from ptq4vm.models import create_model, float_network
 from ptq4vm.phases import BlockReconstructionSettings, GACModule, GACSettings
 from ptq4vm.pipeline import Method, QuantizeSettings
 from ptq4vm.quantizers import QConfig
-from ptq4vm.settings.quantize import row_plan
 
 
 def test_plans_follow_the_target():
@@ -101,7 +100,7 @@ def test_rows_override_the_settings_of_their_phase():
 def test_a_loss_against_the_truth_needs_labels(tmp_path):
     data = VideoMattingDataModule(labels=False, cache_dir=tmp_path)
     with pytest.raises(PTQ4VMError, match=r"truth_weight is 0.5.*data\.labels"):
-        QuantizeSettings().require_data(data)
+        QuantizeSettings(gac=GACSettings(truth_weight=0.5)).require_data(data)
     QuantizeSettings(gac=GACSettings(truth_weight=0.0)).require_data(data)
 
 
@@ -147,7 +146,7 @@ def test_a_row_with_fewer_bits_keeps_the_weight_grid():
     run_plan = settings.run_plans()["W8A8"]
     for row, weight_grid in ((four_bits, "affine"), (eight_bits, "symmetric")):
         assert settings.plans(row)["W8A8"].weight_grid == weight_grid
-        assert row_plan(run_plan, row).weight_grid == weight_grid
+        assert settings.row_plan(run_plan, row).weight_grid == weight_grid
 
 
 def test_the_budget_is_the_given_one():

@@ -5,7 +5,6 @@ from jobs import decided
 from torch import nn
 
 from ptq4vm.models import from_module, registry
-from ptq4vm.pipeline.recipe import open_recipe
 
 
 @pytest.fixture(scope="module")
@@ -24,13 +23,15 @@ def test_large_networks_get_fewer_frames(network, monkeypatch, side, sequences, 
     assert [suited[name] for name in names] == [side, side, sequences, scored, 1]
 
 
-@pytest.mark.parametrize(
-    "text", ["base: w4a4\ndata: {width: 64}", "base: w8a8\nfollow_network: false"]
-)
-def test_stated_settings_and_the_frames_of_gac_stay(network, tmp_path, text):
-    (path := tmp_path / "mine.yaml").write_text(text)
-    assert decided(path, network).data.hparams == open_recipe(path, "builtin").data.hparams
+def clips_of(recipe, network=None):
+    data = decided(recipe, network).data
+    return data.size, data.num_sequences, data.seq_length
 
 
-def test_a_recurrent_network_of_any_size_keeps_the_recipe():
-    assert decided("w8a8").data.hparams == open_recipe("w8a8", "builtin").data.hparams
+def test_stated_settings_and_the_frames_of_gac_stay(network, tmp_path):
+    (path := tmp_path / "mine.yaml").write_text("base: w4a4\ndata: {width: 64}")
+    assert clips_of(path, network) == ((288, 64), 96, 2)
+
+
+def test_a_recurrent_network_of_any_size_gets_the_usual_clips():
+    assert clips_of("w8a8") == ((144, 256), 48, 2)

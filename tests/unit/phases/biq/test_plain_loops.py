@@ -10,7 +10,7 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import torch
-from jobs import QUIET, make_data
+from jobs import PLAIN_GAC, QUIET, make_data
 from lightning.pytorch.callbacks import LambdaCallback
 from networks import calibrated
 from torch import nn
@@ -23,12 +23,12 @@ from ptq4vm.quantizers import QConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 STEPS = 6
-PUBLISHED = {
+PUBLISHED = PLAIN_GAC | {
     "affine": "per_layer", "lr": 1e-4, "absolute_scales": True, "max_grad_norm": 0.0,
     "truth_weight": 1.0, "teacher_weight": 0.0, "l1_weight": 0.0, "mse_weight": 1.0,
     "fgr_weight": 0.0, "state_weight": 0.0, "flow_weight": 0.05,
 }  # fmt: skip
-EVERYTHING = {
+EVERYTHING = PLAIN_GAC | {
     "lr": 2e-3, "weight_lr": 1e-2, "max_grad_norm": 0.5, "window": 2, "average": 0.6,
     "truth_weight": 0.3, "teacher_weight": 0.7, "l1_weight": 0.8, "mse_weight": 4.0,
     "fgr_weight": 0.4, "state_weight": 0.6, "feature_weight": 9.0, "coherence_weight": 20.0,

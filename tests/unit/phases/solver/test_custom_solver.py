@@ -69,4 +69,4 @@ def test_wrong_choices_are_refused(solver, message):
 
 def test_a_solver_without_effect_gets_a_warning():
     with pytest.warns(UserWarning, match="solver has no effect"):
-        BlockReconstructionSettings(solver=Solver)
+        BlockReconstructionSettings(rounding="adaround", solver=Solver)
