@@ -4,15 +4,13 @@ import argparse
 import sys
 from pathlib import Path
 
-from ptq4vm.cli.parsing.early_check import check_options
-from ptq4vm.cli.parsing.errors import ArgumentParser
-from ptq4vm.cli.parsing.options import TRUST, parse_size
+from ptq4vm.cli.parsing.options import parse_size
+from ptq4vm.cli.parsing.short_help import GROUPS
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes
-from ptq4vm.settings.resolve import add_job_settings, resolve
+from ptq4vm.settings.resolve import resolve
 from ptq4vm.settings.sources import read_sources
 
-GROUPS = ("data", "qconfig", "slim", "block_reconstruction", "gac", "trainer")
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--SETTING VALUE ...]"
 _HELP = f"""\
 usage: {_USAGE}
@@ -78,20 +76,12 @@ def run_quantize(args: list[str]) -> None:
     else:
         argv = resolve(files, named.data, _as_options(named, rest))
         _require_runtime(argv)
-    check_options(make_options(), argv)
     from ptq4vm.cli.commands import quantize_job
 
     if named.help:
         quantize_job.print_settings(named.help, argv)
     else:
         quantize_job.run_job(argv, named.verbose)
-
-
-def make_options() -> ArgumentParser:
-    """Return a parser for all settings except ``data`` and ``trainer``, which need Lightning."""
-    parser = ArgumentParser(prog="ptq4vm quantize", epilog=TRUST, description=run_quantize.__doc__)
-    add_job_settings(parser)
-    return parser
 
 
 def _require_runtime(argv: list[str]) -> None:

@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
-from ptq4vm.cli.commands.quantize import GROUPS, make_options
 from ptq4vm.cli.commands.row_options import join_row_options
 from ptq4vm.cli.devices import print_device, trainer_device
 from ptq4vm.cli.parsing.errors import ArgumentParser
-from ptq4vm.cli.parsing.options import console, parse_settings, split_print_config
+from ptq4vm.cli.parsing.options import TRUST, console, parse_settings, split_print_config
+from ptq4vm.cli.parsing.short_help import GROUPS
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.custom_network import open_network, with_any_weights
 from ptq4vm.models.registry import origin_of
@@ -32,6 +32,7 @@ from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.defaults import PLAIN_DATA
+from ptq4vm.settings.resolve import add_job_settings
 from ptq4vm.utils import distributed
 
 
@@ -186,7 +187,10 @@ def print_result(result: QuantizeResult, verbose: bool = False) -> None:
 
 
 def _settings() -> ArgumentParser:
-    parser = make_options()
+    text = "Quantize a model, compare it with the float model and measure its speed."
+    parser = ArgumentParser(prog="ptq4vm quantize", epilog=TRUST, description=text)
+    parser.allow_abbrev = False  # reject --block_step as a typo of --block_steps
+    add_job_settings(parser)
     for group in ("data", "trainer"):
         _add_group(parser, group)
     return parser

@@ -12,10 +12,10 @@ import torch
 from lightning.pytorch.accelerators import CUDAAccelerator
 from torch.multiprocessing.spawn import ProcessRaisedException
 
-from ptq4vm.cli import normalize_arguments
 from ptq4vm.cli.fit.lightning_cli import PhaseCLI
 from ptq4vm.cli.fit.python_options import PythonOptions
 from ptq4vm.cli.fit.settings import write_choices_
+from ptq4vm.cli.parsing.argv import normalize_arguments
 from ptq4vm.cli.parsing.errors import why_not_instantiated
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
