@@ -114,8 +114,17 @@ def find_fitted(path: str | Path) -> Path:
         folders = ", ".join(str(checkpoint.parent) for checkpoint in checkpoints)
         raise ModelError(f"{path} has several models. Choose one of {folders}.", path)
     raise ModelError(
-        f"{path} has no finished {FINAL_CHECKPOINT}. Finish the run with `ptq4vm quantize`.", path
+        f"{path} has no finished {FINAL_CHECKPOINT}. Finish its `ptq4vm fit` or `ptq4vm quantize` "
+        "command, or name the model file.",
+        path,
     )
+
+
+def exported_path(checkpoint: Path) -> Path:
+    """Return where a model's export for every frame size belongs."""
+    if checkpoint.name in (FINAL_CHECKPOINT, SLIM_CHECKPOINT):
+        return checkpoint.with_name(MODEL_FILE)
+    return checkpoint.with_suffix(".onnx")
 
 
 def refuse_slim(path: Path) -> None:

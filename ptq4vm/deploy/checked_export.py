@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.nn.functional import interpolate
 
 from ptq4vm.data import Builtin
-from ptq4vm.data.evaluation import working_size
 from ptq4vm.data.masks import with_dummy_mask
+from ptq4vm.data.sources.videos import working_size
 from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.deploy.dry_run import without_output
 from ptq4vm.deploy.executorch_export import export_program
@@ -44,7 +44,7 @@ from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.export import ExportOptions
-from ptq4vm.settings.targets import find_target
+from ptq4vm.settings.targets import find_target, target_options
 from ptq4vm.utils.files import atomic_write, require_writable
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.video import open_frames
@@ -159,7 +159,7 @@ def export(
         if options.target == "aimet":
             split_encodings(temporary, Path(path))
         size_mb = temporary.stat().st_size / 1e6
-        storage = _storage(exported) + describe_float_operations(network, height, width)
+        storage = describe_storage(exported) + describe_float_operations(network, height, width)
         if options.stateful:
             checked.save(temporary, Path(path))
         return Exported(path, size_mb, storage, exported.runtime, parity, layout)
@@ -172,7 +172,7 @@ def _difference(
         f"The alpha of {exported.runtime} differs from PyTorch's by {parity.mean:.2g} on average "
         f"over {parity.frames} frames, more than {tolerance:g} (at most {parity.highest:.2g}; "
         f"invisible noise changes PyTorch's by {by_noise:.2g}). Nothing was written. "
-        "The runtime computes this model wrongly: try another --target."
+        "The runtime computes this model wrongly: calibrate and export it for another target."
     )
 
 
@@ -233,7 +233,7 @@ def _frames(network: MattingModel, clip: Path | None, size: tuple[int, int], cou
     return src if small == size else fitted(src)
 
 
-def _storage(exported: ExportedNetwork) -> str:
+def describe_storage(exported: ExportedNetwork) -> str:
     """Describe the bits of the stored weights and the arithmetic reported by the runtime."""
     target = find_target(exported.description["target"])
     counts = exported.layers
@@ -258,6 +258,6 @@ def _storage(exported: ExportedNetwork) -> str:
     if target.saturates and IntegerFaults(exported.path.read_bytes()).saturating_weights():
         storage += (
             "; in other programs, its sums may saturate on x86 CPUs without VNNI: for those, "
-            f"quantize with --target {target.name} and --qconfig.weight_range safe"
+            f"calibrate again with {target_options(target.name)}, and weight_range safe"
         )
     return storage

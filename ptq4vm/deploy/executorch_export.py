@@ -23,6 +23,7 @@ from ptq4vm.matting.description import METADATA
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedLayer
 from ptq4vm.settings.export import ExportOptions
+from ptq4vm.settings.targets import target_options
 from ptq4vm.utils.files import atomic_write
 
 # Registered by the import of executorch.exir.
@@ -135,7 +136,7 @@ def export_program(
     if executed < layers["int8"]:
         raise PTQ4VMError(
             f"XNNPACK runs only {executed} of {layers['int8']} quantized layers as integers. "
-            "Quantize again with --target executorch."
+            f"Calibrate again with {target_options('executorch')}."
         )
     with atomic_write(path) as temporary:
         temporary.write_bytes(program)

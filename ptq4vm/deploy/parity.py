@@ -161,5 +161,5 @@ def require_calibrated_alpha(
         raise ParityError(
             f"The exported alpha differs from the calibrated model's by {difference:.2g} on "
             f"average, while camera noise changes it by {by_noise:.2g}. Nothing was written. "
-            "Calibrate on more varied clips, or try another --target."
+            "Calibrate on more varied clips, or for another target."
         )

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.models.base import MattingModel
-from ptq4vm.settings.targets import Target
+from ptq4vm.settings.targets import Target, target_options
 
 
 def require_executable(network: MattingModel, target: Target) -> None:
@@ -21,7 +21,7 @@ def require_executable(network: MattingModel, target: Target) -> None:
 def target_violations(network: MattingModel, target: Target) -> Iterator[str]:
     """Yield why a target doesn't execute a network as integers, with remedies."""
     layers = quantized_layers(network)
-    remedy = f"Quantize again with --target {target.name}."
+    remedy = f"Calibrate again with {target_options(target.name)}."
     if layers and network.qconfig.placement not in target.placements:
         yield f"its placement is {network.qconfig.placement}. {remedy}"
     for name, layer in layers.items():
@@ -30,9 +30,9 @@ def target_violations(network: MattingModel, target: Target) -> Iterator[str]:
             if spec.bits < 8 and target.is_runtime:
                 yield (
                     f"{name} has activations of {spec.bits} bits, and no runtime computes "
-                    "convolutions with fewer than 8. Quantize to W8A8 or W4A8, add --simulate true "
-                    "for the same result in wider arithmetic, or export for a compiler with "
-                    "--target qonnx or aimet."
+                    "convolutions with fewer than 8. Quantize to W8A8 or W4A8. Or give `export` "
+                    "--simulate true for the same result in wider arithmetic, or --target qonnx "
+                    "or aimet for a compiler."
                 )
             if quantizer.scale.numel() > 1 and not target.channel_grids:
                 yield f"{name} has a grid for each input channel. {remedy}"

@@ -33,6 +33,7 @@ from ptq4vm.matting.runtimes import (
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.settings.frames import OutputNames as OutputNames
 from ptq4vm.settings.frames import auto_downsample_ratio as auto_downsample_ratio
+from ptq4vm.settings.targets import target_options
 from ptq4vm.utils.digests import content_digest
 from ptq4vm.video.frames import Frame
 
@@ -123,18 +124,19 @@ def require_ratio(ratio: float) -> float:
 
 def float_note(runtime: str, placement: str, fault: Fault | None = None) -> str:
     """Return a note if the runtime runs a quantized model in float; else an empty string."""
+    for_onnxruntime = target_options("onnxruntime")
     if runtime == "openvino" and is_arm():
         reason = "OpenVINO has no integer kernels for it on Arm"
-        remedy = "Install onnxruntime, leave out --runtime, and quantize with --target onnxruntime"
+        remedy = f"Install onnxruntime, leave out --runtime, and calibrate with {for_onnxruntime}"
     elif runtime == "openvino" and fault == "saturation":
         reason = "its integer sums could overflow on this CPU, which has no VNNI"
-        remedy = "Quantize with --target openvino and --qconfig.weight_range safe"
+        remedy = f"Calibrate with {target_options('openvino')}, and weight_range safe"
     elif runtime == "openvino" and fault == "signed":
         reason = "OpenVINO's integer kernels get its signed activations wrong"
         remedy = "Export it for OpenVINO"
     elif runtime == "onnxruntime" and placement != "full":
         reason = "it was quantized for another runtime"
-        remedy = "Quantize with --target onnxruntime"
+        remedy = f"Calibrate with {for_onnxruntime}"
     else:
         return ""
     return f". This quantized model runs in float, because {reason}. {remedy}."
@@ -255,7 +257,7 @@ class ExportedModel:
             is_onnx = self.runtime not in ("litert", "executorch")
             raise ModelError(
                 f"{self.path} is for frames of {height}x{width}, not {size[0]}x{size[1]}. Export "
-                f"it for this size{', or with --dynamic_size true' if is_onnx else ''}.",
+                f"it for this size{', or without --size for every size' if is_onnx else ''}.",
                 self.path,
             )
         ratio = self.choose_ratio(ratio, size)

@@ -15,7 +15,7 @@ from ptq4vm.matting.litert import LiteRTModel, is_litert
 from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
 from ptq4vm.matting.runtimes import Runtime
-from ptq4vm.model_files import FINAL_CHECKPOINT, MODEL_FILE, find_checkpoint
+from ptq4vm.model_files import FINAL_CHECKPOINT, MODEL_FILE, SLIM_CHECKPOINT, find_checkpoint
 from ptq4vm.utils.digests import digest_file
 
 RuntimeName = Runtime | Literal["pytorch"]
@@ -105,7 +105,7 @@ def may_have_gpu() -> bool:
 
 
 def find_exported(model: Path, network: str) -> Path | None:
-    """Return the exported file of a model, made by ``quantize`` or kept in the cache; else None.
+    """Return the exported file of a model, from its folder or from the cache; else None.
 
     Args:
         model: name of a published model, run folder, checkpoint or weights file.
@@ -113,7 +113,7 @@ def find_exported(model: Path, network: str) -> Path | None:
     """
     checkpoint = find_checkpoint(model)
     delivered = checkpoint.with_name(MODEL_FILE)
-    if checkpoint.name == FINAL_CHECKPOINT and delivered.is_file():
+    if checkpoint.name in (FINAL_CHECKPOINT, SLIM_CHECKPOINT) and delivered.is_file():
         with suppress(ModelError):  # of a file that isn't ours
             if read_description(delivered).get("source") == digest_file(checkpoint):
                 return delivered

@@ -1,8 +1,9 @@
 """Which model of a run to use, and the options that a command needs to open it."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
-from ptq4vm.model_files import START_CHECKPOINT
+from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT, START_CHECKPOINT
 from ptq4vm.recipes import read_settings
 from ptq4vm.reporting.best_row import has_no_gain
 from ptq4vm.reporting.results import ResultRow
@@ -12,10 +13,21 @@ from ptq4vm.utils.terminal import format_command
 _MASK_OPTIONS = {None: [], "first": ["--mask", "first.png"], "each": ["--mask", "masks.mp4"]}
 
 
-def matte_command(run: RunFolder, clip: str, model: Path, mask: str | None) -> str:
-    """Return the command that mattes a clip with a model of the run, which may take a mask."""
-    options = ["--model", model, *network_option(run), *_MASK_OPTIONS[mask]]
+def matte_command(clip: str, model: Path, mask: str | None, network: Sequence[str] = ()) -> str:
+    """Return the command that mattes a clip; ``network`` is from :func:`network_option`."""
+    options = ["--model", model, *network, *_MASK_OPTIONS[mask]]
     return format_command("ptq4vm", "matte", clip, *options, "--alpha", "alpha.mp4")
+
+
+def export_command(run: RunFolder) -> str:
+    """Return the command that exports the model to use after a fit."""
+    model = fit_model(run)
+    if model.parent == run.folder and model.name in (FINAL_CHECKPOINT, SLIM_CHECKPOINT):
+        model = run.folder
+    options = network_option(run)
+    if size := run.record.get("fixed_size"):
+        options += ["--size", f"{size[0]}x{size[1]}"]
+    return format_command("ptq4vm", "export", model, *options)
 
 
 def fit_model(run: RunFolder) -> Path:

@@ -14,6 +14,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from matplotlib import colormaps
 from torch import Tensor
 
+from ptq4vm.reporting.advice import export_command
 from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio
 from ptq4vm.reporting.charts import (
     block_charts,
@@ -116,7 +117,9 @@ def write_page(
     """
     timings = {title: speed_cells(speeds) for title, speeds in read_timings(run).items()}
     command = next_command(run)
-    shorten = PathShortener(run.settings, run.record, run.folder.resolve(), command, timings)
+    export = export_command(run) if run.is_fit else ""
+    folder = run.folder.resolve()
+    shorten = PathShortener(run.settings, run.record, folder, command, export, timings)
     environment = Environment(
         loader=PackageLoader("ptq4vm.reporting", "page"),
         autoescape=True,
@@ -138,6 +141,7 @@ def write_page(
         summaries=summarise_run(run),
         caption=caption(run.coverage),
         next_command=command,
+        export_command=export,
         settings=shorten(run.effective_settings),
         noise_details={bits: _compare_with_noise(run, row) for bits, row in run.final.items()},
         headings=headings,
@@ -163,7 +167,7 @@ def write_page(
         block_charts=block_charts(losses, blocks),
         retraining_charts=retraining_charts(losses),
         loss_chart=loss_chart([fit for fit in losses if fit.loss], several),
-        target=TARGETS.get(run.settings.get("target") or ""),
+        target=TARGETS.get(run.target or ""),
         format=format_number,
     )
     with atomic_write(path) as temporary:

@@ -134,6 +134,12 @@ class Record(TypedDict, total=False):
     """That model: its file ``model``, its ``seed``, those ``settings``, and its own ``start``."""
     model: str
     """File that a fit has written."""
+    target: str | None
+    """Runtime that a fit, or the model that it started from, was calibrated for."""
+    fixed_size: list[int] | None
+    """Height and width of the frames, if the network takes no others."""
+    chosen: dict[str, Any]
+    """Values that a fit has chosen for the settings that were left out."""
     better_start: str
     """Model that a fit started from, if that is clearly closer to float."""
     result_rows: dict[str, str]
@@ -193,9 +199,14 @@ class RunFolder:
         return "fit" in self.settings
 
     @property
+    def phase(self) -> str | None:
+        """Name of a fit's class; None for a run of `quantize`."""
+        return self.settings.get("fit", {}).get("phase")  # type: ignore[no-any-return]
+
+    @property
     def is_evaluation(self) -> bool:
         """Whether these are only scores, from a file of `ptq4vm evaluate`."""
-        return bool(self.settings.get("fit", {}).get("phase") == EVALUATION)
+        return self.phase == EVALUATION
 
     @property
     def effective_settings(self) -> dict[str, Any]:
@@ -212,6 +223,11 @@ class RunFolder:
     def bits(self) -> list[str]:
         """Bits in the order of the settings; the folder of each is its name in lower case."""
         return list(self.settings["bits"])
+
+    @property
+    def target(self) -> str | None:
+        """Runtime that the model was calibrated for; None without one, or if it isn't recorded."""
+        return self.record.get("target") or self.settings.get("target")
 
     @property
     def methods(self) -> list[str]:
@@ -376,8 +392,8 @@ def require_finished(run: RunFolder) -> None:
     """Raise PTQ4VMError if a run has no result table yet."""
     if not run.rows and run.is_fit:
         raise PTQ4VMError(
-            f"The fit in {run.folder} has no scores. Finish it, with validation batches "
-            "(--trainer.limit_val_batches 1.0)."
+            f"The fit in {run.folder} has no scores. Finish it, and give that fit validation "
+            "batches (--trainer.limit_val_batches 1.0)."
         )
     if not run.rows:
         raise PTQ4VMError(

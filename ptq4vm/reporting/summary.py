@@ -6,7 +6,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.matting.description import is_exported, read_description
-from ptq4vm.reporting.advice import better_start, checkpoint_of, fit_model, matte_command
+from ptq4vm.reporting.advice import (
+    better_start,
+    checkpoint_of,
+    fit_model,
+    matte_command,
+    network_option,
+)
 from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio, worst_first
 from ptq4vm.reporting.clip_change import SETS, ClipChange
 from ptq4vm.reporting.results import ResultRow
@@ -246,7 +252,7 @@ def next_command(run: RunFolder) -> str:
         model = fit_model(run)
     path = run.folder / run.record.get("exported", {}).get(run.bits[0], "")
     mask = read_description(path).get("mask") if is_exported(path) else run.record.get("mask")
-    return matte_command(run, _example_clip(run), model, mask)
+    return matte_command(_example_clip(run), model, mask, network_option(run))
 
 
 def _example_clip(run: RunFolder) -> str:

@@ -125,6 +125,11 @@ def find_target(name: str) -> Target:
     return TARGETS[require_target(name)]
 
 
+def target_options(name: str) -> str:
+    """Return how each command that calibrates takes a target, for advice in messages."""
+    return f"`fit --model.target {name}` or `quantize --target {name}`"
+
+
 def choose_quantizers(
     qconfig: QConfig, target: Any, defaults: Mapping[str, Any]
 ) -> tuple[QConfig, Any, dict[str, Any]]:

@@ -111,7 +111,7 @@ def with_written_codes(network: MattingModel) -> MattingModel:
 def _refusal(network: MattingModel, operators: str) -> PTQ4VMError:
     return PTQ4VMError(
         f"{network.name} can't be exported for LiteRT, because ptq4vm can't write {operators}. "
-        "Change the network, or choose --target executorch or onnxruntime."
+        "Change the network, or choose the target executorch or onnxruntime."
     )
 
 

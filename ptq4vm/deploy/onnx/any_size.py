@@ -17,6 +17,7 @@ from ptq4vm.deploy.onnx.export import (
     FrameFunction,
     compare_state_shapes,
     describe,
+    explaining_exporter,
     exportable,
     require_exportable,
     simplify_graph,
@@ -92,15 +93,14 @@ def export_any_size(
         target = choose_target(network)
     size = network.example_size if network.working_multiple is None else _TRACED
     state_sizes = _constant_state_sizes(network)
-    takes_any_size = state_strides(network) is not None or state_sizes is not None
     # Layers that the runtime doesn't execute as integers compute the same in wider arithmetic.
-    options = ExportOptions(target, simulate=True, dynamic_size=takes_any_size)
+    options = ExportOptions(target, simulate=True, dynamic_size=takes_any_size(network))
     options = fit_options(options, network)
     require_exportable(network, *size, options)
     body = exportable(network, IntegerLayer, options.graph_target)
     if body.working_multiple is not None:
         body.downsample_ratio = _TRACED_RATIO
-    with atomic_write(Path(path)) as temporary:
+    with explaining_exporter(options.graph_opset), atomic_write(Path(path)) as temporary:
         layout = _trace(body, size, temporary, options, state_sizes is None)
         model = onnx.load(temporary)
         simplify_graph(model, options)
@@ -119,6 +119,13 @@ def export_any_size(
         onnx.save(model, temporary)
         _compare(network, ExportedNetwork(temporary), options.graph_target, tolerance)
     return Path(path)
+
+
+def takes_any_size(network: MattingModel) -> bool:
+    """Return whether one exported file can take frames of every size."""
+    if network.fixed_size is not None:
+        return False
+    return state_strides(network) is not None or _constant_state_sizes(network) is not None
 
 
 def choose_target(network: MattingModel) -> TargetName:

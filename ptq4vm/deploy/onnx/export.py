@@ -2,6 +2,8 @@
 
 import copy
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -91,39 +93,45 @@ def export_onnx(
     body = exportable(network, IntegerLayer if is_runtime else QuantNodeLayer, options.graph_target)
     example, layout = signature(body, height, width, options)
     description = describe(network, height, width, options, layout) | {"state_scale": scale}
+    with explaining_exporter(options.graph_opset), atomic_write(path) as temporary:
+        _trace(temporary, body, example, layout, options)
+        model = onnx.load(temporary)
+        declare(model, layout, example, options.dynamic_size)
+        simplify_graph(model, options)
+        if options.graph_target in ("openvino", "onnxruntime"):
+            exact_kernels.store_activations_unsigned(model)
+        if options.stateful:  # only other programs open it, and they don't check the CPU
+            exact_kernels.store_saturating_weights_as_floats(model)
+        if scale is not None:
+            quantize_states(model, state_names(layout.states), scale)
+        if layout.frame_bits == 8:
+            store_pixels_as_bytes(model, move_bytes=options.graph_target != "tensorrt")
+        if options.pack:
+            simplify.pack_four_bits(model)
+        if options.graph_target == "tensorrt":
+            simplify.store_biases_as_floats(model)
+        simplify.drop_unread(model)
+        simplify.share_weights(model)
+        if options.graph_target in ("openvino", "onnxruntime"):
+            pack_in_bytes(model)
+        onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
+        if not is_runtime:
+            define_quant(model)
+        onnx.save(model, temporary)
+        onnx.checker.check_model(str(temporary), full_check=True)
+    return path
+
+
+@contextmanager
+def explaining_exporter(opset: int) -> Iterator[None]:
+    """Turn the error about an operation that ONNX can't express into a PTQ4VMError."""
     try:
-        with atomic_write(path) as temporary:
-            _trace(temporary, body, example, layout, options)
-            model = onnx.load(temporary)
-            declare(model, layout, example, options.dynamic_size)
-            simplify_graph(model, options)
-            if options.graph_target in ("openvino", "onnxruntime"):
-                exact_kernels.store_activations_unsigned(model)
-            if options.stateful:  # only other programs open it, and they don't check the CPU
-                exact_kernels.store_saturating_weights_as_floats(model)
-            if scale is not None:
-                quantize_states(model, state_names(layout.states), scale)
-            if layout.frame_bits == 8:
-                store_pixels_as_bytes(model, move_bytes=options.graph_target != "tensorrt")
-            if options.pack:
-                simplify.pack_four_bits(model)
-            if options.graph_target == "tensorrt":
-                simplify.store_biases_as_floats(model)
-            simplify.drop_unread(model)
-            simplify.share_weights(model)
-            if options.graph_target in ("openvino", "onnxruntime"):
-                pack_in_bytes(model)
-            onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
-            if not is_runtime:
-                define_quant(model)
-            onnx.save(model, temporary)
-            onnx.checker.check_model(str(temporary), full_check=True)
+        yield
     except _NOT_EXPRESSIBLE as error:
         raise PTQ4VMError(
-            f"ONNX opset {options.graph_opset} can't express this model: {error}. Replace the "
-            "operation in the network, or choose an --opset that has it."
+            f"ONNX opset {opset} can't express this model: {error}. Replace the operation in the "
+            "network, or try `ptq4vm export --size HxW` with an --opset that has it."
         ) from error
-    return path
 
 
 def _trace(
@@ -167,7 +175,7 @@ def require_batch_size(batch: int, height: int, width: int) -> None:
     if batch * height * width > _MAX_PIXELS:
         raise PTQ4VMError(
             f"A batch of {batch} at {height}x{width} has more than {_MAX_PIXELS:,} pixels. Choose "
-            "a smaller --size or --batch."
+            f"a smaller --size{' or --batch' if batch > 1 else ''}."
         )
 
 

@@ -209,6 +209,8 @@ def _begin_record(
         "chosen": phase.chosen,
         **of_command,
         "mask": phase.network.mask,
+        "fixed_size": phase.network.fixed_size,
+        "target": phase.hparams.get("target", start and start.get("target")),
         "code_folders": [name for name in CODE_FOLDERS if name in sys.path],
         "finished": None,
     }
@@ -226,14 +228,15 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
     model = phase.checkpoint or getattr(phase, "slim", None)
     if not isinstance(model, Path):
         return None
-    start = {"model": str(model.resolve()), "seed": None, "settings": None}
+    start: dict[str, Any] = {"model": str(model.resolve()), "seed": None, "settings": None}
     # Search the row's folder, then the model's two parent folders, which may be a fit or a run.
     for folder in (model.with_suffix(""), *model.resolve().parents[:2]):
         with suppress(PTQ4VMError):  # not a run folder; try the next one
             run = read_run(folder)
             settings = {"file": model.name, **without_seed(run)}
             earlier = {"start": run.record["start"]} if run.record.get("start") else {}
-            return {**start, "seed": run.record.get("seed"), "settings": settings, **earlier}
+            start |= {"seed": run.record.get("seed"), "settings": settings, "target": run.target}
+            return {**start, "chosen": run.record.get("chosen", {}), **earlier}
     return start
 
 

@@ -12,7 +12,7 @@ from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.recording.record import FitRecord
-from ptq4vm.reporting.advice import fit_model, matte_command, network_option
+from ptq4vm.reporting.advice import export_command, fit_model, matte_command, network_option
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
 from ptq4vm.reporting.run_folder import read_run
 from ptq4vm.settings.scoring import Coverage
@@ -60,14 +60,16 @@ class FitSummary(L.Callback):
         name = pl_module.network.name
         # No command can open a network that only this process knows.
         needs_python = self.in_python and name in callers_models() and origin_of(name) is None
-        usage = matte_command(run, "VIDEO", fit_model(run), pl_module.network.mask)
+        usage = matte_command("VIDEO", fit_model(run), pl_module.network.mask, network_option(run))
         got_worse = bool(run.record.get("better_start"))
         if needs_python:
             model = fit_model(run) if got_worse else pl_module.output
             usage = f"ptq4vm.load_model({str(model)!r})"
-        elif scores:
-            report = format_command("ptq4vm", "report", run.folder, *network_option(run))
-            files.append(f"for a report     {report}")
+        else:
+            if scores:
+                report = format_command("ptq4vm", "report", run.folder, *network_option(run))
+                files.append(f"for a report     {report}")
+            files.append(f"for an app       {export_command(run)}")
         advice = "Use the model that this fit started from" if got_worse else "To use the model"
         lines = [*scores, *files, f"{advice}: {usage}"]
         plain_console().print("\n".join(lines), soft_wrap=True)
