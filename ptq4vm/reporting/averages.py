@@ -35,6 +35,8 @@ _HEADINGS = {
 """Headings of the columns that LaTeX shows."""
 MAIN_COLUMNS = ("mad", "dtssd", "mad_to_float", "held_out_mad", "held_out_noise_ratio", "size_mb")
 """Columns that fit into a terminal."""
+_WIDEST_SETTING = 16
+"""Characters that those columns leave for a setting."""
 
 
 class AverageRow(NamedTuple):
@@ -113,6 +115,16 @@ def _name_groups(groups: Sequence[Group]) -> list[str]:
     ]
 
 
+def describe_groups(groups: Sequence[Group]) -> list[str]:
+    """Return the name of each group, with its settings if another group has that name too."""
+    names = _name_groups(groups)
+    cells, _ = settings_cells(telling_settings(groups))
+    return [
+        name if names.count(name) == 1 else f"{name} {cell}"
+        for name, cell in zip(names, cells, strict=True)
+    ]
+
+
 # ---- tables --------------------------------------------------------------------------------------
 
 
@@ -136,7 +148,7 @@ def average_cells(
     columns["method"] = [row.name for row in rows]
     keys = _setting_names(rows)
     if keys and joins_settings:
-        columns["settings"] = [_join_settings(row) for row in rows]
+        columns["settings"], _ = settings_cells([row.settings for row in rows])
     for key in () if joins_settings else keys:
         columns[key] = [_setting(row, key) or NOTHING for row in rows]
     if any(row.clips for row in rows):
@@ -151,6 +163,20 @@ def average_cells(
         decimals = _choose_decimals(means)
         columns[_HEADINGS[key]] = [_format(row, key, decimals, sign) for row in rows]
     return list(columns), [list(cells) for cells in zip(*columns.values(), strict=True)]
+
+
+def settings_cells(rows: Sequence[Mapping[str, object]]) -> tuple[list[str], list[str]]:
+    """Return a cell with the settings of each row, and the notes to print below the table.
+
+    If a setting is too wide for a terminal's column, the cells are numbers of notes.
+    """
+    texts = [_join_settings(settings) for settings in rows]
+    if all(len(word) <= _WIDEST_SETTING for text in texts for word in text.split()):
+        return texts, []
+    distinct = dict.fromkeys(filter(None, texts))
+    labels = {text: f"({number})" for number, text in enumerate(distinct, 1)}
+    notes = [f"{label} {text}" for text, label in labels.items()]
+    return [labels.get(text, "") for text in texts], notes
 
 
 def captions(rows: Sequence[AverageRow]) -> list[str]:
@@ -179,12 +205,15 @@ def _setting_names(rows: Sequence[AverageRow]) -> list[str]:
 
 def _setting(row: AverageRow, key: str) -> str:
     """Format a setting as YAML; return an empty string if it doesn't apply to the row."""
-    value = row.settings.get(key, "")
+    return _as_text(row.settings.get(key, ""))
+
+
+def _as_text(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value)
 
 
-def _join_settings(row: AverageRow) -> str:
-    return ", ".join(f"{key}={_setting(row, key)}" for key in row.settings)
+def _join_settings(settings: Mapping[str, object]) -> str:
+    return ", ".join(f"{key}={_as_text(value)}" for key, value in settings.items())
 
 
 def _choose_decimals(means: Sequence[float]) -> int:

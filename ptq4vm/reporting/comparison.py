@@ -18,15 +18,17 @@ from ptq4vm.reporting.averages import (
     average_cells,
     average_runs,
     captions,
+    settings_cells,
     write_csv,
     write_latex,
 )
 from ptq4vm.reporting.coverage import coverage_values
-from ptq4vm.reporting.paired import paired_cells
-from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
+from ptq4vm.reporting.paired import paired_cells, paired_fits
+from ptq4vm.reporting.repetitions import group_by_settings, is_same_phase, list_caveats
 from ptq4vm.reporting.results import ResultRow, row_values
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, find_runs, read_run, require_finished
+from ptq4vm.reporting.short_settings import join_mappings
 from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, render_cells, table_cells
 from ptq4vm.utils.files import write_json
 from ptq4vm.utils.overwrite import require_not_inputs
@@ -133,7 +135,10 @@ def compare_runs(
         cells = average_cells(averages, MAIN_COLUMNS, joins_settings=True)
         names = cells[0].index("bits") + 1
         render_cells(cells, console, None if seeds == [1] else title, names)
-        for paired in filter(None, map(paired_cells, groups)):
+        _, notes = settings_cells([row.settings for row in averages])
+        for note in notes:
+            console.print(note, highlight=False, markup=False, soft_wrap=True)
+        for paired in filter(None, [*map(paired_cells, groups), paired_fits(groups)]):
             title = "Change in %, paired by seed, with its 95 % confidence interval"
             render_cells(paired, console, title, names=3)
     for line in captions(averages):
@@ -181,9 +186,8 @@ def _compare_settings(runs: Sequence[RunFolder]) -> tuple[list[str], list[dict[s
     """Return the keys of the settings in which runs differ, and all settings of each run."""
     # Unless all runs record what the target changed, compare the settings as given.
     is_recorded = all("qconfig" in run.record for run in runs)
-    settings = [
-        flat_settings(run.effective_settings if is_recorded else run.settings) for run in runs
-    ]
+    nested = [run.effective_settings if is_recorded else run.settings for run in runs]
+    settings = join_mappings([*map(flat_settings, nested)])
     return _differing_keys(runs, settings), settings
 
 
@@ -191,17 +195,22 @@ def _differing_keys(runs: Sequence[RunFolder], settings: Sequence[Mapping[str, A
     """Return the keys of settings that differ.
 
     Only rows that all runs have are compared. Between a fit and a run of `quantize`, only shared
-    settings are compared.
+    settings are compared. A setting that another phase lacks is no difference.
     """
     common_rows = set.intersection(*(set(run.methods) for run in runs))
     is_mixed = len({run.is_fit for run in runs}) > 1
     differing = set()
-    for values in settings:
+    for run, values in zip(runs, settings, strict=True):
         for key in values:
+            peers = [
+                others
+                for other, others in zip(runs, settings, strict=True)
+                if key in others or is_same_phase(run, other)
+            ]
             in_all = not key.startswith("rows.") or key.split(".")[1] in common_rows
             if is_mixed:
                 in_all = all(key in others for others in settings)
-            if in_all and any(others.get(key) != values[key] for others in settings):
+            if in_all and any(others.get(key) != values[key] for others in peers):
                 differing.add(key)
     return sorted(differing - {FIT_TITLE})
 

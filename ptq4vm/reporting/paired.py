@@ -1,12 +1,14 @@
-"""Differences between two methods of the same runs, paired by seed, with confidence intervals."""
+"""Differences between two methods or two fits, paired by seed, with confidence intervals."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import mean, stdev
 from typing import Any, NamedTuple
 
+from ptq4vm.reporting.averages import describe_groups
+from ptq4vm.reporting.repetitions import Group, have_same_scoring, is_start_of
 from ptq4vm.reporting.results import ResultRow, scores_of
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.tables import NOTHING, Cells
@@ -55,7 +57,8 @@ def paired_cells(group: Sequence[RunFolder]) -> Cells | None:
     body = []
     for index, row in enumerate(rows if len(group) > 1 else ()):
         for other in _baselines(rows, index, group[0].settings["rows"]):
-            changes = [_format(group, index, other, key) for key in _COLUMNS]
+            pairs = [(run.rows[index], run.rows[other]) for run in group]
+            changes = [_format(pairs, key) for key in _COLUMNS]
             body.append([row.name, rows[other].name, row.plan, *changes])
     return (["method", "against", "bits", *_COLUMNS.values()], body) if body else None
 
@@ -73,9 +76,52 @@ def _baselines(
     return ([earlier[start]] if start in earlier else []) + siblings[-1:]
 
 
-def _format(group: Sequence[RunFolder], index: int, other: int, key: str) -> str:
-    scores = [dict(scores_of(run.rows[index]).logged()).get(key, 0.0) for run in group]
-    baselines = [dict(scores_of(run.rows[other]).logged()).get(key, 0.0) for run in group]
+def paired_fits(groups: Sequence[Group]) -> Cells | None:
+    """Return a table of each fit against its start and the first fit; None without such pairs.
+
+    Args:
+        groups: rows of the comparison, each with runs that differ only in their seed.
+    """
+    names = describe_groups(groups)
+    fits = [(name, group) for name, group in zip(names, groups, strict=True) if group[0].is_fit]
+    body = []
+    for name, group in fits:
+        for other_name, other in fits:
+            if other is group or not have_same_scoring(group[0], other[0]):
+                continue
+            pairs = _pair(group, other, lambda run, start: is_start_of(start, run))
+            if not pairs and other is fits[0][1]:
+                pairs = _pair(group, other, _have_same_seed)
+            if len(pairs) > 1:
+                changes = [_format(pairs, key) for key in _COLUMNS]
+                bits = _with_bits(group[0].bits[0], other[0].bits[0])
+                body.append([name, other_name, bits, str(len(pairs)), *changes])
+    return (["fit", "against", "bits", "seeds", *_COLUMNS.values()], body) if body else None
+
+
+def _with_bits(bits: str, baseline: str) -> str:
+    return bits if bits == baseline else f"{bits} against {baseline}"
+
+
+def _have_same_seed(run: RunFolder, other: RunFolder) -> bool:
+    seed = run.settings["data"].get("seed")
+    return seed is not None and seed == other.settings["data"].get("seed")
+
+
+def _pair(
+    fits: Group, baselines: Group, belong: Callable[[RunFolder, RunFolder], bool]
+) -> list[tuple[ResultRow, ResultRow]]:
+    """Return the result of each fit that has a baseline, with the result of that baseline."""
+    pairs = []
+    for fit in fits:
+        if baseline := next((other for other in baselines if belong(fit, other)), None):
+            pairs.append((fit.rows[-1], baseline.rows[-1]))
+    return pairs
+
+
+def _format(pairs: Sequence[tuple[ResultRow, ResultRow]], key: str) -> str:
+    scores = [dict(scores_of(row).logged()).get(key, 0.0) for row, _ in pairs]
+    baselines = [dict(scores_of(row).logged()).get(key, 0.0) for _, row in pairs]
     if min(*scores, *baselines) <= 0:  # not measured
         return NOTHING
     return str(paired_change(scores, baselines))

@@ -7,11 +7,13 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations
+from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import differences, flat_settings
 from ptq4vm.reporting.coverage import SCORED
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder
+from ptq4vm.reporting.short_settings import chosen_names, join_mappings, without_chosen
 
 Group = Sequence[RunFolder]
 """Runs that differ only in their seed."""
@@ -121,7 +123,21 @@ def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
         second |= {key: first[key] for key in first.keys() & _STARTS}
     if not _are_same(first, second):
         return False
+    return have_same_scoring(run, other)
+
+
+def have_same_scoring(run: RunFolder, other: RunFolder) -> bool:
+    """Return whether two runs were scored on the same clips, at the same downsample ratios."""
     return have_same_clips(run, other) and _ratios(run) == _ratios(other)
+
+
+def is_start_of(start: RunFolder, run: RunFolder) -> bool:
+    """Return whether a fit began with the model of another. Both may have been moved since."""
+    recorded = run.record.get("start") or {}
+    if not start.is_fit or recorded.get("seed") != start.record.get("seed"):
+        return False
+    file = Path(start.record.get("model", "")).name
+    return bool(recorded.get("settings") == {"file": file, **without_seed(start)})
 
 
 def _ratios(run: RunFolder) -> tuple[float, ...]:
@@ -165,22 +181,37 @@ def label_clips(groups: Sequence[Group]) -> list[str]:
 
 
 def telling_settings(groups: Sequence[Group]) -> list[dict[str, Any]]:
-    """Return the settings of each group that tell it from others of its phase, by option name."""
-    settings = [_named_settings(group[0]) for group in groups]
-    phases = [group[0].settings.get("fit", {}).get("phase") for group in groups]
+    """Return the settings of each group that tell it from others of its phase, by option name.
+
+    Fits of different classes also get the setting ``class``.
+    """
+    runs = [group[0] for group in groups]
+    settings = [_shown(values) for values in join_mappings([*map(_with_start, runs)])]
+    classes = {run.phase for run in runs if not run.is_evaluation} - {None}
     telling = []
-    for values, phase in zip(settings, phases, strict=True):
-        peers = [other for other, its in zip(settings, phases, strict=True) if its == phase]
+    for run, values in zip(runs, settings, strict=True):
+        places = [n for n, other in enumerate(runs) if is_same_phase(run, other)]
+        peers = [settings[n] for n in places]
         keys = sorted({key for other in peers for key in other if _differs(key, peers)})
-        telling.append({key: values.get(key) for key in _without_redundant(keys)})
+        chosen = set.intersection(*(chosen_names(runs[n].record) for n in places))
+        bits = [runs[n].bits for n in places]
+        keys = without_chosen(_without_redundant(keys), peers, chosen, bits)
+        named = {"class": run.phase} if len(classes) > 1 and run.phase in classes else {}
+        telling.append(named | {key: values.get(key) for key in keys if key != "phase"})
     return telling
 
 
-def _named_settings(run: RunFolder) -> dict[str, Any]:
+def is_same_phase(run: RunFolder, other: RunFolder) -> bool:
+    """Return whether two runs have one class, or subclasses of one phase, with its settings."""
+    first, second = ((each.record.get("made") or {}).get("phase") for each in (run, other))
+    return run.phase == other.phase or (first is not None and first == second)
+
+
+def _with_start(run: RunFolder) -> dict[str, Any]:
     """Return a run's settings, and those of its start as ``start.NAME``."""
-    settings = _shown(without_seed(run))
-    if start := (run.record.get("start") or {}).get("settings"):
-        settings |= {f"start.{key}": value for key, value in _shown(start).items()}
+    settings = without_seed(run)
+    start = (run.record.get("start") or {}).get("settings") or {}
+    settings |= {f"start.{key}": value for key, value in start.items()}
     if _FILES in settings:  # a folder says more than its fingerprint
         settings[_ROOT] = run.settings["data"]["root"]
     return settings
@@ -189,8 +220,9 @@ def _named_settings(run: RunFolder) -> dict[str, Any]:
 def _shown(settings: Mapping[str, Any]) -> dict[str, Any]:
     shown = {}
     for key, value in settings.items():
-        if not any(f"{key}.".startswith(f"{name}.") for name in _DERIVED):
-            shown[key.removeprefix("fit.")] = value
+        name = key.removeprefix("start.")
+        if not any(f"{name}.".startswith(f"{derived}.") for derived in _DERIVED):
+            shown[key.removesuffix(name) + name.removeprefix("fit.")] = value
     return shown
 
 

@@ -85,6 +85,7 @@ def run_compare(
 
     Runs that differ only in their seed count as one, with mean and standard deviation. The table
     shows the settings that differ between rows, and says if they were scored on different clips.
+    Fits are paired by seed with the fit that they started from, and with the first fit.
 
     Args:
         runs: run folders, folders of fits, folders with several of them, or JSON files of
