@@ -95,6 +95,11 @@ def _stored_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
     if "granularity" in contract:  # block reconstruction sets its own epochs
         model["qconfig"], trainer = contract["qconfig"], {}
         model["target"] = checkpoint.get("hyper_parameters", {}).get("target")
+    if contract.get("flow") == "dis":  # of RAFT's weights, the checkpoint has only a digest
+        model |= {"flow": "dis", "flow_weights": None}
+    early_stopping = contract.get("callbacks", {}).get("EarlyStopping", {})
+    for name in early_stopping.keys() & {"check_val_every_n_epoch", "val_check_interval"}:
+        trainer[name] = early_stopping[name]
     data = checkpoint.get(VideoMattingDataModule.CHECKPOINT_HYPER_PARAMS_KEY, {})
     names = {*PLAIN_DATA, "augment", "labels", "public_people"} - {
         "seed",
