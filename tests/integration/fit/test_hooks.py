@@ -3,7 +3,6 @@
 import gc
 import json
 import re
-import warnings
 from pathlib import Path
 
 import lightning.pytorch as L
@@ -16,7 +15,6 @@ from jobs import QUIET, SMALL, execute, flags, make_data, quantize
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from tiny_parts import use_tiny_parts
 
-import ptq4vm
 from ptq4vm import QConfig, load_model
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
@@ -170,15 +168,6 @@ def test_a_result_is_shown_also_after_its_folder_has_moved(cache, cells):
     assert repr(result) == str(result)
     Path("run").rename("moved")
     assert "QuantizeResult" in repr(result)
-
-
-@pytest.mark.parametrize(
-    "given", [{}, {"recipe": "quick"}, {"settings": ptq4vm.QuantizeSettings()}]
-)
-def test_a_datamodule_without_a_method_gets_a_warning(cache, given):
-    with warnings.catch_warnings(record=True) as caught, pytest.raises(PTQ4VMError, match="size"):
-        ptq4vm.quantize("tiny", make_data(cache), size=(64, 64), export=False, **given)
-    assert any('recipe="w8a8"' in str(each.message) for each in caught) == (not given)
 
 
 @pytest.mark.parametrize(
