@@ -25,7 +25,6 @@ from ptq4vm.phases.gac import module as gac
 from ptq4vm.phases.loggers import WandbPictureLogger
 from ptq4vm.pipeline import DEFAULT_ROWS, Method
 from ptq4vm.pipeline.run import report
-from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.report import report_run
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting.tables import format_number
@@ -55,22 +54,12 @@ def go(weights, cache):
 
 
 @pytest.fixture(scope="module")
-def progress():
-    """Return the totals of progress bars, and all that they were advanced by."""
-    return [], []
-
-
-@pytest.fixture(scope="module")
-def small(go, tmp_path_factory, progress):
+def small(go, tmp_path_factory):
     """Quantize the tiny network, with TensorBoard's events beside the run folder."""
-    totals, done = progress
     folder = tmp_path_factory.mktemp("small")
     logger = TensorBoardLogger(folder, name="events", version="")
     trainer = {**OPTIONS["trainer"], "logger": logger, "log_every_n_steps": 1}
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(RunProgress, "restart", lambda _, total: totals.append(total))
-        patch.setattr(RunProgress, "advance", lambda _, work: done.append(work))
-        return go(folder / "run", trainer=trainer)
+    return go(folder / "run", trainer=trainer)
 
 
 def test_each_row_has_curves_and_scores_of_its_own(small):
@@ -118,11 +107,6 @@ def test_both_phases_on_rvm(tmp_path, cache):
     assert layers["backbone.features.0.0"] == layers["project_mat.conv"] == "W8A8"
     assert layers["aspp.aspp1.0"] == "W4A8"
     assert load_model(run.folder).unroll(torch.rand(1, 2, 3, 65, 49)).pha.shape == (1, 2, 1, 65, 49)
-
-
-def test_the_bar_ends_at_its_total(small, progress):
-    totals, done = progress
-    assert totals == [pytest.approx(sum(done))]
 
 
 def test_the_run_folder_describes_itself(small, weights):

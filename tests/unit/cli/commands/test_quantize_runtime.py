@@ -17,7 +17,9 @@ def test_a_runtime_that_is_not_installed_is_told_before_slow_imports(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.yaml").write_text("base: w8a8\ntarget: onnxruntime\n")
     monkeypatch.setattr(command, "require_runtime", require)
-    monkeypatch.setattr(command, "check_options", lambda *_: 1 / 0)  # which comes next
+    monkeypatch.setattr(
+        "ptq4vm.cli.commands.quantize_job.run_job", lambda *_: 1 / 0
+    )  # which comes next
     assert "onnxruntime isn't installed" in refused(capsys, f"quantize --data clips {option}")
     with pytest.raises(ZeroDivisionError):
         refused(capsys, f"quantize --data clips {option} --export false")
