@@ -1,5 +1,6 @@
 """Progress of work, also without a terminal, and what it took."""
 
+import shutil
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -38,7 +39,9 @@ class Bar(tqdm):  # type: ignore[misc]
         if self._is_log:
             options |= {"file": _LogLines(file), "ncols": 0}
         else:
-            options |= {"file": file, "dynamic_ncols": True}
+            # tqdm's own query hides the bar on a terminal that reports no size, as in a container.
+            columns, rows = shutil.get_terminal_size(fallback=(120, 24))
+            options |= {"file": file, "ncols": columns - 1, "nrows": rows}
         super().__init__(position=0, miniters=0, **options)
 
     def display(self, msg: str | None = None, pos: int | None = None) -> bool:

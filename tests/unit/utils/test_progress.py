@@ -1,4 +1,5 @@
 import io
+import os
 import sys
 from itertools import count
 from types import SimpleNamespace
@@ -43,6 +44,16 @@ def test_a_terminal_and_a_notebook_get_bars_on_one_line(monkeypatch, is_notebook
         assert "\router:   0%|" in screen.getvalue()
         assert "\rinner:   0%|" in screen.getvalue()
     assert "\x1b" not in screen.getvalue()
+
+
+@pytest.mark.posix
+def test_a_terminal_without_a_size_gets_a_bar(monkeypatch):
+    reader, writer = os.openpty()
+    with os.fdopen(reader, "rb", buffering=0) as screen, os.fdopen(writer, "w") as terminal:
+        monkeypatch.setattr(sys, "stdout", terminal)
+        Bar(desc="step", total=4).close()
+        print("end", flush=True)
+        assert b"step:   0%|" in screen.read(1000)
 
 
 def test_a_work_bar_ends_with_its_work():
