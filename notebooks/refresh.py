@@ -12,7 +12,8 @@ from nbclient import NotebookClient
 
 WIDGET = "application/vnd.jupyter.widget-view+json"
 COLOR = re.compile(r"\x1b\[[\d;]*m")
-PROGRESS = re.compile(r"^(.*, after \d+ s|Seed set to \d+)\n", re.MULTILINE)
+PROGRESS = re.compile(r"\r[^\r\n]*\[\d+:\d\d[^\r\n]*\n?|\r +\r|\r|^Seed set to \d+\n", re.MULTILINE)
+"""A redraw of a tqdm bar, the blanks that erase one, and Lightning's note on the seed."""
 
 
 def run(notebook, folder):
@@ -29,15 +30,16 @@ def tidy(outputs):
         html = data.get("text/html", "")
         if html.startswith("<pre"):
             output = nbformat.v4.new_output("stream", text=COLOR.sub("", data["text/plain"]))
-        if "text" in output:
-            output.text = PROGRESS.sub("", output.text)
-        if WIDGET in data or html.startswith("<video") or output.get("text") == "":
+        if WIDGET in data or html.startswith("<video"):
             continue
         if kept and output.get("name") == kept[-1].get("name") == "stdout":
             kept[-1].text += output.text
         else:
             kept.append(output)
-    return kept
+    for output in kept:
+        if "text" in output:
+            output.text = PROGRESS.sub("", output.text)
+    return [output for output in kept if output.get("text") != ""]
 
 
 def refresh(path):

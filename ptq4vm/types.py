@@ -118,6 +118,8 @@ class Teacher(NamedTuple):
     """Returns what tells it from other networks of the same key; see ``graph/probe.py``."""
     takes_ratio: bool = False
     """True if ``forward`` takes a clip's ``downsample_ratio`` as a keyword."""
+    takes_warmup: bool = False
+    """True if ``forward`` takes ``warmup``, a number of first frames that give no outputs."""
 
     def at_ratio(self, ratio: float | None) -> "Teacher":
         """Return the teacher for an evaluation clip with this ``downsample_ratio``."""

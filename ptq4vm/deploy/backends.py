@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from ptq4vm import types
 from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.deploy.exported import ExportedNetwork, one_thread
-from ptq4vm.deploy.onnx.any_size import choose_target, export_any_size
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
 from ptq4vm.matting.cache import cache_key, cached_path, remove_oldest_models
@@ -130,6 +129,9 @@ class ExportingBackend:
     takes_streams = True
 
     def __init__(self, network: MattingModel, runtime: str | None, key: str | None) -> None:
+        # The exporter is slow to import, and the processes of a benchmark don't need it.
+        from ptq4vm.deploy.onnx.any_size import choose_target
+
         self._network, self._runtime = network, runtime
         self._key = key or f"{network.name}-{network_digest(network)}"
         self.mask = network.mask
@@ -173,6 +175,8 @@ class ExportingBackend:
         Args:
             ratio: downsample ratio, of a network that can't be exported for all at once.
         """
+        from ptq4vm.deploy.onnx.any_size import export_any_size
+
         network, key = copy.copy(self._network), self._key
         if network.working_multiple is None and network.fixed_ratio is None:
             network.downsample_ratio = ratio

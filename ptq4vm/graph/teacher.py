@@ -67,6 +67,7 @@ class FloatForward:
         src: Tensor,
         state: RecurrentState | None = None,
         downsample_ratio: float | None = None,
+        warmup: int = 0,
     ) -> MattingOutput:
         """Matte a clip, (B, T, C, H, W); see :attr:`ptq4vm.types.Teacher.forward`."""
         # DataLoader workers are forked processes, in which CUDA can't be used.
@@ -76,7 +77,9 @@ class FloatForward:
         with at_scoring_ratio(network, downsample_ratio):
             if state is None:
                 state = network.initial_state(src[:, 0])
-            for frame in src.unbind(1):
+            for frame in src.unbind(1)[:warmup]:
+                state = network.next_state(frame, state)
+            for frame in src.unbind(1)[warmup:]:
                 output = network.forward_frame(frame, state)
                 state = output.state
                 fgr.append(output.fgr)
@@ -107,7 +110,9 @@ def make_teacher(network: MattingModel, key: str | None = None) -> Teacher:
     if network.mask is not None:
         finder = Teacher(partial(find_people, network.runs_on), _FINDER, folder)
     probe = cache(partial(take_probe, forward.on_cpu))
-    return Teacher(forward, key, folder, network.mask, finder, probe, takes_ratio=True)
+    return Teacher(
+        forward, key, folder, network.mask, finder, probe, takes_ratio=True, takes_warmup=True
+    )
 
 
 def find_people(

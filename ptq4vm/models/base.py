@@ -2,7 +2,7 @@
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -248,18 +248,15 @@ class MattingModel(nn.Module, ABC):
         Returns:
             All named values, and the new state.
         """
-        # Convolutions keep this memory format.
-        values = {"src": src.contiguous(memory_format=types.IMAGE_FORMAT)}
-        new_state = list(state)
-        # Old states are read and new ones stored separately, so no block sees another's new state.
-        for block in self.blocks():
-            arguments = [values[name] for name in block.inputs]
-            if block.state is not None:
-                *outputs, new_state[block.state] = block.forward(*arguments, state[block.state])
-            else:
-                outputs = list(block.forward(*arguments))
-            values.update(zip(block.outputs, outputs, strict=True))
-        return values, tuple(new_state)
+        return _run_frame(self.blocks(), src, state)
+
+    def next_state(self, src: Tensor, state: RecurrentState) -> RecurrentState:
+        """Return the state after a frame, without running the blocks that only make its mattes."""
+        blocks = list(self.blocks())
+        while blocks and blocks[-1].state is None:
+            blocks.pop()
+        _, state = _run_frame(blocks, src, state)
+        return state
 
     def forward_frame(self, src: Tensor, state: RecurrentState) -> MattingOutput:
         """Process one frame, (B, 3, H, W) RGB in [0, 1], given the previous state."""
@@ -275,6 +272,23 @@ class MattingModel(nn.Module, ABC):
 
     # Calling the module processes a clip, as a training loop expects.
     forward = unroll
+
+
+def _run_frame(
+    blocks: Sequence[Block], src: Tensor, state: RecurrentState
+) -> tuple[dict[str, Tensor], RecurrentState]:
+    # Convolutions keep this memory format.
+    values = {"src": src.contiguous(memory_format=types.IMAGE_FORMAT)}
+    new_state = list(state)
+    # Old states are read and new ones stored separately, so no block sees another's new state.
+    for block in blocks:
+        arguments = [values[name] for name in block.inputs]
+        if block.state is not None:
+            *outputs, new_state[block.state] = block.forward(*arguments, state[block.state])
+        else:
+            outputs = list(block.forward(*arguments))
+        values.update(zip(block.outputs, outputs, strict=True))
+    return values, tuple(new_state)
 
 
 def unroll_frames(

@@ -142,12 +142,9 @@ class AlphaStrips(_PictureCallback):
         batch: MattingClip,
         *_: Any,
     ) -> None:
-        # A rank without clips has no outputs.
-        if (
-            not isinstance(pl_module, TeacherStudentModule)
-            or outputs is None
-            or int(batch.start) != 0
-        ):
+        # A rank without clips has no outputs, and the tensors of a plain DataLoader have no names.
+        is_clip = outputs is not None and hasattr(batch, "start")
+        if not isinstance(pl_module, TeacherStudentModule) or not is_clip or int(batch.start) != 0:
             return
         number = self._seen * trainer.world_size + trainer.global_rank  # ranks take clips in turn
         self._seen += 1

@@ -186,7 +186,7 @@ def _export_any_size(
     from ptq4vm.deploy.onnx.any_size import export_any_size, takes_any_size
 
     if not takes_any_size(network):
-        height, width = network.example_size
+        height, width = network.fixed_size or network.example_size
         raise PTQ4VMError(
             f"{network.name} can't have one file for every frame size. {_ADD_SIZE} "
             f"{height}x{width}."

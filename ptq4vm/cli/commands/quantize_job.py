@@ -118,7 +118,7 @@ def _as_options(job: Recipe) -> list[str]:
     names = (PLAIN_DATA.keys() & job.data.hparams.keys()) - set(BATCH_ARGUMENTS)
     values = job.settings.plain() | {"data": {name: job.data.hparams[name] for name in names}}
     values["network"] = origin_of(str(job.network)) or job.network
-    del values["rows"]  # they stay as they are given
+    del values["rows"], values["qconfig"]  # as given, so that the file takes another target
     return [f"--config={json.dumps(values, default=str)}"]
 
 

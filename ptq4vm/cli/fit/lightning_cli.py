@@ -80,9 +80,9 @@ _DRAWN = "PTQ4VM_PARENT_DRAWS"
 class _Parser(ShortErrors, LightningArgumentParser):
     """Lightning's parser, with short errors, and with the settings of each phase in its help."""
 
-    def format_help(self) -> str:
+    def format_help(self, *args: Any, **kwargs: Any) -> str:
         """Return Lightning's help, which names only the classes of the model, and their options."""
-        texts = [super().format_help()]
+        texts = [super().format_help(*args, **kwargs)]
         for phase in (BlockReconstructionModule, GACModule, SlimModule):
             parser = ArgumentParser(usage=SUPPRESS, add_help=False)
             parser.add_class_arguments(phase, "model", fail_untyped=False)

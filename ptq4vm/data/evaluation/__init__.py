@@ -7,24 +7,20 @@ from ptq4vm.data.evaluation.chunks import EvaluationChunks
 from ptq4vm.data.evaluation.held_out import (
     HELD_OUT_CLIPS,
     HeldOutClips,
-    Scenes,
     build_held_out,
     draw_held_out_scenes,
 )
 from ptq4vm.data.evaluation.loader import evaluation_loader
 from ptq4vm.data.evaluation.opening import open_evaluation, open_other_people, open_unscaled
-from ptq4vm.data.sources.videos import working_size
 
 __all__ = [
     "HELD_OUT_CLIPS",
     "EvaluationChunks",
     "HeldOutClips",
-    "Scenes",
     "build_held_out",
     "draw_held_out_scenes",
     "evaluation_loader",
     "open_evaluation",
     "open_other_people",
     "open_unscaled",
-    "working_size",
 ]

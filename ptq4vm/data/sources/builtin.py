@@ -310,7 +310,8 @@ class Builtin(LayeredSource):
         if self.labels and pha.max() < 0.5:
             warnings.warn(
                 f"The model finds no person in the built-in portrait {name}, so scores on the "
-                "built-in clips say nothing about it. Use your own clips with --data.",
+                "built-in clips say nothing about it. Use your own clips: --data.root in a fit, "
+                "else --data.",
                 stacklevel=2,
             )
         fgr = spread_colors(picture, pha)

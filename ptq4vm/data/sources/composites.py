@@ -162,9 +162,9 @@ class PeopleSource(LayeredSource):
     def origin(self, index: int) -> object:  # noqa: D102
         return self.people.origin(self._pairs[index][0])
 
-    def cut_out(self, person: MattingClip) -> tuple[Tensor, Tensor]:
-        """Return foreground and alpha of a person."""
-        return person.src, person.pha  # type: ignore[return-value]  # foregrounds have alpha
+    def cut_out(self, person: MattingClip, warmup: int) -> tuple[Tensor, Tensor]:
+        """Return foreground and alpha of a person, without the first ``warmup`` frames."""
+        return person.src[warmup:], person.pha[warmup:]  # type: ignore[index]  # they have alpha
 
     def num_frames(self, index: int) -> int:
         """Return the number of frames of the person's clip."""
@@ -183,10 +183,10 @@ class PeopleSource(LayeredSource):
         self.check_range(index, start, stop)
         clip, stage = self._pairs[index]
         warmup = min(start, self.warmup, self._settle or self.warmup)
-        fgr, pha = self.cut_out(self.people.read(clip, start - warmup, stop))
+        fgr, pha = self.cut_out(self.people.read(clip, start - warmup, stop), warmup)
         height, width = fgr.shape[-2:]
         bgr = self._stages.read(stage, start, stop, (height, width))
-        return Layers(fgr[warmup:], pha[warmup:], bgr)
+        return Layers(fgr, pha, bgr)
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
         """Return the files of the person, warm-up frames included, and of the background."""
@@ -324,12 +324,14 @@ class CutOuts(PeopleSource):
         """Set the network that cuts people out."""
         self._teacher = teacher
 
-    def cut_out(self, person: MattingClip) -> tuple[Tensor, Tensor]:
+    def cut_out(self, person: MattingClip, warmup: int) -> tuple[Tensor, Tensor]:
         """Predict a person's foreground and alpha. Raise a PTQ4VMError if no model is set."""
         if self._teacher is None:
             raise PTQ4VMError(
                 "CutOuts needs a float model that cuts out the people. Call attach(teacher) first."
             )
+        options = {"warmup": warmup} if self._teacher.takes_warmup else {}
         with torch.no_grad():
-            output = self._teacher.forward(person.src[None])
-        return output.fgr[0].float().cpu(), output.pha[0].float().cpu()
+            output = self._teacher.forward(person.src[None], **options)
+        count = len(person.src) - warmup
+        return output.fgr[0, -count:].float().cpu(), output.pha[0, -count:].float().cpu()

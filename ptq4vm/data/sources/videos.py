@@ -42,7 +42,7 @@ _WORKING_SIDE, _PHOTOGRAPH_SIDE = 512, 1920
 """Maximum side of a scored photograph in pixels: at the working size, and at native size."""
 _SEARCHED = 40
 """Cost of seeking to one sequence and checking it for cuts, in sequentially scanned frames."""
-_FIRST_FRAMES = 4
+_FIRST_FRAMES = 16
 """Number of leading frames that are faster to decode than seeking to the end for a frame count."""
 
 
@@ -199,8 +199,9 @@ class Videos(ClipSource):
         clip = self._clip(index)
         if isinstance(clip, list) or index in self._counts or most > _FIRST_FRAMES:
             return super()._count_up_to(index, most)
-        if index not in self._first_counts:
-            self._first_counts[index] = sum(1 for _ in clip.sample(0, _FIRST_FRAMES))
+        if self._first_counts.get(index, 0) < most:
+            # One frame more answers the next question too: whether the clip goes on.
+            self._first_counts[index] = sum(1 for _ in clip.sample(0, most + 1))
         return min(self._first_counts[index], most)
 
     claims_are_within = 2

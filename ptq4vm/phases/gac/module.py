@@ -237,6 +237,8 @@ class GACModule(PTQPhase):
     def configure_callbacks(self) -> list[Callback]:
         """Return the base callbacks, plus an EMA of the parameters if ``average`` is set."""
         callbacks = super().configure_callbacks()
+        if self.is_fitting:
+            self._unfold()  # in a second fit, the average copies the network before our `setup`
         if self.settings.average == 0:
             return callbacks
         # Lightning's EMAWeightAveraging averages one parameter at a time: three times as slow.

@@ -20,7 +20,9 @@ from ptq4vm.models import registry
 
 pytestmark = pytest.mark.usefixtures("_coarse_ranges")
 FIT = Path("lightning_logs/version_0")
-ONE_SIZE = """
+TINY = ["--model.network=tiny", "--model.weights=tiny.pth"]
+UNSCORED = [*flags("data.", **SMALL), "--trainer.limit_val_batches=0"]
+OWN_NETWORK = """
 from torch import nn, manual_seed
 from ptq4vm.models import from_module
 
@@ -30,11 +32,11 @@ class Net(nn.Module):
         self.first, self.last = nn.Conv2d(3, 4, 1), nn.Conv2d(4, 1, 1)
 
     def forward(self, src):
-        return (1 + self.last(self.first(src).relu())).sigmoid().reshape(-1, 1, 32, 48)
+        return (1 + self.last(self.first(src).relu())).sigmoid()
 
 def make():
     manual_seed(0)
-    return from_module(Net(), (32, 48), own_size=True, name="one_size")
+    return from_module(Net(), (32, 48), name="app_net")
 """
 
 
@@ -73,8 +75,7 @@ def test_the_folder_of_a_stock_trainer_gives_a_file_for_every_size(cache, bits, 
 
 
 def test_summary_and_report_name_the_command(capsys):
-    options = ["--model.network=tiny", "--model.weights=tiny.pth", *flags("data.", **SMALL)]
-    assert execute("fit --config", NEAREST, *options) == 0
+    assert execute("fit --config", NEAREST, *TINY, *flags("data.", **SMALL)) == 0
     command = printed_export(capsys)
     folder = Path("runs/nearest") / FIT
     assert command == ["export", str(folder)]
@@ -118,13 +119,22 @@ def test_the_default_name_replaces_no_file_of_the_user(capsys):
 
 
 def test_a_network_of_one_size_is_told_what_to_add(capsys, monkeypatch):
+    monkeypatch.setattr(tiny.TinyMatting, "fixed_size", (32, 48))
+    assert execute("fit --config", NEAREST, *TINY, *UNSCORED) == 0
+    command = printed_export(capsys)
+    assert "--size 32x48" in refused(capsys, "export runs/nearest")
+    assert execute("", *command) == 0
+    assert ("runs/nearest" / FIT / "model_32x48.onnx").is_file()
+
+
+def test_the_command_opens_a_network_of_the_user(capsys, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
     monkeypatch.setattr(registry, "_TRAINED", {})
-    Path("one_size.py").write_text(ONE_SIZE)
-    options = [*flags("data.", **SMALL), "--trainer.limit_val_batches=0"]
-    assert execute("fit --network one_size.make --config", NEAREST, *options) == 0
+    Path("app_net.py").write_text(OWN_NETWORK)
+    assert execute("fit --network app_net.make --config", NEAREST, *UNSCORED) == 0
     command = printed_export(capsys)
-    assert "--size 32x48" in refused(capsys, "export runs/nearest --network one_size.make")
+    del registry._FACTORIES["app_net"], registry._TRAINED["app_net"]  # as in a new process
+    assert "--network my_file.make" in refused(capsys, "export runs/nearest")
     assert execute("", *command) == 0
-    assert len(list(Path("runs").rglob("model_32x48.onnx"))) == 1
+    assert read_description("runs/nearest" / FIT / "model.onnx")["size"] is None

@@ -163,10 +163,10 @@ def test_tasks_of_srun_that_do_not_match_the_devices_are_refused(monkeypatch, ca
 def test_a_gpu_cuts_people_out_and_workers_compose_the_rest(monkeypatch):
     cut_out, calls = CutOuts.cut_out, []
 
-    def outside_of_workers(source, person):
+    def outside_of_workers(source, person, warmup):
         assert get_worker_info() is None
         calls.append(person.name)
-        return cut_out(source, person)
+        return cut_out(source, person, warmup)
 
     monkeypatch.setattr(CutOuts, "cut_out", outside_of_workers)
     write_clips(Path())

@@ -18,6 +18,7 @@ from pretend_device import pretend_gpus
 from short_notebooks import code_cells, read_short
 
 from ptq4vm.data import fetch_public_data
+from ptq4vm.utils.progress import WorkBar
 
 ROOT = Path(__file__).parents[3]
 NOTEBOOKS = {path.name[:2]: path for path in sorted((ROOT / "notebooks").glob("*.ipynb"))}
@@ -81,6 +82,20 @@ def test_install_cell_installs_the_clone_only_if_ptq4vm_is_missing(number, monke
         exec(code, names)
     shell.run_line_magic.assert_called_once_with("pip", 'install --quiet "{source}" ipywidgets')
     assert names["source"] == ROOT.resolve()
+
+
+def test_stored_outputs_lose_their_progress_bars_and_keep_the_text(capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)  # a kernel gets bars too
+    for transient in (False, True):
+        with WorkBar(transient=transient) as bar:
+            for done in range(3):
+                bar(done, 2, "building")
+        print("score [0.5]")
+    lines = capsys.readouterr().out.splitlines(keepends=True)
+    assert any("building" in line for line in lines)
+    outputs = [nbformat.v4.new_output("stream", text=line) for line in lines]
+    (output,) = runpy.run_path(str(ROOT / "notebooks" / "refresh.py"))["tidy"](outputs)
+    assert output.text == "score [0.5]\n" * 2
 
 
 def execute(number, full, gpu):

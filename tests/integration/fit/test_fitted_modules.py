@@ -200,7 +200,7 @@ def test_a_hook_may_keep_a_tensor_in_one_fit_after_another(start, data):
 
 
 def test_a_network_that_cannot_be_copied_is_written_before_the_error(start, data):
-    phase = GACModule(start, output=Path("model.safetensors"))
+    phase = GACModule(start, output=Path("model.safetensors"), average=0.0)
     phase.network.lock = threading.Lock()
     with pytest.raises(TypeError, match="lock"):
         L.Trainer(**QUIET, max_epochs=1).fit(phase, data)

@@ -227,21 +227,25 @@ def test_both_phases_log_their_learning_rate(data):
 # ---- BIQ on a DataLoader -------------------------------------------------------------------------
 
 
-def error_of(phase):
-    with torch.no_grad():
-        alpha = load_model(phase.output).unroll(CLIPS).pha
-        return (alpha - phase.teacher.unroll(CLIPS).pha).abs().mean()
-
-
-@pytest.mark.parametrize("retrain_factor", [None, 1])
-def test_biq_learns_from_a_dataloader(retrain_factor, monkeypatch):
+@pytest.mark.parametrize(
+    ("sequences", "settings"),
+    [
+        (3, {"learn_scales": False, "rounding_lr": 0.0, "affine_lr": 0.0}),  # only the solver
+        (1, {"retrain_factor": None}),
+        (1, {"retrain_factor": 1}),
+    ],
+)
+def test_biq_learns_from_a_dataloader_as_from_the_datamodule(
+    sequences, settings, cache, monkeypatch
+):
     use_tiny_parts(monkeypatch.setattr)
-    nearest = make_biq("W4A4", learn_rounding=False, learn_scales=False)
-    solved = make_biq("W4A4", retrain_factor=retrain_factor)
-    for phase in (nearest, solved):
-        L.Trainer(**CPU).fit(phase, DataLoader(CLIPS, batch_size=2))
-        assert read_record(phase.output.parent)["finished"]
-    assert error_of(solved) < error_of(nearest)
+    data = make_data(cache, num_sequences=sequences)
+    expected, phase = (make_biq("W4A4", **{"retrain_factor": None} | settings) for _ in range(2))
+    L.Trainer(**QUIET).fit(expected, data)
+    clips = torch.stack([data.calibration_set[index].src for index in range(sequences)])
+    L.Trainer(**CPU).fit(phase, DataLoader(clips))
+    assert read_record(phase.output.parent)["finished"]
+    torch.testing.assert_close(load_file(phase.output), load_file(expected.output))
 
 
 @pytest.mark.parametrize(

@@ -108,8 +108,7 @@ def weights(tmp_path_factory, cache, official_weights):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(tmp_path_factory.mktemp("record"))
         patch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
-        # Most of the time would go into parsers, and into the ranges of weights.
-        patch.setattr("ptq4vm.cli.commands.quantize.make_options", lambda: None)
+        # Most of the time would go into the ranges of weights.
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
         Path("rows.yaml").write_text(OWN_ROWS)
         files = {RVM: "official"}

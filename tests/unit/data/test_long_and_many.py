@@ -98,12 +98,13 @@ def test_as_many_held_out_people_are_looked_at_as_are_drawn(tmp_path, monkeypatc
     assert len(opened) == 8
 
 
-def test_scoring_the_first_frames_of_a_video_does_not_look_for_its_end(tmp_path, monkeypatch):
+@pytest.mark.parametrize("frames", [3, 8])
+def test_scoring_the_first_frames_does_not_look_for_the_end(tmp_path, monkeypatch, frames):
     write_all(tmp_path / "long.avi", shot(0, 9))
     write_all(tmp_path / "short.avi", shot(1, 2))
     source = Videos(".").open(DataSettings(tmp_path))
     monkeypatch.delattr(VideoReader, "count")
-    clips = EvaluationChunks(source, 8, frames=3)
+    clips = EvaluationChunks(source, 8, frames=frames)
     teacher = Teacher(lambda src: MattingOutput(src, torch.ones_like(src), ()), "all")
     assert clips.find_people(teacher) == {0: 0}
-    assert [len(clip.src) for clip in clips] == [3, 2]
+    assert [len(clip.src) for clip in clips] == [frames, 2]

@@ -57,7 +57,7 @@ def test_a_network_is_exported_once(network, cache, monkeypatch):
     first = alphas(open_model(network), SIZE)
     in_pytorch = alphas(open_model(network, runtime="pytorch"), SIZE)
     assert np.abs(first - in_pytorch).max() <= 1
-    monkeypatch.setattr(backends, "export_any_size", None)
+    monkeypatch.setattr("ptq4vm.deploy.onnx.any_size.export_any_size", None)
     np.testing.assert_array_equal(alphas(open_model(network), SIZE), first)
     assert len(list(cache.glob("*.onnx"))) == 1
     network.conv.bias.data += 1
@@ -78,7 +78,7 @@ def test_a_weights_file_is_exported_once(random_rvm, cache, tmp_path, monkeypatc
 
 def test_a_network_that_only_pytorch_runs_stays_there(network, monkeypatch):
     failure = Mock(side_effect=RuntimeError("of the exporter\nin several lines"))
-    monkeypatch.setattr(backends, "export_any_size", failure)
+    monkeypatch.setattr("ptq4vm.deploy.onnx.any_size.export_any_size", failure)
     with pytest.warns(UserWarning, match=r"PyTorch runs enlarged\. of the exporter$"):
         alphas(open_model(network), SIZE)
     with pytest.raises(RuntimeError, match="of the exporter"):

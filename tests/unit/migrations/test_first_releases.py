@@ -10,6 +10,7 @@ import lightning.pytorch as L
 import numpy as np
 import pytest
 import torch
+from jobs import PLAIN_GAC
 
 from ptq4vm import load_model
 from ptq4vm.calibration import sensitivity
@@ -109,13 +110,15 @@ def test_checkpoints_open_as_models_and_are_scored_alike(stored):
     start, path = stored / "run/w4a4/biq.safetensors", stored / "run/w4a4/gac.ckpt"
     path.write_bytes(gzip.decompress((stored / "gac.ckpt.gz").read_bytes()))
     data = make_data()
-    (scores,) = trainer().test(GACModule(start, "float.pth"), data, path, verbose=False)
+    (scores,) = trainer().test(
+        GACModule(start, "float.pth", **PLAIN_GAC), data, path, verbose=False
+    )
     (of_model,) = trainer().test(GACModule(path, "float.pth"), data, verbose=False)
-    (of_start,) = trainer().test(GACModule(start, "float.pth"), data, verbose=False)
+    (of_start,) = trainer().test(GACModule(start, "float.pth", **PLAIN_GAC), data, verbose=False)
     assert scores["test/mad"] == pytest.approx(of_model["test/mad"], rel=1e-3)
     assert scores["test/mad"] != of_start["test/mad"]
     with pytest.raises(PTQ4VMError, match=r"before 0\.9\.0"):
-        trainer(2).fit(GACModule(start, "float.pth"), datamodule=data, ckpt_path=path)
+        trainer(2).fit(GACModule(start, "float.pth", **PLAIN_GAC), datamodule=data, ckpt_path=path)
 
 
 def test_sensitivity_files_keep_their_errors(stored):
