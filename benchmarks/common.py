@@ -118,3 +118,14 @@ def measured(ratio: float | None) -> float:
     if ratio is None:
         raise SystemExit("No clip shows a person whose alpha noise changes. Choose other clips.")
     return ratio
+
+
+def read_recipe(path: Path) -> dict[str, Any]:
+    """Return what a recipe states, merged group by group into its bases and fits."""
+    merged: dict[str, Any] = {}
+    for layer in with_fits(with_bases(path)):
+        for key, value in (read_settings(layer) if isinstance(layer, Path) else layer).items():
+            group = merged.get(key)
+            both = isinstance(group, dict) and isinstance(value, dict) and key != "rows"
+            merged[key] = {**group, **value} if both else value
+    return {key: value for key, value in merged.items() if key not in ("base", "fits")}

@@ -31,14 +31,14 @@ from torch import Tensor
 from benchmarks.common import CONSOLE
 from ptq4vm import evaluate
 from ptq4vm.calibration import make_teacher
-from ptq4vm.cli.parsing.errors import ArgumentParser
-from ptq4vm.cli.parsing.options import parse_settings
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.description import METADATA
 from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
+from ptq4vm.parsing.errors import ArgumentParser
+from ptq4vm.parsing.options import parse_settings
 from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
 from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics
 from ptq4vm.reporting.row_files import write_sorted_json

@@ -1,6 +1,6 @@
-from .cli.fit.loader import load_fit
 from .data import VideoMattingDataModule
 from .deploy import export
+from .fit.loader import load_fit
 from .graph import load_model
 from .matting import matte_video
 from .phases import BlockReconstructionModule, GACModule

@@ -11,6 +11,7 @@ from typing import Any
 from ptq4vm.errors import ModelError
 from ptq4vm.utils.terminal import format_command
 
+CONFIG = "config.yaml"
 FINAL_CHECKPOINT = "quantized.safetensors"
 """Name of the finished quantized checkpoint in a run folder."""
 MODEL_FILE = "model.onnx"

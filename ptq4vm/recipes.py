@@ -166,21 +166,6 @@ def read_settings(path: Path) -> dict[str, Any]:
     return settings if isinstance(settings, dict) else {}
 
 
-def read_recipe(path: Path) -> dict[str, Any]:
-    """Return the settings of a configuration, merged group by group into those of its base.
-
-    This is for looking at a recipe. Jobs get their settings from `ptq4vm.settings.resolve`.
-    """
-    merged: dict[str, Any] = {}
-    for file in with_bases(path):
-        for key, value in read_yaml(file).items():
-            group = merged.get(key)
-            both = isinstance(group, dict) and isinstance(value, dict) and key != "rows"
-            merged[key] = {**group, **value} if both else value  # type: ignore[dict-item]
-    merged.pop("base", None)
-    return merged
-
-
 def settings_of_run(
     path: Path, own_clips: bool = False, stored: dict[str, Any] | None = None
 ) -> dict[str, Any] | None:
@@ -220,14 +205,14 @@ def settings_of_run(
     return settings
 
 
-def names_sources(files: Iterable[Path]) -> bool:
+def names_sources(files: Iterable[dict[str, Any]]) -> bool:
     """Return whether the last of these files with ``data.source`` names sources in the data folder.
 
     ``Auto`` recognises them, and ``Builtin`` needs no folder.
     """
     source: Any = "Builtin"
     for file in files:
-        data = read_settings(file).get("data")
+        data = file.get("data")
         source = data.get("source", source) if isinstance(data, dict) else source
     name = source.get("class_path") if isinstance(source, dict) else source
     return not (isinstance(name, str) and name.rpartition(".")[2] in ("Auto", "Builtin"))

@@ -21,10 +21,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from lightning.fabric.plugins.environments.lightning import find_free_network_port
+from lightning.pytorch.utilities import rank_zero_only
 
 from ptq4vm import cli
 from ptq4vm.deploy import benchmark
-from ptq4vm.pipeline.run.trainers import fork_ranks
 from ptq4vm.utils import files
 
 _requests = None
@@ -163,5 +164,10 @@ def program(script, *args):
 
 def ranks(count, function, *args):
     """Run a function in this process and its forks, which Lightning takes for ranks of one run."""
-    fork_ranks(count)
+    if torch.cuda.device_count() == 0:  # a fork can't read CUDA's random state
+        port = str(find_free_network_port())
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port, WORLD_SIZE=str(count))
+        rank = next((number for number in range(1, count) if os.fork() == 0), 0)
+        os.environ.update(NODE_RANK="0", LOCAL_RANK=str(rank))
+        rank_zero_only.rank = rank
     return function(*args)

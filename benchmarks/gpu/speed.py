@@ -27,7 +27,6 @@ from torch import Tensor
 
 from benchmarks.common import CONSOLE, make_parser
 from ptq4vm import types
-from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.data.sources.builtin import read_bundled
 from ptq4vm.deploy.backends import to_float16, to_frame, to_tensor
 from ptq4vm.matting import MatteOutputs, MatteSettings, matte, matte_clips
@@ -35,6 +34,7 @@ from ptq4vm.matting.model import Precision
 from ptq4vm.metrics.functional import mad
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
+from ptq4vm.parsing.options import parse_size
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.reporting import measured
 from ptq4vm.settings.frames import auto_downsample_ratio

@@ -22,10 +22,10 @@ from ai_edge_quantizer import qtyping, quantizer, recipe
 
 from benchmarks.common import CONSOLE, make_parser, markdown, print_table, to_and_fro
 from ptq4vm import load_model
-from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.deploy import ExportOptions
 from ptq4vm.deploy.litert import translate
 from ptq4vm.matting import open_model
+from ptq4vm.parsing.options import parse_size
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.video import open_frames
 from ptq4vm.video.frames import Frame

@@ -30,6 +30,7 @@ class Fit(NamedTuple):
 
 
 NNCF = "nncf"
+W4A8 = "--config=fit/biq_w4a8.yaml"
 QDROP = "--config=fit/qdrop_w4a4.yaml"
 GAC_OFA = "--config=fit/gac_ofa_w4a4.yaml"
 # The grids of published/biq.yaml, except that its min-max ranges need far more than 40 steps.
@@ -54,7 +55,8 @@ NNCF_OPTIONS = (
 FITS = {
     NNCF: Fit("NNCF", NNCF_OPTIONS, 1),
     "biq_w8a8": Fit("Our BIQ, W8A8", "--config=fit/biq_w8a8.yaml", 2),
-    "biq_w4a8": Fit("Our BIQ, W4A8", "--config=fit/biq_w4a8.yaml", 2),
+    "biq_w4a8": Fit("Our BIQ, mixed W4A8", W4A8, 2),
+    "biq_w4a8_pure": Fit("Our BIQ, pure W4A8", f"{W4A8} --model.qconfig.small_layers=0", 2),
     "biq_w4a4": Fit("Our BIQ, W4A4", "--config=fit/biq_w4a4.yaml", 2),
     "qdrop": Fit("QDrop", QDROP, 2),
     "qdrop_gac": Fit("QDrop + GAC", f"{GAC_OFA} --model.flow_weight=0", 2, "qdrop"),

@@ -22,9 +22,9 @@ from typing import Any
 import torch
 from rich.progress import track
 
-from benchmarks.common import CONSOLE, CORES, make_parser, markdown, quantize
+from benchmarks.common import CONSOLE, CORES, make_parser, markdown, quantize, read_recipe
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
-from ptq4vm.recipes import find_recipe, read_recipe, recipes_folder
+from ptq4vm.recipes import find_recipe, recipes_folder
 from ptq4vm.reporting.coverage import caption, read_coverage
 from ptq4vm.reporting.results import ResultRow, read_rows
 from ptq4vm.reporting.tables import format_number

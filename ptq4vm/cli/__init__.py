@@ -15,14 +15,14 @@ from types import FrameType
 
 from ptq4vm import __version__
 from ptq4vm.cli.memory import explain_memory
-from ptq4vm.cli.parsing.argv import (
+from ptq4vm.errors import PTQ4VMError, remedy
+from ptq4vm.parsing.argv import (
     LIGHTNING_COMMANDS,
     did_you_mean,
     normalize_arguments,
     with_wildcards_expanded,
 )
-from ptq4vm.cli.parsing.short_help import SHORT_HELP
-from ptq4vm.errors import PTQ4VMError, remedy
+from ptq4vm.parsing.short_help import SHORT_HELP
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 
 _HELP = """\
@@ -150,7 +150,7 @@ def _run(args: list[str]) -> None:
             return
         args = ["--help" if arg == "--help=all" else arg for arg in args]
     argv, configurations = normalize_arguments(args[0], args[1:])
-    from ptq4vm.cli.parsing import network_option
+    from ptq4vm.parsing import network_option
 
     opens_model = args[0] in network_option.COMMANDS
     if opens_model:
@@ -279,7 +279,7 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
 
 def _refused_setting(error: BaseException) -> str | None:
     """Return why jsonargparse couldn't instantiate a setting's class; None for other errors."""
-    mistakes = sys.modules.get("ptq4vm.cli.parsing.errors")
+    mistakes = sys.modules.get("ptq4vm.parsing.errors")
     return None if mistakes is None else mistakes.why_not_instantiated(error)
 
 

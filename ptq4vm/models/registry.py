@@ -112,12 +112,6 @@ def _is_built_in(name: str) -> bool:
     return factory.__module__.startswith("ptq4vm.") and getattr(factory, "__name__", None) == name
 
 
-def has_copied_models() -> bool:
-    """Return whether a network in memory is registered, as :func:`from_module` does."""
-    makers = [getattr(factory, "func", None) for factory in _FACTORIES.values()]
-    return _copied in makers or bool(_TRAINED)
-
-
 def create_model(
     name: str, weights: str | Path | None = None, *, report: Report | None = None, **kwargs: Any
 ) -> MattingModel:

@@ -13,7 +13,8 @@ from ptq4vm.pipeline.evaluation import evaluate
 from ptq4vm.pipeline.quantize import quantize
 from ptq4vm.pipeline.run.report import report_run
 from ptq4vm.pipeline.run.result import QuantizeResult
-from ptq4vm.settings.quantize import DEFAULT_ROWS, Method, QuantizeSettings
+from ptq4vm.settings.method import DEFAULT_ROWS, Method
+from ptq4vm.settings.quantize import QuantizeSettings
 
 __all__ = [
     "DEFAULT_ROWS",

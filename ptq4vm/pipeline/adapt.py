@@ -16,7 +16,8 @@ from ptq4vm.phases import GACSettings
 from ptq4vm.pipeline.quantize import quantize
 from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.quantizers import QConfig
-from ptq4vm.settings.quantize import Method, QuantizeSettings
+from ptq4vm.settings.method import Method
+from ptq4vm.settings.quantize import QuantizeSettings
 
 DEFAULT_STEPS = 90
 _MAX_STEPS = 10**7

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -22,12 +21,7 @@ from ptq4vm.model_files import MODEL_FILE, SLIM_CHECKPOINT
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.custom_network import with_any_weights
-from ptq4vm.phases import (
-    BlockReconstructionModule,
-    BlockReconstructionSettings,
-    GACModule,
-    SlimModule,
-)
+from ptq4vm.phases import BlockReconstructionSettings
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.slim.slimming import require_slimmable
 from ptq4vm.phases.solver.custom import find_solver
@@ -37,6 +31,7 @@ from ptq4vm.pipeline.run.export import choose_size, export_and_benchmark
 from ptq4vm.pipeline.run.report import load_networks, write_report
 from ptq4vm.pipeline.run.result import QuantizeResult, describe_result, read_result, write_table
 from ptq4vm.pipeline.run.resume import choose_folder, claim, describe_run
+from ptq4vm.pipeline.run.row_files import list_changed, read_rows
 from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
@@ -46,7 +41,7 @@ from ptq4vm.reporting import ResultRow
 from ptq4vm.reporting.best_row import choose_row
 from ptq4vm.reporting.run_folder import read_record, read_run, record_end, record_facts
 from ptq4vm.settings.export import ExportOptions, TargetName
-from ptq4vm.settings.quantize import AUTO, Method, QuantizeSettings
+from ptq4vm.settings.quantize import AUTO, QuantizeSettings
 from ptq4vm.utils import distributed
 from ptq4vm.utils.progress import WorkBar, print_notes
 from ptq4vm.utils.quiet import quiet_lightning
@@ -117,6 +112,8 @@ def quantize(
     known = with_any_weights(network, downsample_ratio) if isinstance(network, str) else network
     given = decide_run(given, known)
     print_notes([f"recipe      {given.name or 'none: the given settings, and the defaults'}"])
+    if names := [name for name, row in given.settings.methods.items() if row.config]:
+        print_notes([f"fit files   {', '.join(names)}: with the run's bits, target and clips"])
     settings, data = given.settings, cast(VideoMattingDataModule, given.data)
     trainer = {**given.trainer, **(trainer or {})}
     size = size or given.size
@@ -182,9 +179,9 @@ def quantize(
         # Quantize by BIQ, then GAC, and score each model.
         rows = [run.score(run.folder / "float.json", "float", teacher)]
         noise = run.score_noise(teacher)
-        start_model = _float_arguments(teacher, origin)
+        models = _float_options(teacher, origin)
         if settings.slim_steps:
-            start_model["slim"] = _learn_slim_decoder(run, start_model, settings)
+            models["model.slim"] = _learn_slim_decoder(run, models, settings)
         for bits, plan in plans.items():
             folder = run.folder / bits.lower()
             for key, method in settings.methods.items():
@@ -192,11 +189,15 @@ def quantize(
                 start = None if method.start is None else folder / f"{method.start}.safetensors"
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
-                elif start is None:
-                    counts = settings.block_counts(method, bits, teacher)
-                    _reconstruct_blocks(run, start_model, settings, method, qconfig, path, counts)
                 else:
-                    _calibrate_globally(run, origin or teacher, settings, method, start, path)
+                    config = settings.fit_config(method, bits, teacher)
+                    arguments = config["model"]["init_args"]
+                    if start is None:  # qconfig suits the target already
+                        arguments |= {"qconfig": qconfig.to_dict(), "target": None}
+                    else:
+                        arguments["checkpoint"] = start
+                    given = models if start is None else {"model.weights": origin or teacher}
+                    run.fit(path, method.title, config, given, settings.scaled)
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
             distributed.run_on_main(_write_result, run.folder, rows, settings)
@@ -219,7 +220,7 @@ def quantize(
             run.progress.say("exporting the models and measuring their speed")
             try:
                 with WorkBar(transient=True) as bar:
-                    models = export_and_benchmark(
+                    exported = export_and_benchmark(
                         run.folder,
                         networks,
                         teacher,
@@ -230,8 +231,8 @@ def quantize(
                         for_other_programs=size is not None,
                     )
                     float_file = run.folder / "w32a32" / MODEL_FILE
-                    played = evaluate_exports(models, float_file, teacher, data, bar)
-                result = replace(result, models=models)
+                    played = evaluate_exports(exported, float_file, teacher, data, bar)
+                result = replace(result, models=exported)
             except Exception as error:  # a custom network may raise anything
                 failure = error
             record_end(run.folder, result.models, frame_size, failure)
@@ -260,7 +261,9 @@ def _with_arguments(
         job = Recipe(data=data)
     else:
         job = replace(open_recipe(recipe or DEFAULT_RECIPE), data=data)
-    return job if settings is None else replace(job, settings=settings)
+    if settings is None:
+        return job
+    return replace(job, settings=read_rows(settings, list_changed(settings)))
 
 
 def _require_runtime(target: TargetName | None, size: tuple[int, int] | None) -> None:
@@ -293,52 +296,27 @@ def _write_result(folder: Path, rows: Sequence[ResultRow], settings: QuantizeSet
     record_facts(folder, {"result_rows": {**result_rows, row.plan: row.method}})
 
 
-def _float_arguments(teacher: MattingModel, weights: str | None) -> dict[str, Any]:
-    """Return the constructor arguments that pass the float model to a phase."""
+def _float_options(teacher: MattingModel, weights: str | None) -> dict[str, Any]:
+    """Return the options that give a fit the float model."""
     # Pass it by name if possible, so that the checkpoint and config record the float weights.
     if weights is None:
-        return {"network": teacher}
-    ratio = teacher.downsample_ratio
-    return {"network": teacher.name, "weights": weights, "downsample_ratio": ratio}
+        return {"model.network": teacher}
+    return {
+        "model.network": teacher.name,
+        "model.weights": weights,
+        "model.downsample_ratio": teacher.downsample_ratio,
+    }
 
 
 def _learn_slim_decoder(run: Run, network: dict[str, Any], settings: QuantizeSettings) -> Path:
     """Learn a slim decoder for the float model; return the file of the slim model."""
     output = run.folder / "w32a32" / SLIM_CHECKPOINT
-    slim = partial(SlimModule, **network, output=output, **vars(settings.slim))
     steps = settings.scaled(settings.slim_steps)
     epochs = math.ceil(steps / _SLIM_EPOCH)
-    run.fit(output, "slim decoder", slim, (settings.slim_batch_size, None), steps // epochs, epochs)
+    config = {
+        "model": {"class_path": "ptq4vm.phases.SlimModule", "init_args": vars(settings.slim)},
+        "data": {"batch_size": settings.slim_batch_size, "steps_per_epoch": steps // epochs},
+        "trainer": {"max_epochs": epochs},
+    }
+    run.fit(output, "slim decoder", config, network, scaled=int)
     return output
-
-
-def _reconstruct_blocks(
-    run: Run,
-    network: dict[str, Any],
-    settings: QuantizeSettings,
-    method: Method,
-    qconfig: QConfig,
-    output: Path,
-    counts: tuple[int, int, int | None],
-) -> None:
-    """BIQ: quantize the float model block by block, and write the checkpoint."""
-    options = cast(BlockReconstructionSettings, settings.options(method))
-    arguments = {**network, **vars(options), "target": None}  # qconfig suits the target already
-    biq = partial(BlockReconstructionModule, qconfig=qconfig, output=output, **arguments)
-    steps, batch_size, total = counts
-    steps = settings.scaled(steps) if options.learns else 1
-    run.fit(output, method.title, biq, settings.scaled_batch(batch_size, total), steps=steps)
-
-
-def _calibrate_globally(
-    run: Run,
-    teacher: MattingModel | str,
-    settings: QuantizeSettings,
-    method: Method,
-    start: Path,
-    output: Path,
-) -> None:
-    """GAC: calibrate the whole quantized model in ``start``, and write the checkpoint."""
-    gac = partial(GACModule, start, teacher, output=output, **vars(settings.options(method)))
-    batch = settings.scaled_batch(settings.gac_batch_size, settings.gac_global_batch_size)
-    run.fit(output, method.title, gac, batch, epochs=settings.scaled(settings.gac_epochs))

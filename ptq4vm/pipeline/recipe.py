@@ -1,6 +1,6 @@
 """Load recipes into `Recipe` objects, with the same parser as `ptq4vm quantize`."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from pathlib import Path
@@ -12,12 +12,13 @@ from jsonargparse import ArgumentError, ArgumentParser, Namespace, get_loader, s
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.pipeline.run.row_files import read_rows
 from ptq4vm.recipes import find_configuration, parse_config, read_settings, recipes_folder
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.quantize import QuantizeSettings
-from ptq4vm.settings.resolve import add_job_settings, resolve
+from ptq4vm.settings.resolve import add_job_settings, list_stated, resolve
 from ptq4vm.settings.sizes import parse_size
 from ptq4vm.settings.sources import read_sources
 
@@ -44,13 +45,21 @@ class Recipe:
     """Name of the shipped recipe that the settings build on."""
 
 
-def read_job(config: Namespace, words: Sequence[str]) -> Recipe:
-    """Build a `Recipe` from argv and its parsed, instantiated settings."""
+def read_job(config: Namespace, words: Sequence[str], stated: Collection[str] = ()) -> Recipe:
+    """Build a `Recipe` from argv and its parsed, instantiated settings.
+
+    Args:
+        config: the settings.
+        words: the argv.
+        stated: dotted names of the settings that the user gave.
+    """
     sources = read_sources(words)
     recipes = [each.file.stem for each in sources if each.file and each.is_in(recipes_folder())]
     names = [item.name for item in fields(QuantizeSettings)]
+    settings = QuantizeSettings(**{name: config[name] for name in names})
+    folders = [each.file.parent for each in sources if each.file and "rows" in each.settings]
     return Recipe(
-        QuantizeSettings(**{name: config[name] for name in names}),
+        read_rows(settings, stated, *folders[-1:]),
         output=config.output or Recipe.output,
         weights=config.weights or Recipe.weights,  # None if the run used an in-memory model
         trainer=vars(config.trainer),
@@ -81,7 +90,7 @@ def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:
         config = parser.instantiate(parsed)
     except (ArgumentError, TypeError, ValueError) as error:
         raise PTQ4VMError(f"{recipe} has an invalid setting: {error}") from error
-    job = read_job(config, words)
+    job = read_job(config, words, list_stated([path]))
     # Don't inherit `output` from a base file: name the run folder after this file instead.
     names_output = path.suffix == ".json" or "output" in read_settings(path)
     output = config.output if names_output and config.output else Path("runs", path.stem)

@@ -6,7 +6,7 @@ from pathlib import Path
 from ptq4vm.reporting.clip_change import compare_clips, is_worse
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.run_folder import FRAMES, HELD_OUT_FRAMES, NOISE, values_by_frame
-from ptq4vm.settings.quantize import Method
+from ptq4vm.settings.method import Method
 
 
 def choose_row(folder: Path, rows: Sequence[ResultRow], methods: Mapping[str, Method]) -> ResultRow:

@@ -10,7 +10,7 @@ from ptq4vm.recipes import read_settings
 FIT, QUANTIZE = "ptq4vm fit --config", "ptq4vm quantize --config"
 _KEYS = {
     FIT: ("model",),
-    QUANTIZE: ("bits", "rows", "qconfig", "block_reconstruction", "block_steps", "gac"),
+    QUANTIZE: ("bits", "rows", "fits", "qconfig", "block_reconstruction", "block_steps", "gac"),
     "wandb sweep": ("parameters",),
 }
 """Top-level keys that only the files of one command have."""

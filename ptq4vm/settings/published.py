@@ -1,21 +1,22 @@
 """Published methods by name, with all settings as their authors chose them.
 
-The values and training lengths are in ``lightning_configs/paper/base.yaml``.
+The values and training lengths are in ``lightning_configs/published``.
 """
 
 from dataclasses import replace
 
-from ptq4vm.recipes import read_settings, recipes_folder
+from ptq4vm.recipes import recipes_folder
+from ptq4vm.settings.fit_files import BIQ, GAC, phase_settings
 from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings
 
-_PAPER = read_settings(recipes_folder().parent / "paper" / "base.yaml")
-_QDROP = BlockReconstructionSettings(**_PAPER["block_reconstruction"])
-_GAC = GACSettings(**_PAPER["gac"])
+_FOLDER = recipes_folder().parent / "published"
+_BIQ = BlockReconstructionSettings(**phase_settings(_FOLDER / "biq.yaml", BIQ)[BIQ])
+_GAC = GACSettings(**phase_settings(_FOLDER / "gac.yaml", GAC)[GAC])
 METHODS: dict[str, BlockReconstructionSettings | GACSettings] = {
-    "brecq": replace(_QDROP, drop_prob=0.0),
-    "qdrop": _QDROP,
-    "gac": _GAC,
-    "gac_ofa": replace(_GAC, flow_weight=0.05),
+    "brecq": replace(_BIQ, drop_prob=0.0),
+    "qdrop": replace(_BIQ, drop_prob=0.5),
+    "gac": replace(_GAC, flow_weight=0.0),
+    "gac_ofa": _GAC,
 }
 """Phase settings by method. GAC, with or without OFA, runs after BRECQ or QDrop.
 

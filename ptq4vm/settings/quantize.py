@@ -2,7 +2,8 @@
 
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from copy import deepcopy
+from dataclasses import asdict, dataclass, fields, replace
 from fractions import Fraction
 from typing import Any, TypeVar, cast
 
@@ -10,7 +11,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.batches import GLOBAL_BATCHES, choose_global_batch
 from ptq4vm.settings.defaults import AUTO, AutoInt, choose_data
 from ptq4vm.settings.export import TargetName
+from ptq4vm.settings.fit_files import CLASSES, COUNTS
 from ptq4vm.settings.limits import check_limits
+from ptq4vm.settings.method import DEFAULT_ROWS, ROW_COUNTS, Method, check_rows
 from ptq4vm.settings.phases import (
     BlockReconstructionSettings,
     GACSettings,
@@ -22,128 +25,12 @@ from ptq4vm.settings.qconfig import QConfig, canonical_bits
 from ptq4vm.settings.scoring import Scoring
 from ptq4vm.settings.slim import SlimSettings
 from ptq4vm.settings.targets import find_target
-from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.files import check_fields
-from ptq4vm.utils.values import use_builtin_fields_
 
 Settings = TypeVar("Settings")
 BASE_BITS = "W4A4"
 """Bits from which ``auto`` starts."""
 DEFAULT_BUDGET = 0.0
-Overrides = dict[str, dict[str, Any] | Any]
-"""Settings by name. As plain ``Any``, jsonargparse would instantiate a value with a class_path."""
-_ROW_COUNTS = ("steps", "global_batch_size")
-
-
-@dataclass(frozen=True)
-class Method:
-    """One method of a run: block reconstruction, or global calibration of an earlier result.
-
-    The table of a run has a row for each method and each of ``bits``.
-
-    Args:
-        title: name in the table.
-        start: method whose network is calibrated globally; None for block reconstruction.
-        options: settings of the phase that override the run's settings.
-        qconfig: overrides of the run's qconfig; only without ``start``.
-        checkpoint: quantized checkpoint or fit folder to use unchanged, without running a phase. It
-            must have the run's bits and qconfig.
-        method: published method whose settings replace the run's settings: ``brecq`` or ``qdrop``;
-            with ``start``, ``gac`` or ``gac_ofa``.
-        steps: replaces the run's ``block_steps``; only without ``start``.
-        global_batch_size: sequences per step in all processes together, in place of the run's
-            batch size; only without ``start``.
-    """
-
-    title: str
-    start: str | None = None
-    options: Overrides = field(default_factory=dict)
-    qconfig: Overrides = field(default_factory=dict)
-    checkpoint: PathOption | None = None
-    method: str | None = None
-    steps: int | None = None
-    global_batch_size: int | None = None
-
-    def __post_init__(self) -> None:
-        use_builtin_fields_(self)
-        check_limits(vars(self))
-        for name in _ROW_COUNTS:
-            count = getattr(self, name)
-            if count is not None and (count < 1 or self.start or self.checkpoint):
-                raise PTQ4VMError(
-                    f"The method {self.title!r} has {name} {count}. Only block reconstruction "
-                    "takes this setting, and it must be at least 1."
-                )
-        if self.method is not None:
-            self._check_published()
-        for name in ("options", "qconfig"):
-            if not isinstance(value := getattr(self, name), Mapping):
-                raise PTQ4VMError(
-                    f"Expected {name} of the method {self.title!r} by name, got {value!r}. Leave "
-                    "it out."
-                )
-        changes = (self.start, self.method, self.options, self.qconfig)
-        if self.checkpoint is not None and any(changes):
-            raise PTQ4VMError(
-                f"Expected the method {self.title!r} with a checkpoint to have no start, method, "
-                "options or qconfig, got one of them. Leave it out."
-            )
-
-    def _check_published(self) -> None:
-        kind = BlockReconstructionSettings if self.start is None else GACSettings
-        names = [name for name, settings in METHODS.items() if isinstance(settings, kind)]
-        if self.method not in names:
-            place = "without" if self.start is None else "with"
-            raise PTQ4VMError(
-                f"Expected the method {self.title!r}, {place} a start, to be {' or '.join(names)}, "
-                f"got {self.method!r}."
-            )
-
-
-_RESERVED = ("float", "quantized")
-"""File names reserved for the float model and the final quantized model."""
-DEFAULT_ROWS = {
-    "rtn": Method("round to nearest", options={"learn_rounding": False, "learn_scales": False}),
-    "biq": Method("BIQ"),
-    "gac": Method("BIQ + GAC", start="biq", options={"flow_weight": 0.0}),
-    "ofa": Method("BIQ + GAC + OFA", start="biq"),
-}
-"""The stages of the paper's method. Each key is also the file name of the stage's model."""
-
-
-def check_rows(rows: Mapping[str, Method]) -> dict[str, Method]:
-    """Validate the names and the order of the methods, and return the methods as a dict.
-
-    Raises:
-        PTQ4VMError: There are no methods, a name is not an identifier, a method starts from one
-            that doesn't come before it, or a method with a start changes the qconfig.
-    """
-    seen: dict[str, Method] = {}
-    for name, method in rows.items():
-        if not isinstance(name, str) or not name.isidentifier() or name in _RESERVED:
-            raise PTQ4VMError(
-                "Expected methods in rows named by letters, digits and _, other than "
-                f"{', '.join(_RESERVED)}, got {name!r}. Their files are named so."
-            )
-        if method.start is not None and method.start not in seen:
-            names = ", ".join(seen) or "none"
-            raise PTQ4VMError(
-                f"Expected the method {name} to start from one before it ({names}), got "
-                f"{method.start!r}."
-            )
-        if method.start is not None and method.qconfig:
-            raise PTQ4VMError(
-                f"Expected the method {name} to keep the qconfig of {method.start}, got changes. "
-                "Remove qconfig."
-            )
-        seen[name] = method
-    if not seen:
-        raise PTQ4VMError(
-            "Expected at least one method in rows, got none. Leave rows out for the paper's steps."
-        )
-    return seen
-
-
 _NO_CHANGES = Method("")
 _LEAST = {
     "block_steps": 1,
@@ -227,6 +114,9 @@ class QuantizeSettings:
             if not isinstance(value, kind):
                 raise PTQ4VMError(f"Expected {name} to be {kind.__name__}, got {value!r}.")
         object.__setattr__(self, "bits", _canonical(self.bits))
+        if self.rows is not None:
+            rows = {key: replace(row, title=row.title or key) for key, row in self.rows.items()}
+            object.__setattr__(self, "rows", rows)
         check_fields(self)
         for name, least in _LEAST.items():
             if (count := getattr(self, name)) not in (None, AUTO) and count < least:
@@ -351,7 +241,7 @@ class QuantizeSettings:
             for name in ("solver", "authors_code"):
                 if plain["options"].get(name) is None:
                     plain["options"].pop(name, None)
-        for name in _ROW_COUNTS:
+        for name in (*ROW_COUNTS, "config"):
             if plain[name] is None:
                 del plain[name]
         return plain
@@ -422,8 +312,41 @@ class QuantizeSettings:
         if method.method is not None:
             common = METHODS[method.method]
         else:
-            common = self.block_reconstruction if method.start is None else self.gac
-        return _replaced(common, method.options, f"options of the method {method.title!r}")
+            common = getattr(self, method.phase)
+        changes = method.options
+        if method.config is not None:  # its class may have more arguments, which the fit checks
+            common, given = type(common)(), method.arguments | method.options
+            changes = {name: value for name, value in given.items() if name in vars(common)}
+        return _replaced(common, changes, f"options of the method {method.title!r}")
+
+    def fit_config(self, method: Method, bits: str, network: Any) -> dict[str, Any]:
+        """Return the configuration of a row's fit, before ``scale``, without models and clips.
+
+        Args:
+            method: the row. The files of its ``config`` must have been read.
+            bits: one of ``bits``.
+            network: the float network.
+        """
+        options = self.options(method)
+        config: dict[str, Any] = {"data": {}, "trainer": {}}
+        if isinstance(method.config, Mapping):
+            config |= deepcopy(method.config)
+            config["model"]["init_args"] = method.arguments | method.options
+            if method.steps is not None:
+                config["data"]["steps_per_epoch"] = method.steps
+            if method.global_batch_size is not None:
+                config["data"] |= {"batch_size": 1, "global_batch_size": method.global_batch_size}
+            return config
+        config["model"] = {"class_path": CLASSES[method.phase], "init_args": dict(vars(options))}
+        if isinstance(options, GACSettings):
+            config["data"]["steps_per_epoch"] = None
+            counts = self.gac_epochs, self.gac_batch_size, self.gac_global_batch_size
+        else:
+            steps, *batches = self.block_counts(method, bits, network)
+            counts = steps if options.learns else 1, *batches  # type: ignore[assignment]
+        for (section, key), count in zip(COUNTS[method.phase].values(), counts, strict=True):
+            config[section][key] = count
+        return config
 
     def require_data(self, data: Any) -> None:
         """Check that the datamodule has labels if global calibration needs them.
@@ -456,7 +379,8 @@ def with_changes(plan: QConfig, method: Method) -> QConfig:
     Raises:
         PTQ4VMError: The method changes a setting that doesn't exist.
     """
-    return _replaced(plan, method.qconfig, f"qconfig of the method {method.title!r}")
+    changes = method.arguments.get("qconfig", {}) | method.qconfig
+    return _replaced(plan, changes, f"qconfig of the method {method.title!r}")
 
 
 def _replaced(settings: Settings, changes: Mapping[str, Any], where: str) -> Settings:

@@ -11,6 +11,7 @@ _LOGGERS = (
     "lightning.pytorch.utilities.rank_zero",
     "lightning.pytorch.accelerators.cuda",
     "lightning.fabric.utilities.distributed",
+    "lightning.fabric.utilities.seed",
 )
 _EXPECTED_WARNINGS = (
     "does not have many workers",

@@ -15,10 +15,10 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from ptq4vm import cli, load_model
-from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.checked_export import _frames
 from ptq4vm.deploy.onnx.any_size import export_any_size
+from ptq4vm.parsing.options import parse_size
 from ptq4vm.video import open_frames, open_writer
 
 PROJECT = Path(__file__).parents[2]

@@ -20,9 +20,9 @@ from ai_edge_litert.options import Options
 from arm import run_here
 
 from ptq4vm import load_model
-from ptq4vm.cli.parsing.options import parse_size
 from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.checked_export import _frames
+from ptq4vm.parsing.options import parse_size
 
 TOLERANCE = 5e-4
 """Largest mean difference of alpha."""

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.common import read_recipe
 from ptq4vm import cli
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import find_recipe, find_shipped, list_recipes, read_recipe, with_bases
+from ptq4vm.recipes import find_recipe, find_shipped, list_recipes, with_bases
 
 ROOT = Path(__file__).parents[2]
 

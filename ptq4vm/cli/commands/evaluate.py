@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import get_args
 
-from ptq4vm.cli.parsing.errors import ArgumentParser
-from ptq4vm.cli.parsing.options import add_network_option, add_ratio_option, add_runtime_options
+from ptq4vm.parsing.errors import ArgumentParser
+from ptq4vm.parsing.options import add_network_option, add_ratio_option, add_runtime_options
 from ptq4vm.settings.scoring import Protocol, Scoring, SuiteName
 
 

@@ -9,8 +9,6 @@ from typing import Any, NamedTuple
 from jsonargparse import Namespace
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.cli.devices import print_device, trainer_device
-from ptq4vm.cli.parsing.options import console
 from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.coverage import describe_clips
 from ptq4vm.data.inputs import scored_part
@@ -27,6 +25,8 @@ from ptq4vm.matting.model import ExportedModel
 from ptq4vm.model_files import find_fitted
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, at_scoring_ratio, scoring_ratio
+from ptq4vm.parsing.devices import print_device, trainer_device
+from ptq4vm.parsing.options import console
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
 from ptq4vm.phases.fitting.saved_mattes import require_matte_folders

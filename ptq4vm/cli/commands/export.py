@@ -10,12 +10,12 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from ptq4vm.cli.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.description import is_exported
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint
+from ptq4vm.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.reporting.advice import matte_command
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import is_run, read_run

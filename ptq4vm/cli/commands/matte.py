@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ptq4vm.cli.parsing.options import command, console, parse_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.clip import ClipResult
 from ptq4vm.matting.jobs import MatteSettings, matte_clips, name_outputs
@@ -14,6 +13,7 @@ from ptq4vm.matting.live import Screen, matte_live
 from ptq4vm.matting.model import Backend, Precision, Ratio
 from ptq4vm.matting.opening import RuntimeName, open_model
 from ptq4vm.matting.outputs import MatteOutputs
+from ptq4vm.parsing.options import command, console, parse_size
 from ptq4vm.utils.progress import Bar
 from ptq4vm.video.cuts import CutList
 from ptq4vm.video.videos import open_frames

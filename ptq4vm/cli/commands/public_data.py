@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from ptq4vm.cli.parsing.options import command, console
 from ptq4vm.data import fetch_public_data
+from ptq4vm.parsing.options import command, console
 from ptq4vm.utils.terminal import format_command
 
 

@@ -4,11 +4,11 @@ import argparse
 import sys
 from pathlib import Path
 
-from ptq4vm.cli.parsing.options import parse_size
-from ptq4vm.cli.parsing.short_help import GROUPS
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
+from ptq4vm.parsing.options import parse_size
+from ptq4vm.parsing.short_help import GROUPS
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes
-from ptq4vm.settings.resolve import resolve
+from ptq4vm.settings.resolve import list_stated, resolve
 from ptq4vm.settings.sources import read_sources
 
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--SETTING VALUE ...]"
@@ -44,8 +44,6 @@ recipes:
 All settings: --help=all, or one group: --help={"|".join(GROUPS)}
 --config FILE reads settings from a YAML file. It can run any installed code: use files you trust.
 """
-_NO_METHOD = {"base", "trainer", "network", "weights"}
-"""A config file with only these keys extends the default recipe instead of replacing it."""
 _BEFORE_NETWORK = ("target", "weights", "output", "size", "tolerance", "export")
 """Options that may precede the network name on the command line."""
 
@@ -66,22 +64,20 @@ def run_quantize(args: list[str]) -> None:
         return
     files = [] if named.recipe is None else [find_recipe(named.recipe)]
     files += map(Path, named.config)
-    keys = {key for source in read_sources(resolve(files)) for key in source.settings}
-    if named.data is not None and keys <= _NO_METHOD:
-        files = [find_recipe(DEFAULT_RECIPE), *files]
     if named.size is not None:
         parse_size(named.size)  # report an invalid size before the slow imports
+    options = _as_options(named, rest)
     if named.help:
         argv = resolve(files)
     else:
-        argv = resolve(files, named.data, _as_options(named, rest))
+        argv = resolve(files, named.data, options)
         _require_runtime(argv)
     from ptq4vm.cli.commands import quantize_job
 
     if named.help:
         quantize_job.print_settings(named.help, argv)
     else:
-        quantize_job.run_job(argv, named.verbose)
+        quantize_job.run_job(argv, list_stated(files, options), named.verbose)
 
 
 def _require_runtime(argv: list[str]) -> None:

@@ -2,8 +2,7 @@
 
 import json
 import os
-import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,20 +12,19 @@ import torch
 from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
 from ptq4vm.cli.commands.row_options import join_row_options
-from ptq4vm.cli.devices import print_device, trainer_device
-from ptq4vm.cli.parsing.errors import ArgumentParser
-from ptq4vm.cli.parsing.options import TRUST, console, parse_settings, split_print_config
-from ptq4vm.cli.parsing.short_help import GROUPS
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.custom_network import open_network, with_any_weights
 from ptq4vm.models.registry import origin_of
+from ptq4vm.parsing.devices import print_device, trainer_device
+from ptq4vm.parsing.errors import ArgumentParser
+from ptq4vm.parsing.options import TRUST, console, parse_settings, split_print_config
+from ptq4vm.parsing.short_help import GROUPS
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, SlimSettings
 from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.pipeline import QuantizeResult, quantize
 from ptq4vm.pipeline.recipe import Recipe, add_data_settings, add_trainer_settings, read_job
 from ptq4vm.pipeline.run.resume import describe_run, find_interrupted
 from ptq4vm.pipeline.run.settings import decide_run
-from ptq4vm.pipeline.run.trainers import can_fork, fork_ranks
 from ptq4vm.quantizers import QConfig
 from ptq4vm.reporting import render_table
 from ptq4vm.reporting.run_folder import SETTINGS, count_processes, read_record
@@ -62,32 +60,30 @@ def print_settings(group: str, configurations: Sequence[str] = ()) -> None:
     parser.print_help()
 
 
-def run_job(args: list[str], verbose: bool = False) -> None:
+def run_job(args: list[str], stated: Collection[str], verbose: bool = False) -> None:
     """Quantize a model and print the summary of the run.
 
     Args:
         args: command line arguments. Without ``--output``, a run with different settings gets a new
             folder.
+        stated: dotted names of the settings that the user gave.
         verbose: also print the table and the paths of all files.
     """
     parser = _settings()
     argv, printing = split_print_config(args)
     numbered = not any(arg.partition("=")[0] == "--output" for arg in argv)
-    job, interrupted = _decide(parser, argv, numbered)
+    job = read_job(parse_settings(parser, join_row_options(parser, argv)), argv, stated)
+    job, interrupted = _decide(job, numbered)
     if printing:
         parser.parse_args([*join_row_options(parser, argv), *_as_options(job), *printing])
 
-    trainer = usable_options(job.trainer)  # validate before forking
+    trainer = usable_options(job.trainer)
     device = trainer_device(trainer["accelerator"])
     if distributed.is_main_process():
         print_device(device)
     is_open = trainer["devices"] in (None, "auto") and trainer["num_nodes"] == 1
     if device.type == "cpu" and is_open:
-        trainer["devices"] = 1
-        if all(method.start is None for method in job.settings.methods.values()):
-            trainer["devices"] = _cpu_processes(interrupted, job.data.num_sequences)
-        if trainer["devices"] > 1:
-            fork_ranks(trainer["devices"])
+        trainer["devices"] = _cpu_processes(interrupted)
     elif trainer["devices"] is None:
         trainer["devices"] = _devices(interrupted)
         _note_unused_gpus(device, trainer["devices"])
@@ -99,9 +95,8 @@ def run_job(args: list[str], verbose: bool = False) -> None:
         print_result(result, verbose or not job.export)
 
 
-def _decide(parser: ArgumentParser, argv: list[str], numbered: bool) -> tuple[Recipe, Path | None]:
+def _decide(job: Recipe, numbered: bool) -> tuple[Recipe, Path | None]:
     """Return the job with its final settings, and the run folder that it will probably resume."""
-    job = read_job(parse_settings(parser, join_row_options(parser, argv)), argv)
     name, ratio = open_network(job.network), job.downsample_ratio
     job = decide_run(replace(job, network=name), with_any_weights(name, ratio))
     # The job reports missing clips later, and --print_config works without clips.
@@ -118,7 +113,9 @@ def _as_options(job: Recipe) -> list[str]:
     names = (PLAIN_DATA.keys() & job.data.hparams.keys()) - set(BATCH_ARGUMENTS)
     values = job.settings.plain() | {"data": {name: job.data.hparams[name] for name in names}}
     values["network"] = origin_of(str(job.network)) or job.network
-    del values["rows"], values["qconfig"]  # as given, so that the file takes another target
+    del values["qconfig"]  # as given, so that the file takes another target
+    if not any(row.config for row in job.settings.methods.values()):
+        del values["rows"]  # they stay as they are given
     return [f"--config={json.dumps(values, default=str)}"]
 
 
@@ -145,27 +142,10 @@ def _note_unused_gpus(device: torch.device, devices: Any) -> None:
         console.print(f"GPUs        1 of {count}; --trainer.devices N takes more")
 
 
-def _cpu_processes(folder: Path | None, sequences: int) -> int:
-    """Return the number of processes for block reconstruction on a CPU.
-
-    The operations are too small to benefit from several threads, so two processes shard the
-    sequences instead. Each process needs at least one sequence, and each step uses sequences from
-    both. Runs with global calibration keep one process, since two would halve its steps. A new run
-    gets a second process only if forking is safe.
-
-    Args:
-        folder: run folder of the interrupted run, if it is resumed.
-        sequences: number of calibration sequences.
-    """
-    if SLURMEnvironment.detect() or TorchElasticEnvironment.detect():
-        return 1  # the launcher has already started the processes
-    if "LOCAL_RANK" in os.environ:
-        return int(os.environ["WORLD_SIZE"])  # rank 0 launched this process
-    if sys.argv[1:2] != ["quantize"]:
-        return 1  # after a fork, the rest of the calling script or notebook would run twice
-    if folder is not None:  # resume with the same number of processes
-        return count_processes(folder)
-    return 2 if min(sequences, torch.get_num_threads()) > 1 and can_fork() else 1
+def _cpu_processes(folder: Path | None) -> int:
+    """Return the number of processes on a CPU: one, as in a fit, or those of an interrupted run."""
+    is_launched = SLURMEnvironment.detect() or TorchElasticEnvironment.detect()
+    return 1 if folder is None or is_launched else count_processes(folder)
 
 
 def print_result(result: QuantizeResult, verbose: bool = False) -> None:

@@ -6,9 +6,9 @@ from typing import Any
 
 from jsonargparse import get_loader
 
-from ptq4vm.cli.parsing.argv import configurations_first, split_options
-from ptq4vm.cli.parsing.errors import ArgumentParser
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.parsing.argv import configurations_first, split_options
+from ptq4vm.parsing.errors import ArgumentParser
 from ptq4vm.pipeline import DEFAULT_ROWS
 
 _PREFIX = "--rows."

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 
-from ptq4vm.cli.parsing.options import command, console
+from ptq4vm.parsing.options import command, console
 from ptq4vm.reporting import compare_runs, list_runs, read_run
 from ptq4vm.reporting.evaluations import read_evaluations
 from ptq4vm.reporting.repetitions import is_same_experiment
@@ -41,7 +41,7 @@ def run_adapt(
         accelerator: Lightning's accelerator, e.g. cpu or gpu
     """
     from ptq4vm.cli.commands.quantize_job import print_result
-    from ptq4vm.cli.devices import print_device, trainer_device
+    from ptq4vm.parsing.devices import print_device, trainer_device
     from ptq4vm.pipeline import adapt
 
     print_device(trainer_device(accelerator))

@@ -4,10 +4,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ptq4vm.cli.parsing.argv import split_options
-from ptq4vm.cli.parsing.errors import ArgumentParser
-from ptq4vm.cli.parsing.network_option import open_named_network
-from ptq4vm.cli.parsing.options import TRUST, console, make_parser, parse_settings
+from ptq4vm.parsing.argv import split_options
+from ptq4vm.parsing.errors import ArgumentParser
+from ptq4vm.parsing.network_option import open_named_network
+from ptq4vm.parsing.options import TRUST, console, make_parser, parse_settings
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
@@ -71,11 +71,11 @@ def _sensitivity(
     """
     from ptq4vm.calibration import make_teacher
     from ptq4vm.calibration.sensitivity import measure_sensitivity
-    from ptq4vm.cli.devices import print_device
     from ptq4vm.flow import create_flow
     from ptq4vm.models import float_network
     from ptq4vm.models.custom_network import open_network
     from ptq4vm.models.devices import pick_device
+    from ptq4vm.parsing.devices import print_device
     from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
 
     path, picture = output / "sensitivity.json", output / "sensitivity.png"

@@ -107,6 +107,8 @@ def _list_classes(settings: QuantizeSettings, data: VideoMattingDataModule) -> l
     choices: list[Choice | None] = []
     for method in settings.methods.values():
         options = settings.options(method)
+        if isinstance(method.config, Mapping):
+            choices.append(method.config["model"]["class_path"])
         # A row with a checkpoint has the qconfig of that file, which must not trigger an import.
         if isinstance(options, BlockReconstructionSettings) and method.checkpoint is None:
             choices += [options.rounding, options.solver]

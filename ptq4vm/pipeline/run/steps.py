@@ -1,8 +1,9 @@
 """Steps of a run, resumable from its folder."""
 
 import math
+import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from pathlib import Path
@@ -18,16 +19,17 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.coverage import calibration_paths, cost_on, describe_clips, describe_scenes
 from ptq4vm.data.evaluation import HELD_OUT_CLIPS
 from ptq4vm.data.sources.roles import fingerprint_calibration
+from ptq4vm.fit.resume import find_resumable, remove_hpc_checkpoints
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import bits_label, load_quantized
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases import MattingModule, PTQPhase
+from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import PromptStop
 from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
-from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
+from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
 from ptq4vm.phases.recording.folder import claim_logs
 from ptq4vm.phases.recording.record import FitRecord
@@ -38,14 +40,14 @@ from ptq4vm.phases.recording.score_cache import (
     mean_scores,
     measure_once,
 )
-from ptq4vm.pipeline.fit_resume import find_resumable, remove_hpc_checkpoints
 from ptq4vm.pipeline.run.progress import RunProgress
 from ptq4vm.pipeline.run.result import QuantizeResult
 from ptq4vm.pipeline.run.resume import read_facts, require_row
-from ptq4vm.pipeline.run.row_config import write_fit_config
+from ptq4vm.pipeline.run.row_fit import RowFit
 from ptq4vm.pipeline.run.tracking import Tracking
 from ptq4vm.pipeline.run.trainers import Trainers
 from ptq4vm.quantizers import QConfig
+from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, ResultRow, WorkBar, measured
 from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT, coverage_values
@@ -131,6 +133,7 @@ class Run:
             "trainer": options,
             "qconfig": qconfig,
             "mask": teacher.mask,
+            "code_folders": [name for name in CODE_FOLDERS if name in sys.path],
         }
         record = read_record(self.folder)
         claim_logs(self.tracking.loggers)
@@ -208,20 +211,18 @@ class Run:
         self,
         output: Path,
         title: str,
-        make: Callable[[], PTQPhase],
-        batch: tuple[int, int | None],
-        steps: int | None = None,
-        epochs: int | None = None,
+        config: Mapping[str, Any],
+        network: Mapping[str, Any],
+        scaled: Callable[[int], int],
     ) -> None:
-        """Run or resume one phase, unless its output checkpoint exists.
+        """Run or resume one fit, unless its output checkpoint exists.
 
         Args:
             output: checkpoint of the row. The same path without its suffix is the fit's folder.
             title: title of the row.
-            make: function that creates the phase.
-            batch: ``batch_size`` and ``global_batch_size`` of the phase's data.
-            steps: steps per epoch; None for a pass over the calibration set.
-            epochs: number of epochs; None if the phase decides it.
+            config: configuration of the fit, without clips.
+            network: options that give the fit its float network.
+            scaled: shortens steps, epochs and batches.
         """
         folder = output.with_suffix("")
         row = f"{output.parent.name}/{output.stem}"
@@ -230,35 +231,29 @@ class Run:
             self.progress.say(f"{title} (done before)")
             return
         self.progress.say(title)
-        L.seed_everything(self.data.seed % SEEDS, verbose=False)
-        batch_size, total = batch
-        data = self.data.batches(batch_size, steps, total)
-        if distributed.world_size() > 1 and data.global_batch_size is not None:
-            self.progress.announce(data.describe_batch(distributed.world_size()))
         # save_last with save_top_k=0 writes nothing since Lightning 2.6.
         keep = _ThrottledCheckpoint(
             folder, filename="last", enable_version_counter=False, save_on_train_epoch_end=True
         )
         resume = distributed.broadcast_from_main(find_resumable, folder)
         with measured(self.device) as usage:
-            phase = make()
-            prefix = f"{row}/"
-            phase.log_prefix = prefix
-            trainer = self._make_trainer(
+            options = self._trainers.arguments(
                 folder,
-                callbacks=[keep, FitRecord(folder)],
-                max_epochs=phase.epochs or epochs,
+                [keep, FitRecord(folder), PromptStop()],
                 limit_val_batches=0,  # the run scores each row itself
                 enable_autolog_hparams=False,  # the run logs its own settings
-                num_sanity_val_steps=0,
             )
-            resumed_from = phase.check(trainer, data, "fit", resume)
-            if resumed_from is not None:
+            fit = RowFit(config, network, options, self.data.seed)
+            fit.use_clips(self.data, scaled)
+            phase, data = fit.model, fit.datamodule
+            phase.output, phase.log_prefix = output, f"{row}/"
+            if distributed.world_size() > 1 and data.global_batch_size is not None:
+                self.progress.announce(data.describe_batch(distributed.world_size()))
+            if resumed_from := phase.check(fit.trainer, data, "fit", resume):
                 self.progress.say(f"{title} {resumed_from}")
-            options = self._trainers.options
-            distributed.run_on_main(write_fit_config, folder, phase, data, options, epochs)
-            with self.tracking.name_curves(prefix):
-                trainer.fit(phase, datamodule=data, ckpt_path=resume, weights_only=True)
+            distributed.run_on_main(fit.write_config, folder)
+            with self.tracking.name_curves(phase.log_prefix):
+                fit.proceed(datamodule=data, ckpt_path=resume, weights_only=True)
         if distributed.rank() > 0:
             return
         if resume is None:  # a resumed fit has measured only part of the resource usage

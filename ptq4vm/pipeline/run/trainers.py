@@ -1,27 +1,19 @@
 """Lightning trainers of a run, made with the user's options and loggers."""
 
-import atexit
-import gc
-import os
-import sys
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
-import torch
 from lightning.fabric import Fabric
-from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch.callbacks import ProgressBar
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
-from lightning.pytorch.utilities import rank_zero_only
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.registry import has_copied_models
+from ptq4vm.fit.launch import trainer_settings
 from ptq4vm.phases.callbacks import ResultLog
 from ptq4vm.phases.fitting.trainer_checks import usable_options
 from ptq4vm.utils import distributed
@@ -95,7 +87,14 @@ class Trainers:
         return list_callbacks(self.options)
 
     def make(self, folder: Path, callbacks: Iterable[L.Callback], **options: Any) -> L.Trainer:
-        """Return a trainer.
+        """Return a trainer with these :meth:`arguments`."""
+        with trainer_settings():
+            return L.Trainer(**self.arguments(folder, callbacks, **options))
+
+    def arguments(
+        self, folder: Path, callbacks: Iterable[L.Callback], **options: Any
+    ) -> dict[str, Any]:
+        """Return the arguments of a trainer.
 
         Args:
             folder: folder of its checkpoints and losses.
@@ -122,65 +121,10 @@ class Trainers:
             settings["callbacks"] = kept
         if "strategy" in settings:
             settings["strategy"] = deepcopy(settings["strategy"])  # a Trainer takes it over
-        with trainer_settings():
-            return L.Trainer(**settings)
+        return settings
 
 
 def list_callbacks(options: Mapping[str, Any]) -> list[Any]:
     """Return the callbacks among a Trainer's options."""
     callbacks = options.get("callbacks") or []
     return [callbacks] if isinstance(callbacks, L.Callback) else [*callbacks]
-
-
-def start_other_ranks(trainer: L.Trainer) -> None:
-    """Launch the other ranks now, instead of waiting for Lightning to do so in ``fit``.
-
-    Raises:
-        PTQ4VMError: The devices don't match the tasks of a SLURM job.
-    """
-    with trainer_settings((ValueError,)):
-        trainer.strategy.launcher.launch(lambda: None, trainer=trainer)  # type: ignore[union-attr]
-
-
-def can_fork() -> bool:
-    """Return whether this process can be forked safely.
-
-    Forking needs Linux and no GPU: every fit reads CUDA's random state, which a forked process
-    can't do. Also, no network may have run yet (`from_module` runs one), because PyTorch's threads
-    don't survive a fork.
-    """
-    return sys.platform == "linux" and torch.cuda.device_count() == 0 and not has_copied_models()
-
-
-def fork_ranks(count: int) -> None:
-    """Fork into ``count`` processes, which Lightning treats as externally launched ranks.
-
-    If forking isn't safe, Lightning starts the ranks itself, and each imports everything again.
-    """
-    if "LOCAL_RANK" in os.environ or not can_fork():
-        return
-    port = str(find_free_network_port())
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port, WORLD_SIZE=str(count))
-    # Forks freeze the objects that they inherit (see `data.workers`), and Triton reports frozen
-    # objects as leaks at exit. Unfreezing them is safe if the parent has left no garbage.
-    gc.collect()
-    atexit.register(gc.unfreeze)
-    rank = next((number for number in range(1, count) if os.fork() == 0), 0)
-    os.environ.update(NODE_RANK="0", LOCAL_RANK=str(rank))
-    rank_zero_only.rank = rank  # type: ignore[attr-defined]
-
-
-@contextmanager
-def trainer_settings(
-    kinds: tuple[type[Exception], ...] = (ValueError, TypeError, RuntimeError),
-) -> Iterator[None]:
-    """Re-raise Lightning's configuration errors as `PTQ4VMError`.
-
-    Args:
-        kinds: exception types to convert. The default suits the Trainer constructor. Omit
-            RuntimeError when launching processes, where it may be unrelated to the settings.
-    """
-    try:
-        yield
-    except kinds as error:
-        raise PTQ4VMError(f"Lightning refuses the trainer's settings: {error}") from error

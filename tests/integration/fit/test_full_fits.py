@@ -18,7 +18,7 @@ from pretend_device import pretend_gpus
 from safetensors.torch import load_file
 
 from ptq4vm import VideoMattingDataModule, load_model
-from ptq4vm.cli.fit import lightning_cli
+from ptq4vm.fit import lightning_cli
 from ptq4vm.models import create_model
 from ptq4vm.reporting import read_run
 

@@ -98,7 +98,7 @@ CALLBACKS = {
 }
 BASE_CLASSES = {"BaseFinetuning", "BasePredictionWriter", "Callback", "Checkpoint", "ProgressBar"}
 CLI = {
-    # set by cli/fit.py
+    # set by fit.py
     "model_class", "datamodule_class", "save_config_callback", "save_config_kwargs", "args",
     "trainer_defaults", "seed_everything_default", "parser_class", "subclass_mode_model",
     "load_from_checkpoint_support",

@@ -10,7 +10,7 @@ from jobs import SMALL, execute, flags, stress
 from pretend_device import pretend_gpus
 from torchvision.models.optical_flow import raft_small
 
-from ptq4vm.recipes import read_recipe
+from benchmarks.common import read_recipe
 from ptq4vm.reporting.results import ResultRow
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

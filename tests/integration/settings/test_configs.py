@@ -15,11 +15,11 @@ from jobs import NEAREST, execute, refused
 from lightning.pytorch.cli import LightningArgumentParser
 from wandb.sdk.launch.sweeps.utils import create_sweep_command_args
 
+from benchmarks.common import read_recipe
 from ptq4vm.cli.commands import quantize_job as quantize_command
 from ptq4vm.data import Auto, Builtin, Composites, CutOuts, VideoMattingDataModule, Videos
 from ptq4vm.phases import PTQPhase
 from ptq4vm.pipeline import Method
-from ptq4vm.recipes import read_recipe
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 TO_NEAREST = f"--config {NEAREST} --model.init_args.network tiny"

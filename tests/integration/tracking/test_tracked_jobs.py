@@ -14,8 +14,8 @@ from jobs import NEAREST, SMALL, end_wandb, execute, flags, write_clips
 from lightning.pytorch.loggers import WandbLogger
 
 from ptq4vm.cli.commands import quantize_job
+from ptq4vm.fit.resume import Experiment, remove_requeued
 from ptq4vm.phases.loggers import continue_wandb_run
-from ptq4vm.pipeline.fit_resume import Experiment, remove_requeued
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.repetitions import group_by_settings
 
@@ -76,8 +76,9 @@ def test_a_stopped_run_keeps_its_processes_when_its_clips_have_moved(go, monkeyp
     record = Path("runs/nearest/run.json")
     record.write_text(json.dumps({**json.loads(record.read_text()), "finished": None}))
     shutil.move("here", "there")
-    monkeypatch.setattr("sys.argv", ["ptq4vm", "quantize"])
-    monkeypatch.setattr(quantize_job, "fork_ranks", sys.exit)
+    monkeypatch.setattr(
+        quantize_job, "quantize", lambda *_, trainer, **__: sys.exit(trainer["devices"])
+    )
     with pytest.raises(SystemExit, match="2"):
         go(f"{line} there")
 

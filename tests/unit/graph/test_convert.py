@@ -7,6 +7,7 @@ import torch
 from onnx import helper, numpy_helper
 from torch import nn
 
+from benchmarks.common import read_recipe
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import (
     block_layers,
@@ -21,7 +22,7 @@ from ptq4vm.graph import (
 )
 from ptq4vm.models import Block, MattingModel, create_model
 from ptq4vm.quantizers import NoRounding, QConfig, activation_quantizers, observing
-from ptq4vm.recipes import read_recipe, recipes_folder
+from ptq4vm.recipes import recipes_folder
 from ptq4vm.settings.targets import TARGETS
 
 NAME = "rvm_mobilenetv3"

@@ -2,19 +2,26 @@
 
 from pathlib import Path
 
+from benchmarks.common import read_recipe
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.quantizers import QConfig
-from ptq4vm.recipes import read_recipe
-from ptq4vm.settings.published import _PAPER, METHODS
+from ptq4vm.settings.published import METHODS
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
+GRIDS = {
+    "placement": "paper",
+    "weight_grid": "symmetric",
+    "activation_grid": "symmetric",
+    "depthwise_granularity": "per_tensor",
+    "range_method": "minmax",
+}
 
 
 def test_rows_of_the_papers_comparison():
     for path in (CONFIGS / "paper").glob("*.yaml"):
         run = read_recipe(path)
-        assert QConfig(**run["qconfig"]) == QConfig(**_PAPER["qconfig"])
-        for name, row in run.get("rows", {}).items():
+        assert QConfig(**run["qconfig"]) == QConfig(**GRIDS)
+        for name, row in (run["rows"] or {}).items():
             kind, group = BlockReconstructionSettings, "block_reconstruction"
             if "start" in row:
                 kind, group = GACSettings, "gac"

@@ -5,8 +5,8 @@ import pytest
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.pipeline import DEFAULT_ROWS, Method, QuantizeSettings
+from ptq4vm.settings.method import check_rows
 from ptq4vm.settings.published import METHODS
-from ptq4vm.settings.quantize import check_rows
 
 
 def test_the_papers_steps_follow_from_each_other():

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ptq4vm.cli.parsing.options import console
 from ptq4vm.models.devices import default_device, usable_accelerator
+from ptq4vm.parsing.options import console
 
 if TYPE_CHECKING:  # commands that only matte must not import Lightning
     import lightning.pytorch as L

@@ -6,8 +6,8 @@ from typing import Any, NoReturn
 
 import jsonargparse
 
-from ptq4vm.cli.parsing.argv import did_you_mean
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.parsing.argv import did_you_mean
 
 _UNKNOWN_ARGS = "unrecognized arguments: "
 _NAME = re.compile(r"""(?:Parser key|Group) ["']([^"']+)["']:?""")

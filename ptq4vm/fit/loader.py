@@ -1,5 +1,6 @@
 """`load_fit`: the fits of the command line, for scripts and notebooks."""
 
+import json
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,17 +13,18 @@ import torch
 from lightning.pytorch.accelerators import CUDAAccelerator
 from torch.multiprocessing.spawn import ProcessRaisedException
 
-from ptq4vm.cli.fit.lightning_cli import PhaseCLI
-from ptq4vm.cli.fit.python_options import PythonOptions
-from ptq4vm.cli.fit.settings import write_choices_
-from ptq4vm.cli.parsing.argv import normalize_arguments
-from ptq4vm.cli.parsing.errors import why_not_instantiated
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fit.lightning_cli import FitParser, PhaseCLI
+from ptq4vm.fit.python_options import PythonOptions
+from ptq4vm.fit.settings import write_choices_
+from ptq4vm.parsing.argv import normalize_arguments
+from ptq4vm.parsing.errors import why_not_instantiated
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.phases.recording.summary import FitSummary
+from ptq4vm.recipes import find_classes_beside, with_decoded_files
 from ptq4vm.utils import distributed
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 
@@ -56,8 +58,30 @@ def load_fit(
     argv = [*(f"--config={file}" for file in files), *given.argv]
     with _as_command():
         argv, configurations = normalize_arguments("fit", argv)
-        cli = _DeferredCLI(argv, configurations, given)
+        cli = DeferredFit(argv, configurations, given)
     return cli.model, cli.datamodule, cli.trainer
+
+
+def read_fit(files: Sequence[Path], has_start: bool) -> dict[str, Any]:
+    """Return what the files of a fit state, merged and checked as the command does.
+
+    Args:
+        files: the files, each after its bases.
+        has_start: whether the caller will give the phase its ``checkpoint``.
+    """
+    find_classes_beside(files)
+    parser = FitParser(prog="ptq4vm fit")
+    parser.add_argument("--config", action="config")
+    parser.add_lightning_class_args(PTQPhase, "model", subclass_mode=True)
+    parser.add_lightning_class_args(VideoMattingDataModule, "data")
+    parser.add_lightning_class_args(L.Trainer, "trainer")
+    for name in ("base", "network", "seed_everything", "optimizer", "lr_scheduler"):
+        parser.add_argument(f"--{name}", type=Any)
+    argv = with_decoded_files(f"--config={file}" for file in files)
+    argv += ["--model.checkpoint=start"] if has_start else []
+    stated = parser.parse_args(argv, defaults=False)
+    dumped = parser.dump(stated, format="json", skip_unset=False, skip_validation=True)
+    return json.loads(dumped)  # type: ignore[no-any-return]
 
 
 @contextmanager
@@ -82,7 +106,7 @@ def _as_option(path: Path) -> str:
     return f"'ckpt_path': {str(path)!r} to the options of load_fit"
 
 
-class _DeferredCLI(PhaseCLI):
+class DeferredFit(PhaseCLI):
     """The ``fit`` command, paused after it has created its objects."""
 
     resume_option = 'the option "ckpt_path": "last"'
@@ -155,7 +179,7 @@ class _DeferredCLI(PhaseCLI):
 class LoadedTrainer(L.Trainer):
     """Trainer whose :meth:`fit` also does the command's work: seed, checks, folder and W&B run."""
 
-    command: _DeferredCLI | None = None
+    command: DeferredFit | None = None
 
     def fit(
         self,

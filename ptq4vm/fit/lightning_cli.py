@@ -13,15 +13,26 @@ import lightning.pytorch as L
 from jsonargparse import Namespace
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI
 
-from ptq4vm.cli.devices import print_processes
-from ptq4vm.cli.fit.checkpoints import (
+from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.deploy.dry_run import check_exportable
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fit.checkpoints import (
     find_result,
     find_saved_fit,
     given_seed,
     load_result_,
     refuse_model_as_checkpoint,
 )
-from ptq4vm.cli.fit.settings import (
+from ptq4vm.fit.launch import start_other_ranks, trainer_settings
+from ptq4vm.fit.resume import (
+    Experiment,
+    find_finished,
+    find_requeued,
+    find_resumed,
+    find_stopped,
+    remove_requeued,
+)
+from ptq4vm.fit.settings import (
     choose_models_,
     join_seeds,
     open_given_network,
@@ -31,12 +42,11 @@ from ptq4vm.cli.fit.settings import (
     with_stored_settings,
     write_choices_,
 )
-from ptq4vm.cli.parsing.errors import ArgumentParser, ShortErrors
-from ptq4vm.cli.parsing.options import TRUST, console, split_print_config
-from ptq4vm.cli.parsing.sweeps import go_online_
-from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy.dry_run import check_exportable
-from ptq4vm.errors import PTQ4VMError
+from ptq4vm.model_files import CONFIG
+from ptq4vm.parsing.devices import print_processes
+from ptq4vm.parsing.errors import ArgumentParser, ShortErrors
+from ptq4vm.parsing.options import TRUST, console, split_print_config
+from ptq4vm.parsing.sweeps import go_online_
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase, SlimModule
 from ptq4vm.phases.callbacks import LoggedConfig, PromptStop
 from ptq4vm.phases.fitting.progress import show_progress_
@@ -53,16 +63,6 @@ from ptq4vm.phases.recording.callbacks import add_recording_
 from ptq4vm.phases.recording.folder import claim_folder
 from ptq4vm.phases.recording.record import describe_fit
 from ptq4vm.phases.recording.summary import FitSummary
-from ptq4vm.pipeline.fit_resume import (
-    Experiment,
-    find_finished,
-    find_requeued,
-    find_resumed,
-    find_stopped,
-    remove_requeued,
-)
-from ptq4vm.pipeline.run.row_config import CONFIG
-from ptq4vm.pipeline.run.trainers import start_other_ranks, trainer_settings
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.choices import Choice
@@ -77,7 +77,7 @@ _DRAWN = "PTQ4VM_PARENT_DRAWS"
 """Environment variable that marks the ranks which Lightning launches after the draw."""
 
 
-class _Parser(ShortErrors, LightningArgumentParser):
+class FitParser(ShortErrors, LightningArgumentParser):
     """Lightning's parser, with short errors, and with the settings of each phase in its help."""
 
     def format_help(self, *args: Any, **kwargs: Any) -> str:
@@ -114,7 +114,7 @@ class PhaseCLI(LightningCLI):
             },
             save_config_callback=LoggedConfig,
             save_config_kwargs={"save_to_log_dir": False},
-            parser_class=_Parser,
+            parser_class=FitParser,
             load_from_checkpoint_support=False,  # the phases serialize their own arguments
             args=args,
         )

@@ -9,12 +9,12 @@ import docstring_parser
 import yaml
 from jsonargparse import Namespace, get_loader, set_loader
 
-from ptq4vm.cli.parsing.argv import configurations_first
-from ptq4vm.cli.parsing.errors import ArgumentParser
-from ptq4vm.cli.parsing.sweeps import go_online_
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
+from ptq4vm.parsing.argv import configurations_first
+from ptq4vm.parsing.errors import ArgumentParser
+from ptq4vm.parsing.sweeps import go_online_
 from ptq4vm.recipes import parse_config
 from ptq4vm.settings.frames import WORKING_SIDE
 from ptq4vm.settings.sizes import parse_size as parse_size

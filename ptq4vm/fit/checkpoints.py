@@ -8,7 +8,7 @@ from jsonargparse import Namespace
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
-from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT, record_of
+from ptq4vm.model_files import CONFIG, FINAL_CHECKPOINT, SLIM_CHECKPOINT, record_of
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.initial_model import (
     Seed,
@@ -17,7 +17,6 @@ from ptq4vm.phases.fitting.initial_model import (
     latest_checkpoint,
     list_checkpoints,
 )
-from ptq4vm.pipeline.run.row_config import CONFIG
 from ptq4vm.recipes import read_settings
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.utils.terminal import format_command

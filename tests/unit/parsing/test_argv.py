@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from ptq4vm import cli
-from ptq4vm.cli.parsing.argv import configurations_first, normalize_words, with_wildcards_expanded
-from ptq4vm.cli.parsing.options import command
+from ptq4vm.parsing.argv import configurations_first, normalize_words, with_wildcards_expanded
+from ptq4vm.parsing.options import command
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from ptq4vm.cli.parsing.argv import split_options
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.parsing.argv import split_options
 from ptq4vm.recipes import find_classes_beside, with_bases
 from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.sources import read_sources

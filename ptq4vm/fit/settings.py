@@ -10,9 +10,9 @@ from typing import Any
 
 from jsonargparse import Namespace
 
-from ptq4vm.cli.fit.checkpoints import choose_start, describe_start
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fit.checkpoints import choose_start, describe_start
 from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.models.custom_network import is_path, open_network
 from ptq4vm.models.registry import origin_of

@@ -13,9 +13,9 @@ from jobs import refused
 from pretend_device import pretend_gpus
 
 from ptq4vm.cli.commands import quantize_job
-from ptq4vm.cli.devices import trainer_device
 from ptq4vm.models import devices
 from ptq4vm.models.devices import pick_device
+from ptq4vm.parsing.devices import trainer_device
 from ptq4vm.pipeline.run.trainers import Trainers
 
 LAUNCHERS = ("LOCAL_RANK", "TORCHELASTIC_RUN_ID", "SLURM_NTASKS", "SLURM_JOB_NAME")
