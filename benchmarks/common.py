@@ -13,6 +13,8 @@ from typing import Any
 import yaml
 from rich.console import Console
 
+from ptq4vm.recipes import read_settings, with_bases
+from ptq4vm.settings.resolve import with_fits
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.machine import available_cores
 from ptq4vm.video.frames import Frame
@@ -126,6 +128,8 @@ def read_recipe(path: Path) -> dict[str, Any]:
     for layer in with_fits(with_bases(path)):
         for key, value in (read_settings(layer) if isinstance(layer, Path) else layer).items():
             group = merged.get(key)
-            both = isinstance(group, dict) and isinstance(value, dict) and key != "rows"
-            merged[key] = {**group, **value} if both else value
+            if isinstance(group, dict) and isinstance(value, dict) and key != "rows":
+                merged[key] = group | value
+            else:
+                merged[key] = value
     return {key: value for key, value in merged.items() if key not in ("base", "fits")}

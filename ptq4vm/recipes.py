@@ -167,14 +167,14 @@ def read_settings(path: Path) -> dict[str, Any]:
 
 
 def settings_of_run(
-    path: Path, own_clips: bool = False, stored: dict[str, Any] | None = None
+    path: Path, custom_clips: bool = False, stored: dict[str, Any] | None = None
 ) -> dict[str, Any] | None:
     """Return the settings of a run as a configuration of `ptq4vm quantize` has them.
 
     Args:
         path: ``settings.json`` in a run folder.
-        own_clips: leave out which of the run's clips are scored and how they are found, since the
-            user gives others.
+        custom_clips: leave out which of the run's clips are scored and how they are found, since
+            the user gives others.
         stored: content of the file in the current format; by default it is read.
 
     Returns:
@@ -191,7 +191,7 @@ def settings_of_run(
     ]
     data |= {"height": height, "width": width, "source": sources}
     data = {"framing": "center", "colored_light": 0.0, "eval_frames": None} | data  # if not stored
-    if own_clips:
+    if custom_clips:
         for name in ("root", "source", "held_out", "score_held_out", "evaluation", "eval_clips"):
             del data[name]
     qconfig = {name: value for name, value in stored["qconfig"].items() if name != "bits"}

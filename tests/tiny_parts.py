@@ -13,16 +13,16 @@ from ptq4vm.utils import distributed
 
 
 class Encoder(Part):
-    name, blocks, share = "first", ("encoder",), Fraction(1)
+    name, blocks, fraction = "first", ("encoder",), Fraction(1)
 
-    def __init__(self, walk, seed):
-        super().__init__(walk, seed)
-        block = walk.blocks["quantized"][self.blocks[0]]
-        walk.run_up_to(block)
+    def __init__(self, cache, seed):
+        super().__init__(cache, seed)
+        block = cache.blocks["quantized"][self.blocks[0]]
+        cache.run_up_to(block)
         self.sample = {
             name: torch.cat(distributed.gather(x.clone())).to(x.device)
             for name, x in zip(
-                block.inputs, walk.inputs(block, "quantized", slice(None)), strict=True
+                block.inputs, cache.inputs(block, "quantized", slice(None)), strict=True
             )
         }
         self.distance = FeatureDistance([1.0], self.targets(self.sample))
@@ -44,7 +44,7 @@ class Encoder(Part):
 
 
 class Head(Encoder):
-    name, blocks, share = "last", ("head",), Fraction(1, 2)
+    name, blocks, fraction = "last", ("head",), Fraction(1, 2)
 
 
 def use_tiny_parts(replace=setattr):

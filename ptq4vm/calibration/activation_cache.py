@@ -17,7 +17,7 @@ from ptq4vm.types import CalibrationClip
 Side = Literal["float", "quantized"]
 
 
-class BlockWalk:
+class ActivationCache:
     """Activation cache: runs the networks block by block, and keeps the inputs of later blocks.
 
     Args:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from typing_extensions import TypedDict
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import Progress
 from ptq4vm.data.teacher_keys import PROBED
@@ -262,18 +262,18 @@ def _measure(
     """Measure the missing errors block by block, and yield after each layer."""
     teacher = next(iter(networks.values()))  # Any of them will do, with quantization disabled.
     store = SequenceStore(None, len(clips), next(teacher.parameters()).device)
-    walk = BlockWalk(store, None, teacher, {}, batch_size=1)
-    walk.read_clips(clips)
+    cache = ActivationCache(store, None, teacher, {}, batch_size=1)
+    cache.read_clips(clips)
     errors = {layer.name: layer.errors for layer in sensitivity.layers}
     total = len(todo)
     for position, block in enumerate(partition(teacher)):
         with disable_quantization(quantized_layers(teacher).values()):
-            walk.reach(block)
+            cache.reach(block)
         for name in block_layers(teacher, block):
             for bits, network in networks.items():
                 if (name, bits) in todo:
                     progress(total - len(todo), total, f"{name} {bits}")
-                    errors[name][bits] = _error(network, name, position, walk, clips)
+                    errors[name][bits] = _error(network, name, position, cache, clips)
                     todo.remove((name, bits))
             yield
         if not todo:
@@ -286,7 +286,7 @@ def _error(
     network: MattingModel,
     name: str,
     position: int,
-    walk: BlockWalk,
+    cache: ActivationCache,
     clips: Sequence[CalibrationClip],
 ) -> LayerError:
     """Return the error of quantizing only one layer. The cache must have reached its block."""
@@ -294,13 +294,13 @@ def _error(
     del other_layers[name]
     # Run only this block and the later blocks, starting from cached float activations.
     blocks = network.blocks()[position:]
-    inputs = {key for block in blocks for key in block.inputs if f"float/{key}" in walk.store}
+    inputs = {key for block in blocks for key in block.inputs if f"float/{key}" in cache.store}
     frame_errors = []
     with disable_quantization(other_layers.values()):
         for number, clip in enumerate(clips):
             sequence = slice(number, number + 1)
-            values = {key: walk.store.read(f"float/{key}", sequence) for key in inputs}
-            outputs, _ = run_blocks(blocks, values, _first_state(clip, walk.store.device))
+            values = {key: cache.store.read(f"float/{key}", sequence) for key in inputs}
+            outputs, _ = run_blocks(blocks, values, _first_state(clip, cache.store.device))
             pha = outputs["pha"][0]
             target = clip.teacher_pha.to(pha.device)
             # (2, T): both metrics of each frame.

@@ -62,19 +62,19 @@ _NOTHING = f"nothing was written; {_AGAIN}"
 
 
 _COMMANDS = {
-    "quantize": ("commands.quantize.run_quantize", _RESUME),
-    "adapt": ("commands.runs.run_adapt", _RESUME),
-    "sensitivity": ("commands.sensitivity.run_sensitivity", _RESUME),
-    "matte": ("commands.matte.run_matte", _RESUME),
-    "export": ("commands.export.run_export", _NOTHING),
-    "web": ("commands.export.run_web", _AGAIN),
-    "evaluate": ("commands.evaluate.run_evaluate", _AGAIN),
-    "benchmark": ("commands.export.run_benchmark", _NOTHING),
-    "runs": ("commands.runs.run_runs", _NOTHING),
-    "compare": ("commands.runs.run_compare", _NOTHING),
-    "report": ("commands.runs.run_report", _NOTHING),
-    "weights": ("commands.export.run_weights", _NOTHING),
-    "data": ("commands.public_data.run_data", _RESUME),
+    "quantize": ("cli.commands.quantize.run_quantize", _RESUME),
+    "adapt": ("cli.commands.runs.run_adapt", _RESUME),
+    "sensitivity": ("cli.commands.sensitivity.run_sensitivity", _RESUME),
+    "matte": ("cli.commands.matte.run_matte", _RESUME),
+    "export": ("cli.commands.export.run_export", _NOTHING),
+    "web": ("cli.commands.export.run_web", _AGAIN),
+    "evaluate": ("cli.commands.evaluate.run_evaluate", _AGAIN),
+    "benchmark": ("cli.commands.export.run_benchmark", _NOTHING),
+    "runs": ("cli.commands.runs.run_runs", _NOTHING),
+    "compare": ("cli.commands.runs.run_compare", _NOTHING),
+    "report": ("cli.commands.runs.run_report", _NOTHING),
+    "weights": ("cli.commands.export.run_weights", _NOTHING),
+    "data": ("cli.commands.public_data.run_data", _RESUME),
     **dict.fromkeys(LIGHTNING_COMMANDS, ("fit.lightning_cli.run_lightning", _AGAIN)),
 }
 """For each command: its lazily imported function, and the advice to print after an interruption."""
@@ -156,7 +156,7 @@ def _run(args: list[str]) -> None:
     if opens_model:
         argv = network_option.with_opened_network(args[0], argv)
     module, function = _COMMANDS[args[0]][0].rsplit(".", 1)
-    command = getattr(import_module(f"ptq4vm.cli.{module}"), function)
+    command = getattr(import_module(f"ptq4vm.{module}"), function)
     try:
         if args[0] in LIGHTNING_COMMANDS:
             command([args[0], *argv], configurations)

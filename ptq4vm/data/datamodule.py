@@ -62,7 +62,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
     During a fit, the datamodule reads four optional attributes of the LightningModule:
 
     * ``keeps_sequences``: if true, batches hold sequence indices instead of clips.
-    * ``reached``: the epoch to resume from, and the number of its finished batches.
+    * ``resume_position``: the epoch to resume from, and the number of its finished batches.
     * ``seed``: the seed of the batch order.
     * ``fit_clips``: the evaluation clips with the teacher's mattes.
 
@@ -125,7 +125,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         >>> from ptq4vm import VideoMattingDataModule
         >>> data = VideoMattingDataModule(num_sequences=2, seq_length=3, height=64, width=96)
         >>> data.setup("fit")
-        >>> sorted(data.contract()["size"])
+        >>> sorted(data.fingerprint()["size"])
         [64, 96]
     """
 
@@ -251,11 +251,11 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     def describe_batch(self, processes: int) -> str:
         """Return a log line that shows how the batch is split across ``processes`` ranks."""
-        share, total = self._batch_size_per_rank(processes), self.global_batch_size
-        line = f"batch       {share * processes} per step, {share} in each of {processes} processes"
+        shard, total = self._batch_size_per_rank(processes), self.global_batch_size
+        line = f"batch       {shard * processes} per step, {shard} in each of {processes} processes"
         if total is None:
             return f"{line}; to divide the work instead, set data.global_batch_size"
-        return line if share * processes == total else f"{line}; rounded up from {total}"
+        return line if shard * processes == total else f"{line}; rounded up from {total}"
 
     def batches(
         self, batch_size: int, steps_per_epoch: int | None, global_batch_size: int | None = None
@@ -339,7 +339,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def describe(self, needs_many: bool = False) -> list[str]:
         """Return log lines on how the files are used. ``needs_many`` adds advice on few clips."""
         self._draw()
-        lines = describe_sequences(self._prepared.sources, self._prepared.places, needs_many)
+        lines = describe_sequences(self._prepared.sources, self._prepared.positions, needs_many)
         return lines + describe_roles(self._prepared.roles)
 
     def roles(self) -> Roles:
@@ -368,23 +368,23 @@ class VideoMattingDataModule(pl.LightningDataModule):
         progress = progress or self.progress
         teacher = with_cache_key(teacher, self.cache_dir)
 
-        made = self._prepared
-        made.suit(teacher, calibrates=flow is not None, scores_fit=self.trainer is not None)
+        prepared = self._prepared
+        prepared.suit(teacher, calibrates=flow is not None, scores_fit=self.trainer is not None)
 
         def prepare() -> None:
             self.setup("test" if flow is None else "fit", progress)
-            for source in (*made.sources, made.evaluation_source):
+            for source in (*prepared.sources, prepared.evaluation_source):
                 source.use(teacher.finder or teacher)
-            for source in made.sources:
+            for source in prepared.sources:
                 source.prepare()  # fills the cache on the first rank, before others read it
 
         distributed.main_process_first(prepare)
-        if made.skipped is None:
-            made.skipped = made.chunks().find_people(teacher)
+        if prepared.skipped is None:
+            prepared.skipped = prepared.chunks().find_people(teacher)
         if flow is not None:
             folder = self.cache_dir / "calibration"
-            made.broadcast_places()
-            distributed.together(lambda: made.build(teacher, flow, folder, progress))
+            prepared.broadcast_positions()
+            distributed.together(lambda: prepared.build(teacher, flow, folder, progress))
             distributed.run_on_main(self.calibration_set.look_for_people)
 
     def add_references(
@@ -425,7 +425,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         """
         return self._prepared.content(progress or self.progress)
 
-    def contract(self) -> dict[str, Any]:
+    def fingerprint(self) -> dict[str, Any]:
         """Return the resume fingerprint: the data settings and hashes that affect a fit."""
         self._draw()
         batches = {"batch_size": self.batch_size, "steps_per_epoch": self.steps_per_epoch}
@@ -455,7 +455,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             self.attach(make_teacher(float_network("rvm_mobilenetv3")), create_flow("dis"))
         trainer = self.trainer if self.trainer is not None and self.trainer.training else None
         module = None if trainer is None else trainer.lightning_module
-        epoch, batches = getattr(module, "reached", (0, 0))
+        epoch, batches = getattr(module, "resume_position", (0, 0))
         sequences = self.calibration_set
         count, batch_size = len(sequences), self.local_batch_size
         if self.steps_per_epoch is not None:
@@ -471,7 +471,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         else:
             rank, ranks = distributed.rank(), distributed.world_size()
             sampler = ShuffledPasses(range(count), samples, seed, rank, ranks)
-        sampler.go_on(epoch, batches, batch_size)
+        sampler.skip_to(epoch, batches, batch_size)
         if keeps_sequences:
             return DataLoader(torch.arange(count), batch_size=batch_size, sampler=sampler)  # type: ignore[arg-type]
         device = None if trainer is None else trainer.strategy.root_device

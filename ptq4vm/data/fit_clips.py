@@ -51,6 +51,6 @@ def within_limit(clips: EvaluationChunks, limit: int | float) -> EvaluationChunk
     """Return the chunks that any rank reads under a per-rank limit like ``limit_val_batches``."""
     kept = []
     for rank in range(distributed.world_size()):
-        share = list(chain.from_iterable(clips.by_clip()[rank :: distributed.world_size()]))
-        kept += share[: limit if isinstance(limit, int) else int(limit * len(share))]
+        shard = list(chain.from_iterable(clips.by_clip()[rank :: distributed.world_size()]))
+        kept += shard[: limit if isinstance(limit, int) else int(limit * len(shard))]
     return clips.select(clips.chunks[index] for index in sorted(kept))

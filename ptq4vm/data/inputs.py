@@ -30,7 +30,7 @@ from ptq4vm.errors import PTQ4VMError
 __all__ = ["Auto", "Builtin", "Composites", "CutOuts", "EvaluationTree", "SourceSettings", "Videos"]
 
 HELD_OUT_VIDEO_FRAMES = 60
-HELD_OUT_SHARE = 5
+HELD_OUT_FRACTION = 5
 """Every fifth video is held out of calibration."""
 HELD_OUT_PEOPLE = 100
 """Maximum number of people with alpha that are held out."""
@@ -167,7 +167,7 @@ def _only_one(folders: Sequence[str], root: Path, setting: str) -> str | None:
 
 def held_out_clips(names: Sequence[str]) -> list[str]:
     """Choose the clips to hold out: every fifth, or the last if there are only two to four."""
-    return list(names[HELD_OUT_SHARE - 1 :: HELD_OUT_SHARE] or names[1:][-1:])
+    return list(names[HELD_OUT_FRACTION - 1 :: HELD_OUT_FRACTION] or names[1:][-1:])
 
 
 @dataclass
@@ -231,7 +231,7 @@ def _choose_scored(settings: DataSettings, folders: DataFolders) -> DataSettings
     if not settings.held_out and not is_split and settings.entries(EVALUATION_FOLDER, *WITH_ALPHA):
         return replace(settings, evaluation=EVALUATION_FOLDER)
     clips = [] if folders.videos is None else list_videos(settings, folders.videos)
-    are_stray = len(clips) < HELD_OUT_SHARE and sum(clip.kind == "video" for clip in clips) < 2
+    are_stray = len(clips) < HELD_OUT_FRACTION and sum(clip.kind == "video" for clip in clips) < 2
     if folders.foregrounds is None or not are_stray:
         held_out = settings.held_out or _hold_out(clips, _every_fifth_video(clips))
         count = len(matching([clip.name for clip in clips], held_out))

@@ -10,7 +10,7 @@ from typing import Any
 
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.calibration import dataset
-from ptq4vm.data.calibration.sampling import SequencePlace, draw_from_all, fingerprint_sequences
+from ptq4vm.data.calibration.sampling import SequencePosition, draw_from_all, fingerprint_sequences
 from ptq4vm.data.fit_clips import FitClips, within_limit
 from ptq4vm.data.inputs import Auto, find_default_folders
 from ptq4vm.data.scan.files import require_matches
@@ -43,7 +43,7 @@ class PreparedData:
 
     unresolved: DataSettings
     sources: list[ClipSource] = field(default_factory=list)
-    places: list[SequencePlace] = field(default_factory=list)
+    positions: list[SequencePosition] = field(default_factory=list)
     """Locations of the calibration sequences in the sources."""
     calibration_set: dataset.CalibrationSet | None = None
     evaluation_set: scored.EvaluationChunks | None = None
@@ -147,9 +147,11 @@ class PreparedData:
         height, width = settings.size  # type: ignore[misc]
         print_notes([f"frames      calibrated at {width}×{height}, for downsample_ratio {ratio:g}"])
         if self.sources:  # Keep the sampled frames, but read them at the new size.
-            places, self.sources = self._numbered_places(), []
+            positions, self.sources = self._numbered_positions(), []
             self.open_sources()
-            self.places = [SequencePlace(self.sources[number], *place) for number, *place in places]
+            self.positions = [
+                SequencePosition(self.sources[number], *position) for number, *position in positions
+            ]
 
     def _calibration_settings(self) -> DataSettings:
         if self.settings.size is None:
@@ -173,18 +175,20 @@ class PreparedData:
     def draw(self, progress: Progress | None) -> None:
         """Sample the calibration sequences from the opened sources, if not done yet."""
         settings = self.settings
-        self.places = self.places or draw_from_all(
+        self.positions = self.positions or draw_from_all(
             self.sources, settings.num_sequences, settings.seq_length, settings.seed, progress
         )
 
-    def broadcast_places(self) -> None:
+    def broadcast_positions(self) -> None:
         """Broadcast the sequence locations that rank 0 sampled. All ranks must call this."""
-        drawn = distributed.gather(self._numbered_places())[0]
-        self.places = [SequencePlace(self.sources[number], *place) for number, *place in drawn]
+        drawn = distributed.gather(self._numbered_positions())[0]
+        self.positions = [
+            SequencePosition(self.sources[number], *position) for number, *position in drawn
+        ]
 
-    def _numbered_places(self) -> list[tuple[int, int, int]]:
+    def _numbered_positions(self) -> list[tuple[int, int, int]]:
         numbers = {id(source): number for number, source in enumerate(self.sources)}
-        return [(numbers[id(source)], clip, start) for source, clip, start in self.places]
+        return [(numbers[id(source)], clip, start) for source, clip, start in self.positions]
 
     def chunks(self) -> scored.EvaluationChunks:
         """Split the evaluation clips into chunks, within ``eval_clips`` and ``eval_frames``."""
@@ -215,7 +219,7 @@ class PreparedData:
     def calibration_content(self) -> list[str]:
         """Fingerprint of the calibration frames, for each source."""
         length = self.settings.seq_length
-        return [fingerprint_sequences(source, self.places, length) for source in self.sources]
+        return [fingerprint_sequences(source, self.positions, length) for source in self.sources]
 
     def content(self, progress: Progress | None) -> dict[str, Any]:
         """Return the fingerprints of all frames in use, by purpose."""
@@ -226,7 +230,7 @@ class PreparedData:
                     self.settings, self.evaluation_source, progress
                 )
             hashes["held_out"] = self.held_out_content
-        if self.places:
+        if self.positions:
             hashes["calibration"] = self.calibration_content
         return hashes
 
@@ -253,7 +257,7 @@ class PreparedData:
         if code := digest_classes(map(type, self.sources)):
             key["code"] = code = distributed.gather(code)[0]  # the ranks share a folder
         self.calibration_set = dataset.build_sequences(
-            self.places,
+            self.positions,
             settings,
             key=key,
             teacher=teacher,

@@ -49,15 +49,11 @@ from ptq4vm.parsing.options import TRUST, console, split_print_config
 from ptq4vm.parsing.sweeps import go_online_
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase, SlimModule
 from ptq4vm.phases.callbacks import LoggedConfig, PromptStop
+from ptq4vm.phases.fitting.phase_checks import check_trainer, set_epochs
 from ptq4vm.phases.fitting.progress import show_progress_
 from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal
 from ptq4vm.phases.fitting.seeds import isolated_seed
-from ptq4vm.phases.fitting.trainer_checks import (
-    check_trainer,
-    is_fast_dev_run,
-    set_epochs,
-    usable_options,
-)
+from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, usable_options
 from ptq4vm.phases.loggers import continue_wandb_run
 from ptq4vm.phases.recording.callbacks import add_recording_
 from ptq4vm.phases.recording.folder import claim_folder
@@ -68,7 +64,7 @@ from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.sources import read_sources
-from ptq4vm.utils.files import owned
+from ptq4vm.utils.files import locked
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.utils.progress import print_notes
 from ptq4vm.utils.terminal import format_command
@@ -283,7 +279,7 @@ class PhaseCLI(LightningCLI):
             return
         if self.command == "fit" and self.model.output is not None:
             # Two fits with the same output would overwrite each other.
-            locks.enter_context(owned(Path(self.model.output)))
+            locks.enter_context(locked(Path(self.model.output)))
         message = message or self._describe_weights()
         self._use_folder()
         if self.command == "fit":

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
-from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
 from ptq4vm.phases.fitting.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.phases.recording.folder import read_if_intact
@@ -144,7 +144,7 @@ def _skip_step_zero(newest: Path, saved: Saved) -> Path:
     unfinished = [path for path in saved if path == newest or not saved[path].get("finished")]
     alike = [path for path in unfinished if settings and saved[path].get("settings") == settings]
     for path in alike if len(alike) > 1 else ():
-        if WholeCheckpoints().load_checkpoint(path)["global_step"] > 0:
+        if AtomicCheckpointIO().load_checkpoint(path)["global_step"] > 0:
             return path
     return newest
 

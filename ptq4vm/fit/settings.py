@@ -17,7 +17,7 @@ from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.models.custom_network import is_path, open_network
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
-from ptq4vm.phases.fitting.checkpoints import CONTRACT, WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, AtomicCheckpointIO
 from ptq4vm.phases.fitting.initial_model import Seed, latest_slim
 from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
 from ptq4vm.phases.fitting.seeds import SEEDS
@@ -42,7 +42,7 @@ def read_stopped(resumed: str | None, *, is_fit: bool) -> dict[str, Any]:
     """Return the content of the Lightning checkpoint that a command opens; empty without one."""
     if resumed is None or not Path(resumed).is_file():
         return {}
-    stopped = WholeCheckpoints().load_checkpoint(resumed)
+    stopped = AtomicCheckpointIO().load_checkpoint(resumed)
     if is_fit:
         require_resumable(stopped, resumed)
     return stopped
@@ -58,9 +58,9 @@ def with_stored_settings(
     Raises:
         PTQ4VMError: The checkpoint names a class that the command doesn't.
     """
-    contract = stopped.get(CONTRACT) or {}
+    fingerprint = stopped.get(FINGERPRINT) or {}
     class_path = given.get("model.class_path", "")
-    if contract.get("phase") != class_path.rpartition(".")[2]:  # the phase reports a mismatch
+    if fingerprint.get("phase") != class_path.rpartition(".")[2]:  # the phase reports a mismatch
         return list(argv)
     stored = _stored_settings(stopped)
     require_known_classes(stored, to_jsonable(given.as_dict()), path)
@@ -87,17 +87,17 @@ def _remove_settings_(stored: dict[str, Any], source: Source) -> None:
 
 def _stored_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings in a checkpoint that a shipped file or a default can set."""
-    contract = checkpoint[CONTRACT]
+    fingerprint = checkpoint[FINGERPRINT]
     kinds = (BlockReconstructionSettings, GACSettings, SlimSettings)
     names = {field.name for kind in kinds for field in fields(kind)} - {"flow", "flow_weights"}
-    model = {name: value for name, value in contract.items() if name in names}
-    trainer = {"max_epochs": contract.get("max_epochs")}
-    if "granularity" in contract:  # block reconstruction sets its own epochs
-        model["qconfig"], trainer = contract["qconfig"], {}
+    model = {name: value for name, value in fingerprint.items() if name in names}
+    trainer = {"max_epochs": fingerprint.get("max_epochs")}
+    if "granularity" in fingerprint:  # block reconstruction sets its own epochs
+        model["qconfig"], trainer = fingerprint["qconfig"], {}
         model["target"] = checkpoint.get("hyper_parameters", {}).get("target")
-    if contract.get("flow") == "dis":  # of RAFT's weights, the checkpoint has only a digest
+    if fingerprint.get("flow") == "dis":  # of RAFT's weights, the checkpoint has only a digest
         model |= {"flow": "dis", "flow_weights": None}
-    early_stopping = contract.get("callbacks", {}).get("EarlyStopping", {})
+    early_stopping = fingerprint.get("callbacks", {}).get("EarlyStopping", {})
     for name in early_stopping.keys() & {"check_val_every_n_epoch", "val_check_interval"}:
         trainer[name] = early_stopping[name]
     data = checkpoint.get(VideoMattingDataModule.CHECKPOINT_HYPER_PARAMS_KEY, {})
@@ -137,7 +137,7 @@ def choose_models_(
         if "checkpoint" in model:
             model.checkpoint, notes = choose_start(model.checkpoint, seed, stopped, scored)
         elif model.get("slim") is not None:
-            model.slim = latest_slim(model.slim, seed, (stopped.get(CONTRACT) or {}).get("slim"))
+            model.slim = latest_slim(model.slim, seed, (stopped.get(FINGERPRINT) or {}).get("slim"))
             notes = [describe_start(model.slim, seed)]
     return notes
 

@@ -29,7 +29,7 @@ from ptq4vm.graph.convert import (
     quantize_network,
     quantized_layers,
 )
-from ptq4vm.graph.loading import add_description, find_checkpoint, load_fit, load_model
+from ptq4vm.graph.loading import add_description, find_checkpoint, load_checkpoint, load_model
 from ptq4vm.graph.multiplications import float_multiplications
 from ptq4vm.graph.trace import TracedLayer, trace
 from ptq4vm.model_files import FINAL_CHECKPOINT
@@ -46,7 +46,7 @@ __all__ = [
     "float_multiplications",
     "fold_batch_norm_",
     "is_quantized_checkpoint",
-    "load_fit",
+    "load_checkpoint",
     "load_model",
     "load_quantized",
     "network_cost",

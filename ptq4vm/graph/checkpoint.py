@@ -45,7 +45,7 @@ class _Header(TypedDict):
 
 
 def save_quantized(
-    network: MattingModel, qconfig: QConfig, path: str | Path, made: dict[str, Any]
+    network: MattingModel, qconfig: QConfig, path: str | Path, provenance: dict[str, Any]
 ) -> None:
     """Save a quantized network atomically. Its weights must be fixed.
 
@@ -53,7 +53,7 @@ def save_quantized(
         network: Calibrated network from :func:`quantize_network`.
         qconfig: Configuration that the network was quantized with.
         path: File to write.
-        made: Provenance of the checkpoint, plain JSON, stored in the header.
+        provenance: Provenance of the checkpoint, plain JSON, stored in the header.
 
     Raises:
         PTQ4VMError: A layer has no activation range.
@@ -69,7 +69,7 @@ def save_quantized(
             )
         codes = layer.weight_quantizer.codes(layer.weight).contiguous()
         tensors[f"{name}.weight"] = _pack(codes, layer.weight_quantizer.spec.bits)
-    header = {**describe_quantized(network, qconfig), "made": made}
+    header = {**describe_quantized(network, qconfig), "made": provenance}
     # Fingerprint the quantized network, so that loading can verify it without the float weights.
     if (probe := take_probe(network)) is not None:
         header[PROBE] = probe

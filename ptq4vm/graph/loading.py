@@ -81,7 +81,7 @@ def load_model(model: str | Path, network: str = "rvm_mobilenetv3") -> MattingMo
         return load_quantized(path)[0]
     if is_slim_checkpoint(path):
         return load_slim(path)
-    if path.suffix == ".ckpt" and (quantized := load_fit(path)) is not None:
+    if path.suffix == ".ckpt" and (quantized := load_checkpoint(path)) is not None:
         return quantized
     return create_model(network, weights=path)
 
@@ -92,7 +92,7 @@ def load_model(model: str | Path, network: str = "rvm_mobilenetv3") -> MattingMo
 def add_description(
     checkpoint: dict[str, Any], network: MattingModel, qconfig: QConfig | None
 ) -> None:
-    """Add the network's description to a Lightning checkpoint, for :func:`load_fit`.
+    """Add the network's description to a Lightning checkpoint, for :func:`load_checkpoint`.
 
     Pass None as ``qconfig`` for a slim network.
     """
@@ -118,7 +118,7 @@ def restore_ranges(checkpoint: Mapping[str, Any], network: MattingModel) -> None
     network.refiner_ranges = checkpoint.get(_KEY, {}).get("refiner_ranges")
 
 
-def load_fit(path: str | Path) -> MattingModel | None:
+def load_checkpoint(path: str | Path) -> MattingModel | None:
     """Load the network of a Lightning checkpoint, quantized as the fit would have saved it.
 
     Args:

@@ -11,7 +11,7 @@ import numpy as np
 from typing_extensions import TypedDict
 
 from ptq4vm.matting.outputs import MatteOutputs
-from ptq4vm.utils.files import atomic_write, owned, read_json, write_json
+from ptq4vm.utils.files import atomic_write, locked, read_json, write_json
 from ptq4vm.video.frames import FrameReader
 from ptq4vm.video.videos import is_folder
 
@@ -47,7 +47,7 @@ class VideoParts:
         Raises:
             PTQ4VMError: another process works on this video, or the folder can't be written.
         """
-        with owned(self.folder, folder=True):
+        with locked(self.folder, folder=True):
             job = self.folder / "job.json"
             if not job.is_file() or read_json(job) != self._job:
                 for path in self.folder.glob("[!.]*"):

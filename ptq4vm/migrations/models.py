@@ -29,12 +29,12 @@ def drop_unused_layer_bits(header: Mapping[str, Any]) -> dict[str, Any]:
     return {**header, "qconfig": {**qconfig, "layer_bits": named}}
 
 
-def name_retrained_blocks(made: Mapping[str, Any], network: Any) -> list[str]:
+def name_retrained_blocks(provenance: Mapping[str, Any], network: Any) -> list[str]:
     """Return the retrained blocks of a model, from its provenance.
 
     Version 0.4 stored only True, and meant the encoder. Later fits of GAC passed that on.
     """
-    stored = made.get("retrained_blocks") or made.get("retrained") or []
+    stored = provenance.get("retrained_blocks") or provenance.get("retrained") or []
     if stored is not True:
         return list(stored)
     encoder = takewhile(lambda block: block.state is None, network.blocks())
@@ -76,7 +76,7 @@ def without_wrappers(
 
 
 def complete_tensors(
-    tensors: "Mapping[str, Tensor]", initial: "Mapping[str, Tensor]", made: Any = None
+    tensors: "Mapping[str, Tensor]", initial: "Mapping[str, Tensor]", provenance: Any = None
 ) -> "dict[str, Tensor]":
     """Return the tensors of a quantized network with those that earlier formats didn't have.
 
@@ -87,14 +87,14 @@ def complete_tensors(
     Args:
         tensors: tensors of the file, by name.
         initial: tensors of the network before it is loaded.
-        made: provenance of the file.
+        provenance: provenance of the file.
     """
     inputs = {}
     for name, value in initial.items():
         if name.endswith((".input_scale", ".input_shift")):
             inputs[name] = value.new_full(value.shape, float(name.endswith("scale")))
     groups = [inputs, {name: value for name, value in inputs.items() if value.dim() == 1}]
-    if made == {"phase": "block_reconstruction"}:
+    if provenance == {"phase": "block_reconstruction"}:
         groups.append({name: x for name, x in initial.items() if name.endswith(".absorbed")})
     complete = dict(tensors)
     for group in groups:

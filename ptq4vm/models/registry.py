@@ -21,7 +21,7 @@ Factory = TypeVar("Factory", bound=Callable[..., MattingModel])
 _FACTORIES: dict[str, Callable[..., MattingModel]] = {}
 _TRAINED: dict[str, tuple[MattingModel, Choice]] = {}
 """Networks that a function of the user has returned with their weights, and that function."""
-_OWN_NETWORK = (
+_CUSTOM_NETWORK = (
     "For a network of your own, give --network my_file.make, a function that returns it by "
     "from_module (docs/your-network.md), or register it first."
 )
@@ -141,7 +141,7 @@ def create_model(
     """
     if name not in _FACTORIES:
         close = difflib.get_close_matches(name, _FACTORIES, n=1, cutoff=0.7)
-        hint = f"Did you mean {close[0]}?" if close else _OWN_NETWORK
+        hint = f"Did you mean {close[0]}?" if close else _CUSTOM_NETWORK
         raise PTQ4VMError(f"Unknown model {name!r}. Available: {', '.join(list_models())}. {hint}")
     factory = _FACTORIES[name]
     try:

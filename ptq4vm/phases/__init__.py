@@ -13,7 +13,7 @@ All phases follow these rules:
 
 * A resumed fit is bit-identical to an uninterrupted fit. Checkpoints are saved only between steps.
 * All gradient-based learning happens in ``training_step``.
-* The phase's ``contract`` is its resume fingerprint. It covers everything that affects the result,
+* The phase's ``fingerprint`` is compared on resume. It covers everything that affects the result,
   but no paths or devices.
 * ``fast_dev_run`` takes one step per BIQ epoch, or one GAC step, and writes no model.
 * Random numbers depend only on seed, step and rank. Reordering the random calls within a step

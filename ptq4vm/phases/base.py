@@ -1,73 +1,57 @@
 """Base module of the learning phases: float teacher, calibration data, checkpoints."""
 
-from collections.abc import Mapping
-from contextlib import ExitStack
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
 import torch
 from lightning.pytorch.strategies import DDPStrategy
-from lightning.pytorch.trainer.states import TrainerFn
 
-from ptq4vm.calibration import make_teacher, teacher_key
+from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.flow import create_flow
-from ptq4vm.graph import add_description, quantized_layers, save_quantized
+from ptq4vm.graph import add_description, save_quantized
 from ptq4vm.graph.convert import describe_bits
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
-from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
-from ptq4vm.metrics import Protocol, Scoring
-from ptq4vm.model_files import FINAL_CHECKPOINT
-from ptq4vm.models import fetch_weights, weights_checksum
+from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import (
-    CONTRACT,
+    FINGERPRINT,
     FORMAT_VERSION,
     INTERRUPTED,
     RETRAINED,
     TEACHER,
 )
-from ptq4vm.phases.fitting.folding import FoldingModule
 from ptq4vm.phases.fitting.gradients import average_step_, mean_losses
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
+from ptq4vm.phases.fitting.phase_checks import (
+    check_callbacks,
+    check_trainer,
+    require_new_output,
+    set_epochs,
+)
+from ptq4vm.phases.fitting.phase_state import PhaseState
 from ptq4vm.phases.fitting.progress import show_progress_
 from ptq4vm.phases.fitting.requeue import DeferredRequeue
 from ptq4vm.phases.fitting.resume_checks import describe_resumption, require_same_fit
-from ptq4vm.phases.fitting.resume_fingerprint import ResumeFingerprint, own_settings, to_jsonable
-from ptq4vm.phases.fitting.resume_position import reached, set_position_
+from ptq4vm.phases.fitting.resume_fingerprint import fit_seed, to_jsonable
+from ptq4vm.phases.fitting.resume_position import resume_position, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
 from ptq4vm.phases.fitting.stops import LastValidation, RefuseUnfinished, has_taken_last_step
-from ptq4vm.phases.fitting.teacher_student import TeacherStudentModule
-from ptq4vm.phases.fitting.trainer_checks import (
-    check_callbacks,
-    check_trainer,
-    is_fast_dev_run,
-    max_epochs,
-    require_new_output,
-    require_unused,
-    set_epochs,
-)
+from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, max_epochs, require_unused
 from ptq4vm.phases.loggers import drop_anonymous
 from ptq4vm.phases.recording.callbacks import add_recording_
-from ptq4vm.quantizers import QConfig, QuantizedLayer
-from ptq4vm.settings.defaults import Values
-from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import MattingClip, MattingOutput, Teacher
 from ptq4vm.utils import distributed
-from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.progress import print_notes
 
-_PUBLISHED_FLOW = ("raft_small", "raft_large")
 _SHORT_VALIDATION = 2
 """Frames per clip if BIQ validates after every block. All would take most of the time."""
 
 
-class PTQPhase(TeacherStudentModule, FoldingModule):
+class PTQPhase(PhaseState):
     """Base class of learning phases: has a float teacher and writes a quantized checkpoint.
 
     With any Trainer, a fit writes its model, its record and ``last.ckpt`` into the log folder, and
@@ -84,78 +68,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         output: quantized checkpoint to write; by default in the folder of the fit.
         scoring: as for :class:`MattingModule`.
     """
-
-    network: MattingModel
-    settings: FlowSettings
-    arguments: Mapping[str, Any] = {}
-    """Constructor arguments by name, if the phase was created from a configuration."""
-    checkpoint: Path | None = None
-    """The quantized model that the fit starts from, if any."""
-    optimizer_settings: Mapping[str, Any] = {}
-    """The configuration's ``optimizer`` and ``lr_scheduler``, which override the defaults."""
-    averaging: L.Callback | None = None
-    """The phase's built-in weight averaging (EMA) callback, if any."""
-    fit_clips: FitClips | None = None
-    """Clips that the running trainer scores, with the teacher's mattes."""
-    protocol: Protocol = "lr"
-    """Metric protocol for :attr:`fit_clips`; it depends on the frame size."""
-    validated_model: str | None = None
-    """Checksum of the model that was validated after the last step, if any was."""
-    requeue_folder: Path | None = None
-    """Folder for SLURM requeue checkpoints; by default, where Lightning looks for them."""
-    takes_loader = False
-    """True if a plain DataLoader of clips can replace the datamodule."""
-    epoch_is = "epoch"
-    """Name of the unit learned in an epoch, for messages."""
-    log_prefix = ""
-    """Prefix of logged names in a run with several fits, such as ``w4a4/gac/``."""
-    log_name = "fit"
-    """First part of the names of the logged training values."""
-    keeps_sequences = False
-    """True if training batches consist only of indices of calibration sequences."""
-    output_name = FINAL_CHECKPOINT
-    """Name of the model that a fit writes, if it is given no ``output``."""
-
-    _shown_loss = "loss"
-    """Name of the loss in the progress bar. The plain ``loss`` goes to no logger."""
-
-    def __init__(
-        self,
-        network: MattingModel,
-        qconfig: QConfig,  # with "| None", jsonargparse makes None the default of subclasses
-        teacher: MattingModel,
-        settings: FlowSettings,
-        output: PathOption | None,
-        scoring: Scoring = "float",
-    ) -> None:
-        super().__init__(network, teacher, scoring)
-        self.qconfig: QConfig | None = qconfig
-        self._teacher_key = teacher_key(teacher)
-        self._fingerprint = ResumeFingerprint(self._teacher_key)
-        self._probe = take_probe(teacher)
-        require_alpha(self._probe, teacher.name)
-        self.output = None if output is None else Path(output).expanduser()
-        weights = settings.flow_weights
-        if weights is not None and str(weights) in _PUBLISHED_FLOW:
-            weights = fetch_weights(str(weights))
-        self.flow = create_flow(settings.flow, weights)
-        self.settings = settings
-        self.chosen: Values = {}
-        """The values that the phase has chosen for settings that were left out."""
-        self.has_chosen_output = False
-        self._in_memory: list[MattingModel] = []
-        """The float network, if no file has its weights. The list hides it from Lightning."""
-        self._fit = ExitStack()
-        self.reached = (0, 0)
-        """Resume position: the epoch and the number of batches finished in it."""
-        self._retrained: list[str] = []
-        """Result of :func:`retrained_blocks`; checkpoints pass it on to later phases."""
-        self._as_written: dict[str, MattingModel] = {}
-        """The folded network that replaces ``network`` during the last validation."""
-        self._losses: dict[str, torch.Tensor] = {}
-        """This rank's losses of the step, until the ranks average them."""
-        self._trainer_id: int | None = None
-        """Identity of the Trainer that has last fitted this phase."""
 
     # ---- Lightning's hooks, in the order of a fit ------------------------------------------------
 
@@ -202,7 +114,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         self._log_data_apart()
         distributed.introduce(jointly=stage != "predict")  # in predict, ranks finish independently
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
-        self.reached = (0, 0)
+        self.resume_position = (0, 0)
         if self.matting_data is None and (self.takes_loader or stage != "fit"):
             return
         # Evaluation needs no calibration set, and the teacher only for the built-in cut-outs.
@@ -295,8 +207,8 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add the resume fingerprint, and the metadata that `ptq4vm.load_model` needs."""
         super().on_save_checkpoint(checkpoint)
-        contract = self.contract(self.trainer, self.matting_data, "fit")
-        checkpoint[CONTRACT] = {"format_version": FORMAT_VERSION, **contract}
+        fingerprint = self.fingerprint(self.trainer, self.matting_data, "fit")
+        checkpoint[FINGERPRINT] = {"format_version": FORMAT_VERSION, **fingerprint}
         if self._probe is not None:
             checkpoint[TEACHER] = self._probe
         if self.trainer.interrupted and not self._is_finished:
@@ -304,7 +216,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         if self._retrained:
             checkpoint[RETRAINED] = self._retrained
         add_description(checkpoint, [*self._unfolded, self.network][0], self.qconfig)
-        arguments = to_jsonable({**self.hparams, **own_settings(self)})
+        arguments = to_jsonable({**self.hparams, **self.custom_settings()})
         # The weights were passed in memory; loading checks the default weights.
         if arguments.get("weights") is None:
             arguments.pop("weights", None)
@@ -323,18 +235,14 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             self._require_same(
                 checkpoint, self.trainer.ckpt_path, self.trainer, self.matting_data, "fit"
             )
-            epoch, batches = reached(checkpoint)
+            epoch, batches = resume_position(checkpoint)
             # Checkpoints have no gradients, so the batches of an unfinished step are repeated.
-            self.reached = epoch, batches - batches % self.trainer.accumulate_grad_batches
-            set_position_(checkpoint, *self.reached)
+            self.resume_position = epoch, batches - batches % self.trainer.accumulate_grad_batches
+            set_position_(checkpoint, *self.resume_position)
         else:
             self._require_same(checkpoint, "The checkpoint", None, None, "test")
 
     # ---- settings that are left out --------------------------------------------------------------
-
-    def defaults(self) -> Values:
-        """Return the defaults of the data, and ``max_epochs``; see `ptq4vm.settings.defaults`."""
-        return {"max_epochs": 1}
 
     def choose_data(self, data: VideoMattingDataModule, validation_interval: int | None) -> None:
         """Choose the data settings that are left out.
@@ -343,7 +251,7 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             data: the datamodule, which is changed in place.
             validation_interval: the Trainer's ``check_val_every_n_epoch``.
         """
-        defaults = {**self.defaults(), "seed": self._fingerprint.seed(data)}
+        defaults = {**self.defaults(), "seed": fit_seed(data)}
         if self.epochs is not None and validation_interval == 1:
             defaults["val_frames"] = _SHORT_VALIDATION
         chosen = data.choose(defaults, self._teacher[0])
@@ -356,21 +264,6 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
             require_new_output(self, self.trainer)
 
     # ---- resuming --------------------------------------------------------------------------------
-
-    def contract(
-        self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
-    ) -> dict[str, Any]:
-        """Return the resume fingerprint: everything that affects the result, as JSON values.
-
-        Files are represented by their content. Paths, devices, loggers and data loading workers are
-        excluded, since they may differ when a fit is resumed. For stages other than ``fit``, the
-        fingerprint has only the settings of the network itself.
-        """
-        return self._fingerprint.describe(self, trainer, data, stage)
-
-    def _classes(self) -> list[type]:
-        """Return the classes whose code affects what the phase learns."""
-        return [type(self)]
 
     def check(
         self,
@@ -412,90 +305,12 @@ class PTQPhase(TeacherStudentModule, FoldingModule):
         data: VideoMattingDataModule | None,
         stage: str,
     ) -> None:
-        contract = self.contract(trainer, data, stage)
-        require_same_fit(checkpoint, path, self, self._teacher[0], contract, fitting=stage == "fit")
+        fingerprint = self.fingerprint(trainer, data, stage)
+        require_same_fit(
+            checkpoint, path, self, self._teacher[0], fingerprint, fitting=stage == "fit"
+        )
 
-    # ---- properties and helpers ------------------------------------------------------------------
-
-    @property
-    def model_bits(self) -> str:
-        """Bits of the network, such as ``W8A8``."""
-        return "W32A32" if self.qconfig is None else self.qconfig.bits
-
-    @property
-    def needs_many_people(self) -> bool:
-        """Whether the model generalizes poorly if it is calibrated on few people."""
-        return self.qconfig is None or self.qconfig.fewest_activation_bits <= 4
-
-    @property
-    def epochs(self) -> int | None:
-        """Number of epochs that a fit must have; None if the trainer may choose."""
-        return None
-
-    @property
-    def finished_layers(self) -> dict[str, QuantizedLayer]:
-        """The layers that the current epoch has trained to its end, by name."""
-        return quantized_layers(self.network)
-
-    @property
-    def seed(self) -> int:
-        """Seed for the batch order, the QDrop masks and the frame windows.
-
-        This is the seed of ``lightning.seed_everything``, or the datamodule's seed if none was set.
-        The choice of clips always depends on the datamodule's seed.
-        """
-        return self._fingerprint.seed(self.matting_data)
-
-    @property
-    def matting_data(self) -> VideoMattingDataModule | None:
-        """Datamodule of the running trainer; None if it has a DataLoader or another datamodule."""
-        datamodule = self.trainer.datamodule  # type: ignore[attr-defined]
-        return datamodule if isinstance(datamodule, VideoMattingDataModule) else None
-
-    @property
-    def calibration(self) -> VideoMattingDataModule:
-        """Datamodule of the running trainer; raises unless it is a VideoMattingDataModule."""
-        if self.matting_data is None:
-            raise PTQ4VMError(
-                f"{type(self).__name__} needs the float model's cached outputs, which a DataLoader "
-                "lacks. Pass a VideoMattingDataModule; its source can be a class of yours."
-            )
-        return self.matting_data
-
-    @property
-    def is_fitting(self) -> bool:
-        """Whether a trainer runs a fit of this module."""
-        return self._has_trainer and self.trainer.state.fn == TrainerFn.FITTING
-
-    @property
-    def _has_trainer(self) -> bool:
-        try:
-            return self.trainer is not None
-        except RuntimeError:  # there is no trainer, as in load_from_checkpoint
-            return False
-
-    @property
-    def in_memory_weights(self) -> MattingModel | None:
-        """The float network if it was given as an object, for a later phase; else None."""
-        return next(iter(self._in_memory), None)
-
-    def fitted_model(self) -> Path:
-        """Return the file of the model that this phase has written.
-
-        Raises:
-            PTQ4VMError: The phase hasn't finished a fit.
-        """
-        if not self._is_finished or self.output is None:
-            raise PTQ4VMError(
-                f"This {type(self).__name__} has written no model yet. Fit it first, without "
-                "fast_dev_run."
-            )
-        return self.output
-
-    def save_settings(self, **arguments: Any) -> None:
-        """Save these arguments and the settings as JSON-serializable hyperparameters."""
-        settings = {**arguments, "scoring": self.scoring, **asdict(self.settings)}
-        self.save_hyperparameters(to_jsonable(settings))
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def _make_teacher(self, network: MattingModel) -> Teacher:
         """Wrap a copy of the float network, reusing our output fingerprint to save a CPU pass."""

@@ -8,7 +8,7 @@ from torch import Generator, Tensor
 
 _STRIDE = 16
 """Stride of the coarsest feature map in frame pixels; crops are aligned to it."""
-_EDGE_SHARE = 0.85
+_EDGE_FRACTION = 0.85
 """Fraction of the crops centered on an edge. The other crops keep the background clean."""
 
 
@@ -25,7 +25,7 @@ def draw_crop(
     """
     height, width = max(feature.shape[-2:] for feature in features.values())
     is_edge = (pha[0] > 0.03) & (pha[0] < 0.97)
-    if not is_edge.any() or torch.rand((), generator=generator) > _EDGE_SHARE:
+    if not is_edge.any() or torch.rand((), generator=generator) > _EDGE_FRACTION:
         is_edge = torch.ones_like(is_edge)
     places = is_edge.nonzero()
     place = places[torch.randint(len(places), (), generator=generator)]

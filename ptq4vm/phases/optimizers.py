@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import lightning.pytorch as L
 import torch
@@ -15,10 +15,8 @@ from ptq4vm.quantizers import (
     QuantizedLayer,
     find_rounding,
 )
+from ptq4vm.settings.phases import ReconstructionSettings
 from ptq4vm.utils.progress import print_notes
-
-if TYPE_CHECKING:
-    from ptq4vm.phases.biq.method import ReconstructionSettings
 
 _MOMENTUM = 0.9
 _ITERATIONS = 5
@@ -68,7 +66,7 @@ def report_unchanged_weights(trainer: L.Trainer, name: str, rate: float) -> None
 
 def make_optimizer(
     layers: Iterable[QuantizedLayer],
-    settings: "ReconstructionSettings",
+    settings: ReconstructionSettings,
     retrained: Sequence[dict[str, Any]] = (),
 ) -> torch.optim.Adam:
     """Return Adam for these layers, with the groups ``rounding``, ``affine`` and ``scales``.
@@ -149,7 +147,7 @@ def _inverse_scale(log_scale: Tensor) -> float:
 def set_learning_rates(
     optimizer: torch.optim.Optimizer,
     layers: Sequence[QuantizedLayer],
-    settings: "ReconstructionSettings",
+    settings: ReconstructionSettings,
     progress: float,
 ) -> None:
     """Apply cosine decay to a block's learning rates; some roundings keep a constant rate.

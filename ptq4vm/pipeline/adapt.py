@@ -113,8 +113,10 @@ def _settings(checkpoint: Path, qconfig: QConfig, steps: int) -> QuantizeSetting
         "adapted": Method("adapted to this clip", start="before"),
     }
     epochs = math.ceil(steps / _SEQUENCES)
-    plan = replace(qconfig, bits=QConfig().bits)
-    return QuantizeSettings((qconfig.bits,), rows=rows, qconfig=plan, gac=_GAC, gac_epochs=epochs)
+    quantizers = replace(qconfig, bits=QConfig().bits)
+    return QuantizeSettings(
+        (qconfig.bits,), rows=rows, qconfig=quantizers, gac=_GAC, gac_epochs=epochs
+    )
 
 
 def _data(clip: Path) -> VideoMattingDataModule:

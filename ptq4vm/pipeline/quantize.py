@@ -138,14 +138,14 @@ def quantize(
     require_alpha(probe, teacher.name)
     for method in settings.methods.values():
         if method.start is None and method.checkpoint is None:
-            for plan in settings.plans(method).values():
-                check_qconfig(teacher, plan)
+            for qconfig in settings.qconfigs(method).values():
+                check_qconfig(teacher, qconfig)
     origin = str(weights) if isinstance(network, str) else None
     if settings.slim_steps:
         require_slimmable(teacher, settings.slim)
     ratio = teacher.downsample_ratio
     described = describe_run(teacher.name, origin, ratio, settings, data, trainer)
-    plans = settings.run_plans()
+    qconfigs = settings.run_qconfigs()
     run = Run(output, data, trainer, settings.scoring)
     threads = torch.get_num_threads()
 
@@ -163,17 +163,17 @@ def quantize(
 
     run.launch()
     run.use(distributed.gather(run.folder)[0])  # only rank 0 has looked for running jobs
-    with requeue_on_signal(trainer), run.owned(), teacher.evaluating():
+    with requeue_on_signal(trainer), run.locked(), teacher.evaluating():
         if export and settings.target is not None:
             check_exportable(teacher, ExportOptions(settings.target))
         distributed.run_on_main(claim, run.folder, described, probe)
         distributed.run_on_main(run.begin, teacher, settings)
 
         # Build the calibration set, with mattes of the float model and optical flow.
-        has_few_bits = any(plan.fewest_activation_bits <= 4 for plan in plans.values())
+        has_few_bits = any(qconfig.fewest_activation_bits <= 4 for qconfig in qconfigs.values())
         run.prepare(teacher, needs_many_people=has_few_bits or settings.slim_steps > 0)
-        if AUTO in plans:
-            plans[AUTO] = _choose_bits(run, teacher, plans[AUTO], settings.auto_budget)
+        if AUTO in qconfigs:
+            qconfigs[AUTO] = _choose_bits(run, teacher, qconfigs[AUTO], settings.auto_budget)
         frame_size = size or choose_size(teacher, data.size)
 
         # Quantize by BIQ, then GAC, and score each model.
@@ -182,10 +182,11 @@ def quantize(
         models = _float_options(teacher, origin)
         if settings.slim_steps:
             models["model.slim"] = _learn_slim_decoder(run, models, settings)
-        for bits, plan in plans.items():
+        for bits, of_run in qconfigs.items():
             folder = run.folder / bits.lower()
             for key, method in settings.methods.items():
-                path, qconfig = folder / f"{key}.safetensors", settings.row_plan(plan, method)
+                path = folder / f"{key}.safetensors"
+                qconfig = settings.row_qconfig(of_run, method)
                 start = None if method.start is None else folder / f"{method.start}.safetensors"
                 if method.checkpoint is not None:
                     distributed.run_on_main(take_checkpoint, method.checkpoint, path)
@@ -196,13 +197,13 @@ def quantize(
                         arguments |= {"qconfig": qconfig.to_dict(), "target": None}
                     else:
                         arguments["checkpoint"] = start
-                    given = models if start is None else {"model.weights": origin or teacher}
-                    run.fit(path, method.title, config, given, settings.scaled)
+                    of_row = models if start is None else {"model.weights": origin or teacher}
+                    run.fit(path, method.title, config, of_row, settings.scaled)
                 quantized = run.load(path, start, qconfig)
                 rows.append(run.score(path.with_suffix(".json"), method.title, *quantized, bits))
             distributed.run_on_main(_write_result, run.folder, rows, settings)
             run.progress.announce(f"ready       {folder / FINAL_CHECKPOINT}")
-        result = describe_result(run.folder, list(plans), rows, noise, models={})
+        result = describe_result(run.folder, list(qconfigs), rows, noise, models={})
 
         # Rank 0 writes the results. The other ranks exit and free their GPUs.
         is_first = distributed.rank() == 0
@@ -273,18 +274,18 @@ def _require_runtime(target: TargetName | None, size: tuple[int, int] | None) ->
         require_runtime(target)
 
 
-def _choose_bits(run: Run, teacher: MattingModel, plan: QConfig, budget: float) -> QConfig:
-    """Return ``plan`` with per-layer bit widths. Sensitivities are cached in the run folder."""
+def _choose_bits(run: Run, teacher: MattingModel, qconfig: QConfig, budget: float) -> QConfig:
+    """Return ``qconfig`` with per-layer bit widths. Sensitivities are cached in the run folder."""
     run.progress.say("AUTO: measuring how sensitive each layer is")
     path = run.folder / AUTO / "sensitivity.json"
     bits = (BASE_BITS, *CANDIDATE_BITS)
     with run.on_device(teacher), WorkBar(transient=True) as progress:
         # All ranks repeat the measurement: waiting ranks would exceed the process group's timeout.
         sensitivity = distributed.gather(
-            measure_sensitivity(teacher, run.data, bits, plan, path=path, progress=progress)
+            measure_sensitivity(teacher, run.data, bits, qconfig, path=path, progress=progress)
         )[0]
     # Bits set by the user take precedence.
-    return replace(plan, layer_bits={**choose_bits(sensitivity, budget=budget), **plan.layer_bits})
+    return replace(qconfig, layer_bits=choose_bits(sensitivity, budget=budget) | qconfig.layer_bits)
 
 
 def _write_result(folder: Path, rows: Sequence[ResultRow], settings: QuantizeSettings) -> None:

@@ -183,8 +183,8 @@ def find_range(values: Tensor, spec: QuantSpec) -> tuple[Tensor, Tensor]:
         cut = round(0.0005 * last)
         return ordered[:, cut], ordered[:, last - cut]
     if spec.range_method != "mse":
-        own_class, arguments = find_class(spec.range_method, RangeFinder)
-        return own_class(**arguments).find_range(values, spec)  # type: ignore[no-any-return]
+        custom_class, arguments = find_class(spec.range_method, RangeFinder)
+        return custom_class(**arguments).find_range(values, spec)  # type: ignore[no-any-return]
     if not values.is_cpu:
         return _search_mse(values, spec)
     lows, highs = [], []

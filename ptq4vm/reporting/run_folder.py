@@ -110,7 +110,7 @@ class _Start(TypedDict):
     git: NotRequired[_Git | None]
     machine: NotRequired[str]
     versions: NotRequired[dict[str, str]]
-    own_modules: NotRequired[dict[str, str]]
+    custom_modules: NotRequired[dict[str, str]]
 
 
 class Record(TypedDict, total=False):
@@ -444,7 +444,7 @@ def record_start(folder: Path, facts: dict[str, Any], time: str) -> None:
 def describe_start(time: str) -> dict[str, Any]:
     """Return commit, versions, machine and command of this process, which began at ``time``."""
     start = {"time": time, "git": _git(), "machine": platform.platform(), "versions": _versions()}
-    start["own_modules"] = _own_modules()
+    start["custom_modules"] = _custom_modules()
     if Path(sys.argv[0]).stem in ("ptq4vm", "__main__"):  # and not a script, or a notebook
         start["command"] = format_command("ptq4vm", *sys.argv[1:])
     return start
@@ -497,7 +497,7 @@ def _versions() -> dict[str, str]:
     return versions
 
 
-def _own_modules() -> dict[str, str]:
+def _custom_modules() -> dict[str, str]:
     """Return the digests of all imported Python files that belong to no installed package.
 
     These are the user's: classes that a configuration names, and a script that calls ptq4vm.

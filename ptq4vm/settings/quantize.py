@@ -85,7 +85,7 @@ class QuantizeSettings:
     Example:
         >>> from ptq4vm import QuantizeSettings
         >>> settings = QuantizeSettings(bits=["W4A8"], target="openvino", gac_epochs=4)
-        >>> settings.plans()["W4A8"].depthwise_granularity
+        >>> settings.qconfigs()["W4A8"].depthwise_granularity
         'per_channel'
     """
 
@@ -150,23 +150,25 @@ class QuantizeSettings:
     def _check_methods(self) -> None:
         """Refuse methods that contradict the quantizers or the target."""
         check_rows(self.methods)
-        runs = self.run_plans().values()
-        plans = [with_changes(plan, method) for method in self.methods.values() for plan in runs]
-        if not any(plan.uses_weight_grid for plan in plans):
-            plans[0].require_used()
+        runs = self.run_qconfigs().values()
+        qconfigs = [
+            with_changes(qconfig, method) for method in self.methods.values() for qconfig in runs
+        ]
+        if not any(qconfig.uses_weight_grid for qconfig in qconfigs):
+            qconfigs[0].require_used()
         for method in self.methods.values():
             self._check_method(method)
         if self.target is not None:
-            for label, plan in self.final_plans().items():
-                find_target(self.target).require(plan, f"the result for {label}")
+            for label, qconfig in self.final_qconfigs().items():
+                find_target(self.target).require(qconfig, f"the result for {label}")
 
     def _check_method(self, method: Method) -> None:
         options = self.options(method)
-        for plan in self.plans(method).values():
+        for qconfig in self.qconfigs(method).values():
             if isinstance(options, BlockReconstructionSettings):
-                options.require_placement(plan)
+                options.require_placement(qconfig)
             if "weight_grid" in method.qconfig:
-                replace(plan, weight_grid=method.qconfig["weight_grid"]).require_used()  # type: ignore[arg-type]
+                replace(qconfig, weight_grid=method.qconfig["weight_grid"]).require_used()  # type: ignore[arg-type]
 
     def scaled(self, count: int) -> int:
         """Return ``scale`` times a count, rounded, at least 1.
@@ -218,16 +220,16 @@ class QuantizeSettings:
 
     def _shared_choices(self) -> dict[str, Any]:
         """Return the quantizers for the target, and the defaults if all rows have the same."""
-        (bits, plan), *others = self.run_plans().items()
+        (bits, qconfig), *others = self.run_qconfigs().items()
         options = [self.options(row) for row in self.methods.values() if row.start is None]
         solves = self.block_reconstruction.solves
         if others or any(row.solves != solves for row in options):  # type: ignore[union-attr]
-            return {"qconfig": asdict(replace(plan, bits=self.qconfig.bits))}
+            return {"qconfig": asdict(replace(qconfig, bits=self.qconfig.bits))}
         steps, batch_size, total = self.block_counts(_NO_CHANGES, bits)
-        plan = plan.chosen(self.block_reconstruction.defaults(plan.bits)["weight_grid"])
+        qconfig = qconfig.chosen(self.block_reconstruction.defaults(qconfig.bits)["weight_grid"])
         return {
-            "qconfig": asdict(replace(plan, bits=self.qconfig.bits)),
-            "block_reconstruction": asdict(self.block_reconstruction.chosen(plan.bits)),
+            "qconfig": asdict(replace(qconfig, bits=self.qconfig.bits)),
+            "block_reconstruction": asdict(self.block_reconstruction.chosen(qconfig.bits)),
             "block_steps": steps,
             "block_batch_size": batch_size,
             "block_global_batch_size": total,
@@ -264,7 +266,7 @@ class QuantizeSettings:
         if method.global_batch_size is not None:
             stated |= {"batch_size": 1, "global_batch_size": method.global_batch_size}
         options = cast(BlockReconstructionSettings, self.options(method))
-        defaults = options.defaults(self.run_plans()[bits].bits)
+        defaults = options.defaults(self.run_qconfigs()[bits].bits)
         data = choose_data(defaults, {name: x for name, x in stated.items() if x != AUTO}, network)
         return data["steps_per_epoch"], data["batch_size"], data["global_batch_size"]
 
@@ -273,11 +275,11 @@ class QuantizeSettings:
         total = choose_global_batch(batch_size, total)
         return self.scaled(batch_size), total and self.scaled(total)
 
-    def run_plans(self) -> dict[str, QConfig]:
+    def run_qconfigs(self) -> dict[str, QConfig]:
         """Return the qconfig for each of ``bits``, before any method overrides it.
 
         ``auto`` gets the W4A4 qconfig. ``weight_grid`` is kept even at 8 bits, since a method may
-        lower the bit width; see :meth:`row_plan`.
+        lower the bit width; see :meth:`row_qconfig`.
         """
         target = None if self.target is None else find_target(self.target)
         qconfig = self.qconfig if target is None else target.fit(self.qconfig)
@@ -285,23 +287,25 @@ class QuantizeSettings:
             name: replace(qconfig, bits=BASE_BITS if name == AUTO else name) for name in self.bits
         }
 
-    def plans(self, method: Method = _NO_CHANGES) -> dict[str, QConfig]:
+    def qconfigs(self, method: Method = _NO_CHANGES) -> dict[str, QConfig]:
         """Return the qconfig for each of ``bits``, with the overrides of ``method`` if given."""
-        return {bits: self.row_plan(plan, method) for bits, plan in self.run_plans().items()}
+        return {
+            bits: self.row_qconfig(qconfig, method) for bits, qconfig in self.run_qconfigs().items()
+        }
 
-    def row_plan(self, plan: QConfig, method: Method) -> QConfig:
-        """Return the qconfig of a row, for one of :meth:`run_plans`."""
-        plan, options = with_changes(plan, method), self.options(method)
+    def row_qconfig(self, qconfig: QConfig, method: Method) -> QConfig:
+        """Return the qconfig of a row, for one of :meth:`run_qconfigs`."""
+        qconfig, options = with_changes(qconfig, method), self.options(method)
         if isinstance(options, BlockReconstructionSettings):
-            plan = plan.chosen(options.defaults(plan.bits)["weight_grid"])
-        return plan.used()
+            qconfig = qconfig.chosen(options.defaults(qconfig.bits)["weight_grid"])
+        return qconfig.used()
 
-    def final_plans(self) -> dict[str, QConfig]:
+    def final_qconfigs(self) -> dict[str, QConfig]:
         """Return the quantization configuration of the last method for each of ``bits``."""
         *_, method = self.methods.values()
         while method.start is not None:
             method = self.methods[method.start]
-        return self.plans(method)
+        return self.qconfigs(method)
 
     def options(self, method: Method) -> BlockReconstructionSettings | GACSettings:
         """Return the settings of a method's phase.
@@ -373,14 +377,14 @@ def _canonical(bits: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-def with_changes(plan: QConfig, method: Method) -> QConfig:
+def with_changes(qconfig: QConfig, method: Method) -> QConfig:
     """Return a qconfig with the overrides of a method applied.
 
     Raises:
         PTQ4VMError: The method changes a setting that doesn't exist.
     """
     changes = method.arguments.get("qconfig", {}) | method.qconfig
-    return _replaced(plan, changes, f"qconfig of the method {method.title!r}")
+    return _replaced(qconfig, changes, f"qconfig of the method {method.title!r}")
 
 
 def _replaced(settings: Settings, changes: Mapping[str, Any], where: str) -> Settings:

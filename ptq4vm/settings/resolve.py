@@ -64,7 +64,7 @@ def resolve(
     layers = [*with_fits(default), *_shared_by_rows(files, options), *with_fits(files)]
     argv = []
     for layer in layers:
-        run = _read_run(layer, own_clips=clips is not None) if isinstance(layer, Path) else layer
+        run = _read_run(layer, custom_clips=clips is not None) if isinstance(layer, Path) else layer
         argv.append(f"--config={layer if run is None else json.dumps(run, default=str)}")
     argv += ["--base=null", "--fits=null"]  # these files are included above
     if clips == _BUILTIN and not Path(_BUILTIN).exists():
@@ -101,7 +101,8 @@ def with_fits(files: Sequence[Path]) -> Iterator[Layer]:
 
 def _shared_by_rows(files: Sequence[Path], options: Sequence[str]) -> Iterator[Layer]:
     """Yield the bits, the target and the clips of the rows' fit files; the first row's last."""
-    folder, rows = Path(), {}
+    folder = Path()
+    rows: dict[str, Any] = {}
     for source in read_sources([*(f"--config={file}" for file in files), *options]):
         if isinstance(given := source.settings.get("rows"), dict):
             if source.file is not None:
@@ -137,7 +138,7 @@ def add_job_settings(parser: ArgumentParser) -> None:
     parser.add_class_arguments(QuantizeSettings)
 
 
-def _read_run(path: Path, own_clips: bool) -> dict[str, Any] | None:
+def _read_run(path: Path, custom_clips: bool) -> dict[str, Any] | None:
     """Convert a run's ``settings.json``, of any version, to a config; None for other files."""
     stored = read_settings(path)
     data = stored.get("data")
@@ -145,7 +146,7 @@ def _read_run(path: Path, own_clips: bool) -> dict[str, Any] | None:
         return None
     stored = upgrade("run", stored, path)
     try:
-        settings = settings_of_run(path, own_clips, stored)
+        settings = settings_of_run(path, custom_clips, stored)
         if settings is None:
             return None
         if AUTO not in settings["bits"]:

@@ -169,7 +169,7 @@ def _remove_made() -> None:
 
 
 @contextmanager
-def owned(place: Path, folder: bool = False) -> Iterator[None]:
+def locked(place: Path, folder: bool = False) -> Iterator[None]:
     """Use a file or folder exclusively among processes, inside the context.
 
     This locks a hidden file. The system releases the lock when the process ends in any way.
@@ -200,12 +200,12 @@ def owned(place: Path, folder: bool = False) -> Iterator[None]:
             lock.release()
 
 
-def is_owned(folder: Path) -> bool:
-    """Return whether a running process uses a folder through :func:`owned`."""
+def is_locked(folder: Path) -> bool:
+    """Return whether a running process uses a folder through :func:`locked`."""
     if not (folder / ".lock").exists():
         return False
     try:
-        with owned(folder, folder=True):
+        with locked(folder, folder=True):
             return False
     except OutputError:
         return True

@@ -11,7 +11,7 @@ from ptq4vm.parsing.options import TRUST, console, make_parser, parse_settings
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.qconfig import QConfig, canonical_bits
-from ptq4vm.utils.files import atomic_write, owned
+from ptq4vm.utils.files import atomic_write, locked
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.video.signature import is_signed, sign
 
@@ -87,7 +87,7 @@ def _sensitivity(
     model = float_network(open_network(network), weights=weights, downsample_ratio=downsample_ratio)
     model.to(pick_device(device))
     print_device(model.runs_on)
-    with owned(output, folder=True), WorkBar(console=console) as bar:
+    with locked(output, folder=True), WorkBar(console=console) as bar:
         console.print(*data.describe(), soft_wrap=True)
         data.attach(make_teacher(model), create_flow("dis"), bar)
         sensitivity = measure_sensitivity(model, data, widths, qconfig, sequences, path, bar)

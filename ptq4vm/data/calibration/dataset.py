@@ -14,7 +14,7 @@ from torch.nn import functional
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, Dataset
 
-from ptq4vm.data.calibration.sampling import SequencePlace
+from ptq4vm.data.calibration.sampling import SequencePosition
 from ptq4vm.data.calibration.transforms import (
     CameraAugmentation,
     ClipAugmentation,
@@ -54,22 +54,24 @@ def exact_visibility(pha: Tensor, flow: Tensor) -> Tensor:
     rows = torch.arange(height, device=flow.device)
     columns = torch.arange(width, device=flow.device)
     y, x = torch.meshgrid(rows, columns, indexing="ij")
-    place = torch.stack([x, y], dim=-1) + flow.permute(0, 2, 3, 1)
+    position = torch.stack([x, y], dim=-1) + flow.permute(0, 2, 3, 1)
     size = torch.tensor([width, height], device=flow.device)
-    is_inside = ((place >= 0) & (place <= size - 1)).all(dim=-1)[:, None]
-    grid = (2 * place + 1) / size - 1
+    is_inside = ((position >= 0) & (position <= size - 1)).all(dim=-1)[:, None]
+    grid = (2 * position + 1) / size - 1
     before = functional.grid_sample(pha[:-1], grid, padding_mode="border", align_corners=False)
     is_alike = (before - pha[1:]).abs() < 0.1
     return (is_inside & is_alike).float()
 
 
-def compose_sequence(place: SequencePlace, settings: DataSettings, number: int) -> MattingClip:
+def compose_sequence(
+    position: SequencePosition, settings: DataSettings, number: int
+) -> MattingClip:
     """Read and augment a sampled sequence, as (T, C, H, W) floats.
 
     Alpha and foreground are included only if ``settings.labels`` is set. The augmentation seed is
     derived from ``settings.seed`` and ``number``, the index of the sequence in the set.
     """
-    source, clip, start = place
+    source, clip, start = position
     stop = start + settings.seq_length
     seed = derive_seed(settings.seed, number)
     is_whole = settings.framing == "whole"
@@ -95,26 +97,26 @@ def _default_augmentation(is_whole: bool) -> ClipAugmentation:
     return CameraAugmentation() if is_whole else ClipAugmentation()
 
 
-def has_exact_flow(places: list[SequencePlace], settings: DataSettings) -> bool:
+def has_exact_flow(positions: list[SequencePosition], settings: DataSettings) -> bool:
     """Return whether the exact flow of the sources is used.
 
     Exact flow counts as a label. Augmenting or enlarging the frames invalidates it.
     """
     untouched = settings.labels and not settings.augment and settings.enlarge <= 1
-    return untouched and all(place.source.exact_flow for place in places)
+    return untouched and all(position.source.exact_flow for position in positions)
 
 
 def compose_tensors(
-    places: list[SequencePlace], settings: DataSettings, number: int
+    positions: list[SequencePosition], settings: DataSettings, number: int
 ) -> dict[str, Tensor]:
     """Return a sequence's tensors in storage format. Flow is included only if it is exact."""
-    clip = compose_sequence(places[number], settings, number)
+    clip = compose_sequence(positions[number], settings, number)
     stored = {}
     for name in ("src", "pha", "fgr"):
         frames = getattr(clip, name)
         if frames is not None:
             stored[name] = (frames * 255).round().to(torch.uint8)
-    if not has_exact_flow(places, settings):
+    if not has_exact_flow(positions, settings):
         return stored
     if clip.flow is None or clip.pha is None:
         raise TypeError(f"Expected exact flow and alpha of clip {clip.name}, got none.")
@@ -123,32 +125,35 @@ def compose_tensors(
 
 
 def prefetch_sequences(
-    places: list[SequencePlace], settings: DataSettings, numbers: list[int], on_gpu: bool = False
+    positions: list[SequencePosition],
+    settings: DataSettings,
+    numbers: list[int],
+    on_gpu: bool = False,
 ) -> Iterator[dict[str, Tensor]]:
     """Yield the tensors of the given sequences in order, prefetched by ``num_workers`` workers.
 
     If the float model runs on a GPU (``on_gpu``), the calling process composes the ``CutOuts``
     sequences itself. A forked worker would have to run the model on one CPU core.
     """
-    own = {number for number in numbers if on_gpu and isinstance(places[number].source, CutOuts)}
+    own = {number for number in numbers if on_gpu and isinstance(positions[number].source, CutOuts)}
     others = [number for number in numbers if number not in own]
     loader = DataLoader(
         others,  # type: ignore[arg-type, var-annotated]
         batch_size=None,
-        collate_fn=partial(compose_tensors, places, settings),  # type: ignore[arg-type]
+        collate_fn=partial(compose_tensors, positions, settings),  # type: ignore[arg-type]
         generator=Generator(),  # leave the global generator unchanged
         **worker_options(
             settings.num_workers or 0 if others else 0,
-            lambda: compose_tensors(places, settings, others[0]),
+            lambda: compose_tensors(positions, settings, others[0]),
         ),
     )
     composed = iter(loader)
     for number in numbers:
-        yield compose_tensors(places, settings, number) if number in own else next(composed)
+        yield compose_tensors(positions, settings, number) if number in own else next(composed)
 
 
 def build_sequences(
-    places: list[SequencePlace],
+    positions: list[SequencePosition],
     settings: DataSettings,
     key: Mapping[str, Any],
     teacher: Teacher,
@@ -167,7 +172,7 @@ def build_sequences(
     up on ``settle`` frames of the sequence, looped back and forth.
 
     Args:
-        places: Locations of the sequences.
+        positions: Locations of the sequences.
         settings: As for :func:`compose_sequence`.
         key: JSON-serializable values that determine the sequences; part of the cache key.
         teacher: Float network.
@@ -180,28 +185,30 @@ def build_sequences(
     Raises:
         PTQ4VMError: A source can't be read or the folder can't be written.
     """
-    flow_key = "exact" if has_exact_flow(places, settings) else flow.key
+    flow_key = "exact" if has_exact_flow(positions, settings) else flow.key
     weights, mark, probe = teacher.key.partition(PROBED)
     key = {**key, "teacher": weights, "flow": flow_key, "format": FORMAT_VERSION}
     folder = make_folder(folder / teacher.cache_folder / f"{short_hash(key)}{mark}{probe}")
-    sequences = CalibrationSet(folder, len(places), files)
-    share = distributed.shard(range(len(places)))
+    sequences = CalibrationSet(folder, len(positions), files)
+    shard = distributed.shard(range(len(positions)))
     missing = []
-    for done, number in enumerate(share):
+    for done, number in enumerate(shard):
         if progress is not None:
-            progress(done, len(share), f"looking for {what}")
+            progress(done, len(shard), f"looking for {what}")
         if not sequences.files.is_whole(sequences.folder / file_name(number), _REQUIRED_TENSORS):
             missing.append(number)
-    drawn = prefetch_sequences(places, settings, missing, on_gpu=bool(teacher.cache_folder))
-    order = torch.randperm(len(places), generator=Generator().manual_seed(settings.seed)).tolist()
-    settled = set(order[: len(places) // 2])
-    for done, number in enumerate(share):
+    drawn = prefetch_sequences(positions, settings, missing, on_gpu=bool(teacher.cache_folder))
+    order = torch.randperm(
+        len(positions), generator=Generator().manual_seed(settings.seed)
+    ).tolist()
+    settled = set(order[: len(positions) // 2])
+    for done, number in enumerate(shard):
         if number in missing:
             settle = settings.settle if number in settled else 0
             tensors = _with_targets(next(drawn), teacher, flow, settle)
             sequences.files.write(sequences.folder / file_name(number), tensors)
         if progress is not None:
-            progress(done + 1, len(share), what)
+            progress(done + 1, len(shard), what)
     return sequences
 
 

@@ -35,7 +35,7 @@ class ShuffledPasses(DistributedSampler[int]):
         self.count = count
         self._done = (0, 0)
 
-    def go_on(self, epoch: int, batches: int, batch_size: int) -> None:
+    def skip_to(self, epoch: int, batches: int, batch_size: int) -> None:
         """Resume at an epoch, skipping the batches consumed before the interruption.
 
         The epoch is set here because Lightning sets it only after the DataLoader workers have
@@ -54,8 +54,8 @@ class ShuffledPasses(DistributedSampler[int]):
         self.epoch += 1  # Let epochs differ without set_epoch.
         ranks = self.num_replicas
         order = RandomSampler(self.items, num_samples=self.count * ranks, generator=generator)
-        for place in islice(order, skipped * ranks + self.rank, None, ranks):
-            yield self.items[place]
+        for position in islice(order, skipped * ranks + self.rank, None, ranks):
+            yield self.items[position]
 
 
 def collate_calibration(clips: list[CalibrationClip]) -> CalibrationClip:

@@ -4,7 +4,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from ptq4vm.data.calibration.sampling import SequencePlace
+from ptq4vm.data.calibration.sampling import SequencePosition
 from ptq4vm.data.scan.files import join_names
 from ptq4vm.data.sources.base import ClipSource
 from ptq4vm.errors import PTQ4VMError
@@ -17,20 +17,20 @@ Fewer clips seldom show enough people.
 
 
 def describe_sequences(
-    sources: Iterable[ClipSource], places: Sequence[SequencePlace], needs_many: bool
+    sources: Iterable[ClipSource], positions: Sequence[SequencePosition], needs_many: bool
 ) -> list[str]:
     """Return log lines with the number of calibration sequences and of clips they come from.
 
     Args:
         sources: Sources of the calibration set.
-        places: Locations of the sampled sequences.
+        positions: Locations of the sampled sequences.
         needs_many: Add a line of advice if there are few clips.
     """
     contents = {key: kind for source in sources for key, kind in source.contents().items()}
     counts = Counter(contents.values())
     parts = [f"{count} {kind}{'s' * (count > 1)}" for kind, count in counts.items()]
-    used = len({place.source.origin(place.clip) for place in places})
-    sequences = f"{len(places)} sequence{'s' * (len(places) > 1)}"
+    used = len({position.source.origin(position.clip) for position in positions})
+    sequences = f"{len(positions)} sequence{'s' * (len(positions) > 1)}"
     clips = f"{used} of {len(contents)} clip{'s' * (len(contents) > 1)}"
     lines = [f"data        calibrating on {sequences} from {clips} ({', '.join(parts)})"]
     if counts.keys() == {"built-in photograph"}:

@@ -14,7 +14,7 @@ from ptq4vm.data.sources.base import ClipSource, Progress, derive_seed
 from ptq4vm.errors import PTQ4VMError
 
 
-class SequencePlace(NamedTuple):
+class SequencePosition(NamedTuple):
     """Location of a calibration sequence: source, clip index and first frame."""
 
     source: ClipSource
@@ -24,7 +24,7 @@ class SequencePlace(NamedTuple):
 
 def draw_sequences(
     source: ClipSource, count: int, length: int, seed: int, progress: Progress | None = None
-) -> list[SequencePlace]:
+) -> list[SequencePosition]:
     """Sample sequences without cuts, cycling through the clips with a random start in each.
 
     Args:
@@ -40,7 +40,7 @@ def draw_sequences(
     """
     require_long_enough(source, length)
     generator = Generator().manual_seed(seed)
-    drawn: list[SequencePlace] = []
+    drawn: list[SequencePosition] = []
     while len(drawn) < count:
         shots: dict[int, int] = {}
         for clip in source.draw_order(generator):
@@ -48,7 +48,7 @@ def draw_sequences(
                 break
             start, shots[clip] = _sample_start(source, clip, length, generator)
             if start is not None:
-                drawn.append(SequencePlace(source, clip, start))
+                drawn.append(SequencePosition(source, clip, start))
                 if progress is not None:
                     progress(len(drawn), count, "drawing sequences")
         longest = max(shots, key=lambda clip: shots[clip])
@@ -116,7 +116,7 @@ class ClipsTooShort(PTQ4VMError):
 
 def draw_from_all(
     sources: list[ClipSource], count: int, length: int, seed: int, progress: Progress | None = None
-) -> list[SequencePlace]:
+) -> list[SequencePosition]:
     """Sample from several sources; see :func:`draw_sequences` for arguments and errors."""
     for source in sources:
         require_long_enough(source, length)
@@ -128,9 +128,9 @@ def draw_from_all(
             progress(finished + done, count, what)
 
     for i, source in enumerate(sources):
-        places = draw_sequences(source, turns.count(i), length, derive_seed(seed, i), report)
-        drawn.append(iter(places))
-        finished += len(places)
+        positions = draw_sequences(source, turns.count(i), length, derive_seed(seed, i), report)
+        drawn.append(iter(positions))
+        finished += len(positions)
     return [next(drawn[i]) for i in turns]
 
 
@@ -151,7 +151,11 @@ def _interleave_sources(sources: list[ClipSource], count: int) -> list[int]:
     return turns
 
 
-def fingerprint_sequences(source: ClipSource, places: list[SequencePlace], length: int) -> str:
+def fingerprint_sequences(
+    source: ClipSource, positions: list[SequencePosition], length: int
+) -> str:
     """Hash the frames of one source's sequences; sequences of other sources are ignored."""
-    ours = (place for place in places if place.source is source)
-    return source.fingerprint((place.clip, place.start, place.start + length) for place in ours)
+    ours = (position for position in positions if position.source is source)
+    return source.fingerprint(
+        (position.clip, position.start, position.start + length) for position in ours
+    )

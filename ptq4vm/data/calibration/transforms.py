@@ -164,10 +164,10 @@ def _apply(sequential: augmentation.VideoSequential, frames: Tensor) -> Tensor:
     return sequential(frames[None].contiguous())[0].clamp(0, 1)
 
 
-def color_light(clip: MattingClip, share: float, seed: int) -> MattingClip:
-    """Tint a clip with light of a random color, with probability ``share``."""
+def color_light(clip: MattingClip, fraction: float, seed: int) -> MattingClip:
+    """Tint a clip with light of a random color, with probability ``fraction``."""
     drawn = torch.rand(4, 1, 1, generator=torch.Generator().manual_seed(seed))
-    if drawn[0] >= share:
+    if drawn[0] >= fraction:
         return clip
     gains = 1.2 * drawn[1:] / drawn[1:].max()
     fgr = None if clip.fgr is None else (clip.fgr * gains).clamp(0, 1)
@@ -207,7 +207,7 @@ def crop_or_downscale(
 
 def _find_head(clip: MattingClip) -> tuple[int, int]:
     """Return (row, column) of the topmost foreground pixel, or the top center without alpha."""
-    if clip.pha is not None and len(places := (clip.pha[0, 0] > 0.5).nonzero()):
-        row, column = places[0].tolist()
+    if clip.pha is not None and len(positions := (clip.pha[0, 0] > 0.5).nonzero()):
+        row, column = positions[0].tolist()
         return row, column
     return 0, clip.src.shape[-1] // 2

@@ -229,13 +229,13 @@ class EvaluationChunks(Dataset[MattingClip]):
             progress: Called after each clip.
         """
         self.folder = make_folder(folder)
-        share = distributed.shard(self.by_clip())
-        for done, clip in enumerate(share):
+        shard = distributed.shard(self.by_clip())
+        for done, clip in enumerate(shard):
             paths = {index: folder / self._file_names[self.chunks[index][:2]] for index in clip}
             if not all(files.is_whole(path, ["pha"]) for path in paths.values()):
                 self._matte_clip(teacher, paths, files)
             if progress is not None:
-                progress(done + 1, len(share), "matting evaluation clips with the float model")
+                progress(done + 1, len(shard), "matting evaluation clips with the float model")
         for chunk in self.chunks:
             self._mattes[chunk[:2]] = folder / self._file_names[chunk[:2]], files
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from torch.utils.data import Dataset
 
 from ptq4vm.data.calibration.dataset import CalibrationSet, build_sequences
-from ptq4vm.data.calibration.sampling import SequencePlace, draw_sequences
+from ptq4vm.data.calibration.sampling import SequencePosition, draw_sequences
 from ptq4vm.data.sources.base import ClipSource, DataSettings, Progress
 from ptq4vm.data.sources.builtin import Builtin
 from ptq4vm.data.sources.composites import CutOuts
@@ -15,7 +15,7 @@ from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.types import FlowEstimator, MattingClip, Teacher
 
 HELD_OUT_CLIPS, HELD_OUT_FRAMES = 8, 24
-Scenes = tuple[CutOuts, list[SequencePlace], int]
+Scenes = tuple[CutOuts, list[SequencePosition], int]
 """Source, locations and length of the sequences of held-out people."""
 
 

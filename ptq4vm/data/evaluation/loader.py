@@ -42,8 +42,8 @@ def evaluation_loader(
 
     ``by_clip`` lists the chunk indices of each clip.
     """
-    share = list(chain.from_iterable(distributed.shard(by_clip)))
-    chunks: Dataset[MattingClip] = Subset(clips, share) if share else NoFrames()
+    shard = list(chain.from_iterable(distributed.shard(by_clip)))
+    chunks: Dataset[MattingClip] = Subset(clips, shard) if shard else NoFrames()
     # Lightning would replace any other sampler, and split clips across ranks.
     sampler = DistributedSampler[int](chunks, num_replicas=1, rank=0, shuffle=False)
     options = worker_options(num_workers, lambda: chunks[0])

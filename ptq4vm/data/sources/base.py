@@ -322,14 +322,14 @@ class ClipSource(SourceSettings):
         Names do not change when the whole data set is copied elsewhere.
         """
 
-    def fingerprint(self, places: Iterable[tuple[int, int, int]] | None = None) -> str:
+    def fingerprint(self, positions: Iterable[tuple[int, int, int]] | None = None) -> str:
         """Hash names and contents of the frames' files, for cache keys and run folders.
 
         Location and time stamps of the files don't matter. Files of other frames are not read.
         Large files are sampled, see :func:`~ptq4vm.utils.digests.content_digest`.
 
         Args:
-            places: (clip, start, stop) of frames [start, stop); all frames if not given.
+            positions: (clip, start, stop) of frames [start, stop); all frames if not given.
 
         Returns:
             16 hexadecimal digits.
@@ -337,11 +337,11 @@ class ClipSource(SourceSettings):
         Raises:
             PTQ4VMError: A file can't be read.
         """
-        if places is None:
-            places = [(clip, 0, self.num_frames(clip)) for clip in range(len(self))]
+        if positions is None:
+            positions = [(clip, 0, self.num_frames(clip)) for clip in range(len(self))]
         digests: dict[Path, str] = {}
         whole = hashlib.sha256()
-        for clip, start, stop in places:
+        for clip, start, stop in positions:
             whole.update(f"[{start}, {stop})\n".encode())
             for name, path in self.files(clip, start, stop):
                 if path not in digests:

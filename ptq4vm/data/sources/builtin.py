@@ -322,10 +322,10 @@ class Builtin(LayeredSource):
         """Return the portrait and the background photograph."""
         return [(name, bundled(name)) for name in self._photographs(index)]
 
-    def fingerprint(self, places: Iterable[tuple[int, int, int]] | None = None) -> str:
+    def fingerprint(self, positions: Iterable[tuple[int, int, int]] | None = None) -> str:
         """Hash the photographs and the settings that determine the clips."""
         settings = (self.split, self.size, len(self), self._num_frames, self.seed)
-        pictures = super().fingerprint(places)
+        pictures = super().fingerprint(positions)
         return short_hash({"settings": settings, "pictures": pictures, "version": 2})
 
     def _photographs(self, index: int) -> tuple[str, str]:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.graph import block_layers, quantized_layers
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
@@ -65,44 +65,44 @@ class BlockReconstruction:
 
     Args:
         block: block of the quantized network; its layers are changed in place.
-        walk: activation cache, advanced to this block.
+        cache: activation cache, advanced to this block.
         settings: block reconstruction settings.
         scored: sequences on which the loss is measured before and after learning.
         gather: all-gather function, for ranks that each reconstruct the block on their own shard.
-        share: returns this rank's shard of a list: every n-th item for n ranks.
+        shard: returns this rank's shard of a list: every n-th item for n ranks.
         compare: returns the terms of the reconstruction loss.
     """
 
     def __init__(
         self,
         block: Block,
-        walk: BlockWalk,
+        cache: ActivationCache,
         settings: ReconstructionSettings,
         scored: slice = slice(None),
         gather: Callable[[Any], list[Any]] = lambda value: [value],
-        share: Callable[[Any], Any] = lambda work: work,
+        shard: Callable[[Any], Any] = lambda work: work,
         compare: Compare = compare_outputs,
     ) -> None:
         self.block = block
-        self.walk = walk
+        self.cache = cache
         self.settings = settings
         self.scored = scored
         self.gather = gather
-        self.share = share
+        self.shard = shard
         self.compare = compare
         self.terms: dict[str, Tensor] = {}
         """Scalar terms of the latest reconstruction loss, by name."""
-        self.layers = walk.layers[block.name]
+        self.layers = cache.layers[block.name]
 
     def begin(self) -> Tensor:
         """Scale inputs, find ranges and solve weights; return the loss of nearest rounding."""
         solver = None
         if self.settings.solves:
             round_weight = find_solver(self.settings.solver)
-            solver = BlockSolver(self.block, self.walk, self.gather, round_weight)
+            solver = BlockSolver(self.block, self.cache, self.gather, round_weight)
         run_each = self._run_each if solver is None else solver.run_each
         if self.settings.scale_inputs:
-            sequences = self.walk.store.num_sequences if solver is None else solver.count
+            sequences = self.cache.store.num_sequences if solver is None else solver.count
             self._scale_inputs(run_each, sequences)
         if solver is None:
             find_ranges(self.layers, run_each, self._synced_qparams)
@@ -123,7 +123,7 @@ class BlockReconstruction:
         own = choose_input_scales(
             [*others],
             run,
-            self.share,
+            self.shard,
             self.settings.solves,
             others=others,
             sequences=sequences,
@@ -142,10 +142,10 @@ class BlockReconstruction:
             index: indices of the sequences in the batch.
             progress: fraction of the block's steps that are done, in [0, 1].
         """
-        inputs = self.walk.inputs(self.block, "quantized", index)
+        inputs = self.cache.inputs(self.block, "quantized", index)
         float_inputs = None
-        if self.settings.drop_prob > 0.0 and f"float/{self.block.inputs[0]}" in self.walk.store:
-            float_inputs = self.walk.inputs(self.block, "float", index)
+        if self.settings.drop_prob > 0.0 and f"float/{self.block.inputs[0]}" in self.cache.store:
+            float_inputs = self.cache.inputs(self.block, "float", index)
         return block_step(
             reconstruct=lambda mixed_inputs: self.loss(mixed_inputs, index),
             layers=self.layers,
@@ -163,8 +163,8 @@ class BlockReconstruction:
 
     def loss(self, inputs: Sequence[Tensor], index: Tensor | slice) -> Tensor:
         """Return the block's scalar reconstruction loss on the given inputs."""
-        outputs = self.walk.run(self.block, "quantized", inputs, index)
-        return self._sum_terms(outputs, self.walk.targets(self.block, index))
+        outputs = self.cache.run(self.block, "quantized", inputs, index)
+        return self._sum_terms(outputs, self.cache.targets(self.block, index))
 
     def _sum_terms(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> Tensor:
         self.terms = self.compare(outputs, targets)
@@ -174,24 +174,24 @@ class BlockReconstruction:
         """Merge the observers of all ranks; return the scale and zero point from rank 0."""
         counts = self.gather([sample.shape[1] for sample in observer.samples])
         if len(counts) > 1:
-            (place,) = self.share(range(len(counts)))
+            (place,) = self.shard(range(len(counts)))
             observer = observer.thinned(counts, place)
         merged = merge_observers(self.gather(observer))
         return self.gather(merged.calculate_qparams())[0]  # type: ignore[no-any-return]
 
     @torch.no_grad()
     def _score(self) -> Tensor:
-        return self.loss(self.walk.inputs(self.block, "quantized", self.scored), self.scored)
+        return self.loss(self.cache.inputs(self.block, "quantized", self.scored), self.scored)
 
     def _run_each(self) -> None:
         # Run one sequence per call: observers sample each call equally, and memory stays low.
-        for number in range(self.walk.store.num_sequences):
+        for number in range(self.cache.store.num_sequences):
             self._run_one(number)
 
     def _run_one(self, number: int) -> None:
         sequence = slice(number, number + 1)
-        inputs = self.walk.inputs(self.block, "quantized", sequence)
-        self.walk.run(self.block, "quantized", inputs, sequence)
+        inputs = self.cache.inputs(self.block, "quantized", sequence)
+        self.cache.run(self.block, "quantized", inputs, sequence)
 
 
 class LayerReconstruction(BlockReconstruction):
@@ -199,14 +199,14 @@ class LayerReconstruction(BlockReconstruction):
 
     def loss(self, inputs: Sequence[Tensor], index: Tensor | slice) -> Tensor:
         """Return the sum of the per-layer reconstruction losses, a scalar."""
-        walk = self.walk
+        cache = self.cache
         block = self.block
-        names = block_layers(walk.networks["quantized"], block)
+        names = block_layers(cache.networks["quantized"], block)
         return layerwise_loss(
             layers=self.layers,
-            originals=[walk.networks["float"].get_submodule(name) for name in names],
-            run=lambda: walk.run(block, "quantized", inputs, index),
-            run_float=lambda: walk.run(block, "float", walk.inputs(block, "float", index), index),
+            originals=[cache.networks["float"].get_submodule(name) for name in names],
+            run=lambda: cache.run(block, "quantized", inputs, index),
+            run_float=lambda: cache.run(block, "float", cache.inputs(block, "float", index), index),
             compare=self._sum_terms,
         )
 
@@ -269,8 +269,8 @@ def reconstruct_block(
     """
     quantized = quantized_layers(network)
     layers = [quantized[name] for name in block_layers(network, block)]
-    walk = BlockWalk.at(block, network, layers, inputs, float_inputs, targets)
-    reconstruction = BlockReconstruction(block, walk, settings)
+    cache = ActivationCache.at(block, network, layers, inputs, float_inputs, targets)
+    reconstruction = BlockReconstruction(block, cache, settings)
     prepare_layers(layers, settings)
     nearest_loss = reconstruction.begin()
     if settings.learns:

@@ -13,7 +13,7 @@ import lightning.pytorch as L
 import torch
 from torch import Generator, Tensor, nn
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.calibration.dataset import CalibrationSet
@@ -24,7 +24,6 @@ from ptq4vm.graph.float_model import describe_float_model
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.biq.method import (
     BlockReconstruction,
     LayerReconstruction,
@@ -39,7 +38,7 @@ from ptq4vm.phases.biq.plan import (
     warn_of_other_network,
     warn_of_settings,
 )
-from ptq4vm.phases.biq.stages import AnyStage, RetrainingStage
+from ptq4vm.phases.biq.stages import AnyStage, RetrainingStage, StagedPhase
 from ptq4vm.phases.fitting.custom_loader import read_loader
 from ptq4vm.phases.fitting.initial_model import latest_slim, load_slim_of
 from ptq4vm.phases.fitting.snapshot import substituted
@@ -74,7 +73,7 @@ _SCORED_SEQUENCES = 2
 """Number of sequences for a block's logged losses: enough for a log, and cheap to run."""
 
 
-class BlockReconstructionModule(PTQPhase):
+class BlockReconstructionModule(StagedPhase):
     """Quantizes a network block by block against the float network's own blocks.
 
     The defaults give our best model for the bits: the weights are solved, and each setting that is
@@ -119,7 +118,6 @@ class BlockReconstructionModule(PTQPhase):
         (0.1, 0.015, 25)
     """
 
-    settings: BlockReconstructionSettings
     epoch_is = "block"
     log_name = "biq"
     takes_loader = True
@@ -172,10 +170,7 @@ class BlockReconstructionModule(PTQPhase):
         self._slim_model = [] if slim is None else [start]  # a list hides it from Lightning
         self._find_blocks()
         prepare_layers(quantized_layers(self.network).values(), options)
-        self._walk: BlockWalk | None = None
         self._has_ended = False
-        self._moved_weights: bool = False
-        """Whether the steps have changed any integer weight so far."""
         self._loader_order: Tensor | None = None
         """Order of the clips of a DataLoader; None with a datamodule."""
         self._make_plan(qconfig)
@@ -199,8 +194,7 @@ class BlockReconstructionModule(PTQPhase):
     def _find_blocks(self) -> None:
         self.blocks = partition(self.network)
         layers = quantized_layers(self.network)
-        self.layers: dict[str, dict[str, QuantizedLayer]] = {}
-        """The quantized layers, by block and name."""
+        self.layers = {}
         for block in self.blocks:
             names = block_layers(self.network, block)
             self.layers[block.name] = {name: layers[name] for name in names}
@@ -257,21 +251,21 @@ class BlockReconstructionModule(PTQPhase):
         kind = LayerReconstruction if by_layer else self.reconstruction_class
         return kind(
             self.block,
-            self.walk,
+            self.cache,
             self.settings,
             scored=slice(0, _SCORED_SEQUENCES),
             gather=distributed.gather,
-            share=distributed.shard,
+            shard=distributed.shard,
             compare=self.losses,
         )
 
-    def contract(  # noqa: D102
+    def fingerprint(  # noqa: D102
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
-        contract = super().contract(trainer, data, stage)
+        fingerprint = super().fingerprint(trainer, data, stage)
         if self._slim_model:
-            contract["slim"] = weights_checksum(self._slim_model[0])
-        return contract
+            fingerprint["slim"] = weights_checksum(self._slim_model[0])
+        return fingerprint
 
     def _classes(self) -> list[type]:
         range_method = None if self.qconfig is None else self.qconfig.range_method
@@ -289,7 +283,7 @@ class BlockReconstructionModule(PTQPhase):
                 last. For a retrained part, the feature maps that its loss compares.
             targets: the corresponding outputs of the float block.
         """
-        if self._walk is None:  # no fit is running
+        if self._cache is None:  # no fit is running
             return compare_outputs(outputs, targets)
         return self.current_stage.compare(self, outputs, targets)
 
@@ -328,20 +322,20 @@ class BlockReconstructionModule(PTQPhase):
         clips: CalibrationSet | list[CalibrationClip]
         if self.matting_data is None:
             clips, batch_size = read_loader(self.trainer, self._make_teacher(self.teacher))
-            share: Sequence[int] = range(len(clips))
+            shard: Sequence[int] = range(len(clips))
             self._loader_order = torch.randperm(
                 len(clips), generator=Generator().manual_seed(self.seed)
             )
         else:
             clips = self.matting_data.calibration_set
             batch_size = self.matting_data.local_batch_size
-            share = distributed.shard(range(len(clips)))
-        store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
+            shard = distributed.shard(range(len(clips)))
+        store = SequenceStore(Path(self.trainer.default_root_dir), len(shard), self.device)
         layers = {block: list(named.values()) for block, named in self.layers.items()}
         float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
-        frames = (clips[index].src[0] for index in share)
+        frames = (clips[index].src[0] for index in shard)
         self.network.refiner_ranges = measure_refiner(float_twin, frames)
-        self._walk = BlockWalk(
+        self._cache = ActivationCache(
             store,
             self.network,
             float_twin,
@@ -349,20 +343,20 @@ class BlockReconstructionModule(PTQPhase):
             batch_size=batch_size,
             float_sequences=None if self.learns else _SCORED_SEQUENCES,
         )
-        self._walk.read_clips((clips[index] for index in share), edges=self.settings.solves)
+        self._cache.read_clips((clips[index] for index in shard), edges=self.settings.solves)
         if self.settings.solves:
-            self._walk.outlier_sequences = find_outlier_sequences(self._walk)
+            self._cache.outlier_sequences = find_outlier_sequences(self._cache)
 
     def on_train_start(self) -> None:
         """Set the first learning rates, before callbacks read them."""
-        self._set_learning_rates(*self.reached)
+        self._set_learning_rates(*self.resume_position)
 
     def on_train_epoch_start(self) -> None:
         """Begin the epoch's stage, unless it is under way."""
         self._has_ended = False
         if self.settings.solver is not None:  # its random numbers must repeat on resume
             torch.manual_seed(derive_seed(self.seed, self.current_epoch))
-        resumed_epoch, resumed_batches = self.reached
+        resumed_epoch, resumed_batches = self.resume_position
         batches_done = resumed_batches if self.current_epoch == resumed_epoch else 0
         self.current_stage.begin_epoch(self, batches_done)
         self._set_learning_rates(self.current_epoch, batches_done)
@@ -384,15 +378,10 @@ class BlockReconstructionModule(PTQPhase):
 
     def _cached_sequences(self, order: Tensor, batch_idx: int) -> Tensor:
         """Return the indices that stand for a batch of a DataLoader, whose clips are cached."""
-        size = self.walk.batch_size
+        size = self.cache.batch_size
         first = (self.current_epoch * int(self.trainer.num_training_batches) + batch_idx) * size
         places = torch.arange(first, first + size) % len(order)
         return order[places] * distributed.world_size()  # as indices into the clips of all ranks
-
-    def _log_losses(self, prefix: str, terms: dict[str, Tensor], total: Tensor) -> None:
-        """Log the terms, and show the total in the progress bar, as means over the ranks."""
-        named = {f"{prefix}/{name}": term for name, term in terms.items()}
-        self._report_losses({**named, "loss": total})
 
     def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
         """End a stage together with its last step, so that no checkpoint comes between them."""
@@ -427,9 +416,9 @@ class BlockReconstructionModule(PTQPhase):
         super().free_memory()
         for retraining in self.retrainings.values():
             retraining.drop_data()  # type: ignore[operator]
-        if self._walk is not None:
-            self._walk.store.close()
-            self._walk = None
+        if self._cache is not None:
+            self._cache.store.close()
+            self._cache = None
 
     # ---- validation between blocks ---------------------------------------------------------------
 
@@ -466,23 +455,12 @@ class BlockReconstructionModule(PTQPhase):
         """Harden the rounding of finished blocks, or of all blocks outside a fit."""
         super().on_load_checkpoint(checkpoint)
         self._moved_weights = checkpoint.get(_MOVED_WEIGHTS, False)
-        epoch = self.reached[0] if self.is_fitting else self.epochs
+        epoch = self.resume_position[0] if self.is_fitting else self.epochs
         for stage in self._stages:
             if stage.epochs[-1] < epoch:
                 harden(stage.layers(self).values())
 
     # ---- helpers ---------------------------------------------------------------------------------
-
-    @property
-    def walk(self) -> BlockWalk:
-        """The cache of the activations between blocks.
-
-        Raises:
-            RuntimeError: no fit is running.
-        """
-        if self._walk is None:
-            raise RuntimeError("activations are kept only during a fit")
-        return self._walk
 
     def _retrained_groups(self) -> list[dict[str, Any]]:
         return [group for each in self.retrainings.values() for group in each.groups()]  # type: ignore[operator]

@@ -18,7 +18,7 @@ from ptq4vm.settings.choices import require_known_classes
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.torch_files import load_plain
 
-CONTRACT = "ptq4vm"
+FINGERPRINT = "ptq4vm"
 """Checkpoint key of the resume fingerprint."""
 RETRAINED = "ptq4vm_retrained"
 """Checkpoint key that lists the retrained blocks, if any."""
@@ -47,7 +47,7 @@ def without_imports(source: Any, given: Mapping[str, Any]) -> Any:
         PTQ4VMError: The checkpoint names a class that isn't imported.
     """
     if isinstance(source, str | Path):
-        content = WholeCheckpoints().load_checkpoint(source)
+        content = AtomicCheckpointIO().load_checkpoint(source)
     else:
         start = source.tell()
         content = torch.load(source, "cpu", weights_only=True)
@@ -74,7 +74,7 @@ def in_memory(checkpoint: Mapping[str, Any]) -> io.BytesIO:
     return buffer
 
 
-class WholeCheckpoints(TorchCheckpointIO):
+class AtomicCheckpointIO(TorchCheckpointIO):
     """Checkpoint plugin of Lightning with atomic writing and safe reading of local files.
 
     Lightning's own plugin copies from the system's temporary folder if that is on another disk, and

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, read_header, save_quantized
-from ptq4vm.graph.loading import load_fit
+from ptq4vm.graph.loading import load_checkpoint
 from ptq4vm.graph.slim_checkpoint import load_slim
 from ptq4vm.migrations.models import name_retrained_blocks
 from ptq4vm.model_files import (
@@ -21,7 +21,7 @@ from ptq4vm.model_files import (
 )
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting.checkpoints import CONTRACT, RETRAINED, WholeCheckpoints, in_memory
+from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, RETRAINED, AtomicCheckpointIO, in_memory
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.quantizers import QConfig
 from ptq4vm.utils.files import atomic_write
@@ -112,7 +112,7 @@ def load_initial_model(path: Path) -> tuple[MattingModel, QConfig]:
     Raises:
         PTQ4VMError: The file has no quantized network.
     """
-    network = load_fit(path) if path.suffix == ".ckpt" else None
+    network = load_checkpoint(path) if path.suffix == ".ckpt" else None
     if network is not None and network.qconfig is not None:
         return network, network.qconfig
     return load_quantized(path)
@@ -140,17 +140,17 @@ def is_solved(path: Path) -> bool:
     """Return whether the weights of an initial model come from the GPTQ solver."""
     if path.suffix != ".ckpt":
         return bool((read_header(path)["made"] or {}).get("solved"))
-    settings = WholeCheckpoints().load_checkpoint(path).get(CONTRACT, {})
+    settings = AtomicCheckpointIO().load_checkpoint(path).get(FINGERPRINT, {})
     return settings.get("rounding") == "solved" and settings["learn_rounding"]
 
 
 def retrained_blocks(path: Path, network: MattingModel) -> list[str]:
     """Return the names of the retrained blocks of ``network``, the initial model in ``path``."""
     if path.suffix == ".ckpt":
-        made = {"retrained_blocks": WholeCheckpoints().load_checkpoint(path).get(RETRAINED)}
+        provenance = {"retrained_blocks": AtomicCheckpointIO().load_checkpoint(path).get(RETRAINED)}
     else:
-        made = read_header(path)["made"] or {}
-    return name_retrained_blocks(made, network)
+        provenance = read_header(path)["made"] or {}
+    return name_retrained_blocks(provenance, network)
 
 
 def with_start(fit: Any, start: str | Path | None) -> Any:
@@ -168,13 +168,13 @@ def with_start(fit: Any, start: str | Path | None) -> Any:
     """
     if not isinstance(fit, str | Path) or not Path(fit).is_file():
         return fit
-    content = WholeCheckpoints().load_checkpoint(fit)
+    content = AtomicCheckpointIO().load_checkpoint(fit)
     arguments = content.get("hyper_parameters", {})
     if start is None:
         if "checkpoint" not in arguments or Path(arguments["checkpoint"]).exists():
             return fit
         start = Path(fit)
-    elif "start" in content.get(CONTRACT, {}) and find_start(start, content) is None:
+    elif "start" in content.get(FINGERPRINT, {}) and find_start(start, content) is None:
         raise PTQ4VMError(f"{start} is not the start of {fit}. Correct it, or leave it out.")
     content["hyper_parameters"] = {**arguments, "checkpoint": str(start)}
     return in_memory(content)
@@ -189,7 +189,7 @@ def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
         folder: the fit's ``checkpoint`` argument.
         resumed: content of the Lightning checkpoint from which the fit is resumed.
     """
-    start = (resumed.get(CONTRACT) or {}).get("start")
+    start = (resumed.get(FINGERPRINT) or {}).get("start")
     for fitted in list_checkpoints(folder) if start is not None else ():
         for path in (fitted, fitted.with_name(START_CHECKPOINT)):
             if path.is_file() and start == weights_checksum(load_initial_model(path)[0]):

@@ -10,7 +10,7 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
-from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.utils.progress import print_notes
 
@@ -39,7 +39,7 @@ class LastGoodCheckpoint(L.Callback):
                 callback.on_exception = partial(_skip_once, callback)  # type: ignore[method-assign]
         # Ask the writer: the exception may have interrupted a newer checkpoint.
         writer = trainer.strategy.checkpoint_io
-        if isinstance(writer, WholeCheckpoints) and writer.last_good is not None:
+        if isinstance(writer, AtomicCheckpointIO) and writer.last_good is not None:
             step = writer.last_step
             print_notes([f"The last checkpoint is of step {step}; nothing newer is saved."])
 

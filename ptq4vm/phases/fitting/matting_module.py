@@ -84,8 +84,8 @@ class MattingModule(L.LightningModule):
     def gather_per_frame(self) -> dict[str, dict[str, list[float]]]:
         """Gather :attr:`per_frame` from all ranks; every rank must call this."""
         joined: dict[str, dict[str, list[float]]] = {}
-        for share in distributed.gather(self.per_frame):
-            for name, curves in share.items():  # scenes of one held-out person may share a name
+        for shard in distributed.gather(self.per_frame):
+            for name, curves in shard.items():  # scenes of one held-out person may share a name
                 clip = joined.setdefault(name, {})
                 for metric, values in curves.items():
                     clip.setdefault(metric, []).extend(values)

@@ -15,8 +15,8 @@ from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.migrations.models import upgrade_state
 from ptq4vm.model_files import record_of
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting.checkpoints import CONTRACT, INTERRUPTED, RETRAINING, TEACHER
-from ptq4vm.phases.fitting.resume_position import reached
+from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, INTERRUPTED, RETRAINING, TEACHER
+from ptq4vm.phases.fitting.resume_position import resume_position
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
 from ptq4vm.utils.user_code import describe_edits
 
@@ -26,7 +26,7 @@ def require_same_fit(
     path: str | Path | None,
     phase: nn.Module,
     teacher: MattingModel,
-    contract: Mapping[str, Any],
+    fingerprint: Mapping[str, Any],
     *,
     fitting: bool,
 ) -> None:
@@ -39,14 +39,14 @@ def require_same_fit(
     """
     upgrade_layer_bits_(checkpoint)
     initial = phase.state_dict()
-    require_contract(checkpoint, contract, path, fitting=fitting)
+    require_fingerprint(checkpoint, fingerprint, path, fitting=fitting)
     require_same_network(teacher, checkpoint.get(TEACHER), path)
     for key in checkpoint.keys() & {"state_dict", "current_model_state"}:
         checkpoint[key] = upgrade_state(checkpoint[key], initial)
     require_shapes(checkpoint, initial, path, type(phase).__name__)
 
 
-def require_contract(
+def require_fingerprint(
     checkpoint: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None, *, fitting: bool
 ) -> None:
     """Check that a checkpoint matches this fit's resume fingerprint: settings, data and weights.
@@ -70,7 +70,7 @@ def require_contract(
             f"{path} can't be resumed: it was saved with save_weights_only, and lacks the state of "
             "the optimizer. Resume from another checkpoint, or start again without one."
         )
-    before = upgrade("fit", checkpoint.get(CONTRACT) or {}, str(path))
+    before = upgrade("fit", checkpoint.get(FINGERPRINT) or {}, str(path))
     del before[NUMBER]
     if fitting:
         require_resumable(checkpoint, path)
@@ -87,9 +87,9 @@ def require_contract(
     _check_edits(before, now, path, fitting)
 
 
-def _without_code(contract: Mapping[str, Any]) -> dict[str, Any]:
+def _without_code(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
     """Leave out the digests: they can't tell a repaired typo from a change of the method."""
-    settings = flat_settings(contract)
+    settings = flat_settings(fingerprint)
     return {key: x for key, x in settings.items() if not key.startswith(("code.", "data.code."))}
 
 
@@ -144,11 +144,11 @@ def describe_resumption(
     Raises:
         PTQ4VMError: the checkpoint is already past ``epochs``.
     """
-    epoch, batch = reached(checkpoint)
+    epoch, batch = resume_position(checkpoint)
     place = f"{epoch_is} {epoch}, batch {batch}, step {checkpoint.get('global_step')}"
     if epochs is None:
         return f"weights of {path} ({place})"
-    planned = checkpoint[CONTRACT]["max_epochs"]
+    planned = checkpoint[FINGERPRINT]["max_epochs"]
     if 0 <= epochs < epoch:
         raise PTQ4VMError(
             f"{path} already has {epoch} epochs, max_epochs is {epochs}. "

@@ -9,7 +9,7 @@ _STAGES = ("ready", "started", "processed", "completed")
 """Lightning's counters for epochs and batches, in the order it increments them."""
 
 
-def reached(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
+def resume_position(checkpoint: Mapping[str, Any]) -> tuple[int, int]:
     """Return the epoch at which a fit resumes, and the number of its finished batches.
 
     Raises:

@@ -106,10 +106,10 @@ def retrained_encoder(network: MattingModel, retrained: Collection[str]) -> floa
     return (quantized.index(encoder[-1].name) + 1.5) / len(quantized)
 
 
-def _first_layers(network: MattingModel, share: float) -> set[str]:
-    """Return the layer names of the leading quantized blocks; ``share`` is their fraction."""
+def _first_layers(network: MattingModel, fraction: float) -> set[str]:
+    """Return the layer names of the leading quantized blocks; ``fraction`` is their fraction."""
     blocks = [names for block in network.blocks() if (names := block_layers(network, block))]
-    return {name for names in blocks[: int(share * len(blocks))] for name in names}
+    return {name for names in blocks[: int(fraction * len(blocks))] for name in names}
 
 
 def draw_window(clips: CalibrationClip, length: int | None, seed: int) -> CalibrationClip:
@@ -242,13 +242,13 @@ def loss_terms(
     # Average the temporal terms over all T frames like the other terms, although there are only
     # T - 1 frame pairs.
     time = pha.shape[1]
-    share = (time - 1) / time
-    flow_share = 1.0 if settings.authors_code else share
+    fraction = (time - 1) / time
+    flow_fraction = 1.0 if settings.authors_code else fraction
     if settings.flow_weight > 0 and time > 1:
         tracked = pha - targets["pha"] if settings.flow_of == "error" else pha
         error = ofa_loss(tracked, batch.flow, batch.visible)
-        terms["flow"] = flow_share * settings.flow_weight * error
+        terms["flow"] = flow_fraction * settings.flow_weight * error
     if settings.coherence_weight > 0 and time > 1:
         error = (pha.diff(dim=1) - targets["pha"].diff(dim=1)).square().mean()
-        terms["coherence"] = share * settings.coherence_weight * error
+        terms["coherence"] = fraction * settings.coherence_weight * error
     return terms

@@ -63,7 +63,7 @@ else:
 
 _BYTES_PER_PIXEL = 4000
 """Training memory per frame pixel, rounded up; measured with RVM MobileNetV3."""
-_FIRST_BLOCKS_SHARE = 0.3
+_FIRST_BLOCKS_FRACTION = 0.3
 """Fraction of the blocks that ``fixed_blocks: auto`` freezes, unless the encoder is retrained."""
 
 
@@ -158,7 +158,7 @@ class GACModule(PTQPhase):
         self.checkpoint = checkpoint
         self._trains = False
         self._retrained = retrained_blocks(checkpoint, network)
-        self._encoder_share = retrained_encoder(network, self._retrained)
+        self._encoder_fraction = retrained_encoder(network, self._retrained)
         begin_global_calibration(
             network,
             self.teacher,
@@ -166,7 +166,7 @@ class GACModule(PTQPhase):
             learn_codes=options.weight_lr > 0,
             scale_bias=options.scale_bias,
             solved=self._is_solved,
-            fixed_blocks=self._fixed_share(),
+            fixed_blocks=self._fixed_fraction(),
         )
         if options.authors_code:
             keep_authors_parameters_(network, teacher)
@@ -174,16 +174,16 @@ class GACModule(PTQPhase):
     def defaults(self) -> Values:  # noqa: D102
         return gac_defaults(is_solved=self._is_solved)
 
-    def _fixed_share(self) -> float:
+    def _fixed_fraction(self) -> float:
         if self.settings.fixed_blocks == "retrained":
-            return self._encoder_share
+            return self._encoder_fraction
         if self.settings.fixed_blocks == "auto":
-            return self._encoder_share or _FIRST_BLOCKS_SHARE
+            return self._encoder_fraction or _FIRST_BLOCKS_FRACTION
         return self.settings.fixed_blocks or 0.0
 
-    def _varied_share(self) -> float:
+    def _varied_fraction(self) -> float:
         if self.settings.vary == "auto":
-            return 0.0 if self._encoder_share else 1.0
+            return 0.0 if self._encoder_fraction else 1.0
         return self.settings.vary or 0.0
 
     @classmethod
@@ -201,12 +201,12 @@ class GACModule(PTQPhase):
         path = with_start(checkpoint_path, checkpoint)
         return super().load_from_checkpoint(path, *args, **kwargs)
 
-    def contract(  # noqa: D102
+    def fingerprint(  # noqa: D102
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:
-        contract = super().contract(trainer, data, stage)
+        fingerprint = super().fingerprint(trainer, data, stage)
         # A checkpoint has all tensors, so it can be scored without the initial model.
-        return {**contract, "start": self._start} if stage == "fit" else contract
+        return {**fingerprint, "start": self._start} if stage == "fit" else fingerprint
 
     def check(self, trainer: L.Trainer, data: VideoMattingDataModule, *args: Any) -> str | None:
         """Check the labels, then run :meth:`PTQPhase.check`."""
@@ -260,7 +260,7 @@ class GACModule(PTQPhase):
             self._clip_seeds(len(batch.src), batch_idx),
             self.teacher,
             window=self.settings.window,
-            vary=self._varied_share(),
+            vary=self._varied_fraction(),
             relearned=relearned,
         )
         first_state = restart_state(self.network, relearned, window.first_state, window.src)

@@ -1,12 +1,10 @@
 """Record a fit, so that `ptq4vm runs` and `compare` can read it like a `quantize` run."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -20,6 +18,7 @@ from ptq4vm.model_files import START_CHECKPOINT
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.folding import ReportingCallback
 from ptq4vm.phases.fitting.initial_model import copy_initial_model, sweep_trial
+from ptq4vm.phases.fitting.phase_state import PhaseState
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run, wandb_run_id
@@ -50,9 +49,6 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import parsed
-
-if TYPE_CHECKING:
-    from ptq4vm.phases.base import PTQPhase
 
 _ROW = "fit"
 """Method name of a fit's row in the results table."""
@@ -108,7 +104,7 @@ class FitRecord(ReportingCallback):
         scores, expected = results["scores"], "the scores of a fit"
         self.scores = parsed(scores, FitScores | None, expected, "A process", "Fit again.")
 
-    def claim(self, trainer: L.Trainer, phase: PTQPhase) -> Path:
+    def claim(self, trainer: L.Trainer, phase: PhaseState) -> Path:
         """Create the folder of the next fit, and name its W&B run; in the main process only.
 
         This must happen before Lightning's setup, in which the loggers take their folders.
@@ -158,22 +154,22 @@ class FitRecord(ReportingCallback):
 
 
 def describe_fit(
-    phase: PTQPhase, data: VideoMattingDataModule | None, trainer: L.Trainer
+    phase: PhaseState, data: VideoMattingDataModule | None, trainer: L.Trainer
 ) -> dict[str, Any]:
     """Return the settings to record for a fit: its resume fingerprint and scoring settings."""
-    contract = phase.contract(trainer, data, "fit")
-    qconfig = contract.pop("qconfig")
-    calibration = contract.pop("data")
-    seed = contract.pop("seed", calibration.get("seed"))
+    fingerprint = phase.fingerprint(trainer, data, "fit")
+    qconfig = fingerprint.pop("qconfig")
+    calibration = fingerprint.pop("data")
+    seed = fingerprint.pop("seed", calibration.get("seed"))
     for name in ("batch_size", "steps_per_epoch"):
-        contract[name] = calibration.get(name)
+        fingerprint[name] = calibration.get(name)
     if "global_batch_size" in calibration:
-        contract["global_batch_size"] = calibration["global_batch_size"]
+        fingerprint["global_batch_size"] = calibration["global_batch_size"]
     # These are stored only if they aren't the defaults.
     if phase.scoring != "float":
-        contract["scoring"] = phase.scoring
+        fingerprint["scoring"] = phase.scoring
     if not isinstance(trainer.limit_val_batches, float) or trainer.limit_val_batches != 1:
-        contract["limit_val_batches"] = trainer.limit_val_batches
+        fingerprint["limit_val_batches"] = trainer.limit_val_batches
     clips = _CUSTOM_LOADER_SETTINGS if data is None else data.settings()
     settings = {
         "format_version": FORMAT_VERSION,
@@ -185,13 +181,13 @@ def describe_fit(
         "rows": {_ROW: {"title": _title(phase, trainer)}},
         "data": {**clips, "seed": seed},
         "content": {"calibration": calibration.get("content")},
-        _ROW: contract,
+        _ROW: fingerprint,
     }
     return as_json(settings)  # type: ignore[no-any-return]
 
 
 def _begin_record(
-    folder: Path, phase: PTQPhase, trainer: L.Trainer, began: str, of_command: Mapping[str, Any]
+    folder: Path, phase: PhaseState, trainer: L.Trainer, began: str, of_command: Mapping[str, Any]
 ) -> None:
     """Write ``run.json``: commit, versions, settings, and the fit's initial model."""
     data = phase.matting_data
@@ -223,7 +219,7 @@ def _begin_record(
             logger.log_hyperparams({"start": {name: start[name] for name in ("model", "seed")}})
 
 
-def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
+def _describe_start(phase: PhaseState) -> dict[str, Any] | None:
     """Return the path, seed and settings of the phase's initial model; None if it has none."""
     model = phase.checkpoint or getattr(phase, "slim", None)
     if not isinstance(model, Path):
@@ -242,7 +238,7 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
 
 def _write_scores(
     folder: Path,
-    phase: PTQPhase,
+    phase: PhaseState,
     trainer: L.Trainer,
     scores: FitScores,
     coverage: Mapping[str, Coverage],
@@ -281,13 +277,13 @@ def _write_scores(
 
 
 def _record_model(
-    folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores | None
+    folder: Path, phase: PhaseState, trainer: L.Trainer, scores: FitScores | None
 ) -> None:
     """Mark the fit as finished, and record the provenance of its model."""
-    made = None
+    provenance = None
     if phase.writes(trainer) and phase.output and phase.qconfig is not None:
-        made = read_header(phase.output)["made"]
-    facts: dict[str, Any] = {"made": made, "model": str(Path(phase.output or "").resolve())}
+        provenance = read_header(phase.output)["made"]
+    facts: dict[str, Any] = {"made": provenance, "model": str(Path(phase.output or "").resolve())}
     if scores is not None and phase.fit_clips is not None:
         facts["scored_clips"] = phase.fit_clips.evaluation.fingerprint()
         if phase.fit_clips.held_out is not None:
@@ -303,6 +299,6 @@ def _record_model(
     record_facts(folder, {**facts, "finished": now()})
 
 
-def _title(phase: PTQPhase, trainer: L.Trainer) -> str:
+def _title(phase: PhaseState, trainer: L.Trainer) -> str:
     """Return the fit's title: the name of ``default_root_dir``, such as ``qdrop``."""
     return Path(trainer.default_root_dir).resolve().name or type(phase).__name__

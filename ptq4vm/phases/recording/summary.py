@@ -9,7 +9,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 from ptq4vm.models.registry import callers_models, origin_of
 from ptq4vm.phases.callbacks import LoggedConfig
-from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.recording.record import FitRecord
 from ptq4vm.reporting.advice import export_command, fit_model, matte_command, network_option
@@ -79,7 +79,11 @@ class FitSummary(L.Callback):
         paths = saved_checkpoints(trainer)
         writer = trainer.strategy.checkpoint_io
         # A ModelCheckpoint that is interrupted while it writes has forgotten its previous file.
-        if isinstance(writer, WholeCheckpoints) and writer.last_good and writer.last_good.is_file():
+        if (
+            isinstance(writer, AtomicCheckpointIO)
+            and writer.last_good
+            and writer.last_good.is_file()
+        ):
             paths = paths or [writer.last_good]
         if not paths and trainer.ckpt_path is not None and Path(trainer.ckpt_path).is_file():
             paths = [Path(trainer.ckpt_path)]

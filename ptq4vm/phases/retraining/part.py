@@ -12,7 +12,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.graph import fold_batch_norm_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QConfig
@@ -39,13 +39,13 @@ class Part(ABC):
     """Blocks that learn together. The class describes them, and an instance holds their data.
 
     Args:
-        walk: activation cache. A part advances it only as far as its data needs, to save memory.
+        cache: activation cache. A part advances it only as far as its data needs, to save memory.
         seed: seed for all sampling; identical on all ranks.
     """
 
     name: ClassVar[str]
     blocks: ClassVar[tuple[str, ...]]
-    share: ClassVar[Fraction]
+    fraction: ClassVar[Fraction]
     """Number of epochs as a fraction of ``retrain_factor``."""
     rates: ClassVar[Rates] = Rates()
     gates: ClassVar[tuple[str, ...]] = ()
@@ -54,14 +54,14 @@ class Part(ABC):
     sample: Batch
     """Batch used to initialize the qparams and to round the weights; identical on all ranks."""
 
-    def __init__(self, walk: BlockWalk, seed: int) -> None:
+    def __init__(self, cache: ActivationCache, seed: int) -> None:
         self.seed = seed
-        self.teacher = frozen_copy(walk.networks["float"])
+        self.teacher = frozen_copy(cache.networks["float"])
 
     @classmethod
     def epochs(cls, retrain_factor: int) -> int:
         """Return the number of epochs for this part."""
-        return math.ceil(cls.share * retrain_factor)
+        return math.ceil(cls.fraction * retrain_factor)
 
     @staticmethod
     @abstractmethod

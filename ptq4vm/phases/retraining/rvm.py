@@ -11,7 +11,7 @@ from torch import Generator, Tensor
 from torch.nn import functional
 
 from ptq4vm import types
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph import run_block, run_blocks
 from ptq4vm.graph.blocks import named_blocks
@@ -65,13 +65,13 @@ class FirstPart(_RVMPart):
 
     name = "first"
     blocks = tuple(f"backbone.features.{index}" for index in range(7))
-    share = Fraction(1)
+    fraction = Fraction(1)
     _WEIGHTS = (1.0, 0.5, 3.0, 1.5)
     """Loss weights for the maps that :meth:`run` returns."""
 
-    def __init__(self, walk: BlockWalk, seed: int) -> None:
-        super().__init__(walk, seed)
-        self._crops = CropSampler(self.teacher, _gather_frames(walk))
+    def __init__(self, cache: ActivationCache, seed: int) -> None:
+        super().__init__(cache, seed)
+        self._crops = CropSampler(self.teacher, _gather_frames(cache))
         self.sample = self._crops.draw(_MEASURED_CROPS, Random(seed))
         self._distance = FeatureDistance(self._WEIGHTS, self.targets(self.sample))
 
@@ -108,7 +108,7 @@ class DeepPart(_RVMPart):
 
     name = "deep"
     blocks = (*(f"backbone.features.{index}" for index in range(7, 17)), "aspp")
-    share = Fraction(1, 10)
+    fraction = Fraction(1, 10)
     rates = Rates(mixing=5e-4, gates=0.0, grids=1e-2)  # a frame is one sample for the gates
     _WEIGHTS: ClassVar = {
         "backbone.features.10": 1.0,
@@ -121,10 +121,10 @@ class DeepPart(_RVMPart):
     _MEASURED_VIEWS, _MEASURED_PIXELS = 48, 6_000_000
     """Maximum number of augmented frames and of pixels in ``sample``, to bound memory."""
 
-    def __init__(self, walk: BlockWalk, seed: int) -> None:
-        super().__init__(walk, seed)
-        self._quantized = walk.networks["quantized"]
-        self._frames = _gather_frames(walk)
+    def __init__(self, cache: ActivationCache, seed: int) -> None:
+        super().__init__(cache, seed)
+        self._quantized = cache.networks["quantized"]
+        self._frames = _gather_frames(cache)
         fitting = math.ceil(self._MEASURED_PIXELS / self._frames[0, 0].numel())
         self._measured = min(self._MEASURED_VIEWS, fitting)
         own = [self._views(number, 1) for number in distributed.shard(range(self._measured))]
@@ -172,30 +172,30 @@ class LastPart(_RVMPart):
 
     name = "last"
     blocks = ("decode1", "decode0", "project_mat")
-    share = Fraction(1, 4)
+    fraction = Fraction(1, 4)
     _WEIGHTS = (1.0, 0.5)
     """Loss weights that preserve hidden0 for the refiner, and hidden1 as the recurrent state."""
     _ALPHA_WEIGHT, _COLOR_WEIGHT = 10.0, 3.0
     _CROPS, _SIDE, _FRAMES = 2048, 32, 2
     """Number of crops over all ranks, crop side in pixels, and crop length in frames."""
 
-    def __init__(self, walk: BlockWalk, seed: int) -> None:
-        super().__init__(walk, seed)
+    def __init__(self, cache: ActivationCache, seed: int) -> None:
+        super().__init__(cache, seed)
         generator = Generator().manual_seed(seed)
-        self._crops = self._gather_crops(walk, generator)
+        self._crops = self._gather_crops(cache, generator)
         self.sample = self._choose(_MEASURED_CROPS, Random(seed))
         _, _, *features = self.targets(self.sample)
         self._distance = FeatureDistance(self._WEIGHTS, tuple(features))
 
-    def _gather_crops(self, walk: BlockWalk, generator: Generator) -> Batch:
+    def _gather_crops(self, cache: ActivationCache, generator: Generator) -> Batch:
         """Crop the blocks' inputs and initial state, mostly at matte edges; (N, T, C, h, w)."""
-        store, block = walk.store, walk.blocks["quantized"][self.blocks[0]]
-        walk.run_up_to(block)
+        store, block = cache.store, cache.blocks["quantized"][self.blocks[0]]
+        cache.run_up_to(block)
         count = math.ceil(self._CROPS / sum(distributed.gather(store.num_sequences)))
         crops = []
         for number in range(store.num_sequences):
             sequence = slice(number, number + 1)
-            inputs = walk.inputs(block, "quantized", sequence)
+            inputs = cache.inputs(block, "quantized", sequence)
             hidden2, f1, src = (x[:, : self._FRAMES] for x in inputs)
             state = store.read(f"first/state{block.state}", sequence)[:, None]
             maps = {"hidden2": hidden2, "f1": f1, "src": src, "state": state}
@@ -299,12 +299,12 @@ class CropSampler:
         return noise.addcmul_(src, send(brightness * tint, src.device)).clamp_(0, 1)
 
 
-def _gather_frames(walk: BlockWalk) -> Tensor:
+def _gather_frames(cache: ActivationCache) -> Tensor:
     """Gather one encoder input frame per sequence from all ranks, (N, 3, H, W)."""
     sequences = slice(math.ceil(_MOST_FRAMES / distributed.world_size()))
-    first_block = walk.blocks["quantized"][FirstPart.blocks[0]]
-    walk.run_up_to(first_block)
-    (clips,) = walk.inputs(first_block, "quantized", sequences)
+    first_block = cache.blocks["quantized"][FirstPart.blocks[0]]
+    cache.run_up_to(first_block)
+    (clips,) = cache.inputs(first_block, "quantized", sequences)
     return torch.cat(distributed.gather(clips[:, 0].clone())).to(clips.device)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Generator, Tensor, nn
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
 from ptq4vm.phases.retraining.part import Maps, Part, Rates, frozen_copy, record_inputs
 from ptq4vm.phases.solver.blocks import solve_layer_
@@ -108,15 +108,15 @@ class Retraining(nn.Module):
     # ---- training --------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def begin(self, walk: BlockWalk, seed: int) -> None:
+    def begin(self, cache: ActivationCache, seed: int) -> None:
         """Gather the data, and initialize from the float weights unless resuming this part.
 
         Args:
-            walk: activation cache, not beyond the part's first block.
+            cache: activation cache, not beyond the part's first block.
             seed: seed for all sampling.
         """
-        self.part = self.kind(walk, seed)
-        student = frozen_copy(walk.networks["float"])
+        self.part = self.kind(cache, seed)
+        student = frozen_copy(cache.networks["float"])
         self._student = (student,)  # in a tuple, to hide its float layers from Lightning
         if not self.is_learning:
             self.part.prepare_(student)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Generator, Tensor
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, fold_batch_norm_
@@ -126,13 +126,13 @@ class SlimModule(PTQPhase):
         """Cache the decoder's input features, and choose the channels to keep."""
         super().on_fit_start()
         clips = self.calibration.calibration_set
-        share = distributed.shard(range(len(clips)))
-        self._store = SequenceStore(Path(self.trainer.default_root_dir), len(share), self.device)
+        shard = distributed.shard(range(len(clips)))
+        self._store = SequenceStore(Path(self.trainer.default_root_dir), len(shard), self.device)
         self._fit.callback(self._store.close)
-        walk = BlockWalk(self._store, None, self.teacher, {}, batch_size=1)
-        walk.read_clips(clips[index] for index in share)
-        walk.run_up_to(named_blocks(self.teacher, self._learned)[0])
-        self._alphas = [clips[index].teacher_pha[-1].half() for index in share]
+        cache = ActivationCache(self._store, None, self.teacher, {}, batch_size=1)
+        cache.read_clips(clips[index] for index in shard)
+        cache.run_up_to(named_blocks(self.teacher, self._learned)[0])
+        self._alphas = [clips[index].teacher_pha[-1].half() for index in shard]
         if not self._has_channels:
             self._choose_channels()
 

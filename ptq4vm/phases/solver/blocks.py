@@ -16,7 +16,7 @@ import torch
 from torch import Generator, Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from ptq4vm.calibration.activation_cache import BlockWalk, Side
+from ptq4vm.calibration.activation_cache import ActivationCache, Side
 from ptq4vm.models.base import Block
 from ptq4vm.phases.solver.channel_stats import Channels, measure_channels
 from ptq4vm.phases.solver.gptq import (
@@ -78,7 +78,7 @@ class BlockSolver:
 
     Args:
         block: block of the quantized network; its layers are changed in place.
-        walk: activation cache, advanced to this block.
+        cache: activation cache, advanced to this block.
         gather: all-gather function, used to sum the moments over all ranks.
         round_weight: GPTQ, or its replacement.
     """
@@ -86,23 +86,23 @@ class BlockSolver:
     def __init__(
         self,
         block: Block,
-        walk: BlockWalk,
+        cache: ActivationCache,
         gather: Callable[[Any], list[Any]],
         round_weight: RoundWeight = gptq_round,
     ) -> None:
-        self.block, self.walk, self.gather = block, walk, gather
+        self.block, self.cache, self.gather = block, cache, gather
         self.round_weight = round_weight
-        self.layers = walk.layers[block.name]
-        inputs = walk.inputs(block, "quantized", slice(1))
-        outlier_indices = walk.outlier_sequences.get(block.name, ())
+        self.layers = cache.layers[block.name]
+        inputs = cache.inputs(block, "quantized", slice(1))
+        outlier_indices = cache.outlier_sequences.get(block.name, ())
         self.numbers = [
-            number for number in range(walk.store.num_sequences) if number not in outlier_indices
+            number for number in range(cache.store.num_sequences) if number not in outlier_indices
         ]
         """Indices of the sequences that aren't outliers. A batch is a slice of this list."""
         stored = sum(gather(len(self.numbers)))
         reads_one_frame = block.state is None and stored >= _MANY_SEQUENCES
         self.length = 1 if reads_one_frame else inputs[0].shape[1]
-        pixels = self.length * walk.targets(block, slice(1))[0].shape[3:].numel()
+        pixels = self.length * cache.targets(block, slice(1))[0].shape[3:].numel()
         wanted = min(stored, max(_MANY_SEQUENCES, _ENOUGH_PIXELS // pixels))
         self.count = count = math.ceil(len(self.numbers) * wanted / stored)
         """Number of sequences that this rank uses; 0 if its shard has only outliers."""
@@ -153,13 +153,13 @@ class BlockSolver:
 
     def _run(self, side: Side, batch: slice) -> None:
         index = self._index(batch)
-        inputs = self.walk.inputs(self.block, side, index)
+        inputs = self.cache.inputs(self.block, side, index)
         time = inputs[0].shape[1]
         if self.length < time:
             # Vary the frame: the first frame is atypical, as it may have a mask or lack a state.
             frame = batch.start * time // self.count
             inputs = [x[:, frame : frame + 1] for x in inputs]
-        self.walk.run(self.block, "quantized", inputs, index)
+        self.cache.run(self.block, "quantized", inputs, index)
 
     def _sample_targets(self, batch: slice) -> None:
         generator = Generator().manual_seed(batch.start)
@@ -184,15 +184,15 @@ class BlockSolver:
         with ExitStack() as hooks:
             for layer in self.layers:
                 hooks.enter_context(layer.register_forward_hook(keep))
-            has_floats = f"float/{self.block.inputs[0]}" in self.walk.store
+            has_floats = f"float/{self.block.inputs[0]}" in self.cache.store
             self._run("float" if has_floats else "quantized", batch)
 
     def _edges(self, batch: slice, length: int) -> Tensor | None:
         """Return the matte edges for the last fifth of the blocks, whose errors show at edges."""
-        names = list(self.walk.blocks["quantized"])
-        if "edges" not in self.walk.store or names.index(self.block.name) < 0.8 * len(names):
+        names = list(self.cache.blocks["quantized"])
+        if "edges" not in self.cache.store or names.index(self.block.name) < 0.8 * len(names):
             return None
-        return self.walk.store.read("edges", self._index(batch)).repeat_interleave(length, 0)
+        return self.cache.store.read("edges", self._index(batch)).repeat_interleave(length, 0)
 
     def _solve_layer(self, layer: QuantizedLayer) -> None:
         quantizer = layer.weight_quantizer
@@ -204,7 +204,7 @@ class BlockSolver:
             return
         pixels = max(self.gather(max(call.pixels for call in batches[0]) if batches else 0))
         observations = self.sequences * max(1, pixels / _RELATED_PIXELS)
-        measure = self._measure_alone if layer in self.walk.after_choice else self._measure
+        measure = self._measure_alone if layer in self.cache.after_choice else self._measure
         own = add_moments(measure(layer, batch) for batch in self.batches) if batches else None
         moments = add_moments(filter(None, self.gather(own)))
         solve_layer_(layer, moments, observations, round_weight=self.round_weight)

@@ -95,8 +95,8 @@ def expected_errors(channels: Channels, ends: Tensor, steps: Tensor, gains: Tens
     sequences = len(channels.reach)
     largest_two = channels.reach.topk(min(2, sequences), dim=0).values
     excess = (2 * largest_two[0] - largest_two[-1] - ends).clamp(min=0)
-    clipped_share = min(channels.pixels, _CLIPPED_PIXELS) / (channels.pixels * sequences)
-    return ((clipped_share * excess.square().sum(1) + steps.square() / 12) * gains).sum(1)
+    clipped_fraction = min(channels.pixels, _CLIPPED_PIXELS) / (channels.pixels * sequences)
+    return ((clipped_fraction * excess.square().sum(1) + steps.square() / 12) * gains).sum(1)
 
 
 def input_gains(weight: Tensor, channels: int) -> Tensor:

@@ -57,13 +57,13 @@ def add_moments(parts: Iterable[Moments]) -> Moments:
     total = next(parts)
     for part in parts:
         samples = total.samples + part.samples
-        share = part.samples / samples
+        fraction = part.samples / samples
         step_x, step_e = part.mean_x - total.mean_x, part.mean_e - total.mean_e
-        weighted = step_x.mT * (total.samples * share)
+        weighted = step_x.mT * (total.samples * fraction)
         total = Moments(
             samples,
-            mean_x=total.mean_x + share * step_x,
-            mean_e=total.mean_e + share * step_e,
+            mean_x=total.mean_x + fraction * step_x,
+            mean_e=total.mean_e + fraction * step_e,
             hessian=(total.hessian + part.hessian).addcmul_(weighted, step_x),
             xe=(total.xe + part.xe).addcmul_(weighted, step_e),
         )

@@ -25,7 +25,7 @@ _FEW_BITS, _FINE_BITS = 4, 8
 def choose_input_scales(
     layers: Sequence[QuantizedLayer],
     run: Callable[[], object],
-    share: Callable[[Any], Any] = lambda work: work,
+    shard: Callable[[Any], Any] = lambda work: work,
     solved: bool = False,
     *,
     others: Mapping[QuantizedLayer, Sequence[QuantizedLayer]] = MappingProxyType({}),
@@ -52,7 +52,7 @@ def choose_input_scales(
     Args:
         layers: the layers of one block, with float weights.
         run: runs the block over all sequences, one after the other.
-        share: returns this rank's shard of the layers. The input statistics come from all ranks.
+        shard: returns this rank's shard of the layers. The input statistics come from all ranks.
         solved: True if GPTQ will solve the weights. Otherwise only convolutions are scaled.
         others: maps a layer to the other layers that share its input and its scale.
         sequences: number of sequences of ``run``.
@@ -97,7 +97,7 @@ def choose_input_scales(
             return scale_by_range(observers[layer])
         return None
 
-    return [choose(layer) for layer in share(layers)]
+    return [choose(layer) for layer in shard(layers)]
 
 
 @torch.no_grad()

@@ -12,7 +12,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.graph import quantized_layers, run_blocks
 from ptq4vm.utils import distributed
 
@@ -20,14 +20,14 @@ _OUTLIER_FACTOR, _TYPICAL_QUANTILE = 4, 0.25
 """A sequence is an outlier if its range exceeds this factor times this quantile of all ranges."""
 _FEWEST_SEQUENCES, _MOST_TRIED = 4, 8
 _BITS = 8
-_CLIPPING_SHARE = 0.25
+_CLIPPING_FRACTION = 0.25
 """Maximum fraction of the alpha error that clipping may cause with the narrowed ranges."""
 
 _Hook = Callable[[nn.Module, tuple[Tensor, ...]], Tensor | None]
 
 
 @torch.no_grad()
-def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
+def find_outlier_sequences(cache: ActivationCache) -> dict[str, list[int]]:
     """Return this rank's outlier sequences by block; the solver skips them.
 
     All ranks decide together, based on all sequences.
@@ -36,19 +36,19 @@ def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
     alpha. It is also empty if any activation has fewer than 8 bits, since such quantizers clip
     outliers anyway.
     """
-    names = {layer: name for name, layer in quantized_layers(walk.networks["quantized"]).items()}
+    names = {layer: name for name, layer in quantized_layers(cache.networks["quantized"]).items()}
     is_coarse = any(layer.activation_spec.bits < _BITS for layer in names)
-    count = sum(distributed.gather(walk.store.num_sequences))
+    count = sum(distributed.gather(cache.store.num_sequences))
     if is_coarse or count < _FEWEST_SEQUENCES:
         return {}
-    floats = {layer: walk.networks["float"].get_submodule(name) for layer, name in names.items()}
-    reach = _measure_ranges(walk, [*floats.values()])
+    floats = {layer: cache.networks["float"].get_submodule(name) for layer, name in names.items()}
+    reach = _measure_ranges(cache, [*floats.values()])
 
     outlier_indices: dict[str, list[int]] = {}
     narrow: dict[nn.Module, Tensor] = {}
     # An outlier stays excluded in later blocks, or their weights would be fitted to undo clipping.
     is_outlier = torch.zeros(count, dtype=torch.bool)
-    for block, quantized in walk.layers.items():
+    for block, quantized in cache.layers.items():
         layers = [floats[layer] for layer in quantized]
         for layer in layers:
             spans = reach[layer].sum(1)
@@ -61,7 +61,7 @@ def find_outlier_sequences(walk: BlockWalk) -> dict[str, list[int]]:
     earliest_first = [
         *dict.fromkeys(number for numbers in outlier_indices.values() for number in numbers)
     ]
-    if not _can_clip(walk, narrow, _local_indices(earliest_first[:_MOST_TRIED])):
+    if not _can_clip(cache, narrow, _local_indices(earliest_first[:_MOST_TRIED])):
         return {}
     return {block: _local_indices(numbers) for block, numbers in outlier_indices.items()}
 
@@ -72,23 +72,25 @@ def _local_indices(numbers: list[int]) -> list[int]:
     return [number // count for number in numbers if number % count == rank]
 
 
-def _measure_ranges(walk: BlockWalk, layers: Sequence[nn.Module]) -> dict[nn.Module, Tensor]:
+def _measure_ranges(cache: ActivationCache, layers: Sequence[nn.Module]) -> dict[nn.Module, Tensor]:
     """Return each layer's input maximum and negated minimum, (sequences, 2), both at least 0."""
-    count = walk.store.num_sequences
-    reach = {layer: torch.zeros(count, 2, device=walk.store.device) for layer in layers}
+    count = cache.store.num_sequences
+    reach = {layer: torch.zeros(count, 2, device=cache.store.device) for layer in layers}
 
     def keep(number: int, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         if inputs[0].numel() > 0:
             reach[layer][number].clamp_(min=torch.stack([inputs[0].amax(), -inputs[0].amin()]))
 
     for number in range(count):
-        _matte(walk, number, layers, partial(keep, number))
+        _matte(cache, number, layers, partial(keep, number))
     by_sequence = torch.stack([*reach.values()], 1).tolist()
     of_all = torch.tensor(distributed.gather_shards(by_sequence))
     return dict(zip(reach, of_all.unbind(1), strict=True))
 
 
-def _can_clip(walk: BlockWalk, reach: Mapping[nn.Module, Tensor], sequences: list[int]) -> bool:
+def _can_clip(
+    cache: ActivationCache, reach: Mapping[nn.Module, Tensor], sequences: list[int]
+) -> bool:
     """Return whether the alpha error with these ranges comes from rounding, not from clipping."""
 
     def clip(layer: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
@@ -101,18 +103,21 @@ def _can_clip(walk: BlockWalk, reach: Mapping[nn.Module, Tensor], sequences: lis
 
     clipping_error = whole_error = 0.0
     for number in sequences:
-        exact = _matte(walk, number)
-        clipping_error += float((_matte(walk, number, reach, clip) - exact).abs().mean())
-        whole_error += float((_matte(walk, number, reach, quantize) - exact).abs().mean())
-    return sum(distributed.gather(clipping_error - _CLIPPING_SHARE * whole_error)) < 0
+        exact = _matte(cache, number)
+        clipping_error += float((_matte(cache, number, reach, clip) - exact).abs().mean())
+        whole_error += float((_matte(cache, number, reach, quantize) - exact).abs().mean())
+    return sum(distributed.gather(clipping_error - _CLIPPING_FRACTION * whole_error)) < 0
 
 
 def _matte(
-    walk: BlockWalk, number: int, layers: Iterable[nn.Module] = (), hook: _Hook = lambda *_: None
+    cache: ActivationCache,
+    number: int,
+    layers: Iterable[nn.Module] = (),
+    hook: _Hook = lambda *_: None,
 ) -> Tensor:
     """Return the float network's alpha of a sequence, with a hook on the inputs of some layers."""
-    blocks = list(walk.blocks["float"].values())
-    read = partial(walk.store.read, index=slice(number, number + 1))
+    blocks = list(cache.blocks["float"].values())
+    read = partial(cache.store.read, index=slice(number, number + 1))
     places = sorted(block.state for block in blocks if block.state is not None)
     state = tuple(read(f"first/state{place}") for place in places)
     with ExitStack() as hooks:

@@ -26,17 +26,17 @@ def check_checkpoints(settings: QuantizeSettings) -> None:
             continue
         path = find_fitted(method.checkpoint)
         _, qconfig = load_quantized(path)
-        for bits, plan in settings.plans(method).items():
+        for bits, expected in settings.qconfigs(method).items():
             if bits != AUTO:
-                _require_quantizers(path, qconfig, plan)
+                _require_quantizers(path, qconfig, expected)
 
 
-def _require_quantizers(path: Path, qconfig: QConfig, plan: QConfig) -> None:
-    there, here = qconfig.to_dict(), plan.to_dict()
+def _require_quantizers(path: Path, qconfig: QConfig, expected: QConfig) -> None:
+    there, here = qconfig.to_dict(), expected.to_dict()
     if there.pop("bits") != here.pop("bits"):
         raise PTQ4VMError(
-            f"{path} has {qconfig.bits}, and the run {plan.bits}. Compare models of the same bits "
-            f"in one run, with bits: [{qconfig.bits}]."
+            f"{path} has {qconfig.bits}, and the run {expected.bits}. Compare models of the same "
+            f"bits in one run, with bits: [{qconfig.bits}]."
         )
     changed = [name for name in here if here[name] != there.get(name)]
     if changed:

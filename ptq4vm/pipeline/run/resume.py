@@ -112,7 +112,7 @@ def _list_classes(settings: QuantizeSettings, data: VideoMattingDataModule) -> l
         # A row with a checkpoint has the qconfig of that file, which must not trigger an import.
         if isinstance(options, BlockReconstructionSettings) and method.checkpoint is None:
             choices += [options.rounding, options.solver]
-            choices += [plan.range_method for plan in settings.plans(method).values()]
+            choices += [qconfig.range_method for qconfig in settings.qconfigs(method).values()]
     return [*import_choices(choices), type(data), *map(type, data.sources)]
 
 
@@ -352,21 +352,21 @@ def read_facts(folder: Path) -> dict[str, Any]:
     return {**read_json(folder / SETTINGS), **read_json(folder / RECORD)}
 
 
-def require_row(path: Path, start: Path | None, qconfig: QConfig, plan: QConfig) -> None:
+def require_row(path: Path, start: Path | None, qconfig: QConfig, expected: QConfig) -> None:
     """Check that the checkpoint of a row was made by this run.
 
     Args:
         path: checkpoint of the row.
         start: checkpoint from which the row starts, if any.
         qconfig: settings in the checkpoint.
-        plan: expected settings of a row without ``start``.
+        expected: settings of a row without ``start``.
 
     Raises:
         PTQ4VMError: One of the two files was not made by this run.
     """
     remedy = f"Put the file back, or remove {path} and the checkpoints that started from it."
     if start is None:
-        changed = differences(qconfig.to_dict(), plan.to_dict())
+        changed = differences(qconfig.to_dict(), expected.to_dict())
         if changed:
             raise PTQ4VMError(f"{path} was made with other settings ({changed}). {remedy}")
         return

@@ -10,8 +10,8 @@ from ptq4vm.settings.qconfig import parse_bits
 
 def decide_run(recipe: Recipe, network: MattingModel) -> Recipe:
     """Return the recipe with its final data. All rows share the clips of the fewest bits."""
-    plans = recipe.settings.run_plans().values()
-    bits = min((plan.bits for plan in plans), key=lambda label: parse_bits(label)[::-1])
+    qconfigs = recipe.settings.run_qconfigs().values()
+    bits = min((qconfig.bits for qconfig in qconfigs), key=lambda label: parse_bits(label)[::-1])
     defaults = biq_defaults(bits, solves=True)
     for name in ("steps_per_epoch", "global_batch_size", "val_clips"):  # each row has its own
         del defaults[name]

@@ -70,7 +70,7 @@ from ptq4vm.reporting.stored_settings import as_json
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
-from ptq4vm.utils.files import atomic_write, owned
+from ptq4vm.utils.files import atomic_write, locked
 
 
 class Run:
@@ -104,14 +104,14 @@ class Run:
         return bool(self.tracking.loggers)
 
     @contextmanager
-    def owned(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         """Lock the run folder inside the context. Rank 0 holds the lock for all ranks.
 
         Raises:
             PTQ4VMError: Another run owns the folder.
         """
         with ExitStack() as stack:
-            distributed.run_on_main(lambda: stack.enter_context(owned(self.folder, folder=True)))
+            distributed.run_on_main(lambda: stack.enter_context(locked(self.folder, folder=True)))
             yield
 
     def launch(self) -> None:
@@ -261,13 +261,15 @@ class Run:
         (folder / "last.ckpt").unlink(missing_ok=True)
         remove_hpc_checkpoints(folder)
 
-    def load(self, path: Path, start: Path | None, plan: QConfig) -> tuple[MattingModel, QConfig]:
+    def load(
+        self, path: Path, start: Path | None, expected: QConfig
+    ) -> tuple[MattingModel, QConfig]:
         """Load the quantized network of a row and its quantization settings.
 
         Args:
             path: checkpoint of the row.
             start: checkpoint from which the row starts, if any.
-            plan: expected settings of a row without ``start``.
+            expected: settings of a row without ``start``.
 
         Raises:
             PTQ4VMError: One of the two files was not made by this run.
@@ -275,7 +277,7 @@ class Run:
         for folder in (self.folder, path.parent):
             list(folder.iterdir())  # refresh the NFS cache, to see what rank 0 just wrote
         network, qconfig = load_quantized(path)
-        require_row(path, start, qconfig, plan)
+        require_row(path, start, qconfig, expected)
         return network, qconfig
 
     def score(

@@ -4,6 +4,7 @@ import copy
 import os
 import re
 import runpy
+import sys
 from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
@@ -90,7 +91,7 @@ def test_stored_outputs_lose_their_progress_bars_and_keep_the_text(capsys, monke
         with WorkBar(transient=transient) as bar:
             for done in range(3):
                 bar(done, 2, "building")
-        print("score [0.5]")
+        sys.stdout.write("score [0.5]\n")
     lines = capsys.readouterr().out.splitlines(keepends=True)
     assert any("building" in line for line in lines)
     outputs = [nbformat.v4.new_output("stream", text=line) for line in lines]

@@ -215,7 +215,7 @@ def test_gac_warns_of_raft_without_a_flow_term(start, monkeypatch):
 
 def test_contract_takes_keywords(start):
     for phase in (make_biq(), GACModule(start)):
-        assert phase.contract(trainer=None, data=None, stage="test")["qconfig"]["bits"] == "W4A4"
+        assert phase.fingerprint(trainer=None, data=None, stage="test")["qconfig"]["bits"] == "W4A4"
 
 
 def test_block_reconstruction_keeps_its_last_checkpoints(data):

@@ -99,9 +99,9 @@ def test_the_solver_rounds_solved_and_retrained_layers(cache, cells):
 
 def test_the_base_class_is_gptq_and_no_solver_leaves_no_trace(cache):
     usual = fit(cache, **RETRAINED)
-    contract = usual.contract(usual.trainer, usual.matting_data, "fit")
-    assert contract["solver"] is None
-    assert "code" not in contract
+    fingerprint = usual.fingerprint(usual.trainer, usual.matting_data, "fit")
+    assert fingerprint["solver"] is None
+    assert "code" not in fingerprint
     named = fit(cache, solver=Solver, **RETRAINED)
     assert weights_checksum(named.network) == weights_checksum(usual.network)
 

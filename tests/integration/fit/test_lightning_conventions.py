@@ -93,7 +93,7 @@ def test_hyperparameters_are_logged_and_restore_all_three_classes(data):
         assert loaded.hparams == phase.hparams
         expected = load_model(phase.output).unroll(src).pha
         assert (loaded.eval()(src).pha - expected).abs().mean() < 1e-3
-        assert VideoMattingDataModule.load_from_checkpoint(path).contract() == data.contract()
+        assert VideoMattingDataModule.load_from_checkpoint(path).fingerprint() == data.fingerprint()
 
 
 @pytest.mark.usefixtures("_tiny_for_rvm")

@@ -133,7 +133,7 @@ def fit(tmp_path_factory, cache):
         options["callbacks"] = [*options.get("callbacks", []), record]
         trainer = L.Trainer(**{**QUIET, "limit_val_batches": 1.0, **options})
         trainer.fit(phase, data)
-        return output.is_file() and output.read_bytes(), phase.contract(trainer, data, "fit")
+        return output.is_file() and output.read_bytes(), phase.fingerprint(trainer, data, "fit")
 
     run.usual = {name: run(name, folder / f"{name}.safetensors") for name in ("biq", "gac")}
     return run
@@ -147,13 +147,13 @@ def check(fit, phase, outcome, **options):
         assert not output.exists()
         assert bool(list(Path().rglob("run.json"))) == (outcome == STOPS)
         return
-    model, contract = fit(phase, output, **options)
-    usual_model, usual_contract = fit.usual[phase]
+    model, fingerprint = fit(phase, output, **options)
+    usual_model, usual_fingerprint = fit.usual[phase]
     if outcome == SAME:
         assert model == usual_model
     if outcome == OTHER:
         assert model != usual_model
-        assert contract != usual_contract
+        assert fingerprint != usual_fingerprint
 
 
 @pytest.mark.parametrize("phase", ["biq", "gac"])

@@ -54,7 +54,7 @@ def test_the_settings_of_quantize_take_such_values_too():
 def test_a_pruned_trial_frees_its_activations(cache):
     class Prune(L.Callback):
         def on_train_epoch_end(self, trainer, phase):
-            self.frames = weakref.ref(phase.walk)
+            self.frames = weakref.ref(phase.cache)
             raise InterruptedError
 
     prune, phase = Prune(), BlockReconstructionModule("tiny", "tiny.pth")

@@ -10,7 +10,7 @@ import yaml
 from jobs import QUIET, SMALL, execute, make_data
 
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.fitting.checkpoints import CONTRACT
+from ptq4vm.phases.fitting.checkpoints import FINGERPRINT
 from ptq4vm.phases.fitting.seeds import isolated_seed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -45,8 +45,8 @@ def model_in(folder):
 
 def seeds_in(folder):
     (path,) = Path(folder).rglob("*.ckpt")
-    contract = torch.load(path, weights_only=True)[CONTRACT]
-    return contract["seed"], contract["data"]["seed"]
+    fingerprint = torch.load(path, weights_only=True)[FINGERPRINT]
+    return fingerprint["seed"], fingerprint["data"]["seed"]
 
 
 @pytest.mark.usefixtures("_coarse_ranges")

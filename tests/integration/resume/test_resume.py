@@ -18,7 +18,7 @@ from ptq4vm.graph import load_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.phases.biq.method import BlockReconstruction
-from ptq4vm.phases.fitting.checkpoints import CONTRACT
+from ptq4vm.phases.fitting.checkpoints import FINGERPRINT
 from ptq4vm.quantizers import QConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -173,13 +173,13 @@ def replace_first(checkpoint):
         (replace_first, "shape"),
         (lambda checkpoint: checkpoint.update(callbacks=Path.touch), "more than tensors"),
         (lambda checkpoint: checkpoint.pop("state_dict"), "isn't a Lightning checkpoint"),
-        (lambda checkpoint: checkpoint.pop(CONTRACT), "can't resume"),
+        (lambda checkpoint: checkpoint.pop(FINGERPRINT), "can't resume"),
         (lambda checkpoint: checkpoint.update(loops={}), "lacks the progress"),
     ],
 )
 def test_resume_refuses_a_foreign_checkpoint(change, message, weights, learned, cache, tmp_path):
     checkpoint = torch.load(learned / "step=3.ckpt", weights_only=True)
-    assert checkpoint[CONTRACT] == json.loads(json.dumps(checkpoint[CONTRACT]))
+    assert checkpoint[FINGERPRINT] == json.loads(json.dumps(checkpoint[FINGERPRINT]))
     change(checkpoint)
     torch.save(checkpoint, tmp_path / "last.ckpt")
     phase = BlockReconstructionModule(weights=str(weights), **BIQ)

@@ -87,7 +87,7 @@ def stop_run(name, weights, ratio, settings, data, trainer):
     for key, method in settings.methods.items():
         options = settings.options(method)
         if method.start is None:
-            *_, (bits, plan) = settings.plans(method).items()
+            *_, (bits, plan) = settings.qconfigs(method).items()
             network = JOB.with_any_weights(name, ratio)
             steps, batch_size, total = settings.block_counts(method, bits, network)
             row = describe(options.chosen(plan.bits))

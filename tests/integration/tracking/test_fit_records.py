@@ -52,7 +52,7 @@ def test_fits_are_listed_and_averaged_like_runs(fit, tmp_path, capsys):
     assert run.rows[0].metrics["mad"] == pytest.approx(scores["val/float/mad"])
     (start,) = run.record["starts"]
     assert {"git", "versions", "machine"} < set(start)
-    assert __name__ in start["own_modules"]
+    assert __name__ in start["custom_modules"]
     assert run.record["made"]["phase"]
 
     capsys.readouterr()

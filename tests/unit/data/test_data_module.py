@@ -126,7 +126,7 @@ def test_half_of_the_sequences_begin_with_a_settled_state(make):
         torch.testing.assert_close(clip.teacher_pha, output.pha[0])
         for states, expected in zip(clip.teacher_state, output.state, strict=True):
             torch.testing.assert_close(states, expected[0], atol=1e-3, rtol=0)
-    assert make().contract()["settle"] == 0
+    assert make().fingerprint()["settle"] == 0
     batch = next(iter(module.train_dataloader()))
     shapes = [state.shape for state in batch.first_state]
     assert shapes == [(1, 1, HEIGHT // s, WIDTH // s) for s in (2, 4)]
@@ -180,7 +180,7 @@ def test_other_batches_are_of_the_same_clips(make):
     assert view.calibration_set is module.calibration_set
     assert [len(data.train_dataloader()) for data in (module, view)] == [4, 3]
     assert (module.batch_size, module.steps_per_epoch) == (1, None)
-    assert view.contract() == module.contract() | {"batch_size": 2, "steps_per_epoch": 3}
+    assert view.fingerprint() == module.fingerprint() | {"batch_size": 2, "steps_per_epoch": 3}
     with pytest.raises(PTQ4VMError, match=r"batch_size .* 1, got 0"):
         module.batches(0, None)
 
@@ -189,7 +189,7 @@ def test_a_fit_goes_on_where_its_module_says(make):
     module = attached(make, num_sequences=8, batch_size=2)
     epochs = module.train_dataloader().sampler
     _, second = list(epochs), list(epochs)
-    module.trainer = a_trainer(reached=(1, 3))
+    module.trainer = a_trainer(resume_position=(1, 3))
     assert list(module.train_dataloader().sampler) == second[6:]
     module.trainer.training = False
     assert list(module.train_dataloader().sampler) != second[6:]
@@ -317,7 +317,7 @@ def test_label_free_calibration_knows_and_needs_no_labels(make, tmp_path, source
 
 def test_several_sources_take_turns(make):
     module = attached(make, source=[COMPOSITES, VIDEOS, CUT_OUTS], num_sequences=5, augment=False)
-    kinds = [type(place.source).__name__ for place in module._prepared.places]
+    kinds = [type(position.source).__name__ for position in module._prepared.positions]
     assert kinds == ["Composites", "Videos", "CutOuts", "Composites", "Videos"]
     clips = module.calibration_set
     assert [clip.fgr is not None for clip in clips] == [True, False, True, True, False]
@@ -328,7 +328,7 @@ def test_several_sources_take_turns(make):
 
 def test_people_cut_out_are_composed_with_other_backgrounds(make, tmp_path):
     module = attached(make, source=CUT_OUTS, augment=False)
-    source, clip, start = module._prepared.places[0]
+    source, clip, start = module._prepared.positions[0]
     stop = start + 3
     layers = source.read_layers(clip, start, stop)
     teacher, _ = make_teacher()
@@ -347,8 +347,8 @@ def test_held_out_clips_are_seen_by_scoring_alone(make, tmp_path):
     write_video(tmp_path / "vid" / "b.avi")
     sources = [COMPOSITES, VIDEOS, CUT_OUTS]
     module = attached(make, source=sources, num_sequences=12, held_out=["b", "room", "0001"])
-    for place in module._prepared.places:
-        name = place.source.names[place.clip]
+    for position in module._prepared.positions:
+        name = position.source.names[position.clip]
         assert not any(held_out in name for held_out in ("b.avi", "room", "0001"))
     assert module.held_out_dataloader() is None
     module.add_references(make_teacher()[0], make_flow()[0])
@@ -399,14 +399,14 @@ def test_each_sequence_is_augmented_in_its_own_way(make, tmp_path):
 
 def test_sequences_take_clips_in_turn_and_begin_anywhere(tmp_path):
     source = EvaluationTree(write_evaluation(tmp_path, frames=9)).open()
-    places = draw_sequences(source, count=12, length=3, seed=0)
+    positions = draw_sequences(source, count=12, length=3, seed=0)
     for begin in range(0, 12, 3):
-        assert {place.clip for place in places[begin : begin + 3]} == {0, 1, 2}
-    starts = {place.start for place in places}
+        assert {position.clip for position in positions[begin : begin + 3]} == {0, 1, 2}
+    starts = {position.start for position in positions}
     assert len(starts) > 3
     assert starts <= set(range(7))
-    assert draw_sequences(source, 12, 3, seed=0) == places
-    assert draw_sequences(source, 12, 3, seed=1) != places
+    assert draw_sequences(source, 12, 3, seed=0) == positions
+    assert draw_sequences(source, 12, 3, seed=1) != positions
 
 
 def test_single_frames_need_no_flow_and_settle_on_themselves(make):

@@ -36,10 +36,10 @@ def test_a_long_video_is_decoded_around_its_sequences(film, tmp_path, monkeypatc
         film.parent, Videos(".", names=("film",)), held_out=["film"], score_held_out=True,
         num_sequences=8, seq_length=12, height=32, width=48, eval_frames=10, cache_dir=tmp_path,
     )  # fmt: skip
-    data.contract()
+    data.fingerprint()
     assert len(data.evaluation_set[0].src) == 10
     assert frames.total() < 8 * 2 * (8 + 12) + 20
-    starts = [place.start for place in data._prepared.places]
+    starts = [position.start for position in data._prepared.positions]
     assert len(set(starts)) == 8
     for start in starts:
         assert not any(start < cut < start + 12 for cut in CUTS)
@@ -65,7 +65,7 @@ def test_only_clips_that_are_drawn_or_scored_are_opened(tmp_path, monkeypatch):
     _, opened = count_reading(monkeypatch)
     settings = {"num_sequences": 6, "seq_length": 3, "cache_dir": tmp_path / "cache"}
     data = VideoMattingDataModule(tmp_path / "clips", Auto(), **settings)
-    data.contract()
+    data.fingerprint()
     data.content()
     scored = {chunk.clip for chunk in data.evaluation_set.chunks}
     assert len(scored) == data.settings()["eval_clips"] == 8

@@ -13,20 +13,20 @@ from ptq4vm.quantizers import QConfig
 
 
 def test_plans_follow_the_target():
-    plans = QuantizeSettings(bits=["W8A8", "W4A8"], target="openvino").plans()
-    assert {bits: plan.bits for bits, plan in plans.items()} == {"W8A8": "W8A8", "W4A8": "W4A8"}
-    assert {plan.depthwise_granularity for plan in plans.values()} == {"per_channel"}
-    (plan,) = QuantizeSettings(target="onnxruntime").plans().values()
+    qconfigs = QuantizeSettings(bits=["W8A8", "W4A8"], target="openvino").qconfigs()
+    assert {bits: plan.bits for bits, plan in qconfigs.items()} == {"W8A8": "W8A8", "W4A8": "W4A8"}
+    assert {plan.depthwise_granularity for plan in qconfigs.values()} == {"per_channel"}
+    (plan,) = QuantizeSettings(target="onnxruntime").qconfigs().values()
     assert plan.placement == "full"
     full = QConfig(placement="full")  # executed by OpenVINO too
-    (plan,) = QuantizeSettings(target="openvino", qconfig=full).plans().values()
+    (plan,) = QuantizeSettings(target="openvino", qconfig=full).qconfigs().values()
     assert (plan.placement, plan.depthwise_granularity) == ("full", "per_tensor")
 
 
 def test_a_weight_grid_applies_below_8_bits_only():
     affine = QConfig(weight_grid="affine")
     settings = QuantizeSettings(bits=["W8A8", "W4A8"], qconfig=affine)
-    grids = {bits: plan.weight_grid for bits, plan in settings.plans().items()}
+    grids = {bits: plan.weight_grid for bits, plan in settings.qconfigs().items()}
     assert grids == {"W8A8": "symmetric", "W4A8": "affine"}
     with pytest.raises(PTQ4VMError, match="weight_grid affine"):
         QuantizeSettings(qconfig=affine)
@@ -143,10 +143,10 @@ def test_a_row_with_fewer_bits_keeps_the_weight_grid():
     eight_bits = Method("B")
     rows = {"a": four_bits, "b": eight_bits}
     settings = QuantizeSettings(rows=rows, qconfig=QConfig(weight_grid="affine"))
-    run_plan = settings.run_plans()["W8A8"]
+    run_plan = settings.run_qconfigs()["W8A8"]
     for row, weight_grid in ((four_bits, "affine"), (eight_bits, "symmetric")):
-        assert settings.plans(row)["W8A8"].weight_grid == weight_grid
-        assert settings.row_plan(run_plan, row).weight_grid == weight_grid
+        assert settings.qconfigs(row)["W8A8"].weight_grid == weight_grid
+        assert settings.row_qconfig(run_plan, row).weight_grid == weight_grid
 
 
 def test_the_budget_is_the_given_one():
@@ -158,7 +158,7 @@ def test_the_budget_is_the_given_one():
 
 def test_the_result_has_the_changes_of_the_row_it_starts_from():
     rows = {"a": Method("A", qconfig={"bits": "W4A4"}), "b": Method("B", start="a")}
-    (plan,) = QuantizeSettings(rows=rows).final_plans().values()
+    (plan,) = QuantizeSettings(rows=rows).final_qconfigs().values()
     assert (plan.bits, plan.fewest_activation_bits) == ("W4A4", 4)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils import files
-from ptq4vm.utils.files import atomic_write, owned, temporary_path, write_json
+from ptq4vm.utils.files import atomic_write, locked, temporary_path, write_json
 from ptq4vm.utils.processes import is_running, process_id, this_process
 
 ROOT = Path(__file__).parents[3]
@@ -144,16 +144,20 @@ def test_files_have_the_mode_of_the_umask(tmp_path):
 def test_a_place_has_one_owner(tmp_path):
     place = tmp_path / "run"
     process, _ = start(OWNS, place)
-    with pytest.raises(PTQ4VMError, match="run is in use"), owned(place, folder=True):
+    with pytest.raises(PTQ4VMError, match="run is in use"), locked(place, folder=True):
         pass
     kill(process)
-    with owned(place, folder=True), pytest.raises(PTQ4VMError, match="in use"), owned(place, True):
+    with (
+        locked(place, folder=True),
+        pytest.raises(PTQ4VMError, match="in use"),
+        locked(place, True),
+    ):
         pass
     assert not list(place.iterdir())
 
 
 def test_a_file_is_owned_beside_it(tmp_path):
-    with owned(tmp_path / "new" / "net.safetensors"):
+    with locked(tmp_path / "new" / "net.safetensors"):
         assert [path.name for path in (tmp_path / "new").iterdir()] == [".net.safetensors.lock"]
     assert not list((tmp_path / "new").iterdir())
 
@@ -165,8 +169,8 @@ def test_a_dead_owners_place_is_taken_over(tmp_path, forked):
     kill(process)
     try:
         assert (tmp_path / ".lock").exists()
-        with owned(tmp_path, folder=True), pytest.raises(PTQ4VMError, match="in use"):
-            owned(tmp_path, folder=True).__enter__()
+        with locked(tmp_path, folder=True), pytest.raises(PTQ4VMError, match="in use"):
+            locked(tmp_path, folder=True).__enter__()
     finally:
         if forked:
             os.kill(int(child), signal.SIGKILL)
@@ -178,15 +182,15 @@ def test_a_file_system_without_locks_can_be_used(tmp_path, monkeypatch):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
     monkeypatch.setattr("fcntl.flock", no_locks)
-    with warnings.catch_warnings(action="ignore"), owned(tmp_path, folder=True):
-        assert files.is_owned(tmp_path)
+    with warnings.catch_warnings(action="ignore"), locked(tmp_path, folder=True):
+        assert files.is_locked(tmp_path)
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.posix
 def test_a_forked_worker_that_leaves_the_context_does_not_release_the_place(tmp_path):
     with ExitStack() as stack:
-        stack.enter_context(owned(tmp_path, folder=True))
+        stack.enter_context(locked(tmp_path, folder=True))
         worker = os.fork()
         if worker == 0:
             try:
@@ -194,7 +198,7 @@ def test_a_forked_worker_that_leaves_the_context_does_not_release_the_place(tmp_
             finally:
                 os._exit(0)
         os.waitpid(worker, 0)
-        assert files.is_owned(tmp_path)
+        assert files.is_locked(tmp_path)
 
 
 def test_of_many_that_start_at_once_one_gets_it(tmp_path):
@@ -222,7 +226,7 @@ def test_a_place_that_cannot_be_written(tmp_path):
     (tmp_path / "file").touch()
     with (
         pytest.raises(PTQ4VMError, match="Correct the path"),
-        owned(tmp_path / "file" / "run", folder=True),
+        locked(tmp_path / "file" / "run", folder=True),
     ):
         pass
 
@@ -241,8 +245,8 @@ def test_a_windows_share_says_otherwise_that_a_place_is_in_use(tmp_path, monkeyp
             raise PermissionError(errno.EACCES, "Permission denied") from None
 
     monkeypatch.setattr(fcntl, "flock", flock)
-    with owned(tmp_path, folder=True), pytest.raises(PTQ4VMError, match="in use"):
-        owned(tmp_path, folder=True).__enter__()
+    with locked(tmp_path, folder=True), pytest.raises(PTQ4VMError, match="in use"):
+        locked(tmp_path, folder=True).__enter__()
 
 
 def test_a_long_process_forgets_the_names_of_finished_files(tmp_path):

@@ -52,7 +52,8 @@ def test_a_terminal_without_a_size_gets_a_bar(monkeypatch):
     with os.fdopen(reader, "rb", buffering=0) as screen, os.fdopen(writer, "w") as terminal:
         monkeypatch.setattr(sys, "stdout", terminal)
         Bar(desc="step", total=4).close()
-        print("end", flush=True)
+        terminal.write("end\n")
+        terminal.flush()
         assert b"step:   0%|" in screen.read(1000)
 
 

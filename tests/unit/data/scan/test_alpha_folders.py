@@ -77,7 +77,9 @@ def test_portraits_are_calibrated_on_and_scored_with_their_alpha(tmp_path, name)
         assert not torch.equal(sequence.pha, sequence.teacher_pha)
     scored = list(data.val_dataloader())
     assert all(clip.pha is not None for clip in scored)
-    used = {place.source.names[place.clip].split("+")[0] for place in data._prepared.places}
+    used = {
+        position.source.names[position.clip].split("+")[0] for position in data._prepared.positions
+    }
     assert used.isdisjoint(clip.name for clip in scored)
 
 
@@ -91,7 +93,9 @@ def test_videomatte240k_is_read_as_it_is_downloaded(tmp_path, part):
     for clip in scored.values():
         expected = torch.stack([to_unit(alpha(t)) for t in range(8)])
         assert (clip.pha[0] - expected).abs().mean() < 0.02  # it was compressed
-    used = {place.source.names[place.clip].split("+")[0] for place in data._prepared.places}
+    used = {
+        position.source.names[position.clip].split("+")[0] for position in data._prepared.positions
+    }
     assert used <= {"train/0000", "train/0001", "train/0002"} - set(scored)
 
 

@@ -170,15 +170,15 @@ def test_a_video_may_stand_for_a_folder_of_it_alone(tmp_path):
     write_videos(clip.parent, 2)
     (tmp_path / "alone").mkdir()
     shutil.copy(clip, tmp_path / "alone")
-    contracts = []
+    fingerprints = []
     for root in (clip, tmp_path / "alone"):
         data = VideoMattingDataModule(
             root, Auto(), num_sequences=2, seq_length=2, height=32, width=48
         )
         with pytest.warns(UserWarning, match="built-in clips are scored"):
             data.setup("fit")
-        contracts.append(data.contract())
-    assert contracts[0] == contracts[1]
+        fingerprints.append(data.fingerprint())
+    assert fingerprints[0] == fingerprints[1]
 
 
 def test_scoring_held_out_videos_wants_their_names(tmp_path):

@@ -226,7 +226,7 @@ def test_public_people_join_the_clips_of_a_user(footage, tmp_path, monkeypatch):
     both = VideoMattingDataModule(tmp_path / "clips", public_people=True, **settings)
     assert both.describe()[0].endswith("(3 videos, 1 photograph)")
     assert both.evaluation_set.source.names == ["clips/c.avi"]
-    assert both.contract()["content"] != own.contract()["content"]
+    assert both.fingerprint()["content"] != own.fingerprint()["content"]
     fetched = {path.name for path in (tmp_path / "cache/footage").iterdir()}
     assert fetched == {"wall.jpg", "road.avi", "two.avi", "anna.jpg"}
 

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.fitting.checkpoints import WholeCheckpoints
+from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
 
 CHECKPOINT = {
     "state_dict": {"a": torch.arange(1000.0)},
@@ -23,12 +23,12 @@ class Evil:
 @pytest.fixture
 def saved(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    WholeCheckpoints().save_checkpoint(CHECKPOINT, tmp_path / "last.ckpt")
+    AtomicCheckpointIO().save_checkpoint(CHECKPOINT, tmp_path / "last.ckpt")
     return tmp_path / "last.ckpt"
 
 
 def test_what_was_written_is_read(saved):
-    read = WholeCheckpoints().load_checkpoint(saved)
+    read = AtomicCheckpointIO().load_checkpoint(saved)
     assert read["epoch"] == 3
     assert torch.equal(read["state_dict"]["a"], CHECKPOINT["state_dict"]["a"])
     assert [path.name for path in saved.parent.iterdir()] == ["last.ckpt"]
@@ -41,7 +41,7 @@ def test_a_full_disk_leaves_the_checkpoint_before(saved):
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
     try:
         with pytest.raises(PTQ4VMError, match=r"Can't write .*last\.ckpt"):
-            WholeCheckpoints().save_checkpoint({**CHECKPOINT, "epoch": 4}, saved)
+            AtomicCheckpointIO().save_checkpoint({**CHECKPOINT, "epoch": 4}, saved)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert saved.read_bytes() == before
@@ -52,7 +52,7 @@ def test_a_full_disk_leaves_the_checkpoint_before(saved):
 def test_pickled_code_is_refused_and_not_run(saved, weights_only):
     torch.save({**CHECKPOINT, "callbacks": Evil()}, saved)
     with pytest.raises(PTQ4VMError, match="more than tensors"):
-        WholeCheckpoints().load_checkpoint(saved, weights_only=weights_only)
+        AtomicCheckpointIO().load_checkpoint(saved, weights_only=weights_only)
     assert not Path("evil").exists()
 
 
@@ -73,11 +73,11 @@ def test_a_damaged_checkpoint_is_told(saved, damage):
     else:
         saved.write_bytes(data)
     with pytest.raises(PTQ4VMError, match=r"last\.ckpt"):
-        WholeCheckpoints().load_checkpoint(saved)
+        AtomicCheckpointIO().load_checkpoint(saved)
     assert not Path("evil").exists()
 
 
 def test_another_kind_of_file_is_told(saved):
     torch.save({"a": torch.zeros(1)}, saved)
     with pytest.raises(PTQ4VMError, match=r"last\.ckpt.*Lightning checkpoint"):
-        WholeCheckpoints().load_checkpoint(saved)
+        AtomicCheckpointIO().load_checkpoint(saved)

@@ -8,7 +8,7 @@ from jobs import QUIET, make_data, stress
 from safetensors.torch import load, save_file
 from torch import nn
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.data.sources.base import ClipSource
 from ptq4vm.graph import SequenceStore, partition, quantize_network, quantized_layers
 from ptq4vm.models import from_module, registry
@@ -42,7 +42,7 @@ def scenes(seed, loud=LOUD):
 
 
 @pytest.fixture
-def make_walk(monkeypatch):
+def make_cache(monkeypatch):
     monkeypatch.setattr(registry, "_FACTORIES", dict(registry._FACTORIES))
 
     def make(saturates=True, bits="W8A8", loud=LOUD):
@@ -53,32 +53,32 @@ def make_walk(monkeypatch):
         for side in ("float", "quantized"):
             store.keep(f"{side}/src", scenes(1, loud))
         layers = {partition(network)[0].name: [*quantized_layers(network).values()]}
-        return BlockWalk(store, network, floats, layers, batch_size=8)
+        return ActivationCache(store, network, floats, layers, batch_size=8)
 
     return make
 
 
 @torch.no_grad()
-def solved_error(walk):
-    block, *_ = partition(walk.networks["quantized"])
+def solved_error(cache):
+    block, *_ = partition(cache.networks["quantized"])
     settings = ReconstructionSettings(rounding="solved", scale_inputs=True)
-    prepare_layers(walk.layers[block.name], settings)
-    walk.reach(block)
-    BlockReconstruction(block, walk, settings).begin()
-    exact, solved = (network.unroll(scenes(2)).pha for network in walk.networks.values())
+    prepare_layers(cache.layers[block.name], settings)
+    cache.reach(block)
+    BlockReconstruction(block, cache, settings).begin()
+    exact, solved = (network.unroll(scenes(2)).pha for network in cache.networks.values())
     return (exact - solved).abs().mean()
 
 
-def test_values_that_alpha_does_not_need_set_no_grid(make_walk):
-    walk = make_walk()
-    walk.outlier_sequences = find_outlier_sequences(walk)
-    assert [*walk.outlier_sequences.values()] == [LOUD]
-    assert solved_error(walk) < solved_error(make_walk()) / 10
+def test_values_that_alpha_does_not_need_set_no_grid(make_cache):
+    cache = make_cache()
+    cache.outlier_sequences = find_outlier_sequences(cache)
+    assert [*cache.outlier_sequences.values()] == [LOUD]
+    assert solved_error(cache) < solved_error(make_cache()) / 10
 
 
 @pytest.mark.parametrize("options", [{"saturates": False}, {"loud": []}, {"bits": "W4A4"}])
-def test_otherwise_all_sequences_are_kept(make_walk, options):
-    assert find_outlier_sequences(make_walk(**options)) == {}
+def test_otherwise_all_sequences_are_kept(make_cache, options):
+    assert find_outlier_sequences(make_cache(**options)) == {}
 
 
 class Scenes(ClipSource):

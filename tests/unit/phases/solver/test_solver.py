@@ -6,7 +6,7 @@ import tiny
 import torch
 from torch import nn
 
-from ptq4vm.calibration.activation_cache import BlockWalk
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.graph import partition, quantize_network, quantized_layers, run_block
 from ptq4vm.phases.biq.method import (
     BlockReconstruction,
@@ -221,16 +221,18 @@ def test_a_rank_takes_the_solution_of_the_first_rank():
     teacher, src = tiny.TinyMatting().eval(), torch.rand(2, 1, 3, 16, 16)
     network = quantize_network(teacher, QConfig())
     block, layer = partition(network)[0], network.encoder[0]
-    walk = BlockWalk.at(block, network, [layer], [src], None, run_block(teacher.blocks()[0], [src]))
+    cache = ActivationCache.at(
+        block, network, [layer], [src], None, run_block(teacher.blocks()[0], [src])
+    )
     settings = ReconstructionSettings(rounding="solved")
     prepare_layers([layer], settings)
-    BlockReconstruction(block, walk, settings).begin()
+    BlockReconstruction(block, cache, settings).begin()
 
     def gather(value):
         if isinstance(value, list) and torch.is_tensor(value[0]):
             return [[torch.ones_like(tensor) for tensor in value], value]
         return [value, value]
 
-    solver.BlockSolver(block, walk, gather).solve()
+    solver.BlockSolver(block, cache, gather).solve()
     assert (layer.weight == 1).all()
     assert (layer.bias == 1).all()

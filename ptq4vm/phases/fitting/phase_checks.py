@@ -1,0 +1,111 @@
+"""Checks that a Trainer suits a phase, before any work starts."""
+
+from pathlib import Path
+
+import lightning.pytorch as L
+from lightning.fabric.plugins import TorchCheckpointIO
+from lightning.pytorch.callbacks import (
+    BaseFinetuning,
+    BatchSizeFinder,
+    EarlyStopping,
+    LearningRateFinder,
+    ModelPruning,
+    SpikeDetection,
+    StochasticWeightAveraging,
+    WeightAveraging,
+)
+from lightning.pytorch.strategies import DDPStrategy
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
+from ptq4vm.phases.fitting.phase_state import PhaseState
+from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, require_float32, require_unused
+
+_REFUSED = {
+    BaseFinetuning: "the phase decides which parameters learn",
+    BatchSizeFinder: "its trial steps would change the model",
+    LearningRateFinder: "its trial steps would change the model",
+    ModelPruning: "weights on a grid can't be masked afterwards",
+    StochasticWeightAveraging: "it replaces the learning rates; GAC has the setting `average`",
+}
+"""Lightning's callbacks that no phase can run, with the reasons."""
+
+
+def check_trainer(phase: PhaseState, trainer: L.Trainer, stage: str) -> None:
+    """Check the options of a Trainer.
+
+    Raises:
+        PTQ4VMError: an option doesn't suit the phase, or the output exists.
+    """
+    strategy = trainer.strategy
+    if trainer.world_size > 1 and not isinstance(strategy, DDPStrategy):
+        raise PTQ4VMError(
+            f"{type(strategy).__name__} is not supported on {trainer.world_size} devices. "
+            "Set the Trainer's `strategy` to ddp (--trainer.strategy ddp)."
+        )
+    require_float32(trainer.precision)
+    if type(strategy.checkpoint_io) is TorchCheckpointIO:  # Lightning's default
+        strategy.checkpoint_io = AtomicCheckpointIO()
+    if stage != "fit":
+        return
+    set_epochs(phase, trainer)
+    check_callbacks(phase, trainer)
+    if not phase.has_chosen_output:
+        require_new_output(phase, trainer)
+
+
+def require_new_output(phase: PhaseState, trainer: L.Trainer) -> None:
+    """Raise a PTQ4VMError if a fit would overwrite a model."""
+    if phase.writes(trainer) and Path(phase.output).exists():  # type: ignore[arg-type]
+        raise PTQ4VMError(
+            f"{phase.output} exists already. Remove it, or choose another `output` (--model.output "
+            "in a command). Without one, a fit writes into a new folder."
+        )
+
+
+def set_epochs(phase: PhaseState, trainer: L.Trainer) -> None:
+    """Give a Trainer without a limit the phase's number of epochs; raise if they conflict."""
+    epochs = phase.epochs
+    if epochs is None:
+        if trainer.max_epochs is None and trainer.max_steps == -1:
+            phase.chosen["max_epochs"] = phase.defaults()["max_epochs"]
+            trainer.fit_loop.max_epochs = phase.chosen["max_epochs"]
+        elif trainer.max_epochs == trainer.max_steps == -1:
+            raise PTQ4VMError(
+                "The fit needs an end, since the learning rate decays over all epochs. Set the "
+                "Trainer's `max_epochs` (--trainer.max_epochs), or leave it out."
+            )
+    elif is_fast_dev_run(trainer):
+        # Run one step per epoch and validate at the end. Lightning would stop after the first step.
+        trainer.fit_loop.epoch_loop.max_steps = -1
+        trainer.check_val_every_n_epoch = epochs
+        trainer.fit_loop.max_epochs = epochs
+    elif trainer.max_epochs in (None, -1, epochs):
+        trainer.fit_loop.max_epochs = epochs
+    else:
+        require_unused(trainer)  # an earlier fit may have set max_epochs
+        raise PTQ4VMError(
+            f"max_epochs must be {epochs}, got {trainer.max_epochs}: the fit has one epoch per "
+            "block, and several for a retrained part. Leave it out; in Python, pass phase.epochs. "
+            "To train longer, raise steps_per_epoch of the data."
+        )
+
+
+def check_callbacks(phase: PhaseState, trainer: L.Trainer) -> None:
+    """Refuse callbacks that can't work with a phase."""
+    for callback in trainer.callbacks:  # type: ignore[attr-defined]
+        reasons = [reason for kind, reason in _REFUSED.items() if isinstance(callback, kind)]
+        if type(callback) is WeightAveraging and callback is not phase.averaging:
+            reasons.append("it can't average the quantizers' flags; GAC has the setting `average`")
+        if phase.epochs is not None:
+            if isinstance(callback, SpikeDetection):
+                reasons.append("each block has a loss of another size")
+            if isinstance(callback, EarlyStopping):
+                reasons.append("there is no model to monitor before the last block")
+            if isinstance(callback, WeightAveraging):
+                reasons.append("each block is final when the next one begins")
+        if reasons:
+            raise PTQ4VMError(
+                f"{type(phase).__name__} can't run with this {type(callback).__name__}: "
+                f"{reasons[0]}. Leave it out."
+            )
