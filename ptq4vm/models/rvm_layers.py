@@ -266,12 +266,12 @@ class Projection(nn.Module):
         return self.conv(x)
 
 
-def _gray(src: Tensor) -> Tensor:
+def gray(src: Tensor) -> Tensor:
     """Return the channel mean of an RGB image: (B, 3, H, W) -> (B, 1, H, W)."""
     return src.mean(1, keepdim=True)
 
 
-def _apply(slope: Tensor, mean_x: Tensor, mean_y: Tensor, guide: Tensor) -> Tensor:
+def apply_slope(slope: Tensor, mean_x: Tensor, mean_y: Tensor, guide: Tensor) -> Tensor:
     """Resize the linear model y = A x + b to the guide (B, C, H, W), and apply it."""
     # q = A I + b at the full size (1505.00996, algorithm 2): A and b are smooth, so they can be
     # resized where alpha can't. One after the other: a split of both would copy them. In place,
@@ -287,7 +287,7 @@ def _enlarge(x: Tensor, like: Tensor) -> Tensor:
     return planes.reshape(like.shape)
 
 
-def _statistics(mean: Callable[[Tensor], Tensor], x: Tensor, y: Tensor) -> tuple[Tensor, ...]:
+def window_statistics(mean: Callable[[Tensor], Tensor], x: Tensor, y: Tensor) -> tuple[Tensor, ...]:
     """Return mean(x), mean(y), cov(x, y) and var(x) in each window."""
     mean_x = mean(x)
     mean_y = mean(y)
@@ -329,15 +329,15 @@ class DeepGuidedFilter(nn.Module):
             Residual (B, 3, H, W) and alpha before the clamp (B, 1, H, W).
         """
         # One guide for each filtered channel: R, G, B for the residual's, grey for alpha.
-        x = torch.cat([src_small, _gray(src_small)], 1)
+        x = torch.cat([src_small, gray(src_small)], 1)
         y = torch.cat([residual, pha], 1)
         # A guided filter has A = cov(x, y) / var(x) and b = mean(y) - A mean(x) in each window.
         # Here 1x1 convolutions take the place of the quotient, and see the features too.
-        mean_x, mean_y, cov_xy, var_x = _statistics(self.box_filter, x, y)
+        mean_x, mean_y, cov_xy, var_x = window_statistics(self.box_filter, x, y)
         slope = self.predict_slope(cov_xy, var_x, hidden)
         # Apart, so that a graph without the foreground has no work of the full size for it.
-        residual = _apply(slope[:, :3], mean_x[:, :3], mean_y[:, :3], guide=src)
-        pha = _apply(slope[:, 3:], mean_x[:, 3:], mean_y[:, 3:], guide=_gray(src))
+        residual = apply_slope(slope[:, :3], mean_x[:, :3], mean_y[:, :3], guide=src)
+        pha = apply_slope(slope[:, 3:], mean_x[:, 3:], mean_y[:, 3:], guide=gray(src))
         return residual, pha
 
     def predict_slope(self, cov_xy: Tensor, var_x: Tensor, hidden: Tensor) -> Tensor:
@@ -368,13 +368,13 @@ class FastGuidedFilter(nn.Module):
 
         Same arguments and results as :meth:`DeepGuidedFilter.forward`; ``hidden`` is not used.
         """
-        pha = self._filter(_gray(src_small), pha, _gray(src))
+        pha = self._filter(gray(src_small), pha, gray(src))
         residual = self._filter(src_small, residual, src)
         return residual, pha
 
     def _filter(self, x: Tensor, y: Tensor, guide: Tensor) -> Tensor:
         # In float16, variances lose their digits beside eps.
-        mean_x, mean_y, cov_xy, var_x = _statistics(self._box, x.float(), y.float())
+        mean_x, mean_y, cov_xy, var_x = window_statistics(self._box, x.float(), y.float())
         # eps keeps flat windows, without variance, from dividing 0 by 0: their A is 0.
         slope = cov_xy / (var_x + self.eps)
-        return _apply(slope, mean_x, mean_y, guide.float()).to(guide.dtype)
+        return apply_slope(slope, mean_x, mean_y, guide.float()).to(guide.dtype)

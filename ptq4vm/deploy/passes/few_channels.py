@@ -163,8 +163,15 @@ def _gaps(count: Any) -> Any:
 def enlarge(x: Tensor, height: int, width: int, align_corners: bool = False) -> Tensor:
     """Interpolate (B, C, h, w) to (B, C, height, width), bilinearly; neither side may shrink."""
     # Columns first, while there are few rows. They are enlarged as rows, which lie in one piece.
-    wide = _more_rows(x.transpose(2, 3), width, align_corners).transpose(2, 3)
+    wide = _transpose(_more_rows(_transpose(x), width, align_corners))
     return _more_rows(wide, height, align_corners)
+
+
+def _transpose(x: Tensor) -> Tensor:
+    """Swap rows and columns, as a change of layout: OpenVINO has a fast kernel only for that."""
+    batch, channels, height, width = x.shape
+    planes = x.reshape(-1, 1, height, width).permute(0, 3, 1, 2)
+    return planes.reshape(batch, channels, width, height)
 
 
 def _more_rows(x: Tensor, count: int, align_corners: bool) -> Tensor:

@@ -7,11 +7,12 @@ import onnx
 import pytest
 import tiny
 import torch
+from torch.nn import functional as F
 
 from ptq4vm import QConfig, load_model
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
-from ptq4vm.deploy.onnx import rvm_tail
+from ptq4vm.deploy.onnx import rvm_refiner, rvm_tail
 from ptq4vm.deploy.onnx.any_size import _moving_portrait, export_any_size
 from ptq4vm.deploy.onnx.dead_channels import _choose_channels
 from ptq4vm.deploy.onnx.export import exportable
@@ -88,7 +89,7 @@ def test_the_rewritten_tail_gives_the_same_mattes(for_openvino, size, ratio):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("target", "integer"), [("openvino", 81), ("onnxruntime", 69)])
+@pytest.mark.parametrize(("target", "integer"), [("openvino", 84), ("onnxruntime", 69)])
 @pytest.mark.stress
 def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, target, integer):
     network = for_openvino if target == "openvino" else quantized_rvm(target)
@@ -119,6 +120,14 @@ def test_an_export_notices_a_wrong_rewrite(for_openvino, tmp_path, monkeypatch):
     with pytest.raises(ParityError, match="calibrated model"):
         export(for_openvino, 64, 96, tmp_path / "one.onnx", ExportOptions("openvino"))
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("size", [(8, 12), (9, 11), (2, 3), (1, 1)])
+def test_strips_are_filtered_like_the_whole_map(size):
+    x, box = torch.rand(2, 4, *size), torch.rand(4, 1, 3, 3)
+    strips = F.conv2d(rvm_refiner._cut(x), box.repeat_interleave(4, 0), groups=16)
+    expected = F.conv2d(x, box, padding=1, groups=4)
+    torch.testing.assert_close(rvm_refiner._join(strips, x, 4), expected)
 
 
 def test_another_network_with_the_refiner_of_rvm_gets_no_ranges():
