@@ -5,6 +5,7 @@ import warnings
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from statistics import fmean
 from typing import Any, TypeVar, cast
 
 import torch
@@ -347,7 +348,7 @@ class NetworkCost:
     macs: float
     """Multiply-accumulates of one frame, in 10^9."""
     weight_bits: float
-    """Mean weight bits, weighted by MACs, of the quantized layers; 32 if there are none."""
+    """Mean bits per weight of the quantized layers and of those that the user has left in float."""
     activation_bits: float
     """Mean activation bits, weighted by MACs, of the quantized layers; 32 if there are none."""
 
@@ -355,11 +356,22 @@ class NetworkCost:
 def bits_label(qconfig: QConfig, cost: NetworkCost) -> str:
     """Return the bits as a label, e.g. ``W4A4``.
 
-    With per-layer bits the MAC-weighted means are added: ``W4A4 mixed (W4.2A4.5)``.
+    If the configuration gives some layers other bits, it is ``W4A8 mixed (4.5 bits/weight)``. The
+    mean of the activations follows if they differ too.
     """
-    if set(map(parse_bits, qconfig.layer_bits.values())) <= {parse_bits(qconfig.bits)}:
+    usual = parse_bits(qconfig.bits)
+    others = set(map(parse_bits, qconfig.layer_bits.values())) - {usual}
+    if not others and not _left_in_float(qconfig):
         return qconfig.bits
-    return f"{qconfig.bits} mixed (W{cost.weight_bits:.1f}A{cost.activation_bits:.1f})"
+    means = f"{cost.weight_bits:.1f} bits/weight"
+    if any(activation_bits != usual[1] for _, activation_bits in others):
+        means += f", A{cost.activation_bits:.1f}"
+    return f"{qconfig.bits} mixed ({means})"
+
+
+def _left_in_float(qconfig: QConfig) -> tuple[str, ...]:
+    """Return the ignored modules except the refiner, which the export quantizes."""
+    return tuple(name for name in qconfig.ignored_modules if name != "refiner")
 
 
 def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
@@ -374,6 +386,8 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
     """
     size = 0  # in bits
     layers = []
+    weights: Counter[int] = Counter()  # how many have each bit width
+    in_float = _left_in_float(network.qconfig or QConfig())
     traced = on_meta_device(
         lambda shapes: trace(shapes, example_frame(shapes, height, width)), network
     )
@@ -387,6 +401,8 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
             size += 32 * module.weight_quantizer.scale.numel()
             for quantizer in module.activation_quantizers:
                 size += 32 * 2 * quantizer.scale.numel()  # a scale and a zero point
+        if weight_bits < 32 or any(f"{layer.name}.".startswith(f"{name}.") for name in in_float):
+            weights[weight_bits] += module.weight.numel()
         size += weight_bits * module.weight.numel()
         if module.bias is not None:
             size += 32 * module.bias.numel()
@@ -400,7 +416,7 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
         bit_operations=sum(macs * w * a for macs, w, a in layers) / 1e9,
         effective_flops=sum(macs * 2 * w * a / (w + a) for macs, w, a in layers) / 32e9,
         macs=sum(macs for macs, _, _ in layers) / 1e9,
-        weight_bits=sum(macs * w for macs, w, _ in quantized) / quantized_macs,
+        weight_bits=fmean(weights, weights.values()) if weights else 32.0,
         activation_bits=sum(macs * a for macs, _, a in quantized) / quantized_macs,
     )
 

@@ -82,8 +82,9 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
                 float_means.append((label, means))
             several = {key: values for key, values in numbers.items() if len(values) > 1}
             deviations = {key: stdev(values) for key, values in several.items()}
-            # Mixed bits are chosen anew for each seed: W4A4 mixed (W4.3A4.4).
-            bits = row.bits if len(group) == 1 else row.bits.partition(" (")[0]
+            # With `auto`, each seed has its own mixture of bits.
+            is_same = all(run.rows[index].bits == row.bits for run in group)
+            bits = row.bits if is_same else row.bits.partition(" (")[0]
             title = name if group[0].is_fit and row.method != FLOAT else row.name
             own = {} if row.method == FLOAT else telling
             average = AverageRow(name, title, bits, len(group), means, deviations, own, label)

@@ -54,7 +54,8 @@ class FitSummary(L.Callback):
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, FitRecord) and callback.folder is not None:
                 run = read_run(callback.folder)
-                scores = [] if callback.scores is None else callback.scores.lines()
+                scores = [f"bits             {row.bits}" for row in run.final.values()]
+                scores += [] if callback.scores is None else callback.scores.lines()
             if isinstance(callback, LoggedConfig):
                 files.append(f"configuration    {callback.path}")
         name = pl_module.network.name

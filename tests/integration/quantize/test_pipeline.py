@@ -321,7 +321,7 @@ def test_mixed_precision_is_chosen_once_and_said_in_the_table(tmp_path, go, monk
     fixed = {"encoder.0": "W8A8", "head": "W8A8"}
     assert changed == {**fixed, **header["qconfig"]["layer_bits"]}
     assert len(changed) > 2
-    label = r"W4A4 mixed \(W\d\.\dA\d\.\d\)"
+    label = r"W4A4 mixed \(\d\.\d bits/weight(?:, A\d\.\d)?\)"
     assert all(re.fullmatch(label, row.bits) for row in result.rows[1:])
     # The report's losses are logged in addition to the user's own logger.
     assert list((tmp_path / "own").glob("*/metrics.csv"))

@@ -4,6 +4,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from tiny import TinyMatting
 
 from ptq4vm.calibration.bit_allocation import choose_bits
 from ptq4vm.calibration.sensitivity import LayerError, LayerSensitivity, Sensitivity
@@ -105,4 +106,18 @@ def test_a_mixed_network_says_so():
     share = mixed_cost.bit_operations / plain_cost.bit_operations - 1
     activation_bits = 4 * (1 + share)
     assert mixed_cost.activation_bits == pytest.approx(activation_bits)
-    assert bits_label(mixed, mixed_cost) == f"W4A4 mixed (W4.0A{activation_bits:.1f})"
+    assert bits_label(mixed, mixed_cost) == f"W4A4 mixed (4.0 bits/weight, A{activation_bits:.1f})"
+
+
+@pytest.mark.parametrize(
+    ("settings", "wide_bits"),
+    [({"layer_bits": {"gate": "W8A8"}}, 8), ({"ignored_modules": ("gate",)}, 32)],
+)
+def test_a_label_has_the_mean_bits_per_weight(settings, wide_bits):
+    network = TinyMatting().eval()
+    qconfig = QConfig("W4A8", first_last_bits=4, range_method="minmax", **settings)
+    cost = network_cost(quantize_network(network, qconfig), 32, 48)
+    sizes = {name: x.numel() for name, x in network.named_parameters() if x.dim() == 4}
+    bits = sum(n * (wide_bits if name.startswith("gate") else 4) for name, n in sizes.items())
+    mean = bits / sum(sizes.values())
+    assert bits_label(qconfig, cost) == f"W4A8 mixed ({mean:.1f} bits/weight)"
