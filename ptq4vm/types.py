@@ -235,3 +235,8 @@ class Speed:
     memory_mb: float
     """Peak resident memory in 10^6 bytes, less the process's peak before loading the network, 0 on
     Windows; on a GPU, peak memory of its tensors there."""
+
+    @property
+    def precision(self) -> str:
+        """Data type of the float layers on a CPU."""
+        return "bfloat16" if "bfloat16" in self.layers else "float32"

@@ -30,6 +30,7 @@ from benchmarks.speed.job import time_job
 from benchmarks.speed.trained import read_frames
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.matting.cpu import has_bfloat16
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.custom_network import open_network
@@ -45,6 +46,7 @@ USUAL_PEERS = ["nncf_7bit", "nncf_minmax_7bit", "minmax_7bit", "dynamic"]
 USUAL_SIZE = (288, 512)
 """Of the frames of a network that has no size of its own."""
 ROUNDS = 40
+FLOAT, BFLOAT16 = "– (float)", "– (float, in bfloat16)"
 
 
 class Made(NamedTuple):
@@ -86,7 +88,7 @@ def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str
     size = network.own_size or USUAL_SIZE
     models = defaultdict(list)
     floats = export_onnx(network, *size, folder / "float.onnx", ExportOptions(target="openvino"))
-    models["– (float)"].append(Made(floats))
+    models[FLOAT].append(Made(floats))
     for seed in args.seeds:
         for recipe in args.recipes:
             output = folder / f"{Path(recipe).stem}_{seed}"
@@ -156,6 +158,10 @@ def measure(network: MattingModel, models: dict[str, list[Made]], root: Path) ->
         for made in files:
             opened[title] = ExportedNetwork(made.path, threads=1)
             errors[title].append(float((matte(opened[title], frames) - expected).abs().mean()))
+    if has_bfloat16():  # OpenVINO's default on this CPU
+        models = {FLOAT: models[FLOAT], BFLOAT16: models[FLOAT]} | models
+        opened[BFLOAT16] = ExportedNetwork(models[FLOAT][0].path, threads=1, bfloat16=True)
+        errors[BFLOAT16].append(float((matte(opened[BFLOAT16], frames) - expected).abs().mean()))
     times = defaultdict(list)
     for _ in range(ROUNDS):
         for title, exported in opened.items():

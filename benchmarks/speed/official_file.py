@@ -1,6 +1,6 @@
-"""RVM's own ONNX file as users run it: in ONNX Runtime, and quantized by NNCF in OpenVINO.
+"""RVM's own ONNX file as users run it: in ONNX Runtime, and in OpenVINO with and without NNCF.
 
-Both compute alpha alone, from bytes to bytes, on one thread.
+All compute alpha alone, from bytes to bytes, on one thread.
 """
 
 import logging
@@ -17,9 +17,9 @@ from ptq4vm.models.download import fetch_weights
 from ptq4vm.video import Frame
 
 _STATES = ("r1i", "r2i", "r3i", "r4i")
+_CORE = openvino.Core()
 _OUTPUTS = ("pha", "r1o", "r2o", "r3o", "r4o")
 _FIRST_STATE = [np.zeros((1, 1, 1, 1), np.float32)] * 4
-_SETTINGS = {"INFERENCE_NUM_THREADS": 1, "INFERENCE_PRECISION_HINT": "f32"}
 
 
 def in_onnxruntime(ratio: float) -> MatteFunction:
@@ -31,10 +31,8 @@ def in_onnxruntime(ratio: float) -> MatteFunction:
     return partial(_matte, lambda feed: session.run(_OUTPUTS, feed | constants), _FIRST_STATE)
 
 
-def through_nncf(ratio: float, clips: Iterable[Frame]) -> MatteFunction:
-    """Fix the file's ratio and shapes, and quantize it on these clips, (T, H, W, 3) each."""
-    import nncf
-
+def for_openvino(ratio: float, clips: Iterable[Frame]) -> tuple[Any, list[dict[str, Any]]]:
+    """Fix the file's ratio and shapes; also return its inputs on these clips, (T, H, W, 3) each."""
     in_float, feeds = in_onnxruntime(ratio), []
     for clip in clips:
         _, _, state = in_float(clip[-1], None)
@@ -42,23 +40,36 @@ def through_nncf(ratio: float, clips: Iterable[Frame]) -> MatteFunction:
             feeds.append(_feed(frame, state))
             _, _, state = in_float(frame, state)
 
-    core = openvino.Core()
-    model = core.read_model(fetch_weights("rvm_mobilenetv3"))
+    model = _CORE.read_model(fetch_weights("rvm_mobilenetv3"))
     parameter = model.input("downsample_ratio").get_node()
     parameter.output(0).replace(openvino.op.Constant(np.array([ratio], np.float32)).output(0))
     model.remove_parameter(parameter)
     model.remove_result(model.get_results()[model.get_result_index(model.output("fgr"))])
     model.reshape({name: list(value.shape) for name, value in feeds[0].items()})
+    return model, feeds
+
+
+def through_nncf(model: Any, feeds: list[dict[str, Any]]) -> Any:
+    """Quantize the result of :func:`for_openvino`."""
+    import nncf
+
     nncf.set_log_level(logging.ERROR)
     options = {"preset": nncf.QuantizationPreset.MIXED, "subset_size": len(feeds)}
-    quantized = nncf.quantize(model, nncf.Dataset(feeds), **options)
-    request = core.compile_model(quantized, "CPU", _SETTINGS).create_infer_request()
+    return nncf.quantize(model, nncf.Dataset(feeds), **options)
+
+
+def in_openvino(model: Any, default_precision: bool) -> MatteFunction:
+    """Open a model with its float layers at OpenVINO's default precision, or in float32."""
+    settings: dict[str, Any] = {"INFERENCE_NUM_THREADS": 1}
+    if not default_precision:
+        settings["INFERENCE_PRECISION_HINT"] = "f32"
+    request = _CORE.compile_model(model, "CPU", settings).create_infer_request()
 
     def run(feed: dict[str, Any]) -> list[Any]:
         outputs = request.infer(feed, share_inputs=True)
         return [outputs[name] for name in _OUTPUTS]
 
-    return partial(_matte, run, [np.zeros_like(feeds[0][name]) for name in _STATES])
+    return partial(_matte, run, [np.zeros(model.input(name).shape, np.float32) for name in _STATES])
 
 
 def _matte(

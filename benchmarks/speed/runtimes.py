@@ -83,9 +83,10 @@ def time_networks(args: Namespace) -> None:
         with WorkBar() as bar:
             speeds = measure_speed(
                 list(models.values()), height, width, ratio, args.rounds, args.threads,
-                progress=partial(bar, what=f"timing at {size}"),
+                progress=partial(bar, what=f"timing at {size}"), bfloat16=True,
             )  # fmt: skip
-        titled = [replace(speed, model=t) for t, speed in zip(models, speeds, strict=True)]
+        titles = {model: title for title, model in models.items()}
+        titled = [replace(speed, model=titles[speed.model]) for speed in speeds]
         write_speeds(
             folder / "speed.json", titled, {"size": size, "ratio": ratio, "rounds": args.rounds}
         )

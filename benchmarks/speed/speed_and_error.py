@@ -1,9 +1,10 @@
 """Speed against error at 1280x720: the table and the chart of docs/results.md.
 
-Compares RVM's own ONNX file, in ONNX Runtime and through NNCF; our float export, as it is and with
-the 8 bits of ONNX Runtime and NNCF; and runs of the recipes `w8a8` and `fast`, these also at
-smaller working sizes. All matte the same frames in turn, on one thread, so that a busy machine
-slows all alike. Several runs of a recipe are its seeds, and are averaged.
+Compares RVM's own ONNX file, as it is and through NNCF; our float export, as it is and with the 8
+bits of ONNX Runtime and NNCF; and runs of the recipes `w8a8` and `fast`, these also at smaller
+working sizes. If the CPU has bfloat16, which is OpenVINO's default there, the rivals run in that
+precision too. All matte the same frames in turn, on one thread, so that a busy machine slows all
+alike. Several runs of a recipe are its seeds, and are averaged.
 
     python -m benchmarks.speed.speed_and_error --root DATA --w8a8 runs/w8a8* --fast runs/fast*
 
@@ -31,8 +32,11 @@ from benchmarks import common, peers
 from benchmarks.common import make_parser, markdown, measured, publish, seed_cells
 from benchmarks.speed import official_file
 from ptq4vm.deploy import ExportOptions, export_onnx
+from ptq4vm.deploy.backends import as_network
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
+from ptq4vm.matting.cpu import has_bfloat16
+from ptq4vm.matting.model import ExportedModel
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.pipeline.scoring.exported import ClipErrors
 from ptq4vm.reporting.camera_noise import noise_ratio
@@ -54,6 +58,8 @@ class Model(NamedTuple):
     name: str
     side: int
     seed: int = 0
+    precision: str = "float32"
+    """Of the layers that aren't quantized."""
 
 
 class Point(NamedTuple):
@@ -82,12 +88,17 @@ def main() -> None:
 
     seeds = defaultdict(list)
     for model, point in points.items():
-        seeds[model.name, model.side].append(point)
-    body = [[name, str(side), *seed_cells(group, 1)] for (name, side), group in seeds.items()]
-    headings = ["model", "working size", "times as fast", "difference", "worst clip"]
-    headings += ["flicker", "MAD", "difference by seed"]
-    publish("results.md", {"speed_and_error": markdown(headings, body)})
-    means = {key: Point(*np.mean(group, 0)) for key, group in seeds.items()}
+        seeds[model._replace(seed=0)].append(point)
+    body = []
+    for model, group in seeds.items():
+        body.append([model.name, model.precision, str(model.side), *seed_cells(group, 1)])
+    headings = ["model", "float layers", "working size", "times as fast", "difference"]
+    headings += ["worst clip", "flicker", "MAD", "difference by seed"]
+    publish("results.md", {"speed_and_error": markdown(headings, body, names=2)})
+    means = {}
+    for model, group in seeds.items():
+        title = model.name if model.precision == "float32" else f"{model.name}, {model.precision}"
+        means[title, model.side] = Point(*np.mean(group, 0))
     draw(means, common.DOCUMENTS / "images" / "speed_and_error.png")
 
 
@@ -100,15 +111,31 @@ def open_models(args: Namespace, folder: Path) -> dict[Model, MatteFunction]:
         runs = getattr(args, name)
         files |= {Model(name, SIDES[0], seed): run for seed, run in enumerate(runs)}
         files |= {Model(name, side): runs[0] for side in SIDES[1:]}
-    functions = {
-        model: open_model(file, device="cpu").open(SIZE, model.side / max(SIZE), "alpha", threads=1)
-        for model, file in files.items()
-    }
-    ratio = SIDES[0] / max(SIZE)
-    functions[Model("RVM's file in ONNX Runtime", SIDES[0])] = official_file.in_onnxruntime(ratio)
+    functions = {}
+    for model, file in files.items():
+        ratio = model.side / max(SIZE)
+        backend = open_model(file, device="cpu")
+        functions[model] = backend.open(SIZE, ratio, "alpha", threads=1)
+        if model.name in ("float", PEERS.get("nncf")) and has_bfloat16():
+            path = as_network(backend, ratio, SIZE).path  # type: ignore[attr-defined]
+            rival = ExportedModel(path, "openvino", bfloat16=True)
+            functions[model._replace(precision="bfloat16")] = rival.open(SIZE, ratio, "alpha", 1)
+    return functions | open_official_file(clips)
+
+
+def open_official_file(clips: list[Frame]) -> dict[Model, MatteFunction]:
+    """Open RVM's own file in each runtime and precision. NNCF calibrates on the clips."""
+    side, ratio = SIDES[0], SIDES[0] / max(SIZE)
+    functions = {Model("RVM's file in ONNX Runtime", side): official_file.in_onnxruntime(ratio)}
+    plain, feeds = official_file.for_openvino(ratio, clips)
+    graphs = {"RVM's file": plain}
     if "nncf" in PEERS:
-        through_nncf = official_file.through_nncf(ratio, clips)
-        functions[Model("RVM's file through NNCF", SIDES[0])] = through_nncf
+        graphs["RVM's file through NNCF"] = official_file.through_nncf(plain, feeds)
+    for name, graph in graphs.items():
+        functions[Model(name, side)] = official_file.in_openvino(graph, default_precision=False)
+        if has_bfloat16():
+            as_it_comes = official_file.in_openvino(graph, default_precision=True)
+            functions[Model(name, side, precision="bfloat16")] = as_it_comes
     return functions
 
 
@@ -220,19 +247,20 @@ def _with_noise(frames: Frame) -> Frame:
 
 def draw(points: dict[tuple[str, int], Point], path: Path) -> None:
     """Draw difference against speed, with a line through the working sizes of each recipe."""
-    figure = Figure(figsize=(7, 4), layout="constrained")
+    figure = Figure(figsize=(9, 4.5), layout="constrained")
     axes = figure.subplots()
     for name in dict.fromkeys(name for name, _ in points):
         sizes = {side: point for (other, side), point in points.items() if other == name}
         speeds, differences, *_ = zip(*sizes.values(), strict=True)
-        axes.plot(speeds, differences, "o-" if len(sizes) > 1 else "s", label=name)
+        style = "o-" if len(sizes) > 1 else "D" if "bfloat16" in name else "s"
+        axes.plot(speeds, differences, style, label=name)
         offset = (-19, 4) if name == "fast" else (5, -11)  # the two lines cross
         for side, point in sizes.items() if len(sizes) > 1 else ():
             axes.annotate(str(side), point[:2], offset, textcoords="offset points", fontsize=8)
     axes.set_xlabel("times as fast as float (numbers: working size)")
     axes.set_ylabel("difference to float, × camera noise")
     axes.grid(alpha=0.3)
-    axes.legend(loc="lower right", fontsize=8)
+    figure.legend(loc="outside right upper", fontsize=8)
     path.parent.mkdir(exist_ok=True)
     figure.savefig(path, dpi=110)
 

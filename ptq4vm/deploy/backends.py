@@ -113,7 +113,9 @@ def as_network(
     if isinstance(backend, ExportingBackend):
         backend = backend.prepare(ratio, size)
     if isinstance(backend, ExportedModel):
-        network: FrameModel = ExportedNetwork(backend.path, backend.runtime, threads)
+        network: FrameModel = ExportedNetwork(
+            backend.path, backend.runtime, threads, bfloat16=backend.bfloat16
+        )
     elif isinstance(backend, PyTorchBackend):
         network = copy.copy(backend.network)
     else:

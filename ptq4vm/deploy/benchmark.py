@@ -20,7 +20,7 @@ from ptq4vm.deploy.backends import ExportingBackend, as_network
 from ptq4vm.deploy.executorch import is_exported
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts
-from ptq4vm.matting.cpu import count_threads
+from ptq4vm.matting.cpu import count_threads, has_bfloat16
 from ptq4vm.matting.model import ExportedModel, Ratio
 from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.runtimes import RUNTIMES
@@ -54,6 +54,7 @@ class _Plan(NamedTuple):
     source: str = ""
     """Model argument without its ``@runtime`` suffix, or the path of its export."""
     is_exported: bool = False
+    bfloat16: bool = False
 
 
 def measure_speed(
@@ -66,6 +67,7 @@ def measure_speed(
     network: str = "rvm_mobilenetv3",
     progress: Callable[[int, int], None] | None = None,
     device: str = "cpu",
+    bfloat16: bool = False,
 ) -> list[Speed]:
     """Measure speed and memory of models in alternation, each in its own process.
 
@@ -88,9 +90,11 @@ def measure_speed(
         network: network name of files of float weights.
         progress: callback, called with (rounds done, total rounds) after each round.
         device: device of networks in torch; exported graphs run on the CPU.
+        bfloat16: on a CPU that has it, time each float model in OpenVINO in bfloat16 too, which is
+            OpenVINO's default there.
 
     Returns:
-        One :class:`Speed` per model, in the order of ``models``.
+        One :class:`Speed` per model, in the order of ``models``; then those in bfloat16.
 
     Raises:
         PTQ4VMError: a model can't be loaded or doesn't support the frame size, a value is out of
@@ -115,6 +119,8 @@ def measure_speed(
         )
         plans.append(_plan(plan))
     plans = _in_one_runtime(plans)
+    if bfloat16 and has_bfloat16():
+        plans += [plan._replace(bfloat16=True) for plan in plans if _is_float_in_openvino(plan)]
     with ExitStack() as stack:
         # Workers load one after the other: concurrent loading might exceed the memory.
         workers = [stack.enter_context(_worker(plan)) for plan in plans]
@@ -164,8 +170,15 @@ def _is_float(model: Any) -> bool:
     return bool(model.description["bits"] == "W32A32")
 
 
+def _is_float_in_openvino(plan: _Plan) -> bool:
+    model = _open(plan) if plan.is_exported else None
+    return model is not None and model.runtime == "openvino" and _is_float(model)
+
+
 def _open(plan: _Plan) -> Any:
     """Open the model of a benchmark. A GPU uses float32, to match the reported bits."""
+    if plan.bfloat16:
+        return ExportedModel(plan.source, "openvino", bfloat16=True)
     source: Any = plan.source or plan.model
     if source in list_models() and source not in WEIGHTS:
         torch.manual_seed(0)

@@ -56,6 +56,7 @@ class ExportedNetwork:
             runtime, which is ONNX Runtime for TensorRT.
         threads: maximum number of threads for one frame; None for all cores.
         streams: number of threads that may call it concurrently, one per clip.
+        bfloat16: let OpenVINO compute float layers in bfloat16, for benchmarks.
 
     Raises:
         PTQ4VMError: the file isn't an export of ptq4vm, the runtime isn't installed, or the runtime
@@ -74,6 +75,7 @@ class ExportedNetwork:
         runtime: str | None = None,
         threads: int | None = None,
         streams: int = 1,
+        bfloat16: bool = False,
     ) -> None:
         self.path = Path(path)
         self.threads = count_threads(threads)
@@ -83,7 +85,7 @@ class ExportedNetwork:
         elif is_litert(self.path):
             self.model = LiteRTModel(self.path, runtime)
         else:
-            self.model = ExportedModel(self.path, runtime)
+            self.model = ExportedModel(self.path, runtime, bfloat16=bfloat16)
         self.description = description = self.model.description
         """Metadata of the file: network, bits, target, size, ..."""
         require_own(description["arguments"], self.path)

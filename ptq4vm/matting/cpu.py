@@ -32,9 +32,8 @@ def integer_instructions() -> str:
     It is empty on CPUs other than x86.
     """
     features = cpu_features()
-    limit = os.environ.get("ONEDNN_MAX_CPU_ISA") or os.environ.get("DNNL_MAX_CPU_ISA", "")
     has_vnni = features & {"avx512_vnni", "avx_vnni", "avx512_clx", "avx512_icl", "avx512_spr"}
-    if has_vnni and limit.upper() not in _WITHOUT_VNNI:
+    if has_vnni and _instruction_limit() not in _WITHOUT_VNNI:
         return "VNNI"
     if "avx2" in features:
         return "AVX2"
@@ -44,6 +43,17 @@ def integer_instructions() -> str:
 def adds_in_16_bits() -> bool:
     """Return whether OpenVINO and ONNX Runtime add pairs of products in 16 bits, not in 32."""
     return integer_instructions() in ("AVX2", "SSE")
+
+
+def has_bfloat16() -> bool:
+    """Return whether OpenVINO computes float layers in bfloat16 by default on this CPU."""
+    is_limited = _instruction_limit() in (*_WITHOUT_VNNI, "AVX2_VNNI", "AVX512_CORE_VNNI")
+    return bool(cpu_features() & {"avx512_bf16", "amx_bf16"}) and not is_limited
+
+
+def _instruction_limit() -> str:
+    limit = os.environ.get("ONEDNN_MAX_CPU_ISA") or os.environ.get("DNNL_MAX_CPU_ISA", "")
+    return limit.upper()
 
 
 def is_arm() -> bool:

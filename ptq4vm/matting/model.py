@@ -149,6 +149,7 @@ class ExportedModel:
         path: ONNX file written by :func:`ptq4vm.export` or ``ptq4vm quantize``.
         runtime: ``openvino`` or ``onnxruntime``; None for the export target's runtime.
         description: description of the file, if it was read already.
+        bfloat16: let OpenVINO compute float layers in bfloat16, for benchmarks.
 
     Raises:
         ModelError: the file isn't an exported model that runtimes execute.
@@ -156,11 +157,16 @@ class ExportedModel:
 
     device = "cpu"
     takes_streams = True
+    bfloat16 = False
 
     def __init__(
-        self, path: str | Path, runtime: str | None = None, description: Description | None = None
+        self,
+        path: str | Path,
+        runtime: str | None = None,
+        description: Description | None = None,
+        bfloat16: bool = False,
     ) -> None:
-        self.path = Path(path)
+        self.path, self.bfloat16 = Path(path), bfloat16
         self.description = description or read_description(self.path)
         if "encodings" in self.description:
             raise ModelError(
@@ -262,7 +268,7 @@ class ExportedModel:
             )
         ratio = self.choose_ratio(ratio, size)
         state_shapes = self._state_shapes(size, ratio)
-        settings = ModelSettings()
+        settings = ModelSettings(bfloat16=self.bfloat16)
         if self.takes_any_ratio:
             settings = settings._replace(constants=self._working_constants(size, ratio))
         if fixed_size is None and not layout.short_start:
@@ -391,14 +397,16 @@ class OpenedModel:
             mattes, state = self.run(self._as_batch(frame), state)
             *foreground, alpha = [np.asarray(matte[0], np.uint8) for matte in mattes]
             return foreground[0] if foreground else frame[..., :3], alpha[..., 0], state
-        src: Any = self._as_batch(np.stack(cv2.split(frame)))
+        planes = np.empty((frame.shape[2], *self.size), np.uint8)
+        cv2.split(frame, list(planes))
+        src: Any = self._as_batch(planes)
         if not self._takes_bytes:
             src = src * np.float32(1 / 255)
         mattes, state = self.run(src, state)
         *foreground, alpha = [matte[0] for matte in mattes]
         fgr = frame[..., :3]
         if foreground:
-            fgr = np.dstack([to_bytes(plane) for plane in foreground[0]])
+            fgr = np.asarray(cv2.merge([to_bytes(plane) for plane in foreground[0]]), np.uint8)
         return fgr, to_bytes(alpha[0]), state
 
     def _as_batch(self, frame: Frame) -> Frame:
@@ -415,5 +423,7 @@ class OpenedModel:
 
 
 def to_bytes(plane: Array) -> Frame:
-    """Round a plane of floats in [0, 1] to uint8."""
+    """Round a plane of floats in [0, 1] to uint8, unless the model has done so."""
+    if plane.dtype == np.uint8:
+        return np.asarray(plane, np.uint8)
     return np.asarray(cv2.multiply(plane, 255.0, dtype=cv2.CV_8U), np.uint8)

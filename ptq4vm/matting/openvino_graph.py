@@ -27,6 +27,10 @@ def apply_settings(model: Any, settings: ModelSettings) -> Any:
             model.remove_result(result)
     if settings.byte_frames:
         _take_bytes(model)
+        _give_bytes(model, {new_state for _, new_state in settings.states})
+    for state, _ in settings.states:
+        if model.input(state).element_type.is_real():
+            _keep_channels_last(model.input(state))
     layout = importlib.import_module("openvino").Layout
     steps = importlib.import_module("openvino.preprocess").PrePostProcessor(model)
     for state, new_state in settings.states:
@@ -34,6 +38,19 @@ def apply_settings(model: Any, settings: ModelSettings) -> Any:
             port.tensor().set_layout(layout("NHWC"))
             port.model().set_layout(layout("NCHW"))
     return steps.build()
+
+
+def _keep_channels_last(state: Any) -> None:
+    """Pass a state through a convolution that copies it.
+
+    OpenVINO skips the transposition of an input only if its one reader needs the channels last.
+    """
+    operators = importlib.import_module("openvino.opset13")
+    readers = state.get_target_inputs()
+    ones = np.ones((state.shape[1], 1, 1, 1, 1), np.float32)
+    copy = operators.group_convolution(state, ones, [1, 1], [0, 0], [0, 0], [1, 1])
+    for reader in readers:
+        reader.replace_source_output(copy.output(0))
 
 
 def _take_bytes(model: Any) -> None:
@@ -55,4 +72,19 @@ def _take_bytes(model: Any) -> None:
     for reader in readers:
         levels = operators.convert(reader.get_source_output(), np.float32)
         reader.replace_source_output(operators.multiply(levels, np.float32(1 / 255)).output(0))
+    model.validate_nodes_and_infer_types()
+
+
+def _give_bytes(model: Any, states: set[str]) -> None:
+    """Return the mattes as uint8, so that they are never stored in float at the frame's size."""
+    operators = importlib.import_module("openvino.opset13")
+    for result in model.get_results():
+        matte = result.input_value(0)
+        names = matte.get_names()
+        if names.isdisjoint(states):
+            levels = operators.add(operators.multiply(matte, np.float32(255)), np.float32(0.5))
+            rounded = operators.convert(operators.clamp(levels, 0, 255), np.uint8).output(0)
+            matte.set_names(set())
+            rounded.set_names(names)
+            result.input(0).replace_source_output(rounded)
     model.validate_nodes_and_infer_types()

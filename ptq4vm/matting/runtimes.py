@@ -33,6 +33,7 @@ _ONNX_RUNTIME_LAYERS = {
     "float32": ("Conv", "FusedConv", "Gemm", "FusedGemm"),
 }
 _OPENVINO_LAYERS = ("Convolution", "FullyConnected")
+_ARITHMETIC = {"i8": "int8", "u8": "int8", "bf16": "bfloat16"}
 _ELEMENT_TYPES = {"f32": "float32", "i8": "int8", "u8": "uint8"}
 """NumPy type names by OpenVINO type name."""
 EXACT_FLOATS = {"INFERENCE_PRECISION_HINT": "f32", "DYNAMIC_QUANTIZATION_GROUP_SIZE": 0}
@@ -61,7 +62,7 @@ class OpenVINOSession:
         exact_sums: bool,
         settings: ModelSettings,
     ) -> None:
-        self._core = _openvino_core(package)
+        self._core, self._tensor = _openvino_core(package), package.Tensor
         self._process, self._threads = os.getpid(), threads
         self._options: dict[str, Any] = {
             "INFERENCE_NUM_THREADS": threads,
@@ -72,6 +73,8 @@ class OpenVINOSession:
             "ENABLE_CPU_PINNING": False,
             **EXACT_FLOATS,
         }
+        if settings.bfloat16:
+            self._options["INFERENCE_PRECISION_HINT"] = "bf16"
         if exact_sums:
             # Without these passes all layers run in float32, on the same grids.
             self._options["LP_TRANSFORMS_MODE"] = False
@@ -97,6 +100,7 @@ class OpenVINOSession:
                 "outputs": [*settings.outputs],
                 "states": [*settings.states],
                 "byte_frames": settings.byte_frames,
+                "bfloat16": settings.bfloat16,
                 "exact_sums": "LP_TRANSFORMS_MODE" in self._options,
                 "openvino": package.get_version(),
                 "cpu": [*sorted(cpu_features()), integer_instructions()],
@@ -149,8 +153,11 @@ class OpenVINOSession:
             for name, value in feed.items()
         }
         try:
-            # Inputs are shared; outputs are copied, since the next inference overwrites them.
-            results = request.infer(feed, share_inputs=True, share_outputs=False).values()
+            # Each frame gets new outputs, which then needn't be copied.
+            for number, port in enumerate(self.outputs):
+                shape = [side or 0 for side in port.shape]  # OpenVINO enlarges open sides
+                request.set_output_tensor(number, self._tensor(np.dtype(port.dtype), shape))
+            results = request.infer(feed, share_inputs=True, share_outputs=True).values()
         finally:
             self._idle.append(request)
         return [
@@ -159,14 +166,14 @@ class OpenVINOSession:
         ]
 
     def count_layers(self) -> dict[str, int]:
-        """Return the numbers of convolutions and linear layers executed as int8 and float32."""
-        executed = [node.get_rt_info() for node in self._model.get_runtime_model().get_ops()]
-        integer = Counter(
-            info["runtimePrecision"].astype(str).lower() in ("i8", "u8")
-            for info in executed
-            if info["layerType"].astype(str) in _OPENVINO_LAYERS
-        )
-        return {"int8": integer[True], "float32": integer[False]}
+        """Return the numbers of convolutions and linear layers by their arithmetic."""
+        counts = {"int8": 0, "float32": 0}
+        for node in self._model.get_runtime_model().get_ops():
+            info = node.get_rt_info()
+            if info["layerType"].astype(str) in _OPENVINO_LAYERS:
+                kind = _ARITHMETIC.get(info["runtimePrecision"].astype(str).lower(), "float32")
+                counts[kind] = counts.get(kind, 0) + 1
+        return counts
 
 
 def _openvino_port(port: Any) -> Port:

@@ -34,7 +34,9 @@ class ModelSettings(NamedTuple):
     states: Sequence[tuple[str, str]] = ()
     """Input and output of each recurrent state (B, C, H, W)."""
     byte_frames: bool = False
-    """Frames are uint8 instead of floats in [0, 1]; in OpenVINO only."""
+    """Frames and mattes are uint8 instead of floats in [0, 1]; in OpenVINO only."""
+    bfloat16: bool = False
+    """Float layers compute in bfloat16; in OpenVINO only."""
 
 
 class Session(Protocol):

@@ -126,13 +126,14 @@ def read_latencies(run: RunFolder) -> dict[str, Speed]:
     """Read how fast the exported models of the run are.
 
     Returns:
-        Speeds by the folder of the model: ``w8a8``, ..., and ``w32a32`` for the float model; empty
-        if they weren't measured.
+        Speeds by the folder of the model: ``w8a8``, ..., and ``w32a32`` for the float model at its
+        faster precision; empty if they weren't measured.
     """
     path = run.folder / SPEED
     if not path.is_file():
         return {}
-    return {Path(speed.model).parent.name: speed for speed in read_speeds(path)}
+    slowest_first = sorted(read_speeds(path), key=lambda speed: speed.fps)
+    return {Path(speed.model).parent.name: speed for speed in slowest_first}
 
 
 def read_sensitivity(run: RunFolder) -> dict[str, dict[str, float]]:

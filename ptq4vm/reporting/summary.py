@@ -45,6 +45,7 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
     for bits, row in run.final.items():
         quantized = speeds.get(bits.lower())
         summary[bits] = [
+            *_mixed_bits(row),
             _speed(run, quantized, float_model),
             *_no_faster(run, quantized, float_model),
             *_speed_on_gpu(quantized, speeds.get(GPU)),
@@ -57,12 +58,18 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
     return summary
 
 
+def _mixed_bits(row: ResultRow) -> list[Fact]:
+    figure, _, detail = row.bits.removesuffix(")").partition(" (")
+    return [Fact("bits", figure, detail)] if "mixed" in figure else []
+
+
 def _speed(run: RunFolder, quantized: Speed | None, float_model: Speed | None) -> Fact:
     if quantized is None or float_model is None:
         return Fact("speed", "not measured", _why_not_measured(run))
     faster = float_model.median_ms / quantized.median_ms
     height, width = run.record.get("size", ("?", "?"))
     times = f"{quantized.median_ms:.0f} ms per frame, float {float_model.median_ms:.0f} ms"
+    times += f" in {float_model.precision}"
     return Fact(
         "speed",
         f"{faster:.2f} times as fast as float",
@@ -79,7 +86,8 @@ def _no_faster(run: RunFolder, quantized: Speed | None, float_model: Speed | Non
     path = run.folder / "w32a32" / Path(float_model.model).name
     saved = float_model.size_mb - quantized.size_mb
     saving = f"still saves {format_number(saved)} MB of" if saved > 0 else "saves no"
-    detail = f"for speed, use the float export {path}; quantization {saving} file size"
+    place = " at OpenVINO's default precision" if float_model.precision == "bfloat16" else ""
+    detail = f"for speed, use the float export {path}{place}; quantization {saving} file size"
     return [Fact("advice", "the quantized model is no faster than float on this CPU", detail)]
 
 

@@ -184,6 +184,7 @@ def speed_cells(speeds: Sequence[Speed]) -> Cells:
     """Return headings and cells of latency, frames per second and memory."""
     headings = ["name", "bits", "runtime", "MB", "median ms", "p90 ms", "fps"]
     headings += ["fps to the first", "peak MB"]
+    first = [speed.fps for speed in speeds if speed.model == speeds[0].model]  # by precision
     body = []
     for speed in speeds:
         runtime = f"{speed.runtime} ({speed.layers})" if speed.layers else speed.runtime
@@ -192,7 +193,7 @@ def speed_cells(speeds: Sequence[Speed]) -> Cells:
             speed.median_ms,
             speed.p90_ms,
             speed.fps,
-            speed.fps / speeds[0].fps,
+            speed.fps / max(first),
             speed.memory_mb,
         ]
         cells = [speed.model, speed.bits or NOTHING, runtime]

@@ -271,11 +271,12 @@ def run_benchmark(
     """Measure the speed and memory of models on random frames.
 
     The models take turns, each in its own process, so that ratios are reliable on a busy machine.
+    If the CPU has bfloat16, float models in OpenVINO are timed in that precision too.
 
     Args:
         models: names, run folders, checkpoints, weights files or exported models, each optionally
             with a runtime: model.onnx@onnxruntime, or runs/quick@pytorch for the simulation of
-            quantization; ratios are relative to the first
+            quantization; ratios are relative to the first, at its faster precision
         size: height x width of the frames in pixels, e.g. 288x512
         downsample_ratio: fraction of the frame size at which the body of the model works, in
             (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
@@ -311,6 +312,7 @@ def run_benchmark(
             **settings,
             network=network,
             progress=lambda done, total: bar(done, total, "timing"),
+            bfloat16=True,
         )
     render_cells(speed_cells(speeds), console)
     if json is not None:

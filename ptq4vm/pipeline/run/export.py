@@ -96,6 +96,7 @@ def export_and_benchmark(
             *size,
             rounds=_ROUNDS,
             progress=lambda done, total: progress(done, total, "measuring speed"),
+            bfloat16=True,
         )
         speeds += time_on_gpu(float_model, folder / GPU / "float", size)
         write_speeds(folder / SPEED, speeds, {"size": f"{size[0]}x{size[1]}", "rounds": _ROUNDS})

@@ -14,6 +14,7 @@ from tiny import TinyMatting
 
 from ptq4vm.deploy import ExportOptions, export_onnx, measure_speed
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.matting.cpu import has_bfloat16
 from ptq4vm.models import create_model, register_model, registry
 from ptq4vm.models.rvm import rvm_mobilenetv3
 from ptq4vm.reporting import speed_cells
@@ -39,7 +40,20 @@ def test_a_process_imports_nothing_from_the_current_directory(graph, tmp_path, m
 
 
 @pytest.mark.usefixtures("_forked_benchmarks")
-def test_networks_stand_side_by_side(graph, tmp_path, capsys):
+@pytest.mark.skipif(not has_bfloat16(), reason="needs a CPU with bfloat16")
+def test_a_float_model_is_also_timed_at_the_default_precision_of_openvino(graph, tmp_path):
+    line = f"benchmark {graph} {graph}@onnxruntime --size 64x96 --rounds 2 --threads 1"
+    assert execute(line, "--json", tmp_path / "speed.json") == 0
+    speeds = read_speeds(tmp_path / "speed.json")
+    assert [speed.precision for speed in speeds] == ["float32", "float32", "bfloat16"]
+    _, cells = speed_cells(speeds)
+    fastest = max(speeds[0].fps, speeds[2].fps)
+    assert float(cells[1][7]) == pytest.approx(speeds[1].fps / fastest, rel=0.05)
+
+
+@pytest.mark.usefixtures("_forked_benchmarks")
+def test_networks_stand_side_by_side(graph, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("ptq4vm.deploy.benchmark.has_bfloat16", lambda: False)
     models = ["rvm_mobilenetv3@pytorch", str(graph), f"{graph}@onnxruntime"]
     line = f"--size 64x96 --rounds 3 --threads 1 --json {tmp_path}/speed.json"
     assert execute(f"benchmark {' '.join(models)} {line}") == 0

@@ -1,6 +1,7 @@
 """From a folder of clips to an exported network, in one command."""
 
 import json
+from operator import itemgetter
 from unittest.mock import Mock
 
 import av
@@ -11,6 +12,7 @@ from jobs import execute, flags
 
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.graph import load_model
+from ptq4vm.matting.cpu import has_bfloat16
 
 
 def write_clip(path, seed, frames=6, height=96, width=128):
@@ -45,7 +47,6 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     assert execute(line, *flags("data.", **data)) == 0
     output = capsys.readouterr().out
     assert "device      cpu" in output
-    assert "about 1 min" in output
     assert "times as fast as float" in output
     assert f"--model {run} --alpha" in output
 
@@ -57,7 +58,13 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     assert exported.description["bits"].startswith("W4A8")
     assert load_model(run).qconfig.bits == "W4A8"
     speeds = json.loads((run / "speed.json").read_text())["rows"]
-    assert len(speeds) == 2
+    assert len(speeds) == 2 + has_bfloat16()
+    fastest = min((row for row in speeds if row["bits"] == "W32A32"), key=itemgetter("median_ms"))
+    precision = "bfloat16" if "bfloat16" in fastest["layers"] else "float32"
+    summary = " ".join(output.split())
+    assert f"{fastest['median_ms'] / speeds[1]['median_ms']:.2f} times as fast as float" in summary
+    assert f"ms in {precision}" in summary
+    assert "W4A8 mixed" in summary
     assert "w4a8/model.onnx" in (run / "report.html").read_text()
 
     with monkeypatch.context() as patch:  # a finished run is not begun again
