@@ -55,6 +55,8 @@ def shorten_fits():
     short = {f"data.{name}": value for name, value in SMALL.items()} | {"data.steps_per_epoch": 1}
     load_fit = ptq4vm.load_fit
     ptq4vm.load_fit = lambda config, options: load_fit(config, options | short)
+    datamodule = ptq4vm.VideoMattingDataModule
+    ptq4vm.VideoMattingDataModule = lambda *root, **given: datamodule(*root, **given | SMALL)
 
 
 def replace_rvm():

@@ -1,6 +1,7 @@
 """The full fits, the demo and the README's Python, with the tiny network on the smallest clips."""
 
 import re
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -129,10 +130,17 @@ def test_the_python_of_the_readme_writes_two_eight_bit_models(monkeypatch):
 
 
 @pytest.mark.usefixtures("_tiny_for_rvm")
-def test_the_example_with_your_own_trainer_runs_both_phases():
+def test_the_new_loss_of_the_docs_is_learned_and_compared(cache, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
     page = (ROOT / "docs" / "experiments.md").read_text(encoding="utf-8")
-    section = page.partition("## In Python")[2]
-    names = {}
-    exec(re.search(r"```python\n(.*?)```", section, re.DOTALL)[1], names)
-    assert read_header(names["gac"].output)["made"]["phase"] == "gac"
-    assert names["model"].qconfig.bits == "W4A8"
+    section = page.partition("## Try your own idea")[2]
+    Path("edge_gac.py").write_text(re.search(r"```python\n(.*?)```", section, re.DOTALL)[1])
+    Path("edge.yaml").write_text(re.search(r"```yaml\n(.*?)```", section, re.DOTALL)[1])
+    short = flags("data.", **SMALL, steps_per_epoch=2, cache_dir=cache)
+    assert execute("fit --config fit/qdrop_w4a4.yaml", *short) == 0
+    for config in ("fit/gac_ofa_w4a4.yaml", "edge.yaml"):
+        assert execute(f"fit --config {config} --trainer.max_epochs 1", *short) == 0
+    (curves,) = Path("runs/edge").rglob("metrics.csv")
+    assert "gac/edge" in curves.read_text()
+    assert execute(re.search(r"ptq4vm (compare .*)", section)[1]) == 0
+    assert "EdgeGAC" in Path("table.tex").read_text()

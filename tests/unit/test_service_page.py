@@ -17,7 +17,10 @@ from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.video import open_frames
 
 PAGE = (Path(__file__).parents[2] / "docs/service.md").read_text()
-EXAMPLES = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+EXAMPLES = [
+    (Path(__file__).parents[2] / "docs/examples/service.py").read_text(),
+    *re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL),
+]
 
 
 class Silent(WSGIRequestHandler):

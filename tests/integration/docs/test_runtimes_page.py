@@ -18,9 +18,11 @@ from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.settings.targets import find_target
 from ptq4vm.video import open_writer
 
-PAGE = (Path(__file__).parents[3] / "docs" / "runtimes.md").read_text()
+DOCS = Path(__file__).parents[3] / "docs"
+PAGE = (DOCS / "runtimes.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-ANY_SIZE, OPENVINO, ONNX_RUNTIME, TENSORRT, EXECUTORCH, AIMET, QONNX = PROGRAMS
+ANY_SIZE, OPENVINO, ONNX_RUNTIME, EXECUTORCH, AIMET, QONNX = PROGRAMS
+TENSORRT = (DOCS / "examples" / "build_tensorrt_engine.py").read_text()
 HEIGHT, WIDTH = 96, 160
 
 

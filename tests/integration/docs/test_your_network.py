@@ -97,6 +97,8 @@ def test_the_page_runs(folder, monkeypatch):
     torch.manual_seed(0)
     for code in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL):
         exec(code, names)
+    for example in ("trimap_wrapper.py", "own_class.py"):
+        exec((PAGE.parent / "examples" / example).read_text(), names)
     assert names["phase"].settings.solves
     settings = {"target": "openvino", "block_steps": 4, "gac_epochs": 1}
     result = run_job(make_data(None, **SIZES), folder / "run", names["float_network"], **settings)

@@ -8,9 +8,10 @@ import tiny
 import yaml
 from jobs import NEAREST, SMALL, execute, flags, refused
 
+from benchmarks.common import read_recipe
 from ptq4vm import QConfig
 from ptq4vm.errors import flat_settings
-from ptq4vm.settings.published import _PAPER, METHODS
+from ptq4vm.settings.published import METHODS
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 RECIPES = [
@@ -88,7 +89,8 @@ def test_the_published_settings_override_an_earlier_file(name, method, is_stored
     arguments = model["init_args"]
     assert kind(**{key: arguments[key] for key in asdict(METHODS[method])}) == METHODS[method]
     if method != "gac_ofa":
-        assert QConfig(**arguments["qconfig"]) == QConfig("W4A4", **_PAPER["qconfig"])
+        published = read_recipe(CONFIGS / "paper/base.yaml")["qconfig"]
+        assert QConfig(**arguments["qconfig"]) == QConfig("W4A4", **published)
         assert arguments["target"] is None
 
 
