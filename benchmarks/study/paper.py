@@ -23,8 +23,8 @@ import torch
 from rich.progress import track
 
 from benchmarks.common import CONSOLE, CORES, make_parser, markdown, quantize, read_recipe
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings
-from ptq4vm.recipes import find_recipe, recipes_folder
+from ptq4vm.phases import BlockReconstructionSettings
+from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.coverage import caption, read_coverage
 from ptq4vm.reporting.results import ResultRow, read_rows
 from ptq4vm.reporting.tables import format_number
@@ -164,7 +164,6 @@ def configuration(bits: str, family: str) -> dict[str, Any]:
             latter.
     """
     config = read_recipe(PAPER / "base.yaml")
-    recipe = read_recipe(find_recipe(bits.lower()))
     grids: dict[str, Any] = {
         "placement": "deploy",
         "activation_grid": "affine",
@@ -184,15 +183,7 @@ def configuration(bits: str, family: str) -> dict[str, Any]:
         rows[f"{method}_grids"] = on_our_grids
     if family == FAMILIES[-1]:
         blocks = vars(BlockReconstructionSettings().chosen(bits))
-        for key, row in recipe["rows"].items():
-            our_row = {**row, "title": row["title"].replace("BIQ", "our BIQ")}
-            if start := row.get("start"):
-                our_row["start"] = f"ours_{start}"
-                our_row["options"] = vars(GACSettings(**recipe["gac"]))
-            else:
-                our_row["qconfig"] = grids
-                our_row["options"] = blocks
-            rows[f"ours_{key}"] = our_row
+        rows["ours_biq"] = {"title": "our BIQ", "qconfig": grids, "options": blocks}
     return {**config, "bits": [bits], "rows": rows}
 
 

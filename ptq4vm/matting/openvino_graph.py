@@ -7,6 +7,8 @@ import numpy as np
 
 from ptq4vm.matting.session import ModelSettings
 
+STATE_COPY = "copy of "
+"""Start of the names of the convolutions that only copy a state."""
 _COPYING = ("Gather", "Split", "VariadicSplit")
 
 
@@ -49,6 +51,7 @@ def _keep_channels_last(state: Any) -> None:
     readers = state.get_target_inputs()
     ones = np.ones((state.shape[1], 1, 1, 1, 1), np.float32)
     copy = operators.group_convolution(state, ones, [1, 1], [0, 0], [0, 0], [1, 1])
+    copy.friendly_name = f"{STATE_COPY}{state.any_name}"
     for reader in readers:
         reader.replace_source_output(copy.output(0))
 

@@ -170,7 +170,8 @@ class OpenVINOSession:
         counts = {"int8": 0, "float32": 0}
         for node in self._model.get_runtime_model().get_ops():
             info = node.get_rt_info()
-            if info["layerType"].astype(str) in _OPENVINO_LAYERS:
+            is_copy = node.friendly_name.startswith(openvino_graph.STATE_COPY)
+            if info["layerType"].astype(str) in _OPENVINO_LAYERS and not is_copy:
                 kind = _ARITHMETIC.get(info["runtimePrecision"].astype(str).lower(), "float32")
                 counts[kind] = counts.get(kind, 0) + 1
         return counts

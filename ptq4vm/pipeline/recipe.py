@@ -1,5 +1,6 @@
 """Load recipes into `Recipe` objects, with the same parser as `ptq4vm quantize`."""
 
+import warnings
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cache
@@ -16,6 +17,7 @@ from ptq4vm.pipeline.run.row_files import read_rows
 from ptq4vm.recipes import find_configuration, parse_config, read_settings, recipes_folder
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
+from ptq4vm.settings.fit_files import GAC
 from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.quantize import QuantizeSettings
 from ptq4vm.settings.resolve import add_job_settings, list_stated, resolve
@@ -57,6 +59,7 @@ def read_job(config: Namespace, words: Sequence[str], stated: Collection[str] = 
     recipes = [each.file.stem for each in sources if each.file and each.is_in(recipes_folder())]
     names = [item.name for item in fields(QuantizeSettings)]
     settings = QuantizeSettings(**{name: config[name] for name in names})
+    _warn_of_unused(settings, words)
     folders = [each.file.parent for each in sources if each.file and "rows" in each.settings]
     return Recipe(
         read_rows(settings, stated, *folders[-1:]),
@@ -68,6 +71,14 @@ def read_job(config: Namespace, words: Sequence[str], stated: Collection[str] = 
         name=recipes[-1] if recipes else None,  # the others are its bases
         **{key: config[key] for key in ("data", "downsample_ratio", "tolerance", "export")},
     )
+
+
+def _warn_of_unused(settings: QuantizeSettings, words: Sequence[str]) -> None:
+    """Warn of options for GAC in a run without it. Files may hold them for later rows."""
+    options = [word.partition("=")[0] for word in words if word.startswith("--gac")]
+    if options and all(row.phase != GAC for row in settings.methods.values()):
+        message = f"{options[0]} has no effect, since no row runs GAC. Add a row with a `start`."
+        warnings.warn(message, stacklevel=2)
 
 
 def open_recipe(recipe: str | Path, clips: str | Path | None = None) -> Recipe:

@@ -35,11 +35,12 @@ def fit(name, data, *more):
     return Path("runs", name, VERSION)
 
 
-def test_block_reconstruction_has_the_quantizers_of_the_recipe(data, capsys):
+def test_block_reconstruction_has_the_quantizers_of_its_file(data, capsys):
     folder = fit("biq_w4a8", data)
     qconfig = load_model(folder).qconfig
-    recipe = yaml.safe_load((recipes_folder() / "w4a8.yaml").read_text())["qconfig"]
-    assert {key: getattr(qconfig, key) for key in recipe} == recipe
+    stated = yaml.safe_load((recipes_folder().parent / "fit/biq_w4a8.yaml").read_text())
+    stated = stated["model"]["init_args"]["qconfig"]
+    assert {key: getattr(qconfig, key) for key in stated} == stated
     assert (qconfig.depthwise_granularity, qconfig.weight_range) == ("per_channel", "safe")
     assert "times camera noise" in capsys.readouterr().out
     assert json.loads((folder / "run.json").read_text())["finished"]
@@ -67,11 +68,17 @@ def test_the_slim_decoder_is_scored_against_rvm(data, capsys, monkeypatch):
 @pytest.mark.usefixtures("_no_report")
 def test_the_configuration_of_each_row_gives_the_same_model(data):
     line = "quantize tiny --weights tiny.pth --recipe w4a4 --data builtin --output run"
-    assert execute(line, "--block_steps=3", "--gac_epochs=2", "--data.seed=3", *data) == 0
+    gac = ["--rows={biq: {}, ofa: {start: biq}}", "--gac_epochs=2"]
+    assert execute(line, "--block_steps=3", *gac, "--data.seed=3", *data) == 0
     for row in ("biq", "ofa"):
         assert execute(f"fit --config run/w4a4/{row}/config.yaml") == 0
         again = Path(f"runs/w4a4_{row}", VERSION, "quantized.safetensors")
         assert again.read_bytes() == Path(f"run/w4a4/{row}.safetensors").read_bytes()
+
+
+def test_an_option_of_gac_is_not_ignored_silently(capsys):
+    with pytest.warns(UserWarning, match="--gac_epochs has no effect"), pytest.raises(SystemExit):
+        execute("quantize --recipe w4a4 --data builtin --gac_epochs 2 --print_config")
 
 
 def test_a_fit_is_exported_and_mattes_a_clip(data, tmp_path):

@@ -139,8 +139,9 @@ def test_the_new_loss_of_the_docs_is_learned_and_compared(cache, monkeypatch):
     short = flags("data.", **SMALL, steps_per_epoch=2, cache_dir=cache)
     assert execute("fit --config fit/qdrop_w4a4.yaml", *short) == 0
     for config in ("fit/gac_ofa_w4a4.yaml", "edge.yaml"):
-        assert execute(f"fit --config {config} --trainer.max_epochs 1", *short) == 0
-    (curves,) = Path("runs/edge").rglob("metrics.csv")
+        line = f"fit --config {config} --config logger/csv.yaml --trainer.max_epochs 1"
+        assert execute(line, *short) == 0
+    (curves,) = Path("runs/csv/version_1").glob("metrics.csv")
     assert "gac/edge" in curves.read_text()
     assert execute(re.search(r"ptq4vm (compare .*)", section)[1]) == 0
     assert "EdgeGAC" in Path("table.tex").read_text()

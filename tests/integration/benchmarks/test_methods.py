@@ -50,11 +50,10 @@ def test_rows_of_the_comparison(paper, bits):
         rows |= settings_of(config).methods
         assert config["data"]["num_sequences"] * config["data"]["seq_length"] == 256
     published = ["brecq", "brecq_gac", "brecq_gac_ofa", "qdrop", "qdrop_gac", "qdrop_gac_ofa"]
-    ours = ["ours_biq", "ours_ofa"] if bits == "W4A4" else ["ours_biq"]
     expected = []
     for name in published:
         expected += [name, f"{name}_grids"]
-    assert list(rows) == expected + ours
+    assert list(rows) == [*expected, "ours_biq"]
     assert not rows["qdrop"].qconfig
     assert rows["qdrop_grids"].qconfig["placement"] == "deploy"
     assert rows["qdrop_gac_ofa_grids"].start == "qdrop_grids"

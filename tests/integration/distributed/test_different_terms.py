@@ -60,7 +60,7 @@ def fit_both_phases(cache):
     retrained = {"rounding": "solved", "scale_inputs": True, "retrain_factor": 1}
     biq = BIQ("tiny", "tiny.pth", qconfig=QConfig("W4A4"), output="biq.safetensors", **retrained)
     logged = fit(biq, cache)
-    gac = GAC(biq.output, max_grad_norm=0.0)
+    gac = GAC(biq.output, max_grad_norm=0.0, average=0.0)
     logged |= fit(gac, cache, max_epochs=1)
     for prefix in ("biq", "retrain/first", "gac"):
         assert {name: logged[f"{prefix}/{name}"] for name in MEANS} == MEANS

@@ -126,10 +126,11 @@ def on_two_cores(*args):
     return forked.program(*args)
 
 
-def test_on_a_cpu_the_command_shares_block_reconstruction_and_then_exports(folder, tmp_path):
+def test_in_two_processes_the_command_shares_block_reconstruction_and_then_exports(folder, tmp_path):
     job = {"network": "tiny", "weights": folder / "tiny.safetensors", "output": "exported",
            "recipe": "w8a8", "block_steps": 1, "size": "32x48", "tolerance": 0.01,
-           "trainer.accelerator": "cpu", "data.cache_dir": folder / "cache"}  # fmt: skip
+           "trainer.accelerator": "cpu", "trainer.devices": 2,
+           "data.cache_dir": folder / "cache"}  # fmt: skip
     without_data = Forked(on_two_cores, tiny.__file__, "quantize", *flags(**job), folder=tmp_path)
     _, errors = without_data.communicate()
     assert errors.count("Found no clips") == 1

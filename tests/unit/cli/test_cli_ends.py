@@ -68,8 +68,8 @@ def command(body, *args):
 WRITES = """
     import time
     from pathlib import Path
-    from ptq4vm.utils.files import owned, atomic_write
-    with owned(Path(args[1]), folder=True), atomic_write(Path(args[1]) / "a.json") as part:
+    from ptq4vm.utils.files import atomic_write, locked
+    with locked(Path(args[1]), folder=True), atomic_write(Path(args[1]) / "a.json") as part:
         part.write_text("half")
         print("ready", flush=True)
         time.sleep(60)

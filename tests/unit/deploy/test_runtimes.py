@@ -102,7 +102,7 @@ def test_several_threads_may_be_the_first_to_use_openvino():
 def test_frames_and_ratios_of_other_kinds_are_refused(graph, tmp_path):
     exported = ExportedNetwork(graph)
     assert exported.runtime == "onnxruntime", "what it was exported for"
-    with pytest.raises(PTQ4VMError, match=r"48x64.* 64x64.*--dynamic_size"):
+    with pytest.raises(PTQ4VMError, match=r"48x64.* 64x64.*without --size"):
         list(matte(exported, [np.zeros((64, 64, 3), np.uint8)]))
     with pytest.raises(PTQ4VMError, match=r"1 frames.*--batch 2"):
         exported.initial_state(torch.zeros(2, 3, *SIZE))

@@ -16,7 +16,7 @@ def test_only_code_that_exports_cannot_import_is_left_out_of_their_key():
 def test_changed_code_gives_another_key(tmp_path, monkeypatch):
     monkeypatch.setattr(cache, "__file__", str(tmp_path / "matting/cache.py"))
     keys = []
-    for name in ("graph/trace.py", "fit.py", "errors.py"):
+    for name in ("graph/trace.py", "cli/main.py", "errors.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(name)
         cache._digest_exporter.cache_clear()

@@ -80,7 +80,7 @@ def test_the_short_form_of_config_becomes_the_long_one():
 
 
 def test_an_option_of_fit_wins_over_a_configuration_behind_it(capsys):
-    path = Path(__file__).parents[4] / "lightning_configs/fit/qdrop_w4a4.yaml"
+    path = Path(__file__).parents[3] / "lightning_configs/fit/qdrop_w4a4.yaml"
     with pytest.raises(SystemExit):
         cli.main(["fit", "--data.seq_length=9", "-c", str(path), "--print_config"])
     data = yaml.safe_load(capsys.readouterr().out)["data"]

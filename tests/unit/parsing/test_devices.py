@@ -44,7 +44,7 @@ def trainer_of(monkeypatch, tmp_path):
 
     def run(*options):
         with pytest.raises(Reached) as reached:
-            quantize_job.run_job(["--data.source=Builtin", f"--output={tmp_path}", *options])
+            quantize_job.run_job(["--data.source=Builtin", f"--output={tmp_path}", *options], ())
         return Trainers(reached.value.args[0]).make(tmp_path, [])
 
     return run

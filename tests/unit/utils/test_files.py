@@ -42,8 +42,8 @@ SLEEPS = (
 OWNS = """
 import os, sys, time
 from pathlib import Path
-from ptq4vm.utils.files import owned
-with owned(Path(sys.argv[1]), folder=True):
+from ptq4vm.utils.files import locked
+with locked(Path(sys.argv[1]), folder=True):
     if len(sys.argv) == 2 or not os.fork():
         print(os.getpid(), flush=True)
     time.sleep(60)
@@ -206,9 +206,9 @@ def test_of_many_that_start_at_once_one_gets_it(tmp_path):
     (tmp_path / ".lock").write_text("process 12 on elsewhere")
     code = (
         "import sys; from pathlib import Path; from ptq4vm.errors import PTQ4VMError\n"
-        "from ptq4vm.utils.files import owned\n"
+        "from ptq4vm.utils.files import locked\n"
         "print('ready', flush=True); sys.stdin.readline()\n"
-        "try:\n    with owned(Path(sys.argv[1]), folder=True): "
+        "try:\n    with locked(Path(sys.argv[1]), folder=True): "
         "print('owns', flush=True); sys.stdin.readline()\n"
         "except PTQ4VMError: print('refused', flush=True)"
     )
