@@ -56,7 +56,7 @@ def shorten_fits():
     load_fit = ptq4vm.load_fit
     ptq4vm.load_fit = lambda config, options: load_fit(config, options | short)
     datamodule = ptq4vm.VideoMattingDataModule
-    ptq4vm.VideoMattingDataModule = lambda *root, **given: datamodule(*root, **given | SMALL)
+    ptq4vm.VideoMattingDataModule = lambda *root, **given: datamodule(*root, **SMALL | given)
 
 
 def replace_rvm():

@@ -8,10 +8,12 @@ import jsonargparse
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.parsing.argv import did_you_mean
+from ptq4vm.settings.choices import import_class
 
 _UNKNOWN_ARGS = "unrecognized arguments: "
 _NAME = re.compile(r"""(?:Parser key|Group) ["']([^"']+)["']:?""")
 _UNKNOWN_SETTING = re.compile(r"(?:class_path '([\w.]+)':\s+O|accept o)ption '([^']+)'")
+_CLASS_PATH = re.compile(r"(?:given class_path|'class_path':) '(\w+\.[\w.]+)'")
 _TYPE = re.compile(r"a <class '([^']+)'>")
 _NOISE = ("Does not validate", "Subtypes:", "Errors:", "Given value", "Expected NoneType")
 """Beginnings of the lines of a message that tell users nothing."""
@@ -59,7 +61,17 @@ def explain(message: str, options: list[str]) -> str:
         owner = f" of {class_path}" if class_path else ""
         option = f"{option}.{setting}"
         return f"Unknown option {option}{owner}.{did_you_mean(option, known)}"
-    return f"Wrong value for {option}: {_join_reasons(parts[-1])}"
+    return f"Wrong value for {option}: {_why_not_imported(parts[-1]) or _join_reasons(parts[-1])}"
+
+
+def _why_not_imported(details: str) -> str | None:
+    """Return why a class can't be imported, with the line of the user's file; None if all can."""
+    for path in _CLASS_PATH.findall(details):
+        try:
+            import_class(path)
+        except PTQ4VMError as error:
+            return str(error)
+    return None
 
 
 def _join_reasons(details: str) -> str:

@@ -33,7 +33,7 @@ class QuantizeResult:
         >>> data = VideoMattingDataModule(num_sequences=1, seq_length=2, **size)
         >>> folder = Path(tempfile.mkdtemp()) / "run"
         >>> result = quantize("rvm_mobilenetv3", data, settings, folder)  # doctest: +ELLIPSIS
-        drawing sequences ...
+        drawing sequences...
         >>> [(row.name, row.bits) for row in result.rows]
         [('float', 'W32A32'), ('round to nearest', 'W8A8')]
     """

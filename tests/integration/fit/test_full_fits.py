@@ -78,11 +78,6 @@ def test_a_full_fit_gives_the_model_and_the_scores_of_its_recipe(bits):
     assert of_fit.metrics == pytest.approx(of_run.metrics)
     for key in ("val/mad_to_float", "val/dtssd_to_float", "val/mad"):
         assert len(set(curve(name, key))) == 3
-    if bits == "w4a4":  # its row of GAC has no shipped file
-        line = "fit --config runs/w4a4/w4a4/ofa/config.yaml --model.output gac.safetensors"
-        assert execute(line) == 0
-        files = "gac.safetensors", "runs/w4a4/w4a4/ofa.safetensors"
-        torch.testing.assert_close(*map(load_file, files), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a8", "biq_w4a4"])

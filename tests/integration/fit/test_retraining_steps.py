@@ -96,7 +96,7 @@ def test_each_part_logs_a_falling_loss_and_the_rates_in_use(cache, monkeypatch):
         values = list(loss.values())
         assert sum(values[-10:]) < 0.8 * sum(values[:10])
         # It rises for 20 steps, and falls to 0 at the end.
-        expected = [5e-3 * min((n + 1) / 20, 1 - n / len(steps)) for n in range(len(steps))]
+        expected = [0.0125 * min((n + 1) / 20, 1 - n / len(steps)) for n in range(len(steps))]
         assert list(logged[f"retrain/{part}/lr_grids"].values()) == pytest.approx(expected)
         monitored = logged[f"lr-MuonAdam/{part}/grids"]
         assert [monitored.pop(step) for step in steps] == pytest.approx(expected)
@@ -116,8 +116,7 @@ class Cosine(BlockReconstructionModule):
 @pytest.mark.parametrize(
     ("settings", "options"),
     [
-        *(({name: 0.1}, {}) for name in ("rounding_lr", "scale_lr", "affine_lr")),
-        ({"retrain_scale_lr": 0.1}, {}),
+        *(({f"retrain_{name}": 0.1}, {}) for name in ("rounding_lr", "scale_lr", "affine_lr")),
         ({"kind": Cosine}, {}),
         ({}, {"data": {"batch_size": 2}}),
         ({}, {"gradient_clip_val": 1e-9}),
@@ -129,9 +128,9 @@ def test_a_setting_changes_a_retrained_block(settings, options, cache):
 
 
 def test_rates_that_a_script_leaves_out_are_the_tuned_ones(cache):
-    tuned = make_phase(rounding_lr=0.015, scale_lr=1e-2, affine_lr=5e-3)
-    apart = make_phase(scale_lr=0.1, retrain_scale_lr=1e-2)
-    assert encoder(fit(cache)) == encoder(fit(cache, tuned)) == encoder(fit(cache, apart))
+    tuned = make_phase(retrain_rounding_lr=0.0375, retrain_scale_lr=0.025, retrain_affine_lr=0.01)
+    shared = make_phase(scale_lr=0.025, retrain_scale_lr=None)
+    assert encoder(fit(cache)) == encoder(fit(cache, tuned)) == encoder(fit(cache, shared))
 
 
 def test_a_users_optimizer_retrains_too(cache):

@@ -43,7 +43,7 @@ def test_a_used_trainer_is_refused(network, cache):
     trainer = fit_biq(network, make_data(cache))
     output = Path("second.safetensors")
     gac = GACModule(START, network, output)
-    for phase in (gac, BlockReconstructionModule(network, output=output)):
+    for phase in (BlockReconstructionModule(network, output=output), gac):
         with pytest.raises(PTQ4VMError, match="new Trainer"):
             trainer.fit(phase, make_data(cache))
     assert not output.exists()
