@@ -32,10 +32,7 @@ _RETRAINING_RATES = {
     "retrain_affine_lr": 5e-3,
 }
 """Constants in version 0.4."""
-_EARLIER_DATA = {
-    "settle": 0, "colored_light": 0.0, "val_clips": None, "val_frames": None,
-    "global_batch_size": None,
-}  # fmt: skip
+_EARLIER_DATA = {"settle": 0, "colored_light": 0.0, "val_clips": None, "val_frames": None}
 _EARLIER_BIQ = {
     "rounding": "adaround", "scale_inputs": False, "affine_lr": 0.0, "retrain_factor": None,
 }  # fmt: skip
@@ -89,6 +86,8 @@ def upgrade_data(data: Mapping[str, Any]) -> dict[str, Any]:
     if data.keys() >= _ALWAYS_SAVED:
         upgraded.setdefault("framing", "center")  # the only one up to version 0.2
         upgraded = _EARLIER_DATA | upgraded
+        if "batch_size" in data:  # of a fit; `quantize` has its batches outside of `data`
+            upgraded.setdefault("global_batch_size", None)
     if data.keys() >= BESIDE_SOURCE:
         names = data["source"] if isinstance(data["source"], list) else [data["source"]]
         upgraded["source"] = []

@@ -49,7 +49,8 @@ def folder(tmp_path_factory):
     torch.save(raft_small(weights=None).state_dict(), folder / "raft_large.pth")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
-        patch.setattr("ptq4vm.phases.base.fetch_weights", lambda name: folder / f"{name}.pth")
+        fetch = "ptq4vm.phases.fitting.phase_state.fetch_weights"
+        patch.setattr(fetch, lambda name: folder / f"{name}.pth")
         patch.setattr("ptq4vm.pipeline.run.steps.Run.score", _unscored)
         # By import_module, since the package has a function of this name.
         patch.setattr(import_module("ptq4vm.pipeline.quantize"), "write_table", _end)

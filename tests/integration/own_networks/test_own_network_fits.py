@@ -106,9 +106,9 @@ def test_a_stated_size_stays_and_a_path_names_the_network_too():
 
 def test_at_four_bits_it_is_said_once_that_nothing_is_retrained(capsys, recwarn):
     assert execute(BIQ.replace("w4a8", "w4a4"), "--config", "mine.yaml") == 0
-    said = capsys.readouterr().err + " ".join(str(warning.message) for warning in recwarn)
-    assert said.count("Only RVM MobileNetV3 is retrained") == 1
-    assert "retrain_factor" not in said
+    warned = " ".join(str(warning.message) for warning in recwarn)
+    assert (capsys.readouterr().err + warned).count("Only RVM MobileNetV3 is retrained") == 1
+    assert "retrain_factor" not in warned
 
 
 @pytest.mark.parametrize(

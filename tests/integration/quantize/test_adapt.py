@@ -99,7 +99,7 @@ def test_a_row_takes_a_checkpoint_as_it_is(folder, tmp_path):
 
 
 def test_a_checkpoint_has_no_phase_and_this_runs_bits(folder, tmp_path):
-    with pytest.raises(PTQ4VMError, match=r"no start, .*options or qconfig"):
+    with pytest.raises(PTQ4VMError, match=r"no start, .*options, qconfig"):
         Method("both", start="biq", checkpoint=folder / "q.safetensors")
     rows = {"taken": Method("taken", checkpoint=folder / "tiny.safetensors")}
     with pytest.raises(PTQ4VMError, match="a quantized checkpoint"):

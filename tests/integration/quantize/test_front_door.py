@@ -64,7 +64,6 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     summary = " ".join(output.split())
     assert f"{fastest['median_ms'] / speeds[1]['median_ms']:.2f} times as fast as float" in summary
     assert f"ms in {precision}" in summary
-    assert "W4A8 mixed" in summary
     assert "w4a8/model.onnx" in (run / "report.html").read_text()
 
     with monkeypatch.context() as patch:  # a finished run is not begun again

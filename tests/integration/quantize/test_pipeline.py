@@ -275,7 +275,8 @@ def test_a_fit_is_tracked_by_weights_and_biases_offline(fit_with, tmp_path):
     assert load_model(tmp_path / "gac.safetensors").name == "tiny"
 
 
-def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys):
+def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("ptq4vm.utils.progress.LINE_SECONDS", 0)
     fit_with("tensorboard.yaml")
     output = capsys.readouterr().out
     assert "drawing sequences" in output

@@ -144,7 +144,7 @@ def test_rows_of_one_run_take_the_steps_of_their_rounding(cache):
 
 def test_a_window_longer_than_the_sequences_is_named(cache):
     with pytest.warns(UserWarning, match="window is 3.*--data.seq_length 3"):
-        run(f"{QUANTIZE} --recipe w4a4 --block_steps 1 --gac.window 3", cache)
+        run(f"{QUANTIZE} --recipe w6a6 --block_steps 1 --gac.window 3", cache)
 
 
 def test_a_stopped_gac_keeps_its_flow_and_the_validations_of_early_stopping(cache):

@@ -90,7 +90,7 @@ def finished(weights, tmp_path_factory):
 
 
 def test_a_saved_configuration_starts_a_new_fit(finished):
-    (path,) = finished.rglob("config.yaml")
+    path = max(finished.rglob("config.yaml"))  # of the resumed fit
     assert "ckpt_path" not in yaml.safe_load(path.read_text())
     new = finished.parent / "again"
     line = f"fit --config {path} --model.init_args.qconfig.bits W8A8 "
@@ -153,7 +153,7 @@ def test_a_fit_resumes_with_moved_files_and_other_workers(weights, finished, tmp
     output.unlink()
     moved = shutil.copy(weights, tmp_path / "moved.safetensors")
     args = [*arguments(moved, folder), "--data.num_workers", "1", "--ckpt_path", "last"]
-    assert execute("fit", *args, "--trainer.callbacks.init_args.save_last", "true") == 0
+    assert execute("fit", *args) == 0
     assert weights_checksum(load_model(output)) == expected
 
 

@@ -39,7 +39,7 @@ def test_a_finished_run_answers_at_once_and_another_gets_its_own_folder(
 ):
     first = arguments()
     assert execute("quantize", *first) == 0
-    report = folder / "runs" / "quantize" / "report.html"
+    report = folder / "runs" / "w8a8" / "report.html"
     assert "times as fast as float" in capsys.readouterr().out
 
     with monkeypatch.context() as patch:
@@ -55,9 +55,9 @@ def test_a_finished_run_answers_at_once_and_another_gets_its_own_folder(
     assert execute("quantize", *arguments("office")) == 0  # the same frames, elsewhere
     assert "finished on" in capsys.readouterr().out
     assert execute("quantize", *arguments(seed=1)) == 0
-    assert "runs/quantize_2" in capsys.readouterr().out
-    assert (folder / "runs" / "quantize_2" / "report.html").is_file()
-    assert execute("quantize", *arguments(seed=1), "--output", "runs/quantize") == 2
+    assert "runs/w8a8_2" in capsys.readouterr().out
+    assert (folder / "runs" / "w8a8_2" / "report.html").is_file()
+    assert execute("quantize", *arguments(seed=1), "--output", "runs/w8a8") == 2
     assert "data.seed: 0 there, 1 now" in " ".join(capsys.readouterr().err.split())
 
 
@@ -79,7 +79,7 @@ def test_changed_clips_are_noticed(folder, capsys):
     os.utime(frame, (1, 1))
     capsys.readouterr()
     assert execute("quantize", *arguments()) == 0
-    assert "runs/quantize_2" in capsys.readouterr().out
+    assert "runs/w8a8_2" in capsys.readouterr().out
 
 
 def test_a_folder_of_clips_and_a_recipe_are_enough_in_python(folder, capsys):

@@ -107,7 +107,8 @@ def quantize(tmp_path):
         job = {"network": "tiny", "weights": tmp_path / "tiny.safetensors",
                "output": tmp_path / "run", "bits": "[W4A8]", "rows": '{"biq": {"title": "BIQ"}}',
                "block_steps": 100, "trainer.accelerator": "cpu", "trainer.devices": devices,
-               "data.cache_dir": tmp_path / "cache", **settings}  # fmt: skip
+               "data.source": "Builtin", "data.cache_dir": tmp_path / "cache",
+               **settings}  # fmt: skip
         arguments = flags(**job) + flags("data.", **data)
         started.append(Forked(ways, tiny.__file__, "quantize", *arguments, folder=tmp_path))
         return started[-1]
