@@ -76,7 +76,9 @@ def with_stored_settings(
 
 
 def _remove_settings_(stored: dict[str, Any], source: Source) -> None:
-    for path in source.paths:
+    # A batch size for each process also replaces the one of all processes together.
+    implied = ["data.global_batch_size"] if "data.batch_size" in source.paths else []
+    for path in (*source.paths, *implied):
         *groups, name = path.split(".")
         values: Any = stored
         for group in groups:

@@ -130,8 +130,4 @@ rvm_mobilenetv3:
     epochs: 3
     batch_size: 1
 stateless: {}
-own_size:
-  data.height: 512
-  data.width: default
-  data.enlarge: default
-  data.eval_frames: 4
+own_size: {}

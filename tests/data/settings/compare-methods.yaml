@@ -16,7 +16,6 @@ rvm_mobilenetv3:
     learn_rounding: false
     learn_scales: false
     rounding: solved
-    drop_prob: 0.0
     steps: 4
     batch_size: 1
     qconfig:
@@ -60,8 +59,4 @@ rvm_mobilenetv3:
     epochs: 1
     batch_size: 1
 stateless: {}
-own_size:
-  data.height: 512
-  data.width: default
-  data.enlarge: default
-  data.eval_frames: 4
+own_size: {}

@@ -26,5 +26,7 @@ rvm_mobilenetv3:
       depthwise_granularity: per_channel
       small_layers: 0.12
     global_batch_size: 2
-stateless: {}
-own_size: {}
+stateless:
+  data.settle: 1
+own_size:
+  data.settle: 1

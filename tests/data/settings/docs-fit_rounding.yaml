@@ -1,14 +1,9 @@
 command: fit --config fit/biq_w4a8.yaml --model.rounding codes
 rvm_mobilenetv3:
   model:
-    scale_inputs: true
     rounding: codes
-    drop_prob: 0.0
-    rounding_lr: 0.015
-    affine_lr: 0.001
   qconfig:
     bits: W4A8
-    weight_grid: affine
     weight_range: safe
     depthwise_granularity: per_channel
     small_layers: 0.12
@@ -23,7 +18,7 @@ rvm_mobilenetv3:
     eval_frames: 8
     colored_light: 0.3
     val_clips: 3
-    global_batch_size: 1
+    global_batch_size: 2
   epochs: one for each block
 stateless:
   data.seq_length: 1

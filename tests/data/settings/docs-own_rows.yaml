@@ -24,13 +24,5 @@ rvm_mobilenetv3:
       bits: W4A4
       weight_range: safe
       depthwise_granularity: per_channel
-stateless:
-  data.seq_length: 1
-  data.settle: 1
-own_size:
-  data.seq_length: 1
-  data.height: 512
-  data.width: default
-  data.enlarge: default
-  data.settle: 1
-  data.eval_frames: 4
+stateless: {}
+own_size: {}

@@ -13,16 +13,13 @@ rvm_mobilenetv3:
     eval_frames: 8
     colored_light: 0.3
   row biq:
-    scale_inputs: true
     rounding: codes
-    drop_prob: 0.0
-    affine_lr: 0.001
     steps: 300
     batch_size: 1
     qconfig:
       weight_range: safe
       depthwise_granularity: per_channel
-    global_batch_size: 1
+    global_batch_size: 2
 stateless:
   data.seq_length: 1
   data.settle: 1

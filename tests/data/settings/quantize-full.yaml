@@ -45,7 +45,4 @@ rvm_mobilenetv3:
     batch_size: 2
 stateless: {}
 own_size:
-  data.num_sequences: 32
-  data.enlarge: default
-  data.eval_frames: 4
-  data.height: 512
+  data.eval_frames: 7

@@ -29,4 +29,3 @@ own_size:
   data.width: default
   data.enlarge: default
   data.settle: 1
-  data.eval_frames: 4

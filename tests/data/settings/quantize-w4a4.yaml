@@ -30,19 +30,6 @@ rvm_mobilenetv3:
       weight_range: safe
       depthwise_granularity: per_channel
     global_batch_size: 8
-  row ofa:
-    truth_weight: 0.0
-    teacher_weight: 1.0
-    feature_weight: 1.0
-    flow_weight: 0.0
-    scale_bias: true
-    max_grad_norm: 0.01
-    window: 2
-    average: 0.9
-    vary: auto
-    fixed_blocks: retrained
-    epochs: 1
-    batch_size: 1
 stateless: {}
 own_size:
   data.num_sequences: 32

@@ -49,6 +49,7 @@ def stated_in(path):
     """Return the values of a file and its bases by path; rows replace each other."""
     own = yaml.safe_load(path.read_text())
     base = own.pop("base", None)
+    own.pop("fits", None)  # files whose values those of the recipe override
     values = {} if base is None else stated_in(path.parent / base)
     for group in ("rows", "data.source"):
         if any(name.startswith(group) for name in flat_settings(own)):

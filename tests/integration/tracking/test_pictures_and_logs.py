@@ -62,7 +62,7 @@ def test_a_stock_cli_logs_pictures():
         LightningCLI(
             BlockReconstructionModule, VideoMattingDataModule, save_config_callback=None, args=args
         )
-    assert pictures_on_board() == OF_FIT - {"result/alpha/worst"}
+    assert pictures_on_board() == OF_FIT
 
 
 @pytest.mark.parametrize("line", [f"fit {FIT}", QUANTIZE])
