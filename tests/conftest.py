@@ -33,6 +33,15 @@ torch.set_num_threads(1)
 builtin.WARMUP_FRAMES = 1
 # Making the parser takes half of the time until a run of `quantize` begins.
 quantize_job._settings = functools.cache(quantize_job._settings)
+_print_settings = quantize_job.print_settings
+
+
+def _print_and_forget(*arguments):
+    _print_settings(*arguments)
+    quantize_job._settings.cache_clear()  # help has made a recipe's values the defaults
+
+
+quantize_job.print_settings = _print_and_forget
 # Background jobs of a shell ignore SIGINT, those of nohup SIGHUP, and so do processes they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 if hasattr(signal, "SIGHUP"):  # not on Windows

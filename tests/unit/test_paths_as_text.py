@@ -77,7 +77,7 @@ def test_a_fit_its_model_and_its_tables(cache):
     trainer.fit(phase, make_data(cache))
     trainer.save_checkpoint("last.ckpt")
     assert graph.find_checkpoint("fit") == phase.output
-    assert graph.load_fit("last.ckpt").qconfig == phase.qconfig
+    assert graph.load_checkpoint("last.ckpt").qconfig == phase.qconfig
     graph.save_quantized(phase.network, phase.qconfig, "copy.safetensors", {})
     assert graph.is_quantized_checkpoint("copy.safetensors")
     assert graph.read_header("copy.safetensors")["network"] == "tiny"

@@ -96,7 +96,7 @@ def test_rows_and_several_sources_come_from_a_file(options_of, tmp_path):
 
 
 def test_a_printed_configuration_is_accepted(options_of, tmp_path, capsys):
-    arguments = f"--data {tmp_path} --recipe quick --gac_epochs 7"
+    arguments = f"--data {tmp_path} --recipe quick --block_steps 7"
     expected = dict(options_of(arguments))
     capsys.readouterr()
     with pytest.raises(SystemExit):
@@ -108,8 +108,11 @@ def test_a_printed_configuration_is_accepted(options_of, tmp_path, capsys):
     expected_data = expected.pop("data")
     assert vars(data._arguments) == vars(expected_data._arguments)
     del options["recipe"], expected["recipe"]
+    # The file has the values that were chosen for the settings that are left out.
+    assert options.pop("block_reconstruction") == expected.pop("block_reconstruction").chosen("W8A8")
+    assert (options.pop("block_batch_size"), expected.pop("block_batch_size")) == (1, "auto")
     assert options == expected
-    assert options["gac_epochs"] == 7
+    assert options["block_steps"] == 7
 
 
 @pytest.fixture
@@ -318,10 +321,10 @@ def test_short_form_sets_what_the_settings_do(options_of, tmp_path):
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
-        ("[{class_path: Composites, init_args: {foregrounds: people}}, Videos]",
+        ("[{class_path: Composites, init_args: {foregrounds: people, photographs: false}}, Videos]",
          [Composites("people"), Videos()]),
         ("{class_path: Videos, init_args: {videos: mine}}", [Videos("mine")]),
-        ("{class_path: Auto, init_args: {videos: mine}}", [Auto("mine")]),
+        ("{class_path: Auto, init_args: {videos: mine}}", [Auto("mine", photographs=True)]),
         ("Builtin", [Auto()]),
     ],
 )  # fmt: skip
