@@ -140,7 +140,7 @@ def test_in_two_processes_the_command_shares_block_reconstruction_and_then_expor
     output, errors = with_data.communicate()
     assert with_data.returncode == 0, errors
     assert output.count("--alpha alpha.mp4") == 1
-    assert json.loads((folder / "exported" / "run.json").read_text())["trainer"]["devices"] == 2
+    assert json.loads((folder / "exported" / "run.json").read_text())["trainer"]["devices"] == "2"
     assert (folder / "exported" / "w8a8" / "model.onnx").is_file()
 
 
