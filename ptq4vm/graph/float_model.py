@@ -86,7 +86,7 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
     raise PTQ4VMError(
         f"This model was quantized from {origin}. Put their file back, or name it: with "
         "--weights in `evaluate`, `adapt` and `web`, or with --model.weights in a fit. In Python, "
-        "pass the float network: GACModule takes weights=network, and load_checkpoint the option "
+        "pass the float network: GACModule takes weights=network, and load_fit the option "
         '"network".'
     )
 

@@ -25,7 +25,7 @@ import stored_tiny  # noqa: E402
 
 FIT = "lightning_logs/version_0"
 LAST = f"{FIT}/checkpoints/last.ckpt"
-VERSIONS = "85b4ac7_fit e33ed53 e0e49af 4db061b 852c1b8 4280168 7e8522f 7eb4e27"
+VERSIONS = "85b4ac7_fit e33ed53 e0e49af 4db061b 852c1b8 4280168 7e8522f 7eb4e27 0.10.0"
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 
@@ -94,6 +94,8 @@ def test_exports_give_their_mattes(enter, version, path):
         ("7e8522f", "runs/rows", 4.4636),
         ("7eb4e27", f"runs/gac_ofa_w4a4/{FIT}", 3.6008),
         ("7eb4e27", "runs/w8a8", 3.6614),
+        ("0.10.0", f"runs/gac_ofa_w4a4/{FIT}", 5.1887),
+        ("0.10.0", "runs/w8a8", 3.7933),
     ],
 )
 @pytest.mark.slow
