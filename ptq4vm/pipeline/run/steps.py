@@ -376,7 +376,7 @@ class _ThrottledCheckpoint(ModelCheckpoint):
     _written = -math.inf
 
     def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
-        # Reading the epoch's metrics reduces them, and rank 0's progress bar already waits for that.
+        # Reading the epoch's metrics reduces them, for which rank 0's progress bar is waiting.
         _ = trainer.callback_metrics
         # Rank 0 decides, since all ranks must save together.
         due = trainer.strategy.broadcast(time.monotonic() - self._written >= self.seconds)

@@ -118,25 +118,24 @@ def test_a_script_goes_on_with_another_job(folder):
     assert first.read_bytes() == second.read_bytes()
 
 
-def on_two_cores(*args):
-    """Run a command that finds two cores, measures no speed and writes no report."""
-    torch.set_num_threads(2)
+def without_speed(*args):
+    """Run a command that measures no speed and writes no report."""
     delivery.measure_speed = lambda *_, **__: []
     JOB.write_report = lambda *_: None
     return forked.program(*args)
 
 
-def test_in_two_processes_the_command_shares_block_reconstruction_and_then_exports(folder, tmp_path):
+def test_two_processes_share_block_reconstruction_and_then_export(folder, tmp_path):
     job = {"network": "tiny", "weights": folder / "tiny.safetensors", "output": "exported",
            "recipe": "w8a8", "block_steps": 1, "size": "32x48", "tolerance": 0.01,
            "trainer.accelerator": "cpu", "trainer.devices": 2,
            "data.cache_dir": folder / "cache"}  # fmt: skip
-    without_data = Forked(on_two_cores, tiny.__file__, "quantize", *flags(**job), folder=tmp_path)
+    without_data = Forked(without_speed, tiny.__file__, "quantize", *flags(**job), folder=tmp_path)
     _, errors = without_data.communicate()
     assert errors.count("Found no clips") == 1
 
     args = flags(**job, **{"data.source": "Builtin"}) + flags("data.", **SMALL)
-    with_data = Forked(on_two_cores, tiny.__file__, "quantize", *args, folder=folder)
+    with_data = Forked(without_speed, tiny.__file__, "quantize", *args, folder=folder)
     output, errors = with_data.communicate()
     assert with_data.returncode == 0, errors
     assert output.count("--alpha alpha.mp4") == 1

@@ -109,7 +109,8 @@ def test_a_printed_configuration_is_accepted(options_of, tmp_path, capsys):
     assert vars(data._arguments) == vars(expected_data._arguments)
     del options["recipe"], expected["recipe"]
     # The file has the values that were chosen for the settings that are left out.
-    assert options.pop("block_reconstruction") == expected.pop("block_reconstruction").chosen("W8A8")
+    chosen = expected.pop("block_reconstruction").chosen("W8A8")
+    assert options.pop("block_reconstruction") == chosen
     assert (options.pop("block_batch_size"), expected.pop("block_batch_size")) == (1, "auto")
     assert options == expected
     assert options["block_steps"] == 7
