@@ -95,10 +95,7 @@ def main() -> None:
     headings = ["model", "float layers", "working size", "times as fast", "difference"]
     headings += ["worst clip", "flicker", "MAD", "difference by seed"]
     publish("results.md", {"speed_and_error": markdown(headings, body, names=2)})
-    means = {}
-    for model, group in seeds.items():
-        title = model.name if model.precision == "float32" else f"{model.name}, {model.precision}"
-        means[title, model.side] = Point(*np.mean(group, 0))
+    means = {model: Point(*np.mean(group, 0)) for model, group in seeds.items()}
     draw(means, common.DOCUMENTS / "images" / "speed_and_error.png")
 
 
@@ -245,15 +242,18 @@ def _with_noise(frames: Frame) -> Frame:
     return (noisy * 255).round().byte().permute(0, 2, 3, 1).contiguous().numpy()
 
 
-def draw(points: dict[tuple[str, int], Point], path: Path) -> None:
+def draw(points: dict[Model, Point], path: Path) -> None:
     """Draw difference against speed, with a line through the working sizes of each recipe."""
     figure = Figure(figsize=(9, 4.5), layout="constrained")
     axes = figure.subplots()
-    for name in dict.fromkeys(name for name, _ in points):
-        sizes = {side: point for (other, side), point in points.items() if other == name}
+    lines: dict[tuple[str, str], dict[int, Point]] = defaultdict(dict)
+    for model, point in points.items():
+        lines[model.name, model.precision][model.side] = point
+    names = list(dict.fromkeys(name for name, _ in lines))
+    for (name, precision), sizes in lines.items():
         speeds, differences, *_ = zip(*sizes.values(), strict=True)
-        style = "o-" if len(sizes) > 1 else "D" if "bfloat16" in name else "s"
-        axes.plot(speeds, differences, style, label=name)
+        style, label = ("o-", name) if precision == "float32" else ("x", f"{name}, {precision}")
+        axes.plot(speeds, differences, style, color=f"C{names.index(name)}", label=label)
         offset = (-19, 4) if name == "fast" else (5, -11)  # the two lines cross
         for side, point in sizes.items() if len(sizes) > 1 else ():
             axes.annotate(str(side), point[:2], offset, textcoords="offset points", fontsize=8)
