@@ -351,16 +351,18 @@ class NetworkCost:
     """Mean bits per weight of the quantized layers and of those that the user has left in float."""
     activation_bits: float
     """Mean activation bits, weighted by MACs, of the quantized layers; 32 if there are none."""
+    inner_bits: frozenset[tuple[int, int]]
+    """Weight and activation bits that occur between the first and the last quantized layer."""
 
 
 def bits_label(qconfig: QConfig, cost: NetworkCost) -> str:
     """Return the bits as a label, e.g. ``W4A4``.
 
-    If the configuration gives some layers other bits, it is ``W4A8 mixed (4.5 bits/weight)``. The
-    mean of the activations follows if they differ too.
+    If layers besides the first and the last have other bits, it is ``W4A8 mixed (4.5
+    bits/weight)``. The mean of the activations follows if they differ too.
     """
     usual = parse_bits(qconfig.bits)
-    others = set(map(parse_bits, qconfig.layer_bits.values())) - {usual}
+    others = cost.inner_bits - {usual}
     if not others and not _left_in_float(qconfig):
         return qconfig.bits
     means = f"{cost.weight_bits:.1f} bits/weight"
@@ -418,6 +420,7 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
         macs=sum(macs for macs, _, _ in layers) / 1e9,
         weight_bits=fmean(weights, weights.values()) if weights else 32.0,
         activation_bits=sum(macs * a for macs, _, a in quantized) / quantized_macs,
+        inner_bits=frozenset((w, a) for _, w, a in quantized[1:-1]),
     )
 
 

@@ -121,3 +121,10 @@ def test_a_label_has_the_mean_bits_per_weight(settings, wide_bits):
     bits = sum(n * (wide_bits if name.startswith("gate") else 4) for name, n in sizes.items())
     mean = bits / sum(sizes.values())
     assert bits_label(qconfig, cost) == f"W4A8 mixed ({mean:.1f} bits/weight)"
+
+
+@pytest.mark.parametrize(("small_layers", "is_mixed"), [(0.0, False), (1e-6, False), (0.6, True)])
+def test_a_label_is_mixed_if_small_layers_really_keep_more_bits(small_layers, is_mixed):
+    qconfig = QConfig("W4A8", range_method="minmax", small_layers=small_layers)
+    cost = network_cost(quantize_network(TinyMatting().eval(), qconfig), 32, 48)
+    assert ("mixed" in bits_label(qconfig, cost)) == is_mixed
