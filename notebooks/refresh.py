@@ -23,14 +23,14 @@ def run(notebook, folder):
 
 
 def tidy(outputs):
-    """Drop progress output and embedded videos, and turn Rich's HTML into plain text."""
+    """Drop progress, logs and embedded videos, and turn Rich's HTML into plain text."""
     kept = []
     for output in outputs:
         data = output.get("data", {})
         html = data.get("text/html", "")
         if html.startswith("<pre"):
             output = nbformat.v4.new_output("stream", text=COLOR.sub("", data["text/plain"]))
-        if WIDGET in data or html.startswith("<video"):
+        if WIDGET in data or html.startswith("<video") or output.get("name") == "stderr":
             continue
         if kept and output.get("name") == kept[-1].get("name") == "stdout":
             kept[-1].text += output.text
