@@ -119,7 +119,7 @@ def minutes_cell(runs: Sequence[Run], records: Records) -> str:
         minutes = [records[run].cpu_minutes for run in phase]
         timed = [value for value in minutes if value is not None]
         terms.append(f"{fmean(timed):.0f}" if timed else UNKNOWN)
-    return " + ".join(terms)
+    return UNKNOWN if UNKNOWN in terms else " + ".join(terms)
 
 
 def mean_cell(seeds: Sequence[SceneScores]) -> str:

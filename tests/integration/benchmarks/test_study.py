@@ -110,7 +110,7 @@ def test_the_minutes_of_a_fit_follow_those_of_its_start(script):
     records = {Run(*run): SimpleNamespace(cpu_minutes=value) for run, value in minutes.items()}
     minutes_cell = script("study.tables").minutes_cell
     assert minutes_cell([Run("qdrop_ofa", 0), Run("qdrop_ofa", 1)], records) == "5 + 10"
-    assert minutes_cell([Run("qdrop_ofa", 1)], records) == "6 + –"
+    assert minutes_cell([Run("qdrop_ofa", 1)], records) == "–"
 
 
 @pytest.mark.parametrize(
