@@ -1,1 +1,1 @@
-"""Lightning's subcommands: fit, validate, test and predict."""
+"""The one way to run a fit, from a command or from Python."""

@@ -15,7 +15,7 @@ from torch.multiprocessing.spawn import ProcessRaisedException
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.fit.lightning_cli import FitParser, PhaseCLI
+from ptq4vm.fit.phase_cli import FitParser, PhaseCLI
 from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.fit.settings import write_choices_
 from ptq4vm.parsing.argv import normalize_arguments

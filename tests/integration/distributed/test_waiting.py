@@ -12,7 +12,7 @@ import torch
 from forked import Forked, program, ranks
 from jobs import SMALL, flags, program_without_report
 
-from ptq4vm.fit.lightning_cli import PhaseCLI
+from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.gradients import average_step_
 from ptq4vm.utils import distributed

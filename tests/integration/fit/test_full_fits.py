@@ -18,7 +18,7 @@ from pretend_device import pretend_gpus
 from safetensors.torch import load_file
 
 from ptq4vm import VideoMattingDataModule, load_model
-from ptq4vm.fit import lightning_cli
+from ptq4vm.fit import phase_cli
 from ptq4vm.models import create_model
 from ptq4vm.reporting import read_run
 
@@ -191,7 +191,7 @@ class FirstFrames(VideoMattingDataModule):
 
 
 def test_a_subclass_is_scored_on_its_own_validation_batches(monkeypatch):
-    monkeypatch.setattr(lightning_cli, "VideoMattingDataModule", FirstFrames)
+    monkeypatch.setattr(phase_cli, "VideoMattingDataModule", FirstFrames)
     assert execute(BIQ, *DATA) == 0
     (clip,) = json.loads((folder_of("biq_w4a4") / "fit.frames.json").read_text()).values()
     assert clip["mad_to_float"] == pytest.approx(curve("biq_w4a4", "val/mad_to_float"))

@@ -1,4 +1,4 @@
-"""Lightning's subcommands: fit, validate, test and predict."""
+"""The LightningCLI that the commands, ``load_fit`` and the rows of ``quantize`` share."""
 
 import os
 import warnings
@@ -52,7 +52,6 @@ from ptq4vm.phases.callbacks import LoggedConfig, PromptStop
 from ptq4vm.phases.fitting.phase_checks import check_trainer, set_epochs
 from ptq4vm.phases.fitting.progress import show_progress_
 from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal
-from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, usable_options
 from ptq4vm.phases.loggers import continue_wandb_run
 from ptq4vm.phases.recording.callbacks import add_recording_
@@ -87,7 +86,12 @@ class FitParser(ShortErrors, LightningArgumentParser):
 
 
 class PhaseCLI(LightningCLI):
-    """Lightning's CLI for the phases; see :func:`run_lightning` for the arguments."""
+    """Lightning's CLI for the phases.
+
+    Args:
+        args: subcommand and options.
+        configurations: the user's config files. ``args`` may hold their content, not their paths.
+    """
 
     resume_option = "--ckpt_path last"
 
@@ -340,14 +344,3 @@ class PhaseCLI(LightningCLI):
 
 def _is_saved_config(path: Path) -> bool:
     return path.read_bytes().startswith(b"# lightning.pytorch==")
-
-
-def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:
-    """Run Lightning's CLI.
-
-    Args:
-        args: subcommand and options.
-        configurations: the user's config files. ``args`` may hold their content, not their paths.
-    """
-    with isolated_seed():
-        PhaseCLI(args, configurations)
