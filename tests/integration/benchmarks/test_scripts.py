@@ -88,6 +88,7 @@ def test_a_network_of_ones_own_is_measured(script, tmp_path, capsys, cache, monk
     line = "--root data --networks measured.make --recipes nearest --seeds 0"
     script("speed.all_networks", f"{line} --peers minmax_7bit dynamic").main()
     rows = re.findall(r"\| measured \| (.*) \| .* \| (.*) \| .* \|.*\|", capsys.readouterr().out)
+    rows = [row for row in rows if "bfloat16" not in row[0]]  # only some CPUs have that row
     errors = [float(error) for _, error in rows]
     assert [name for name, _ in rows][:2] == ["– (float)", "ptq4vm, `nearest`"]
     assert len(errors) == 4

@@ -75,7 +75,7 @@ def test_quantize_with_uneven_shares(folder):
            "block_steps": 2, "gac_epochs": 1, "bits": "[W4A8]", "trainer.accelerator": "cpu",
            "rows": '{"biq": {"title": "BIQ"}, "gac": {"title": "GAC", "start": "biq"}}',
            "trainer.devices": 2, "data.cache_dir": folder / "cache"}  # fmt: skip
-    args = flags(**job) + flags("data.", **sizes)
+    args = flags(**job) + flags("data.", **sizes, source="Builtin")
     both = Forked(ranks, 2, program, tiny.__file__, "quantize", *args, folder=folder)
     output, errors = both.communicate()
     assert both.returncode == 0, errors
