@@ -47,11 +47,13 @@ def test_a_fit_under_torchrun_ends_with_its_results():
     assert run_python("-m", "torch.distributed.run", *options, SCRIPT, "ddp", "2") == 0
 
 
-def test_quantize_forks_its_processes():
+def test_quantize_starts_its_processes():
     program = "import sys, jobs, tiny, torch; torch.set_num_threads(4); "
     program += "sys.exit(jobs.program_without_report(*sys.argv))"
     weights = tiny.save_weights(Path("tiny.safetensors"))
     job = flags(network="tiny", weights=weights, recipe="w8a8", block_steps=1, output="run")
     job += flags("data.", **SMALL, source="Builtin", cache_dir="cache")
-    assert run_python("-c", program, "quantize", "--trainer.accelerator=cpu", *job) == 0
-    assert json.loads(Path("run/run.json").read_text())["trainer"]["devices"] == 2
+    job += flags("trainer.", accelerator="cpu", devices=2)
+    Path("program.py").write_text(program)  # Lightning starts the other process from a file
+    assert run_python("program.py", "quantize", *job) == 0
+    assert json.loads(Path("run/run.json").read_text())["trainer"]["devices"] == "2"
