@@ -6,6 +6,7 @@ replacements use copies and small matrix products.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -13,11 +14,20 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from ptq4vm.settings.export import ExportOptions
+
 _FEW = 8
 """Values in a vector of AVX2."""
 _COLORS = 3
 _ROWS = 8
 """Rows of a product; frames usually have a multiple of 8 rows and columns."""
+
+
+def faster_functions(options: ExportOptions) -> AbstractContextManager[Any]:
+    """Return the context of a trace, which replaces the functions that are slow in its target."""
+    if options.graph_target == "openvino":
+        return FewChannels(fixed_size=not options.dynamic_size)
+    return nullcontext()
 
 
 class FewChannels(TorchFunctionMode):
