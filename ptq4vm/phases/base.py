@@ -24,7 +24,7 @@ from ptq4vm.phases.fitting.checkpoints import (
     RETRAINED,
     TEACHER,
 )
-from ptq4vm.phases.fitting.gradients import average_step_, mean_losses
+from ptq4vm.phases.fitting.gradients import average_step_, mean_losses, open_cpu_group
 from ptq4vm.phases.fitting.interruptions import FirstCheckpoint, FreeOnException, LastGoodCheckpoint
 from ptq4vm.phases.fitting.phase_checks import (
     check_callbacks,
@@ -139,6 +139,7 @@ class PTQPhase(PhaseState):
             print_notes([f"chosen      {values}"])
         if isinstance(self.trainer.strategy, DDPStrategy):
             self._fit.enter_context(self.trainer.strategy.block_backward_sync())
+            open_cpu_group(self.trainer.strategy._timeout)
 
     def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Log the highest learning rate, and average the gradients and losses over all ranks."""

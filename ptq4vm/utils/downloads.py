@@ -1,8 +1,10 @@
 """Downloads into the cache, verified by checksum."""
 
+import math
 import tempfile
 import time
 from collections.abc import Callable, Mapping
+from email.utils import mktime_tz, parsedate_tz
 from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
@@ -14,7 +16,10 @@ from ptq4vm.utils.digests import sha256_of
 
 _TIMEOUT = 10
 _PAUSES = (1, 3)
-"""Seconds before each further try."""
+"""Seconds before each further try, unless the server asks for more."""
+_MAX_PAUSE = 300
+"""Longest wait in seconds. If a server asks for more, the next source is tried instead."""
+_GONE = (HTTPStatus.NOT_FOUND, HTTPStatus.GONE, HTTPStatus.UNAVAILABLE_FOR_LEGAL_REASONS)
 
 Report = Callable[[str], None]
 Attempt = Callable[[Path], None]
@@ -93,7 +98,7 @@ def _fetch(
 
 
 def from_url(url: str, fresh: Path, report: Report | None = None) -> None:
-    """Download a file, in up to three tries.
+    """Download a file, in up to three tries. Wait between them as long as the server asks.
 
     Args:
         url: Address of the file.
@@ -109,14 +114,26 @@ def from_url(url: str, fresh: Path, report: Report | None = None) -> None:
                 content = answer.read()
             break
         except (OSError, HTTPException) as error:
-            if isinstance(error, HTTPError) and error.code == HTTPStatus.NOT_FOUND:
+            if isinstance(error, HTTPError) and error.code in _GONE:
                 raise GoneError(str(error)) from error
             if pause is None:
                 raise SourceError(str(error)) from error
+            seconds = max(pause, _retry_after(error))
+            if seconds > _MAX_PAUSE:
+                raise SourceError(f"{error}. The server asks to wait {seconds} s") from error
             if report is not None:
-                report(f"{error}. Trying again in {pause} s")
-            time.sleep(pause)
+                report(f"{error}. Trying again in {seconds} s")
+            time.sleep(seconds)
     fresh.write_bytes(content)
+
+
+def _retry_after(error: Exception) -> int:
+    """Return the seconds of a Retry-After header, which has a number or a date; else 0."""
+    header = error.headers.get("Retry-After", "").strip() if isinstance(error, HTTPError) else ""
+    if header.isdecimal():
+        return int(header)
+    date = parsedate_tz(header)
+    return 0 if date is None else math.ceil(mktime_tz(date) - time.time())
 
 
 def _check_sum(fresh: Path, sha256: str) -> None:

@@ -1,6 +1,7 @@
 """Atomic writing of files, exclusive use of folders, and reading into checked values."""
 
 import atexit
+import errno
 import json
 import math
 import os
@@ -10,6 +11,7 @@ import shutil
 import stat
 import tempfile
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -27,6 +29,8 @@ from ptq4vm.utils.values import use_builtin_fields_
 
 _ABANDONED_AFTER = 24 * 3600.0
 """Seconds after the last write at which another machine's temporary file counts as abandoned."""
+_NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP)
+"""Errors of file systems without locks, such as NFS without its daemon, or Lustre's noflock."""
 _LARGEST = 1e100
 """Maximum magnitude of finite numbers, so that charts can compute with them."""
 _LEAVES = (str, int, float, bool, NoneType)
@@ -172,7 +176,8 @@ def _remove_made() -> None:
 def locked(place: Path, folder: bool = False) -> Iterator[None]:
     """Use a file or folder exclusively among processes, inside the context.
 
-    This locks a hidden file. The system releases the lock when the process ends in any way.
+    This locks a hidden file. The system releases the lock when the process ends in any way. On a
+    file system without locks, the place is used without one.
 
     Args:
         place: file to be written, or folder.
@@ -182,7 +187,8 @@ def locked(place: Path, folder: bool = False) -> Iterator[None]:
         OutputError: another process owns it, or the lock file can't be written.
     """
     path = place / ".lock" if folder else place.with_name(f".{place.name}.lock")
-    lock = FileLock(path, blocking=False, thread_local=False)
+    # A soft lock is a marker file, which a dead node would leave behind for good.
+    lock = FileLock(path, blocking=False, thread_local=False, fallback_to_soft=False)
     with _writing(path):
         try:
             lock.acquire()
@@ -192,23 +198,18 @@ def locked(place: Path, folder: bool = False) -> Iterator[None]:
                 "place.",
                 place,
             ) from None
+        except OSError as error:
+            if error.errno not in _NO_LOCKS:
+                raise
+            _remove(path)
+            message = f"The file system of {place} has no locks. Run only one job there at a time."
+            warnings.warn(message, stacklevel=1)
     try:
         yield
     finally:
         if lock.is_locked:  # it isn't in forked processes
             _remove(path)  # FileLock would leave its file among the results
             lock.release()
-
-
-def is_locked(folder: Path) -> bool:
-    """Return whether a running process uses a folder through :func:`locked`."""
-    if not (folder / ".lock").exists():
-        return False
-    try:
-        with locked(folder, folder=True):
-            return False
-    except OutputError:
-        return True
 
 
 # ---- reading -----------------------------------------------------------------------------------

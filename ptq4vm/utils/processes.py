@@ -11,6 +11,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
+_CLOCK_JITTER = 200
+"""Difference between two readings of one start time that counts as none, in 1/100 s."""
+
 
 def this_process() -> str:
     """Return a unique name of this process: ``<machine>-<process id>-<start time>``."""
@@ -23,7 +28,7 @@ def parent_process() -> str:
 
 
 def _name(pid: int) -> str:
-    return f"{_machine()}-{pid}-{_started(pid) or 0}"
+    return f"{_machine()}-{pid}-{_started(pid)}"
 
 
 def process_id(process: str) -> int:
@@ -38,26 +43,21 @@ def is_running(process: str) -> bool | None:
         process: name from :func:`this_process`.
     """
     machine, pid, start = process.split("-")
-    if machine != _machine() or sys.platform == "win32":  # where os.kill(pid, 0) is Ctrl-C
+    if machine != _machine() or sys.platform == "win32":  # whose ranks we can't signal
         return None
     try:
-        os.kill(int(pid), 0)
-    except ProcessLookupError:
+        is_zombie = psutil.Process(int(pid)).status() == psutil.STATUS_ZOMBIE
+        return not is_zombie and abs(_started(int(pid)) - int(start)) <= _CLOCK_JITTER
+    except psutil.NoSuchProcess:
         return False
-    except PermissionError:  # runs as another user
-        pass
-    # If the system doesn't report start times, the process id alone decides.
-    return _started(int(pid)) in (None, int(start)) or start == "0"
+    except psutil.AccessDenied:  # it runs as another user
+        return True
 
 
-def _started(pid: int) -> int | None:
-    """Return a process's start in clock ticks since boot; -1 if it has ended, None if unknown."""
-    try:
-        # Fields after the command's name, which may contain spaces and parentheses.
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return None
-    return -1 if fields[0] in (b"Z", b"X") else int(fields[19])
+def _started(pid: int) -> int:
+    """Return a process's start in 1/100 s since boot, which setting the clock doesn't change."""
+    boot_time = psutil.boot_time()
+    return max(0, round(100 * (psutil.Process(pid).create_time() - boot_time)))
 
 
 @functools.cache

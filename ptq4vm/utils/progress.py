@@ -90,6 +90,7 @@ class WorkBar:
         self._file = None if console is None else console.file
         self._disable, self._transient = disable, transient
         self._bar: Bar | None = None
+        self._label = ""
 
     def __call__(self, done: int, total: int, what: str) -> None:
         """Update the bar, and close it when ``done`` reaches ``total``."""
@@ -103,7 +104,8 @@ class WorkBar:
             leave = not self._transient
             self._bar = Bar(self._file, desc=what, total=total, initial=done, leave=leave)
         self._bar.total = total
-        self._bar.set_description(what, refresh=self._bar.desc.removesuffix(": ") != what)
+        self._bar.set_description(what, refresh=what != self._label)
+        self._label = what
         self._bar.update(done - self._bar.n)
         if done >= total:
             self.close()

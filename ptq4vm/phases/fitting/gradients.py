@@ -4,6 +4,7 @@ DDP's own all-reduce waits for every trainable parameter, but a phase learns onl
 """
 
 from collections import defaultdict
+from datetime import timedelta
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -14,6 +15,13 @@ from ptq4vm.utils import distributed
 
 _CPU_GROUPS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 """A Gloo group for each process group of another backend."""
+
+
+def open_cpu_group(timeout: timedelta | None) -> None:
+    """Create a Gloo group for the losses; a collective call. NCCL would block the GPU for them."""
+    world = torch.distributed.group.WORLD
+    if torch.distributed.get_backend() != "gloo" and world not in _CPU_GROUPS:
+        _CPU_GROUPS[world] = torch.distributed.new_group(backend="gloo", timeout=timeout)
 
 
 def average_step_(optimizer: torch.optim.Optimizer, losses: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -57,7 +65,8 @@ def _exchange(
     numbers = torch.stack(list(losses.values())).tolist() if losses else []
     own = flags, dict(zip(losses, numbers, strict=True))
     shares: list[Any] = [None] * distributed.world_size()
-    torch.distributed.all_gather_object(shares, own, group=_cpu_group())
+    world = torch.distributed.group.WORLD
+    torch.distributed.all_gather_object(shares, own, group=_CPU_GROUPS.get(world, world))
     by_name = defaultdict(list)
     for _, of_rank in shares:
         for name, value in of_rank.items():
@@ -73,13 +82,3 @@ def _average_(gradients: list[Tensor]) -> None:
     parts = joined.split([grad.numel() for grad in gradients])
     means = [part.view_as(grad) for grad, part in zip(gradients, parts, strict=True)]
     torch._foreach_copy_(gradients, means)
-
-
-def _cpu_group() -> Any:
-    """Return a Gloo group of all ranks. NCCL would send objects through the GPU, and block it."""
-    world = torch.distributed.group.WORLD
-    if torch.distributed.get_backend() == "gloo":
-        return world
-    if world not in _CPU_GROUPS:
-        _CPU_GROUPS[world] = torch.distributed.new_group(backend="gloo")
-    return _CPU_GROUPS[world]

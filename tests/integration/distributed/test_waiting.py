@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import time
+from datetime import timedelta
 
 import pytest
 import tiny
@@ -14,7 +15,7 @@ from jobs import SMALL, flags, program_without_report
 
 from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.gradients import average_step_
+from ptq4vm.phases.fitting.gradients import average_step_, open_cpu_group
 from ptq4vm.utils import distributed
 
 pytestmark = [pytest.mark.posix, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -96,6 +97,7 @@ def step_beside_nccl():
         gather(*arguments, group=group)
 
     torch.distributed.all_gather_object = noted_gather
+    open_cpu_group(timedelta(hours=3))
     weight = torch.nn.Parameter(torch.ones(()))
     for _ in range(2):
         weight.grad = torch.tensor(1.0 + distributed.rank())
@@ -104,6 +106,7 @@ def step_beside_nccl():
     first, second = groups
     assert first is second
     assert first is not torch.distributed.group.WORLD
+    assert first._get_backend(torch.device("cpu")).options._timeout == timedelta(hours=3)
 
 
 def test_a_step_exchanges_objects_once_and_through_one_gloo_group(tmp_path):

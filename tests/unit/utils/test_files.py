@@ -5,7 +5,6 @@ import stat
 import subprocess
 import sys
 import time
-import warnings
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -75,7 +74,7 @@ def test_a_process_runs_until_it_ends():
 @pytest.mark.posix
 def test_another_process_with_the_same_id_and_another_machines():
     machine, pid, start_ticks = this_process().split("-")
-    assert is_running(f"{machine}-{pid}-{int(start_ticks) + 1}") is False
+    assert is_running(f"{machine}-{pid}-{int(start_ticks) + 1000}") is False
     assert is_running(f"{'0' * 8}-{pid}-{start_ticks}") is None
 
 
@@ -177,14 +176,15 @@ def test_a_dead_owners_place_is_taken_over(tmp_path, forked):
 
 
 @pytest.mark.posix
-def test_a_file_system_without_locks_can_be_used(tmp_path, monkeypatch):
+@pytest.mark.parametrize("code", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
+def test_a_file_system_without_locks_can_be_used(tmp_path, monkeypatch, code):
     def no_locks(*_):
-        raise OSError(errno.ENOSYS, "Function not implemented")
+        raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr("fcntl.flock", no_locks)
-    with warnings.catch_warnings(action="ignore"), locked(tmp_path, folder=True):
-        assert files.is_locked(tmp_path)
-    assert not list(tmp_path.iterdir())
+    (tmp_path / ".lock").write_text("12\na dead node\n")
+    with pytest.warns(UserWarning, match="no locks"), locked(tmp_path, folder=True):
+        assert not list(tmp_path.iterdir())  # a kill at this point leaves nothing
 
 
 @pytest.mark.posix
@@ -198,7 +198,8 @@ def test_a_forked_worker_that_leaves_the_context_does_not_release_the_place(tmp_
             finally:
                 os._exit(0)
         os.waitpid(worker, 0)
-        assert files.is_locked(tmp_path)
+        with pytest.raises(PTQ4VMError, match="in use"):
+            locked(tmp_path, folder=True).__enter__()
 
 
 def test_of_many_that_start_at_once_one_gets_it(tmp_path):

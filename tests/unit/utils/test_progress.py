@@ -1,5 +1,6 @@
 import io
 import os
+import subprocess
 import sys
 from itertools import count
 from types import SimpleNamespace
@@ -68,6 +69,16 @@ def test_a_work_bar_ends_with_its_work():
     assert one.startswith("one: 100%")
     assert two.startswith("two:  33%")
     assert rest == ""
+
+
+def test_a_work_bar_obeys_tqdm_disable():
+    code = (
+        "from ptq4vm.utils.progress import WorkBar\n"
+        "with WorkBar() as bar: bar(0, 2, 'one'); bar(1, 2, 'two'); bar(2, 2, 'two')"
+    )
+    environment = {**os.environ, "TQDM_DISABLE": "1"}
+    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True)
+    assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
 
 
 def test_other_ranks_show_no_work_bar(monkeypatch):
