@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ptq4vm.errors import OutputError
 from ptq4vm.utils.digests import sha256_of
-from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.files import atomic_write, require_writable
 
 _CHECKSUMS = ".ptq4vm.sha256"
 """Hidden file that lists what ptq4vm wrote into a folder, in the format of sha256sum."""
@@ -93,11 +93,44 @@ def require_replaceable(
             )
 
 
+def check_output(
+    path: Path, overwrite: bool = False, is_ours: Callable[[Path], bool] = is_recorded
+) -> None:
+    """Check that a file which the user named can be written without losing anything.
+
+    Call this before the work, and again just before the file is replaced. Links are followed.
+
+    Args:
+        path: the file. It may be missing, or empty as a new temporary file is.
+        overwrite: the user allows replacing any file.
+        is_ours: tells whether ptq4vm wrote an existing file.
+
+    Raises:
+        OutputError: the file is the user's, or can't be written.
+    """
+    target = Path(os.path.realpath(path))
+    require_writable(target)
+    if overwrite or not os.path.exists(target):  # noqa: PTH110  # Path raises at too long names
+        return
+    if not target.is_file() or (target.stat().st_size > 0 and not is_ours(target)):
+        raise OutputError(
+            f"{path} exists, and isn't marked as an unchanged output of ptq4vm. Choose another "
+            "output, or add --overwrite to replace it.",
+            path,
+        )
+
+
 @contextmanager
-def recorded_write(path: Path) -> Iterator[Path]:
-    """Write a file as :func:`~ptq4vm.utils.files.atomic_write` does, and record it as ptq4vm's."""
+def recorded_write(path: Path, overwrite: bool = False) -> Iterator[Path]:
+    """Write a file as :func:`~ptq4vm.utils.files.atomic_write` does, and record it as ptq4vm's.
+
+    Raises:
+        OutputError: as for :func:`check_output`.
+    """
+    path = Path(os.path.realpath(path))
     with atomic_write(path) as part:
         yield part
+        check_output(path, overwrite)
         # Before the rename, and next to the older lines: an interruption leaves either file listed.
         with (path.parent / _CHECKSUMS).open("ab") as checksums:
             checksums.write(_checksum_line(part, path.name))

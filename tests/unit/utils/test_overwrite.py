@@ -48,3 +48,23 @@ def test_only_recorded_and_unchanged_files_are_replaceable():
     for path in (page, Path("in/clip"), Path("in/dangling")):
         with pytest.raises(OutputError, match=path.name):
             require_replaceable([path])
+
+
+def test_a_file_that_appears_during_the_work_is_kept():
+    table = Path("table.csv")
+    with pytest.raises(OutputError, match="--overwrite"), recorded_write(table) as part:
+        table.write_text("the user's")
+        part.write_text("ours")
+    assert table.read_text() == "the user's"
+    with recorded_write(table, overwrite=True) as part:
+        part.write_text("ours")
+    assert table.read_text() == "ours"
+
+
+def test_a_named_output_may_be_an_empty_file_or_a_link_to_an_earlier_output():
+    Path("in/table").touch()
+    Path("link").symlink_to("in/table")
+    for text in ("first", "second"):
+        with recorded_write(Path("link")) as part:
+            part.write_text(text)
+    assert Path("in/table").read_text() == "second"
