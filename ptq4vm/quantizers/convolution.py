@@ -49,22 +49,6 @@ def pad_and_shift(x: Tensor, shift: Tensor, padding: Sequence[int]) -> Tensor:
     return (F.pad(x, padding) if any(padding) else x) - shift
 
 
-def plain_affine_conv2d(
-    x: Tensor,
-    weight: Tensor,
-    bias: Tensor,
-    log_scale: Tensor,
-    shift: Tensor,
-    geometry: ConvGeometry,
-    *,
-    scale_bias: bool = False,
-) -> Tensor:
-    """Compute :func:`affine_conv2d` with standard autograd, as a reference."""
-    gamma = log_scale.exp()
-    scaled = gamma * bias if scale_bias else bias
-    return F.conv2d(x, weight * gamma.reshape(-1, 1, 1, 1), scaled + shift, *geometry)
-
-
 def affine_conv2d(
     x: Tensor,
     weight: Tensor,

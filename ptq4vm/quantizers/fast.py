@@ -1,7 +1,6 @@
 """Quantization operators with hand-written backward passes, for speed on CPUs.
 
-The functions named ``plain_...`` are readable reference implementations. Tests compare the values
-and gradients of the fast versions against them.
+Tests compare their values and gradients with the plain formulas in ``tests/reference``.
 """
 
 import math
@@ -11,30 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptq4vm.quantizers.functional import GAMMA, ZETA, quantize_tensor, rectified_sigmoid, round_ste
+from ptq4vm.quantizers.functional import GAMMA, ZETA, quantize_tensor
 
 _CHUNK_SIZE = 2**17
 """Values per chunk of a large tensor on CPU; a few such chunks fit into the cache."""
 
 
 # ---- quantize and dequantize ---------------------------------------------------------------------
-
-
-def plain_fake_quantize(
-    x: Tensor,
-    scale: Tensor,
-    zero_point: Tensor,
-    quant_min: int,
-    quant_max: int,
-    keep: Tensor | None = None,
-) -> Tensor:
-    """Compute :func:`fake_quantize` with standard autograd, as a reference."""
-    code = round_ste(x / scale) + zero_point
-    # Use torch.where, because clamp would block the gradient of values exactly on the bounds.
-    code = torch.where(code < quant_min, quant_min, code)
-    code = torch.where(code > quant_max, quant_max, code)
-    x_hat = (code - zero_point) * scale
-    return x_hat if keep is None else torch.where(keep, x_hat, x)
 
 
 def fake_quantize(
@@ -225,11 +207,6 @@ def _total(sums: list[Tensor]) -> Tensor:
 
 
 # ---- AdaRound's regularizer ----------------------------------------------------------------------
-
-
-def plain_rounding_regularizer(v: Tensor, beta: float) -> Tensor:
-    """Compute Σ 1 - |2 h(V) - 1|^β, as a reference for :func:`rounding_regularizer`."""
-    return (1.0 - (2.0 * rectified_sigmoid(v) - 1.0).abs().pow(beta)).sum()
 
 
 def rounding_regularizer(v: Tensor, beta: float) -> Tensor:

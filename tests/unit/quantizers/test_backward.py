@@ -4,6 +4,11 @@ import pytest
 import torch
 import torch.nn.functional as F
 from pretend_device import pretend_gpus
+from reference.quantizers import (
+    plain_affine_conv2d,
+    plain_fake_quantize,
+    plain_rounding_regularizer,
+)
 
 from ptq4vm.quantizers import (
     AdaRound,
@@ -22,8 +27,6 @@ from ptq4vm.quantizers import (
     random_mask,
     rounding_regularizer,
 )
-from ptq4vm.quantizers.convolution import plain_affine_conv2d
-from ptq4vm.quantizers.fast import plain_fake_quantize, plain_rounding_regularizer
 
 GEOMETRIES = {
     "dense": ((8, 4, 3, 3), ConvGeometry((1, 1), (1, 1), (1, 1), 1)),
