@@ -1,4 +1,4 @@
-"""Measurements before calibration: layer sensitivity, bit allocation and refiner ranges.
+"""Measurements around calibration: layer sensitivity, bit allocation and ranges for exports.
 
 ``activation_cache.py`` caches the activations between blocks. It is used for layer sensitivity
 here, and for BIQ in :mod:`ptq4vm.phases`.

@@ -28,12 +28,13 @@ from ptq4vm.model_files import refuse_slim
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.quantizers import FixedRounding, QConfig, QuantSpec
+from ptq4vm.settings.export import TargetName
 from ptq4vm.utils.files import atomic_write, parse_json, validate
 from ptq4vm.utils.torch_files import load_safetensors
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 _HEADER = "ptq4vm"
-_REFINER = "refiner_ranges"
+_RANGES = ("refiner_ranges", "output_ranges")
 
 
 class _Header(TypedDict):
@@ -42,6 +43,8 @@ class _Header(TypedDict):
     qconfig: QConfig
     layers: dict[str, str]
     refiner_ranges: NotRequired[list[list[FiniteFloat]] | None]
+    output_ranges: dict[str, tuple[list[FiniteFloat], list[FiniteFloat]]] | None
+    target: TargetName | None
 
 
 def save_quantized(
@@ -88,8 +91,20 @@ def describe_quantized(network: MattingModel, qconfig: QConfig) -> dict[str, Any
         "qconfig": qconfig.chosen().to_dict(),
         "layers": {name: layer_bits(layer) for name, layer in layers.items()},
         FLOAT_MODEL: network.float_model,  # optional
-        _REFINER: network.refiner_ranges,  # optional
+        "target": network.target,
+        **stored_ranges(network),
     }
+
+
+def stored_ranges(network: MattingModel) -> dict[str, Any]:
+    """Return the ranges that calibration has measured for exports. They aren't in a state dict."""
+    return {name: getattr(network, name) for name in _RANGES}
+
+
+def set_ranges_(network: MattingModel, stored: Mapping[str, Any]) -> None:
+    """Give a network the :func:`stored_ranges`, which may be a part of a header."""
+    for name in _RANGES:
+        setattr(network, name, stored.get(name))
 
 
 def require_calibrated(network: MattingModel) -> None:
@@ -241,7 +256,8 @@ def quantize_described(
         fast_qconfig = dataclasses.replace(fast_qconfig, ignored_modules=ignored)
         network = quantize_network(plain, fast_qconfig, outputs)
     network.float_model = header.get(FLOAT_MODEL)
-    network.refiner_ranges = header.get(_REFINER)
+    network.target = header["target"]
+    set_ranges_(network, header)
     return network, qconfig
 
 

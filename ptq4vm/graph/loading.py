@@ -16,6 +16,7 @@ from ptq4vm.graph.checkpoint import (
     load_quantized,
     quantize_described,
     require_calibrated,
+    set_ranges_,
 )
 from ptq4vm.graph.convert import quantized_layers
 from ptq4vm.graph.float_model import FLOAT_MODEL
@@ -114,8 +115,8 @@ def add_description(
 
 
 def restore_ranges(checkpoint: Mapping[str, Any], network: MattingModel) -> None:
-    """Restore the refiner ranges from a Lightning checkpoint. They aren't in its state dict."""
-    network.refiner_ranges = checkpoint.get(_KEY, {}).get("refiner_ranges")
+    """Restore the measured ranges from a Lightning checkpoint."""
+    set_ranges_(network, checkpoint.get(_KEY, {}))
 
 
 def load_checkpoint(path: str | Path) -> MattingModel | None:

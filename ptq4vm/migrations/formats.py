@@ -14,7 +14,12 @@ NUMBER = "format_version"
 
 _MIGRATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     # Format 3 scales the inputs of linear layers; see `models.complete_tensors`.
-    "checkpoint": (models.rename_settings, dict, models.drop_unused_layer_bits),
+    "checkpoint": (
+        models.rename_settings,
+        dict,
+        models.drop_unused_layer_bits,
+        models.without_target,
+    ),
     "fit": (dict, dict),  # format 3 has several epochs for a retrained part
     "graph": (exports.add_layout, exports.add_states, exports.without_mask),
     "results": (runs.results,),

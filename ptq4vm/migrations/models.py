@@ -29,6 +29,11 @@ def drop_unused_layer_bits(header: Mapping[str, Any]) -> dict[str, Any]:
     return {**header, "qconfig": {**qconfig, "layer_bits": named}}
 
 
+def without_target(header: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a header of format 4, which has no target and no ranges of the layers' outputs."""
+    return {**header, "target": None, "output_ranges": None}
+
+
 def name_retrained_blocks(provenance: Mapping[str, Any], network: Any) -> list[str]:
     """Return the retrained blocks of a model, from its provenance.
 

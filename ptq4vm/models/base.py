@@ -15,9 +15,13 @@ from torch import Tensor, nn
 
 from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import FrameModel, MattingOutput, NetworkFacts, RecurrentState
 from ptq4vm.utils.values import to_builtin
+
+OutputRanges = dict[str, list[list[float]]]
+"""By the name of a layer, the lowest and the highest values of its output channels."""
 
 
 @dataclass(frozen=True)
@@ -132,6 +136,10 @@ class MattingModel(nn.Module, ABC):
     """Location and checksum of the float weights that a quantized network came from."""
     refiner_ranges: list[list[float]] | None = None
     """Largest magnitude of each input channel of the refiner layers, in a quantized RVM."""
+    output_ranges: OutputRanges | None = None
+    """Ranges of the quantized layers, from which exports make output grids."""
+    target: TargetName | None = None
+    """Export target that a quantized network was calibrated for; None if there is none."""
     qconfig: Any = None
     """Configuration of the conversion, a :class:`ptq4vm.QConfig`; None for a float network."""
     facts: NetworkFacts | None = None
