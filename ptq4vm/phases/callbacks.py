@@ -29,7 +29,6 @@ from ptq4vm.phases.fitting.pictures import (
     side_by_side,
 )
 from ptq4vm.phases.fitting.saved_mattes import require_matte_folders, save_matte
-from ptq4vm.phases.fitting.teacher_student import TeacherStudentModule
 from ptq4vm.phases.loggers import wants_pictures
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
@@ -137,14 +136,14 @@ class AlphaStrips(_PictureCallback):
     def on_validation_batch_end(  # noqa: D102
         self,
         trainer: L.Trainer,
-        pl_module: L.LightningModule,
+        pl_module: Any,
         outputs: Any,
         batch: MattingClip,
         *_: Any,
     ) -> None:
         # A rank without clips has no outputs, and the tensors of a plain DataLoader have no names.
         is_clip = outputs is not None and hasattr(batch, "start")
-        if not isinstance(pl_module, TeacherStudentModule) or not is_clip or int(batch.start) != 0:
+        if not hasattr(pl_module, "teacher") or not is_clip or int(batch.start) != 0:
             return
         number = self._seen * trainer.world_size + trainer.global_rank  # ranks take clips in turn
         self._seen += 1

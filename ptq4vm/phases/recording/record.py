@@ -1,10 +1,12 @@
 """Record a fit, so that `ptq4vm runs` and `compare` can read it like a `quantize` run."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -18,7 +20,6 @@ from ptq4vm.model_files import START_CHECKPOINT
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.folding import ReportingCallback
 from ptq4vm.phases.fitting.initial_model import copy_initial_model, sweep_trial
-from ptq4vm.phases.fitting.phase_state import PhaseState
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run, wandb_run_id
@@ -49,6 +50,9 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import parsed
+
+if TYPE_CHECKING:
+    from ptq4vm.phases.base import PTQPhase
 
 _ROW = "fit"
 """Method name of a fit's row in the results table."""
@@ -104,7 +108,7 @@ class FitRecord(ReportingCallback):
         scores, expected = results["scores"], "the scores of a fit"
         self.scores = parsed(scores, FitScores | None, expected, "A process", "Fit again.")
 
-    def claim(self, trainer: L.Trainer, phase: PhaseState) -> Path:
+    def claim(self, trainer: L.Trainer, phase: PTQPhase) -> Path:
         """Create the folder of the next fit, and name its W&B run; in the main process only.
 
         This must happen before Lightning's setup, in which the loggers take their folders.
@@ -154,7 +158,7 @@ class FitRecord(ReportingCallback):
 
 
 def describe_fit(
-    phase: PhaseState, data: VideoMattingDataModule | None, trainer: L.Trainer
+    phase: PTQPhase, data: VideoMattingDataModule | None, trainer: L.Trainer
 ) -> dict[str, Any]:
     """Return the settings to record for a fit: its resume fingerprint and scoring settings."""
     fingerprint = phase.fingerprint(trainer, data, "fit")
@@ -187,7 +191,7 @@ def describe_fit(
 
 
 def _begin_record(
-    folder: Path, phase: PhaseState, trainer: L.Trainer, began: str, of_command: Mapping[str, Any]
+    folder: Path, phase: PTQPhase, trainer: L.Trainer, began: str, of_command: Mapping[str, Any]
 ) -> None:
     """Write ``run.json``: commit, versions, settings, and the fit's initial model."""
     data = phase.matting_data
@@ -219,7 +223,7 @@ def _begin_record(
             logger.log_hyperparams({"start": {name: start[name] for name in ("model", "seed")}})
 
 
-def _describe_start(phase: PhaseState) -> dict[str, Any] | None:
+def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
     """Return the path, seed and settings of the phase's initial model; None if it has none."""
     model = phase.checkpoint or getattr(phase, "slim", None)
     if not isinstance(model, Path):
@@ -238,7 +242,7 @@ def _describe_start(phase: PhaseState) -> dict[str, Any] | None:
 
 def _write_scores(
     folder: Path,
-    phase: PhaseState,
+    phase: PTQPhase,
     trainer: L.Trainer,
     scores: FitScores,
     coverage: Mapping[str, Coverage],
@@ -277,7 +281,7 @@ def _write_scores(
 
 
 def _record_model(
-    folder: Path, phase: PhaseState, trainer: L.Trainer, scores: FitScores | None
+    folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores | None
 ) -> None:
     """Mark the fit as finished, and record the provenance of its model."""
     provenance = None
@@ -299,6 +303,6 @@ def _record_model(
     record_facts(folder, {**facts, "finished": now()})
 
 
-def _title(phase: PhaseState, trainer: L.Trainer) -> str:
+def _title(phase: PTQPhase, trainer: L.Trainer) -> str:
     """Return the fit's title: the name of ``default_root_dir``, such as ``qdrop``."""
     return Path(trainer.default_root_dir).resolve().name or type(phase).__name__

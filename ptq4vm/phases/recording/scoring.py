@@ -1,8 +1,11 @@
 """Score a finished fit, reusing the results of its last validation and of the score cache."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
+from typing import TYPE_CHECKING
 
 import lightning.pytorch as L
 import torch
@@ -17,7 +20,6 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.fitting.initial_model import load_initial_model
 from ptq4vm.phases.fitting.matting_module import FloatMattes, MattingModule, NoisyFrames
-from ptq4vm.phases.fitting.phase_state import PhaseState
 from ptq4vm.phases.fitting.pictures import (
     PANELS,
     decode_picture,
@@ -42,6 +44,9 @@ from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.progress import WorkBar
 from ptq4vm.utils.terminal import plain_console
 
+if TYPE_CHECKING:
+    from ptq4vm.phases.base import PTQPhase
+
 _TITLES = {
     "float_model": "the float model",
     "noise": "camera noise",
@@ -50,7 +55,7 @@ _TITLES = {
 }
 
 
-def score_fit(trainer: L.Trainer, phase: PhaseState) -> FitScores:
+def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
     """Score the model that a fit has saved, and log pictures. All ranks must call this."""
     is_shown = trainer.is_global_zero and trainer.progress_bar_callback is not None
     with WorkBar(console=plain_console(), disable=not is_shown, transient=True) as bar:
@@ -69,7 +74,7 @@ def score_fit(trainer: L.Trainer, phase: PhaseState) -> FitScores:
     return scores
 
 
-def describe_scoring(trainer: L.Trainer, phase: PhaseState, stage: str) -> dict[str, Coverage]:
+def describe_scoring(trainer: L.Trainer, phase: PTQPhase, stage: str) -> dict[str, Coverage]:
     """Return what the scores of a fit, a validation or a test cover, by their name in records.
 
     The result is empty if the clips come from a custom DataLoader.
@@ -109,7 +114,7 @@ def _log_pictures(trainer: L.Trainer, ranked: list[str], pictures: dict[str, byt
 class _Scorer:
     """Score the models of a fit. Each model is keyed by its field name in :class:`FitScores`."""
 
-    def __init__(self, trainer: L.Trainer, phase: PhaseState, progress: Progress) -> None:
+    def __init__(self, trainer: L.Trainer, phase: PTQPhase, progress: Progress) -> None:
         self.trainer, self.phase, self.progress = trainer, phase, progress
         metrics = (phase.scoring, phase.protocol)
         self.modules = {
