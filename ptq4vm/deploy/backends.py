@@ -6,7 +6,7 @@ import json
 import sys
 import threading
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, cast
@@ -17,7 +17,6 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm import types
-from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.deploy.exported import ExportedNetwork, one_thread
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
@@ -39,7 +38,6 @@ from ptq4vm.matting.model import (
 from ptq4vm.matting.runtimes import choose_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import pick_device
-from ptq4vm.models.registry import create_described
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.frames import WORKING_SIDE, MaskUse, OutputNames, auto_downsample_ratio
 from ptq4vm.types import FrameModel, MattingOutput
@@ -64,8 +62,6 @@ def open_backend(
     """
     if isinstance(model, ExportedNetwork):
         return model.model
-    if isinstance(model, str | Path) and is_program(Path(model)):
-        return ProgramModel(Path(model), runtime)
     in_pytorch = runtime == "pytorch" or precision == "float16"
     key = None
     if isinstance(model, str | Path):
@@ -113,9 +109,7 @@ def as_network(
     if isinstance(backend, ExportingBackend):
         backend = backend.prepare(ratio, size)
     if isinstance(backend, ExportedModel):
-        network: FrameModel = ExportedNetwork(
-            backend.path, backend.runtime, threads, bfloat16=backend.bfloat16
-        )
+        network: FrameModel = ExportedNetwork(backend, threads=threads)
     elif isinstance(backend, PyTorchBackend):
         network = copy.copy(backend.network)
     else:
@@ -375,13 +369,3 @@ def _plain_attributes(module: nn.Module) -> Iterator[str]:
         if name not in _OF_MODULES and name != "_downsample_ratio":
             with suppress(TypeError, ValueError):
                 yield f"{name}={json.dumps(value)}"
-
-
-def list_state_shapes(
-    description: Mapping[str, Any], path: Path, size: tuple[int, int]
-) -> list[tuple[int, ...]]:
-    """Return the shapes of the states of an exported model, by creating its network."""
-    arguments = {**description["arguments"], "downsample_ratio": description["downsample_ratio"]}
-    network = create_described(description["network"], arguments, path)
-    src = torch.zeros(1).expand(description["layout"].batch, 3, *size)  # which takes no memory
-    return [tuple(state.shape) for state in network.initial_state(src)]

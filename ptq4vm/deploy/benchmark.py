@@ -2,7 +2,6 @@
 
 import json
 import multiprocessing
-import signal
 import subprocess
 import sys
 import threading
@@ -17,10 +16,10 @@ import numpy as np
 import torch
 
 from ptq4vm.deploy.backends import ExportingBackend, as_network
-from ptq4vm.deploy.executorch import is_exported
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts
 from ptq4vm.matting.cpu import count_threads, has_bfloat16
+from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.matting.model import ExportedModel, Ratio
 from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.runtimes import RUNTIMES
@@ -233,40 +232,26 @@ class _Worker:
 def _worker(plan: _Plan) -> Iterator[_Worker]:
     """Run a network in a process of its own.
 
-    The process is a fresh one where possible: a fork reuses memory that its parent has freed, which
-    hides a part of its peak. But only a fork knows the networks that the caller registered. CUDA,
-    the threads of runtimes and macOS wouldn't survive a fork: on a GPU or a Mac, the caller's
-    networks run in threads. On Windows, all networks run in threads, and peak memory isn't
-    measured.
+    Another process wouldn't know the networks that the caller registered, so PyTorch runs those in
+    threads, like all networks on Windows. The peak memory of a thread isn't measured.
     """
     ours, theirs = multiprocessing.Pipe()
-    on_cpu = plan.device == "cpu" and not torch.cuda.is_initialized()
     is_known = plan.is_exported or not callers_models()
-    forks = sys.platform == "linux" and on_cpu and not is_known
-    if sys.platform == "win32" or not (forks or is_known):
+    if sys.platform == "win32" or not is_known:
         threading.Thread(target=_serve, args=(theirs, plan), daemon=True).start()
         with ours:
             yield _Worker(plan, ours)
         return
-    process: Any
-    if forks:
-        process = multiprocessing.get_context("fork").Process(
-            target=_serve_in_fork, args=(plan, ours, theirs), daemon=True
-        )
-        process.start()
-        wait = process.join
-    else:
-        process = _start(plan, theirs)
-        wait = process.wait
+    process = _start(plan, theirs)
     theirs.close()
     try:
         yield _Worker(plan, ours)
     finally:
         ours.close()
         with suppress(subprocess.TimeoutExpired):
-            wait(_PATIENCE)
+            process.wait(_PATIENCE)
         process.kill()
-        wait()
+        process.wait()
 
 
 _SERVE = """\
@@ -296,16 +281,6 @@ def serve(descriptor: int, plan: list[Any]) -> None:
     """
     with Connection(descriptor) as connection:
         _serve(connection, _Plan(*plan))
-
-
-def _serve_in_fork(plan: _Plan, ours: "_Pipe", theirs: "_Pipe") -> None:
-    ours.close()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent closes the pipe
-    # The threads with which torch computed before the fork are gone; to another thread it gives
-    # new ones.
-    thread = threading.Thread(target=_serve, args=(theirs, plan), daemon=True)
-    thread.start()
-    thread.join()
 
 
 def _serve(connection: "_Pipe", plan: _Plan) -> None:
@@ -345,5 +320,7 @@ def _measure(plan: _Plan, connection: "_Pipe") -> None:
             connection.send((time.perf_counter() - start) / len(src))
         elif src.is_cuda:
             connection.send(torch.cuda.max_memory_allocated(src.device) / 1e6)
-        else:
+        elif threading.current_thread() is threading.main_thread():
             connection.send((peak_memory() - memory_before) / 1e6)
+        else:
+            connection.send(0.0)

@@ -24,25 +24,14 @@ from ptq4vm.deploy.litert.translate import export_litert, with_written_codes
 from ptq4vm.deploy.onnx.compilers import are_exported_encodings, encodings_path, split_encodings
 from ptq4vm.deploy.onnx.export import export_onnx, require_batch_size
 from ptq4vm.deploy.onnx.operators import describe_float_operations
-from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
+from ptq4vm.deploy.onnx.rewrites import as_written
 from ptq4vm.deploy.onnx.stateful import StatefulModel, are_exported_weights, weights_path
-from ptq4vm.deploy.parity import (
-    NOISE_FLOOR_FACTOR,
-    TOLERANCE,
-    Parity,
-    ParityError,
-    measure_noise_floor,
-    measure_parity,
-    require_calibrated_alpha,
-    require_tolerance,
-)
+from ptq4vm.deploy.parity import TOLERANCE, Parity, require_parity, require_tolerance
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import quantized_layers
 from ptq4vm.matting.description import Layout
 from ptq4vm.matting.integer_faults import IntegerFaults
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
-from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import find_target, target_options
 from ptq4vm.utils.files import atomic_write, require_writable
@@ -142,38 +131,17 @@ def export(
             if progress is not None:
                 progress(done, len(src), f"comparing with {exported.runtime}")
 
-        calibrated = network
-        network = with_fast_tail(calibrated, options.graph_target)  # as it was written
+        written = as_written(network, options.graph_target)
         if options.graph_target == "litert":
-            network = with_written_codes(network)
-        with cached_weights(quantized_layers(network).values()):
-            parity = measure_parity(network, checked, src, report, exported.state_scale)
-        if not parity.mean <= tolerance:
-            by_noise = measure_noise_floor(network, src, parity.mean, report)
-            if not parity.mean <= NOISE_FLOOR_FACTOR * by_noise:
-                raise ParityError(_difference(exported, parity, by_noise, tolerance))
-        if network is not calibrated:
-            require_calibrated_alpha(
-                calibrated, checked, src[::10], tolerance, exported.state_scale
-            )
+            written = with_written_codes(written)
+        parity = require_parity(network, written, checked, src, tolerance, report)
         if options.target == "aimet":
             split_encodings(temporary, Path(path))
         size_mb = temporary.stat().st_size / 1e6
-        storage = describe_storage(exported) + describe_float_operations(network, height, width)
+        storage = describe_storage(exported) + describe_float_operations(written, height, width)
         if options.stateful:
             checked.save(temporary, Path(path))
         return Exported(path, size_mb, storage, exported.runtime, parity, layout)
-
-
-def _difference(
-    exported: ExportedNetwork, parity: Parity, by_noise: float, tolerance: float
-) -> str:
-    return (
-        f"The alpha of {exported.runtime} differs from PyTorch's by {parity.mean:.2g} on average "
-        f"over {parity.frames} frames, more than {tolerance:g} (at most {parity.highest:.2g}; "
-        f"invisible noise changes PyTorch's by {by_noise:.2g}). Nothing was written. "
-        "The runtime computes this model wrongly: calibrate and export it for another target."
-    )
 
 
 def require_job(

@@ -10,15 +10,11 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional as F
 
-from ptq4vm.deploy.onnx.export import (
-    FrameFunction,
-    describe,
-    exportable,
-    require_exportable,
-    signature,
-)
+from ptq4vm.deploy.onnx.export import FrameFunction, describe, require_exportable, signature
 from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLayer, like
+from ptq4vm.deploy.onnx.rewrites import exportable
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
 from ptq4vm.matting.description import METADATA
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedLayer
@@ -109,7 +105,7 @@ def export_program(
     require_exportable(network, height, width, options)
     exir = importlib.import_module("executorch.exir")
     xnnpack = importlib.import_module("executorch.backends.xnnpack.partition.xnnpack_partitioner")
-    body = exportable(network, DecomposedLayer)
+    body = exportable(network, DecomposedLayer, "executorch")
     example, layout = signature(body, height, width, options)
     try:
         with torch.no_grad():
@@ -117,7 +113,8 @@ def export_program(
             exported = exported.run_decompositions(_DELEGABLE)
         _unshare_dequantized(exported.graph)
         layers = _count_layers([exported.graph])
-        description = describe(network, height, width, options, layout) | {"layers": layers}
+        description = describe(network, body, height, width, options, layout)
+        description |= {"layers": layers, "checksum": BLANK_CHECKSUM}
         edge = exir.to_edge_transform_and_lower(
             exported,
             partitioner=[xnnpack.XnnpackPartitioner()],
@@ -139,7 +136,7 @@ def export_program(
             f"Calibrate again with {target_options('executorch')}."
         )
     with atomic_write(path) as temporary:
-        temporary.write_bytes(program)
+        temporary.write_bytes(with_checksum(program))
     return path
 
 

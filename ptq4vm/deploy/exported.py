@@ -1,37 +1,22 @@
 """Exported models with a PyTorch interface: tensors in, tensors out."""
 
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 
 import numpy as np
-import onnx
 import torch
 from torch import Tensor
 
-from ptq4vm.deploy.executorch import ProgramModel, is_program
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions
-from ptq4vm.matting.description import CHECKSUM, METADATA, REMEDY, graph_checksum
-from ptq4vm.matting.litert import LiteRTModel, is_litert
+from ptq4vm.matting.description import REMEDY
+from ptq4vm.matting.exported_files import open_exported
 from ptq4vm.matting.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames
 from ptq4vm.models.registry import require_own
 from ptq4vm.types import MattingOutput, NetworkFacts, RecurrentState
-
-
-def amend_description(model: onnx.ModelProto, **values: object) -> None:
-    """Set values in the metadata of an exported model, in place."""
-    for entry in model.metadata_props:
-        if entry.key == METADATA:
-            entry.value = json.dumps(json.loads(entry.value) | values)
-
-
-def add_checksum(model: onnx.ModelProto) -> None:
-    """Record the checksum of a finished graph in the model's metadata, in place."""
-    model.metadata_props.add(key=CHECKSUM, value=graph_checksum(model.graph.SerializeToString()))
 
 
 @contextmanager
@@ -51,7 +36,8 @@ class ExportedNetwork:
     If the model has no foreground output, the frame is returned as the foreground.
 
     Args:
-        path: file written by :func:`ptq4vm.deploy.export` or ``ptq4vm quantize``.
+        path: file written by :func:`ptq4vm.deploy.export` or ``ptq4vm quantize``; or an
+            :class:`~ptq4vm.matting.ExportedModel`, which keeps its runtime.
         runtime: ``onnxruntime`` or ``openvino`` for ONNX files; None for the export target's
             runtime, which is ONNX Runtime for TensorRT.
         threads: maximum number of threads for one frame; None for all cores.
@@ -71,21 +57,19 @@ class ExportedNetwork:
 
     def __init__(
         self,
-        path: str | Path,
+        path: str | Path | ExportedModel,
         runtime: str | None = None,
         threads: int | None = None,
         streams: int = 1,
         bfloat16: bool = False,
     ) -> None:
-        self.path = Path(path)
+        if isinstance(path, ExportedModel):
+            self.model = path
+        else:
+            self.model = open_exported(Path(path), runtime, bfloat16)
+        self.path = self.model.path
         self.threads = count_threads(threads)
         self._streams = streams
-        if is_program(self.path):
-            self.model: ExportedModel = ProgramModel(self.path, runtime)
-        elif is_litert(self.path):
-            self.model = LiteRTModel(self.path, runtime)
-        else:
-            self.model = ExportedModel(self.path, runtime, bfloat16=bfloat16)
         self.description = description = self.model.description
         """Metadata of the file: network, bits, target, size, ..."""
         require_own(description["arguments"], self.path)

@@ -1,13 +1,16 @@
 """Differences between the mattes of two networks, such as PyTorch's and a runtime's."""
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import quantized_layers
+from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
+from ptq4vm.quantizers import cached_weights
 from ptq4vm.quantizers.fake_quantize import fake_quantize
 from ptq4vm.types import CAMERA_NOISE, FrameModel
 
@@ -131,35 +134,55 @@ def measure_noise_floor(
     return largest
 
 
-def require_calibrated_alpha(
-    calibrated: FrameModel,
-    exported: FrameModel,
+def require_parity(
+    calibrated: MattingModel,
+    written: MattingModel,
+    exported: Any,
     src: Tensor,
     tolerance: float,
-    state_scale: float | None = None,
-) -> None:
-    """Compare an exported model whose layers were rewritten with the calibrated model.
+    progress: Callable[[int], None] | None = None,
+) -> Parity:
+    """Check an exported model against PyTorch, and return its difference from ``written``.
 
-    Rewritten layers round in other places. So the difference may exceed ``tolerance`` by twice the
-    effect of camera noise, which changes the roundings of the calibrated model too.
+    That difference may exceed ``tolerance`` only up to twice the effect of invisible noise.
+    Rewritten layers round in other places. So the difference from ``calibrated`` may exceed
+    ``tolerance`` by twice the effect of camera noise, which changes its roundings too.
 
     Args:
-        calibrated: network before the rewrite.
-        exported: exported model.
-        src: frames (T, 3, H, W), RGB in [0, 1]. A few are enough.
+        calibrated: network that was given to the export.
+        written: that network after the export's rewrites; ``calibrated`` if there are none.
+        exported: exported model, with the attributes ``runtime`` and ``state_scale``.
+        src: frames (T, 3, H, W), RGB in [0, 1].
         tolerance: mean |Δα| that is always accepted.
-        state_scale: as for :func:`measure_parity`.
+        progress: as for :func:`measure_parity`.
 
     Raises:
         ParityError: alpha differs by more.
     """
-    difference = measure_parity(calibrated, exported, src, state_scale=state_scale).mean
-    if difference <= tolerance:
-        return
-    by_noise = measure_parity(calibrated, calibrated, src, noise=CAMERA_NOISE / 255).mean
-    if not difference <= tolerance + NOISE_FLOOR_FACTOR * by_noise:
+    with written.evaluating(), cached_weights(quantized_layers(written).values()):
+        parity = measure_parity(written, exported, src, progress, exported.state_scale)
+        if not parity.mean <= tolerance:
+            by_noise = measure_noise_floor(written, src, parity.mean, progress)
+            if not parity.mean <= NOISE_FLOOR_FACTOR * by_noise:
+                raise ParityError(
+                    f"The alpha of {written.name} in {exported.runtime} differs from PyTorch's by "
+                    f"{parity.mean:.2g} on average, more than {tolerance:g} ({parity.frames} "
+                    f"frames of {src.shape[2]}x{src.shape[3]}; invisible noise changes PyTorch's "
+                    f"by {by_noise:.2g}). Nothing was written. Export it for another target."
+                )
+    if written is calibrated:
+        return parity
+
+    few = src[:: max(len(src) // 3, 1)]
+    with calibrated.evaluating():
+        change = measure_parity(calibrated, exported, few, state_scale=exported.state_scale).mean
+        if change <= tolerance:
+            return parity
+        by_noise = measure_parity(calibrated, calibrated, few, noise=CAMERA_NOISE / 255).mean
+    if not change <= tolerance + NOISE_FLOOR_FACTOR * by_noise:
         raise ParityError(
-            f"The exported alpha differs from the calibrated model's by {difference:.2g} on "
+            f"The exported alpha differs from the calibrated model's by {change:.2g} on "
             f"average, while camera noise changes it by {by_noise:.2g}. Nothing was written. "
-            "Calibrate on more varied clips, or for another target."
+            "Calibrate on more varied clips, or export for another target."
         )
+    return parity

@@ -4,7 +4,7 @@
   result gives a function of frames by ``open(size)``, on which all matting builds, and a network of
   tensors by ``ptq4vm.deploy.as_network``, for scores, speeds and the report.
 * Nothing here imports PyTorch, except for a GPU, for ``runtime="pytorch"`` and for a model that has
-  no exported file yet. All of that goes through ``matting.pytorch``.
+  no exported file yet. All of that goes through ``matting.pytorch``. ExecuTorch needs PyTorch too.
 * Frames and mattes are uint8 arrays, (H, W, 3) and (H, W), because files have no more bits.
 * Several clips are matted at a time, one per thread: a recurrent model can't use many cores for one
   frame, and cores are idle while frames are read and written.

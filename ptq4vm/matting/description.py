@@ -1,7 +1,6 @@
 """Metadata of an exported model: inputs, outputs, sizes and arithmetic."""
 
 import math
-import zlib
 from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
@@ -11,6 +10,7 @@ from annotated_types import Interval
 from typing_extensions import TypedDict
 
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
+from ptq4vm.matting.checksums import require_checksum
 from ptq4vm.matting.protobuf import as_text, read_fields
 from ptq4vm.migrations.formats import NUMBER, upgrade
 from ptq4vm.settings.export import MAX_BATCH
@@ -21,7 +21,7 @@ from ptq4vm.video.frames import MAX_SIDE
 METADATA = "ptq4vm"
 """Metadata key of the JSON description of an exported model."""
 CHECKSUM = "ptq4vm_checksum"
-"""Metadata key of the :func:`graph_checksum` of an ONNX file."""
+"""Metadata key of the checksum of an ONNX file's graph."""
 FORMAT_VERSION = 4
 """Format of models that take a mask. Other models use format 3."""
 REMEDY = "Export it again."
@@ -42,7 +42,7 @@ class Layout:
     Args:
         states: number of recurrent states, the inputs ``r1i``, ... and the outputs ``r1o``, ...
         mattes: outputs before the states.
-        ignored: inputs after the states, one float each, that the model doesn't read.
+        ignored: inputs after the states that don't change the mattes: the fixed downsample ratio.
         batch: batch size; each frame belongs to a separate stream with its own state.
         frame_bits: 32 for float frames and mattes (B, C, H, W); 8 for uint8 ones (B, H, W, C).
         short_start: accept a zero of shape (1, 1, 1, 1) as initial state.
@@ -136,16 +136,8 @@ def read_metadata(path: Path) -> tuple[str, int]:
         raise ModelError(
             f"Expected an ONNX file, got {path} ({error}). Make one with `ptq4vm export`.", path
         ) from error
-    # Damage keeps the length. A graph of another length was edited, and kept the metadata.
-    recorded = metadata.get(CHECKSUM, "")
-    if recorded.startswith(f"{len(graph)}:") and recorded != graph_checksum(graph):
-        raise ModelError(f"{path} is damaged. Copy it again, or export it again.", path)
+    require_checksum(graph, metadata.get(CHECKSUM, ""), path)
     return metadata.get(METADATA, ""), inputs
-
-
-def graph_checksum(graph: bytes | memoryview) -> str:
-    """Return length and CRC-32 of a serialized graph. No runtime notices damaged weights."""
-    return f"{len(graph)}:{zlib.crc32(graph):08x}"
 
 
 GRAPH, _METADATA_ENTRY, _INPUT = 7, 14, 11

@@ -7,19 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import ModelError
+from ptq4vm.matting.checksums import read_checked
 from ptq4vm.matting.description import METADATA, parse_description
 from ptq4vm.matting.model import ExportedModel
 from ptq4vm.matting.runtimes import import_runtime, naming_model
 from ptq4vm.matting.session import Array, ModelSettings, Port, require_process
-
-
-def is_litert(path: Path) -> bool:
-    """Return whether the file is a LiteRT model."""
-    try:
-        with path.open("rb") as file:
-            return file.read(8)[4:] == b"TFL3"
-    except OSError:
-        return False
 
 
 class LiteRTSession:
@@ -77,7 +69,7 @@ class LiteRTModel(ExportedModel):
             raise ModelError(f"{path} is a model for LiteRT. Leave out {runtime}.", path)
         import_runtime("litert")
         with naming_model(path, "litert"):
-            self._content = path.read_bytes()
+            self._content = read_checked(path)
             text = _read_metadata(self._content)
         super().__init__(path, "litert", parse_description(text, path))
 

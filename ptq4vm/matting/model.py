@@ -21,7 +21,7 @@ from ptq4vm.matting.description import (
     working_size,
 )
 from ptq4vm.matting.integer_faults import IntegerFaults
-from ptq4vm.matting.pytorch import state_shapes_by_network
+from ptq4vm.matting.old_states import state_shapes_by_network
 from ptq4vm.matting.runtimes import (
     Array,
     ModelSettings,
@@ -379,7 +379,8 @@ class OpenedModel:
         if self._takes_bytes and src.dtype != np.uint8:
             src = np.rint(src * 255).clip(0, 255).astype(np.uint8)
         feed = dict(zip(("src", *self._input_states), (src, *state), strict=True))
-        feed |= {name: np.ones(1, np.float32) for name in self._layout.ignored}
+        ratio = np.array([self.model.description["downsample_ratio"]], np.float32)
+        feed |= dict.fromkeys(self._layout.ignored, ratio)
         with naming_model(self.model.path, self.model.runtime):
             results = self.session.run(feed)
         return results[: self._mattes], results[self._mattes :]

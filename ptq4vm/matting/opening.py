@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 from ptq4vm.errors import ModelError
 from ptq4vm.matting.cache import cache_key, cached_path
-from ptq4vm.matting.description import is_exported, read_description, read_metadata
-from ptq4vm.matting.litert import LiteRTModel, is_litert
+from ptq4vm.matting.description import read_description, read_metadata
+from ptq4vm.matting.exported_files import is_exported, open_exported
 from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
 from ptq4vm.matting.runtimes import Runtime
@@ -59,12 +59,12 @@ def open_model(
         return model.model
     if isinstance(model, str | Path):
         path = Path(model)
-        if is_litert(path) or _is_exported_onnx(path):
+        if _is_exported_onnx(path) or is_exported(path):
             if precision == "float16":
                 raise ModelError(
                     f"{path} computes as it was exported. Leave the precision out.", path
                 )
-            return LiteRTModel(path, runtime) if is_litert(path) else ExportedModel(path, runtime)
+            return open_exported(path, runtime)
         path = find_checkpoint(path)
         if not path.exists() and (path.suffix or len(path.parts) > 1):  # not a name
             raise ModelError(f"There is no model {path}. Check the path.", path)

@@ -1,7 +1,5 @@
 """This package's only entry point to PyTorch, for GPUs and for models without an export."""
 
-from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import ModelError
@@ -21,12 +19,3 @@ def open_in_pytorch(model: Any, **options: Any) -> Any:
             "it. Name a file such as RUN/w8a8/model.onnx, or install all of ptq4vm."
         ) from error
     return open_backend(model, **options)
-
-
-def state_shapes_by_network(
-    description: Mapping[str, Any], path: Path, size: tuple[int, int]
-) -> list[tuple[int, ...]]:
-    """Return the shapes of the states of an exported model that doesn't describe them."""
-    from ptq4vm.deploy.backends import list_state_shapes
-
-    return list_state_shapes(description, path, size)

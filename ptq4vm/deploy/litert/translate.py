@@ -2,7 +2,7 @@
 
 Codes, scales and zero points are copied. Operators are chosen to suit XNNPACK, LiteRT's GPU and
 Qualcomm's NPU. LiteRT's converters aren't used: litert-torch installs JAX and Transformers,
-and onnx2tf TensorFlow.
+and onnx2tf turns integer layers into float layers.
 """
 
 import copy
@@ -32,9 +32,11 @@ from ptq4vm.deploy.litert.layout import (
 from ptq4vm.deploy.litert.static_graph import Node, StaticGraph
 from ptq4vm.deploy.onnx.export import export_onnx
 from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE
+from ptq4vm.deploy.onnx.saving import stored_description
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.trace import example_frame, trace
+from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
 from ptq4vm.matting.description import METADATA
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel
@@ -85,12 +87,12 @@ def export_litert(
     except Unsupported as error:
         raise _refusal(network, f"{node.kind} {error}") from error
 
-    (text,) = (entry.value for entry in model.metadata_props if entry.key == METADATA)
-    description = json.loads(text) | {"layers": translator.layers}
+    description = stored_description(model)
+    description |= {"layers": translator.layers, "checksum": BLANK_CHECKSUM}
     description["layout"]["frame_bits"] = 8
     content = translator.graph.serialize(inputs, outputs, {METADATA: json.dumps(description)})
     with atomic_write(Path(path)) as temporary:
-        temporary.write_bytes(content)
+        temporary.write_bytes(with_checksum(content))
     return Path(path)
 
 

@@ -1,6 +1,5 @@
 """Export for matting: one file for every frame size and downsample ratio."""
 
-import json
 from copy import copy
 from functools import partial
 from pathlib import Path
@@ -12,42 +11,28 @@ from torch.nn.functional import interpolate
 
 from ptq4vm.data.masks import with_dummy_mask
 from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
-from ptq4vm.deploy.exported import ExportedNetwork, add_checksum
+from ptq4vm.deploy.exported import ExportedNetwork
 from ptq4vm.deploy.onnx.export import (
     FrameFunction,
     compare_state_shapes,
     describe,
     explaining_exporter,
-    exportable,
+    finish_graph,
     require_exportable,
-    simplify_graph,
     state_strides,
 )
 from ptq4vm.deploy.onnx.exporters import trace_to
 from ptq4vm.deploy.onnx.layout import make_layout
 from ptq4vm.deploy.onnx.operators import fit_options
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
-from ptq4vm.deploy.parity import (
-    NOISE_FLOOR_FACTOR,
-    TOLERANCE,
-    ParityError,
-    measure_noise_floor,
-    measure_parity,
-    require_calibrated_alpha,
-    require_tolerance,
-)
-from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
-from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
+from ptq4vm.deploy.onnx.rewrites import as_written, exportable
+from ptq4vm.deploy.parity import TOLERANCE, require_parity, require_tolerance
 from ptq4vm.deploy.passes.few_channels import resize
-from ptq4vm.deploy.passes.simplify import drop_unread, share_weights
 from ptq4vm.deploy.targets import target_violations
-from ptq4vm.graph import quantized_layers
-from ptq4vm.matting.description import METADATA, Layout
+from ptq4vm.matting.description import Layout
 from ptq4vm.matting.runtimes import is_installed
 from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
-from ptq4vm.quantizers import cached_weights
-from ptq4vm.settings.export import ExportOptions, TargetName
+from ptq4vm.settings.export import ANY_SIZE_TARGETS, ExportOptions, TargetName
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.files import atomic_write
 
@@ -88,8 +73,7 @@ def export_any_size(
     """
     require_tolerance(tolerance)
     network = on_cpu(network)
-    for_tensorrt = target == "tensorrt"
-    if target not in _RUNTIMES:
+    if target not in ANY_SIZE_TARGETS:
         target = choose_target(network)
     size = network.example_size if network.working_multiple is None else _TRACED
     state_sizes = _constant_state_sizes(network)
@@ -102,21 +86,12 @@ def export_any_size(
         body.downsample_ratio = _TRACED_RATIO
     with explaining_exporter(options.graph_opset), atomic_write(Path(path)) as temporary:
         layout = _trace(body, size, temporary, options, state_sizes is None)
-        model = onnx.load(temporary)
-        simplify_graph(model, options)
-        if not for_tensorrt:  # which takes only int8
-            store_activations_unsigned(model)
-        drop_unread(model)
-        share_weights(model)
-        description = describe(network, *size, options, layout) | {"source": source}
+        description = describe(network, body, *size, options, layout) | {"source": source}
         if network.working_multiple is not None:
             description |= {"any_ratio": True, "refines": network.refines}
         if state_sizes is not None:
             description["state_sizes"] = state_sizes
-        pack_in_bytes(model)
-        onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
-        add_checksum(model)
-        onnx.save(model, temporary)
+        finish_graph(onnx.load(temporary), temporary, options, description)
         _compare(network, ExportedNetwork(temporary), options.graph_target, tolerance)
     return Path(path)
 
@@ -208,26 +183,14 @@ def _compare(
         ParityError: they differ by more than ``tolerance``.
     """
     calibrated = copy(calibrated)  # whose ratio is set
-    network = with_fast_tail(calibrated, target)  # as it was written
+    written = as_written(calibrated, target)
     for height, width, ratio in _COMPARED:
         if exported.fixed_ratio is None:
-            network.downsample_ratio = exported.downsample_ratio = ratio
-            calibrated.downsample_ratio = ratio
+            for model in (calibrated, written, exported):
+                model.downsample_ratio = ratio
         size = exported.size or (height, width)
-        frames = with_dummy_mask(network, _moving_portrait(*size))
-        if network is not calibrated:
-            with calibrated.evaluating():
-                require_calibrated_alpha(calibrated, exported, frames, tolerance)
-        with network.evaluating(), cached_weights(quantized_layers(network).values()):
-            difference = measure_parity(network, exported, frames).mean
-            if difference <= tolerance:
-                continue
-            by_noise = measure_noise_floor(network, frames, difference)
-        if not difference <= NOISE_FLOOR_FACTOR * by_noise:
-            raise ParityError(
-                f"The alpha of {network.name} in {exported.runtime} differs from PyTorch's by "
-                f"{difference:.2g} on average, at {size[0]}x{size[1]}."
-            )
+        frames = with_dummy_mask(written, _moving_portrait(*size))
+        require_parity(calibrated, written, exported, frames, tolerance)
 
 
 def _moving_portrait(height: int, width: int) -> Tensor:

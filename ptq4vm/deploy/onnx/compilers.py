@@ -10,9 +10,9 @@ from onnx import NodeProto
 from onnx.helper import get_node_attr_value, make_node
 from torch import Tensor, nn
 
-from ptq4vm.deploy.exported import amend_description
 from ptq4vm.deploy.onnx.exporters import in_torch_export
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.onnx.saving import save_graph, stored_description
 from ptq4vm.deploy.passes.simplify import Links, drop_unread, set_nodes
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.description import is_exported, read_description
@@ -150,9 +150,7 @@ def split_encodings(part: Path, path: Path) -> None:
     model = onnx.load(part)
     encodings_file = encodings_path(path)
     encodings = take_encodings(model)
-    amend_description(model, encodings=encodings_file.name)
-    onnx.save(model, part)
-    onnx.checker.check_model(str(part), full_check=True)
+    save_graph(model, part, stored_description(model) | {"encodings": encodings_file.name})
     write_json(encodings_file, encodings)
 
 

@@ -1,7 +1,6 @@
 """ONNX export of a network as a graph over one frame and its recurrent state."""
 
 import copy
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
@@ -13,28 +12,26 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.deploy.onnx.compilers import QuantNodeLayer, define_quant
-from ptq4vm.deploy.onnx.dead_channels import drop_dead_channels_
 from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter, trace_to
 from ptq4vm.deploy.onnx.layout import (
     STATE_CODES,
     declare,
     make_layout,
     quantize_states,
+    require_ratio_input,
     store_pixels_as_bytes,
 )
 from ptq4vm.deploy.onnx.operators import fit_options
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
+from ptq4vm.deploy.onnx.rewrites import exportable, simplify_graph
+from ptq4vm.deploy.onnx.saving import save_graph
 from ptq4vm.deploy.passes import exact_kernels, simplify
 from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
-from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
-from ptq4vm.deploy.passes.splitting import split_convolutions
-from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import fold_batch_norm_, network_facts, quantized_layers, require_calibrated
+from ptq4vm.graph import network_facts, quantized_layers, require_calibrated
 from ptq4vm.graph.float_model import without_path
-from ptq4vm.matting.description import FORMAT_VERSION, METADATA, Layout, state_names
+from ptq4vm.matting.description import FORMAT_VERSION, Layout, state_names
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.rvm_layers import ConvGRU
 from ptq4vm.settings.export import ExportOptions
@@ -92,34 +89,44 @@ def export_onnx(
     is_runtime = find_target(options.graph_target).is_runtime
     body = exportable(network, IntegerLayer if is_runtime else QuantNodeLayer, options.graph_target)
     example, layout = signature(body, height, width, options)
-    description = describe(network, height, width, options, layout) | {"state_scale": scale}
+    description = describe(network, body, height, width, options, layout) | {"state_scale": scale}
     with explaining_exporter(options.graph_opset), atomic_write(path) as temporary:
         _trace(temporary, body, example, layout, options)
         model = onnx.load(temporary)
         declare(model, layout, example, options.dynamic_size)
-        simplify_graph(model, options)
-        if options.graph_target in ("openvino", "onnxruntime"):
-            exact_kernels.store_activations_unsigned(model)
-        if options.stateful:  # only other programs open it, and they don't check the CPU
-            exact_kernels.store_saturating_weights_as_floats(model)
-        if scale is not None:
-            quantize_states(model, state_names(layout.states), scale)
-        if layout.frame_bits == 8:
-            store_pixels_as_bytes(model, move_bytes=options.graph_target != "tensorrt")
-        if options.pack:
-            simplify.pack_four_bits(model)
-        if options.graph_target == "tensorrt":
-            simplify.store_biases_as_floats(model)
-        simplify.drop_unread(model)
-        simplify.share_weights(model)
-        if options.graph_target in ("openvino", "onnxruntime"):
-            pack_in_bytes(model)
-        onnx.helper.set_model_props(model, {METADATA: json.dumps(description)})
-        if not is_runtime:
-            define_quant(model)
-        onnx.save(model, temporary)
-        onnx.checker.check_model(str(temporary), full_check=True)
+        if layout.short_start:
+            require_ratio_input(model, network.downsample_ratio)
+        finish_graph(model, temporary, options, description)
     return path
+
+
+def finish_graph(
+    model: onnx.ModelProto, path: Path, options: ExportOptions, description: dict[str, Any]
+) -> None:
+    """Simplify a traced graph, store its tensors as the target needs them, and save it."""
+    target = options.graph_target
+    is_for_cpu = target in ("openvino", "onnxruntime")
+    simplify_graph(model, options)
+    if is_for_cpu:
+        exact_kernels.store_activations_unsigned(model)
+    if options.stateful:  # only other programs open it, and they don't check the CPU
+        exact_kernels.store_saturating_weights_as_floats(model)
+    if options.state_bits == 8:
+        names = state_names(description["layout"]["states"])
+        quantize_states(model, names, description["state_scale"])
+    if options.frame_bits == 8:
+        store_pixels_as_bytes(model, move_bytes=target != "tensorrt")
+    if options.pack:
+        simplify.pack_four_bits(model)
+    if target == "tensorrt":
+        simplify.store_biases_as_floats(model)
+    simplify.drop_unread(model)
+    simplify.share_weights(model)
+    if is_for_cpu:
+        pack_in_bytes(model)
+    if not find_target(target).is_runtime:
+        define_quant(model)
+    save_graph(model, path, description)
 
 
 @contextmanager
@@ -150,23 +157,6 @@ def _trace(
         example = (src, *(torch.zeros(1, 1, 1, 1) for _ in states))
         constant = tuple(names[1:])
     trace_to(path, FrameFunction(body, layout), example, names, layout.outputs, options, constant)
-
-
-def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
-    """Apply the exact transformations that make a graph faster in its runtime, in place."""
-    simplify.drop_whole_slices(model)
-    simplify.unshare_constants(model)
-    simplify.drop_unread_channels(model)
-    simplify.scale_before_concat(model)
-    if options.graph_target == "onnxruntime":
-        simplify.align_channels(model)
-        simplify.quantize_before_concat(model)
-        simplify.quantize_before_pooling(model)
-        simplify.repeat_sums(model)
-    elif options.graph_target == "openvino":
-        split_convolutions(model)
-        if options.dynamic_size:
-            simplify.keep_zero_biases(model)
 
 
 def require_batch_size(batch: int, height: int, width: int) -> None:
@@ -218,10 +208,20 @@ def _state_scale(network: MattingModel, options: ExportOptions) -> float | None:
 
 
 def describe(
-    network: MattingModel, height: int, width: int, options: ExportOptions, layout: Layout
+    network: MattingModel,
+    body: MattingModel,
+    height: int,
+    width: int,
+    options: ExportOptions,
+    layout: Layout,
 ) -> dict[str, Any]:
-    """Return the description stored in the file, as plain JSON values."""
+    """Return the description stored in the file, as plain JSON values.
+
+    ``body`` is the :func:`exportable` form of the network.
+    """
     facts = network_facts(network, height, width)._asdict()
+    if body.qconfig is not None:  # the export may have added output grids
+        facts["placement"] = body.qconfig.placement
     optional: dict[str, Any] = {}
     if options.dynamic_size and (states := state_strides(network)) is not None:
         optional["states"] = states
@@ -282,26 +282,6 @@ def signature(
     example = (src, *network.initial_state(src))
     layout = make_layout(options.layout, options.graph_outputs, network, example)
     return example, replace(layout, frame_bits=options.frame_bits)
-
-
-def exportable(
-    network: MattingModel, integer_layer: type[IntegerLayer], target: str = ""
-) -> MattingModel:
-    """Return a copy on the CPU with integer layers, or with BatchNorm folded in a float network.
-
-    With a ``target``, RVM gets the form that is fastest there.
-    """
-    body = copy.deepcopy(with_fast_tail(network, target)).eval().cpu().float()
-    fold_input_scales_(body)
-    layers = quantized_layers(body)
-    for name, layer in layers.items():
-        body.set_submodule(name, integer_layer(layer))
-    if not layers:
-        fold_batch_norm_(body)
-    if target and find_target(target).is_runtime:
-        drop_dead_channels_(body)
-    zero_tiny_values_(body)
-    return body
 
 
 class FrameFunction(nn.Module):

@@ -54,6 +54,8 @@ def make_layout(
 
 
 _FRAMES = ("src", "fgr", "pha")
+_RATIO_TOLERANCE = 1e-3
+"""Accepts 0.267 for 512 / 1920."""
 STATE_CODES = 127
 """Number of int8 codes on either side of zero."""
 
@@ -91,6 +93,31 @@ def declare(
             sides = zip(axes, shapes[name], strict=False)
             shape = [side(name, axis, count) for axis, count in sides]
             values.append(make_tensor_value_info(name, TensorProto.FLOAT, shape))
+
+
+def require_ratio_input(model: onnx.ModelProto, ratio: float) -> None:
+    """Make a graph fail if its input ``downsample_ratio`` isn't the ratio it was traced at.
+
+    ONNX has no assertions. So if the ratio differs, the smallest state gets an impossible shape,
+    from a node whose name is the error message.
+    """
+    store(model, "traced_ratio", np.float32(ratio))
+    store(model, "ratio_tolerance", np.float32(_RATIO_TOLERANCE))
+    rename(model, {"r4i": "r4i_checked"})
+    nodes = parse_nodes("""
+        ratio_difference = Sub (downsample_ratio, traced_ratio)
+        ratio_distance = Abs (ratio_difference)
+        is_other_ratio = Greater (ratio_distance, ratio_tolerance)
+        shape_error = Cast <to = 7> (is_other_ratio)
+        r4i_shape = Shape (r4i)
+        r4i_checked_shape = Add (r4i_shape, shape_error)
+        r4i_checked = Reshape (r4i, r4i_checked_shape)
+    """)
+    nodes[-1].name = (
+        f"This file was exported for downsample_ratio {ratio:.4g}. Pass that ratio, or export "
+        "again with --downsample_ratio"
+    )
+    set_nodes(model, [*nodes, *model.graph.node])
 
 
 def quantize_states(

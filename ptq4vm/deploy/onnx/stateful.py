@@ -79,7 +79,9 @@ class StatefulModel:
     """
 
     runs_on = torch.device("cpu")
+    runtime = "openvino"
     fixed_batch = 1
+    state_scale = None
 
     def __init__(self, graph: Path, layout: Layout) -> None:
         self.frame_bits = layout.frame_bits

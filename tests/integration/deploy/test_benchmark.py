@@ -1,8 +1,6 @@
 """Tests of `ptq4vm benchmark`."""
 
 import json
-import os
-import sys
 from pathlib import Path
 
 import pytest
@@ -77,9 +75,7 @@ def test_networks_of_the_caller_are_measured(tmp_path):
     network = TinyMatting()
     save_file(network.state_dict(), tmp_path / "tiny.safetensors")
     threads = torch.get_num_threads()
-    torch.set_num_threads(2)
     try:
-        network.unroll(torch.rand(1, 1, 3, 64, 96))  # starts threads, which a fork doesn't have
         models = ["tiny", str(tmp_path / "tiny.safetensors"), "tiny@pytorch"]
         speeds = measure_speed(models, 64, 96, rounds=2, threads=2, network="tiny")
     finally:
@@ -94,8 +90,7 @@ def _only_rvm(monkeypatch):
 
 
 @pytest.mark.usefixtures("_only_rvm")
-def test_the_memory_of_a_built_in_network_is_that_of_a_fresh_process(monkeypatch):
-    monkeypatch.setattr(os, "fork", None)
+def test_the_memory_of_a_built_in_network_is_that_of_a_fresh_process():
     (speed,) = measure_speed(["rvm_mobilenetv3@pytorch"], 64, 96, rounds=1, threads=1)
     assert speed.memory_mb > speed.size_mb
 
@@ -107,10 +102,8 @@ def test_a_built_in_network_is_measured_under_the_callers_name():
     assert speed.runtime == "torch"
 
 
-@pytest.mark.parametrize(("platform", "device"), [("darwin", "cpu"), ("linux", "cuda")])
-def test_nothing_is_forked_on_macos_or_for_another_device(platform, device, monkeypatch):
-    monkeypatch.setattr(sys, "platform", platform)
-    monkeypatch.setattr(os, "fork", None)
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_a_network_of_the_caller_is_timed_in_a_thread(device):
     with pretend_gpus():
         (speed,) = measure_speed(["tiny@pytorch"], 32, 48, rounds=1, threads=1, device=device)
     assert speed.median_ms > 0

@@ -218,8 +218,9 @@ def test_mattes_may_differ_as_far_as_the_network_wavers(
     tmp_path, monkeypatch, by_noise, is_written
 ):
     of_export, of_noise = Parity(30, 1e-2, 0.5, 0.1), Parity(30, by_noise, 0.1, 0.0)
-    monkeypatch.setattr("ptq4vm.deploy.checked_export.measure_parity", lambda *_, **__: of_export)
-    monkeypatch.setattr("ptq4vm.deploy.parity.measure_parity", lambda *_, **__: of_noise)
+    monkeypatch.setattr(
+        "ptq4vm.deploy.parity.measure_parity", lambda *_, noise=0: of_noise if noise else of_export
+    )
     network = tiny.TinyMatting().eval()
     path = tmp_path / "q.onnx"
     if is_written:
@@ -250,7 +251,7 @@ def test_mistakes_are_found_before_any_work(changed, message, tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     (tmp_path / "file").write_text("in the way")
     work = [
-        "deploy.checked_export.measure_parity",
+        "deploy.checked_export.require_parity",
         "deploy.checked_export.export_onnx",
         "deploy.checked_export._frames",
     ]

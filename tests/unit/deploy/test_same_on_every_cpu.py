@@ -14,8 +14,8 @@ from networks import PerFrame, calibrated, graph_of
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx, measure_parity
-from ptq4vm.deploy.exported import amend_description
 from ptq4vm.deploy.onnx.any_size import export_any_size
+from ptq4vm.deploy.onnx.saving import save_graph, stored_description
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting import ExportedModel, cpu, open_model
 from ptq4vm.matting.integer_faults import IntegerFaults, pairs_may_saturate
@@ -63,8 +63,7 @@ def test_a_file_with_signed_codes_runs_in_float_whatever_its_target(tmp_path):
     network = calibrated(Joined(), QConfig(**SIGNED), SIZE)
     path = export_onnx(network, *SIZE, tmp_path / "q.onnx", ExportOptions("tensorrt"))
     model = onnx.load(path)
-    amend_description(model, target="openvino", exact_sums=False)
-    onnx.save(model, path)
+    save_graph(model, path, stored_description(model) | {"target": "openvino", "exact_sums": False})
     assert difference(network, ExportedNetwork(path)) < 1e-5
     assert "signed activations" in ExportedModel(path).why
 
@@ -184,8 +183,7 @@ def test_absurd_descriptions_are_refused(tmp_path, values):
     path = tmp_path / "q.onnx"
     export_onnx(tiny.TinyMatting().eval(), *SIZE, path, ExportOptions(dynamic_size=True))
     model = onnx.load(path)
-    amend_description(model, **values)
-    onnx.save(model, path)
+    save_graph(model, path, stored_description(model) | values)
     with pytest.raises(PTQ4VMError, match=r"description|describes"):
         ExportedModel(path, "onnxruntime").open(SIZE)
 

@@ -4,10 +4,13 @@ import numpy as np
 import onnx
 import pytest
 import tiny
+from torch import nn
 
+from ptq4vm.deploy import ExportOptions, export
 from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.errors import ModelError
-from ptq4vm.matting import ExportedModel, matte
+from ptq4vm.graph import fold_batch_norm_
+from ptq4vm.matting import ExportedModel, matte, open_model
 
 FRAMES = np.zeros((1, 36, 52, 3), np.uint8)
 
@@ -52,6 +55,26 @@ def test_a_damaged_model_is_named_without_its_folder(content, damage, runtime, t
     with pytest.raises(ModelError, match=r"model\.onnx") as caught:
         list(matte(path, FRAMES, runtime=runtime))
     assert str(tmp_path) not in str(caught.value)
+
+
+@pytest.mark.parametrize(("target", "name", "package"), [
+    ("openvino", "a.onnx", "openvino"),
+    ("aimet", "a.onnx", "onnxruntime"),
+    ("litert", "a.tflite", "ai_edge_litert"),
+    pytest.param("executorch", "a.pte", "executorch", marks=pytest.mark.slow),
+])  # fmt: skip
+def test_damaged_weights_of_a_file_for_one_size_are_noticed(tmp_path, target, name, package):
+    pytest.importorskip(package)
+    network = tiny.TinyMatting().eval().requires_grad_(False)
+    first = next(module for module in network.modules() if isinstance(module, nn.Conv2d))
+    first.weight.fill_(0.0625)
+    network = fold_batch_norm_(network)
+    path = export(network, 36, 52, tmp_path / name, ExportOptions(target)).path
+    weights = first.weight[0].numpy().tobytes()
+    assert weights in path.read_bytes()
+    path.write_bytes(path.read_bytes().replace(weights, bytes(len(weights))))
+    with pytest.raises(ModelError, match="is damaged"):
+        open_model(path)
 
 
 def test_a_model_that_was_edited_with_onnx_still_runs(content, tmp_path):

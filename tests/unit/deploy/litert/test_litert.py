@@ -15,13 +15,14 @@ from torch.nn import functional as F
 from torchvision.ops import Permute
 
 from ptq4vm import cli
-from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, is_exported
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
 from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.deploy.litert.translate import export_litert
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting import open_model
+from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.models import create_model
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.pipeline import QuantizeSettings, quantize

@@ -7,8 +7,9 @@ import torch
 from networks import SIZE, calibrated_network, graph_of, open_session, random_network
 from torch import nn
 
-from ptq4vm.deploy import ExportOptions, export_onnx, measure_parity
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx, measure_parity
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.matting import runtimes
 from ptq4vm.models import create_model, from_module
 from ptq4vm.types import MattingOutput
 
@@ -70,6 +71,20 @@ def test_programs_for_the_official_file_take_ours(tmp_path, official_weights, ra
     for output, expected in zip(*last_outputs, strict=True):
         if ratio < 1 or output.shape[1] > 3:  # the official model refines at every ratio
             np.testing.assert_allclose(output, expected, rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize("runtime", ["onnxruntime", "openvino"])
+@pytest.mark.slow
+def test_another_ratio_than_the_exported_one_fails(tmp_path, runtime):
+    network = random_network(downsample_ratio=0.5)
+    options = ExportOptions(runtime, layout="rvm", dynamic_size=True)
+    path = export_onnx(network, *SIZE, tmp_path / "q.onnx", options)
+    assert measure_parity(network, ExportedNetwork(path), torch.rand(2, 3, *SIZE)).mean < 1e-5
+    feed = dict.fromkeys(OFFICIAL[0][1:5], np.zeros([1, 1, 1, 1], np.float32))
+    feed["src"] = np.zeros((1, 3, *SIZE), np.float32)
+    feed["downsample_ratio"] = np.array([0.25], np.float32)
+    with pytest.raises(Exception, match=r"exported for downsample_ratio 0\.5"):
+        runtimes.open_session(path, runtime, threads=1).run(feed)
 
 
 @pytest.mark.parametrize(("make", "settings", "rows"), [

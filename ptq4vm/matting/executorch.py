@@ -5,32 +5,11 @@ import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-import torch
-
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting import description as descriptions
+from ptq4vm.matting.checksums import read_checked
 from ptq4vm.matting.description import METADATA, parse_description, state_names
-from ptq4vm.matting.litert import is_litert
 from ptq4vm.matting.model import ExportedModel
 from ptq4vm.matting.runtimes import Array, ModelSettings, Port, import_runtime, naming_model
-
-
-def is_exported(path: str | Path) -> bool:
-    """Return whether the path is an export: for a phone, or in ONNX with ptq4vm's metadata.
-
-    The metadata may be invalid. ONNX files of float weights have none.
-    """
-    path = Path(path)
-    return is_program(path) or is_litert(path) or descriptions.is_exported(path)
-
-
-def is_program(path: Path) -> bool:
-    """Return whether the file is an ExecuTorch program."""
-    try:
-        with path.open("rb") as file:
-            return file.read(6)[4:] == b"ET"  # two digits of the format's version follow
-    except OSError:
-        return False
 
 
 def read_constant(path: Path, name: str) -> str:
@@ -65,6 +44,8 @@ class ProgramSession:
 
     def run(self, feed: Mapping[str, Array]) -> list[Array]:
         """Return the outputs in order for the inputs by name."""
+        import torch  # which ExecuTorch needs, unlike the other runtimes
+
         with self._lock:
             values = self._method.execute([*map(torch.from_numpy, feed.values())])
             return [value.numpy().copy() for value in values]
@@ -86,6 +67,7 @@ class ProgramModel(ExportedModel):
     def __init__(self, path: Path, runtime: str | None = None) -> None:
         if runtime not in (None, "executorch"):
             raise PTQ4VMError(f"{path} is a program for ExecuTorch. Leave out {runtime}.")
+        read_checked(path)
         description = parse_description(read_constant(path, METADATA), path)
         super().__init__(path, "executorch", description)
 

@@ -1,0 +1,26 @@
+"""Saving of a finished ONNX graph."""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import onnx
+
+from ptq4vm.matting.checksums import checksum
+from ptq4vm.matting.description import CHECKSUM, METADATA
+
+
+def save_graph(model: onnx.ModelProto, path: Path, description: Mapping[str, Any]) -> None:
+    """Write a model with its description and checksum, and run ONNX's checker on the file."""
+    graph = model.graph.SerializeToString()
+    metadata = {METADATA: json.dumps(description), CHECKSUM: checksum(graph)}
+    onnx.helper.set_model_props(model, metadata)
+    onnx.save(model, path)
+    onnx.checker.check_model(str(path), full_check=True)
+
+
+def stored_description(model: onnx.ModelProto) -> dict[str, Any]:
+    """Return the description that :func:`save_graph` stored, as plain JSON values."""
+    (text,) = (entry.value for entry in model.metadata_props if entry.key == METADATA)
+    return dict(json.loads(text))

@@ -1,0 +1,38 @@
+"""Exported files of all formats: how to recognize one, and how to open it."""
+
+from pathlib import Path
+
+from ptq4vm.matting import description
+from ptq4vm.matting.executorch import ProgramModel
+from ptq4vm.matting.litert import LiteRTModel
+from ptq4vm.matting.model import ExportedModel
+
+_FLATBUFFERS = {b"TFL3": LiteRTModel, b"ET": ProgramModel}
+"""Classes by the start of the identifier in bytes 4 to 8. ExecuTorch appends its version."""
+
+
+def open_exported(path: Path, runtime: str | None = None, bfloat16: bool = False) -> ExportedModel:
+    """Open an ONNX, LiteRT or ExecuTorch file; see :class:`ExportedModel`."""
+    if model_class := _flatbuffer_class(path):
+        return model_class(path, runtime)
+    return ExportedModel(path, runtime, bfloat16=bfloat16)
+
+
+def is_exported(path: str | Path) -> bool:
+    """Return whether a path is a file for a phone, or an ONNX file with our description.
+
+    The description may be invalid. ONNX files of float weights have none.
+    """
+    return _flatbuffer_class(Path(path)) is not None or description.is_exported(Path(path))
+
+
+def _flatbuffer_class(path: Path) -> type[LiteRTModel | ProgramModel] | None:
+    try:
+        with path.open("rb") as file:
+            identifier = file.read(8)[4:]
+    except OSError:
+        return None
+    for start, model_class in _FLATBUFFERS.items():
+        if identifier.startswith(start):
+            return model_class
+    return None
