@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ptq4vm.matting.masks import Masks, Resumed
 from ptq4vm.matting.model import MatteFunction
-from ptq4vm.matting.outputs import JOB, MatteOutputs, may_be_finished, require_own_output
+from ptq4vm.matting.outputs import JOB, MatteOutputs
 from ptq4vm.matting.parts import PartReport, VideoParts
 from ptq4vm.matting.runner import MatteReport, Part, write_mattes
 from ptq4vm.settings.frames import MaskUse
@@ -93,9 +93,7 @@ class ClipJob:
             if all(read_comment(Path(path)) == digest for path in self.outputs.paths.values()):
                 yield
                 return
-        for path in map(Path, self.outputs.paths.values()):
-            if (keep or path.is_dir()) and may_be_finished(path):
-                require_own_output(path)
+        self.outputs.require_replaceable()
         starts = self.reader.part_starts(PART)
         self.parts = [Part(*places) for places in zip(starts, [*starts[1:], None], strict=True)]
         if len(self.parts) == 1:

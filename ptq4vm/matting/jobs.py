@@ -18,13 +18,7 @@ from ptq4vm.matting.masks import check_mask
 from ptq4vm.matting.memory import count_fitting
 from ptq4vm.matting.model import Backend, MatteFunction, Precision, Ratio, ratio_for
 from ptq4vm.matting.opening import open_model
-from ptq4vm.matting.outputs import (
-    CutoutAlpha,
-    MatteOutputs,
-    may_be_finished,
-    require_own_output,
-    with_frames,
-)
+from ptq4vm.matting.outputs import CutoutAlpha, MatteOutputs, with_frames
 from ptq4vm.matting.runner import MatteReport
 from ptq4vm.settings.frames import OutputNames
 from ptq4vm.utils.overwrite import require_not_inputs
@@ -273,6 +267,7 @@ def matte_video(
     threads: int | None = None,
     max_pixels: int = MAX_PIXELS,
     working_size: int | None = None,
+    overwrite: bool = False,
 ) -> MatteReport:
     """Matte a video or a folder of images, from file to file, one matte per source frame.
 
@@ -305,13 +300,14 @@ def matte_video(
         threads: maximum number of threads; None for all cores.
         max_pixels: pixels of a frame above which the source is refused before it is decoded.
         working_size: as in :class:`MatteSettings`.
+        overwrite: as in :class:`MatteOutputs`.
 
     Returns:
         Number of frames, the frames at which the state was reset, and notes on the source.
 
     Raises:
         SourceError: the source can't be read, or its frames are too large.
-        OutputError: an output can't be written.
+        OutputError: an output can't be written, or would replace a file that ptq4vm didn't write.
         PTQ4VMError: no output is given, or the model can't be opened.
 
     Example:
@@ -325,7 +321,9 @@ def matte_video(
         >>> matte_video("rvm_mobilenetv3", folder / "in.png", alpha=folder / "alpha.png").frames
         1
     """
-    outputs = MatteOutputs(alpha, composite, background, foreground, cutout, sound, cutout_alpha)
+    outputs = MatteOutputs(
+        alpha, composite, background, foreground, cutout, sound, cutout_alpha, overwrite
+    )
     settings = MatteSettings(
         downsample_ratio,
         cuts,
@@ -387,11 +385,9 @@ def name_outputs(
         raise PTQ4VMError(f"Two clips are named {repeated}. Matte them one by one.")
     named = []
     for clip, name in zip(clips, names, strict=True):
-        paths = _output_paths(name, clip, outputs)
-        for path in paths.values():
-            if not may_be_finished(Path(path)):
-                require_own_output(Path(path))
-        named.append((clip, replace(outputs, **paths)))
+        of_clip = replace(outputs, **_output_paths(name, clip, outputs))
+        of_clip.require_replaceable(keep_finished=True)
+        named.append((clip, of_clip))
     return named
 
 

@@ -13,12 +13,12 @@ import numpy as np
 
 from ptq4vm.errors import OutputError, PTQ4VMError
 from ptq4vm.settings.frames import OutputNames
-from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
+from ptq4vm.utils.overwrite import check_output, require_not_inputs
 from ptq4vm.video.backgrounds import Background, parse_color
 from ptq4vm.video.frames import Frame, FrameReader, FrameWriter
 from ptq4vm.video.images import list_frames, require_own_frames
 from ptq4vm.video.reader import VideoReader
-from ptq4vm.video.signature import is_signed
+from ptq4vm.video.signature import is_output
 from ptq4vm.video.videos import is_folder, open_writer, read_comment, require_output
 
 BLUR = "blur"
@@ -67,6 +67,8 @@ class MatteOutputs:
             their format or its players can't use it.
         cutout_alpha: straight, as most editors expect, or premultiplied, for editors that expect
             colors multiplied by alpha.
+        overwrite: replace files that ptq4vm didn't write. Inputs are never replaced, nor is a
+            folder for frames that holds such files.
     """
 
     alpha: str | Path | None = None
@@ -76,6 +78,7 @@ class MatteOutputs:
     cutout: str | Path | None = None
     sound: bool = True
     cutout_alpha: CutoutAlpha = "straight"
+    overwrite: bool = False
 
     @property
     def paths(self) -> dict[str, str | Path]:
@@ -96,7 +99,7 @@ class MatteOutputs:
 
         Raises:
             PTQ4VMError: there is no output, an output can't be written, two outputs are the same,
-                an output is an input, or a folder for frames holds the user's files.
+                an output is an input, or would replace the user's files.
         """
         if not self.paths:
             raise PTQ4VMError(
@@ -109,9 +112,22 @@ class MatteOutputs:
                 message = f"{path} is written as {first} already. Choose another file for {name}."
                 raise OutputError(message, path)
         require_not_inputs(self.paths.values(), self.input_files(source))
+        self.require_replaceable(keep_finished=True)
+
+    def require_replaceable(self, keep_finished: bool = False) -> None:
+        """Raise an OutputError if an output would replace the user's files.
+
+        Args:
+            keep_finished: pass outputs with a job's comment, since that job would keep them. The
+                comment doesn't allow replacing them: editors copy comments into their results.
+        """
         for path in self.paths.values():
-            if is_folder(path) and not may_be_finished(Path(path)):
+            if keep_finished and (read_comment(Path(path)) or "").startswith(JOB):
+                continue
+            if is_folder(path):
                 require_own_frames(Path(path))
+            else:
+                check_output(Path(path), self.overwrite, is_output)
 
     def input_files(self, source: str | Path) -> Iterator[Path]:
         """Yield the source and the background, and the frames of those that are folders."""
@@ -179,28 +195,13 @@ class MatteOutputs:
             first=first,
             comment=comment,
             recorded=reader.recorded,
+            overwrite=self.overwrite,
         )
 
 
 def with_frames(place: str | Path) -> list[Path]:
     """Return a path, and its images if it is a folder."""
     return [Path(place), *list_frames(Path(place))]
-
-
-def may_be_finished(path: Path) -> bool:
-    """Return whether an output has a job's comment, so that the same job would keep it.
-
-    The comment alone doesn't allow replacing it: editors copy comments into their results.
-    """
-    return (read_comment(path) or "").startswith(JOB)
-
-
-def require_own_output(path: Path) -> None:
-    """Raise an OutputError unless a file or folder is missing, or is as ptq4vm wrote it."""
-    if path.is_dir():
-        require_own_frames(path)
-    else:
-        require_replaceable([path], is_signed)
 
 
 def cut_out(matte: Matte, alpha: CutoutAlpha = "straight") -> Frame:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ptq4vm.errors import OutputError
 from ptq4vm.utils.digests import sha256_of
-from ptq4vm.utils.files import atomic_write, require_writable
+from ptq4vm.utils.files import atomic_write
 
 _CHECKSUMS = ".ptq4vm.sha256"
 """Hidden file that lists what ptq4vm wrote into a folder, in the format of sha256sum."""
@@ -96,7 +96,7 @@ def require_replaceable(
 def check_output(
     path: Path, overwrite: bool = False, is_ours: Callable[[Path], bool] = is_recorded
 ) -> None:
-    """Check that a file which the user named can be written without losing anything.
+    """Refuse an output that the user named if it would replace one of the user's files.
 
     Call this before the work, and again just before the file is replaced. Links are followed.
 
@@ -106,10 +106,9 @@ def check_output(
         is_ours: tells whether ptq4vm wrote an existing file.
 
     Raises:
-        OutputError: the file is the user's, or can't be written.
+        OutputError: the file is the user's.
     """
     target = Path(os.path.realpath(path))
-    require_writable(target)
     if overwrite or not os.path.exists(target):  # noqa: PTH110  # Path raises at too long names
         return
     if not target.is_file() or (target.stat().st_size > 0 and not is_ours(target)):
@@ -125,7 +124,7 @@ def recorded_write(path: Path, overwrite: bool = False) -> Iterator[Path]:
     """Write a file as :func:`~ptq4vm.utils.files.atomic_write` does, and record it as ptq4vm's.
 
     Raises:
-        OutputError: as for :func:`check_output`.
+        OutputError: the file can't be written, or :func:`check_output` refuses it.
     """
     path = Path(os.path.realpath(path))
     with atomic_write(path) as part:

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 
 from ptq4vm.errors import OutputError, PTQ4VMError, SourceError, reason, remedy
 from ptq4vm.utils.files import temporary_path
-from ptq4vm.utils.overwrite import require_not_inputs
+from ptq4vm.utils.overwrite import check_output, require_not_inputs
 from ptq4vm.video.cropping import Cropping
-from ptq4vm.video.signature import sign
+from ptq4vm.video.signature import is_output, sign
 
 Frame = NDArray[np.uint8]
 """(H, W, 3) RGB; writers also accept (H, W) grey and (H, W, 4) RGB with unassociated alpha."""
@@ -156,24 +156,33 @@ class FrameWriter(ABC):
         path: Target; parent folders are created.
         size: (height, width) of each frame.
         first: Number of the first frame, if earlier frames of the video are written elsewhere.
+        overwrite: Replace a file that ptq4vm didn't write.
 
     Raises:
-        PTQ4VMError: The target can't be written.
+        PTQ4VMError: The target can't be written, or is the user's.
     """
 
-    def __init__(self, path: str | Path, size: tuple[int, int], first: int = 0) -> None:
+    def __init__(
+        self, path: str | Path, size: tuple[int, int], first: int = 0, overwrite: bool = False
+    ) -> None:
         self.path = Path(os.path.realpath(path))  # Path.resolve raises at loops of links
         self.size = size
         self.num_frames = 0
         self._first = first
+        self._overwrite = overwrite
         self._closed = False
         self._part = temporary_path(self.path)
         with self._writing():
             self.path.parent.mkdir(parents=True, exist_ok=True)
+            self._check_target()
         if sys.platform == "win32" and self.path.is_file():
-            self._require_replaceable()
+            self._require_closed()
 
-    def _require_replaceable(self) -> None:
+    def _check_target(self) -> None:
+        """Refuse to replace what is the user's."""
+        check_output(self.path, self._overwrite, is_output)
+
+    def _require_closed(self) -> None:
         """Fail before the first frame, not after the last, if a player has the target open."""
         try:
             self.path.rename(self.path)
@@ -276,6 +285,7 @@ class FrameWriter(ABC):
     def _finish(self) -> None:
         """Write buffered data, and put the output in its place."""
         sign(self._part)
+        self._check_target()  # again: a file may have been put there during the work
         self._part.replace(self.path)
 
     def _discard(self) -> None:

@@ -346,8 +346,10 @@ class FolderWriter(FrameWriter):
             twice = next(name for name in names if names.count(name) > 1)
             raise SourceError(f"Two images are named {twice}. Rename or remove one.")
         with self._writing():
-            require_own_frames(self.path)
             self._part.mkdir()
+
+    def _check_target(self) -> None:
+        require_own_frames(self.path)
 
     def _write(self, frame: Frame, time: Fraction | None) -> None:
         target = self._part / self._name()
@@ -373,8 +375,7 @@ class FolderWriter(FrameWriter):
             self.num_frames += 1
 
     def _finish(self) -> None:
-        # Repeat the check: the folder may have changed since the first one.
-        require_own_frames(self.path)
+        self._check_target()  # again: the folder may have changed during the work
         if self._comment is not None:
             (self._part / _MARK).write_text(self._comment, encoding="utf-8")
         earlier = temporary_path(self.path)

@@ -1,4 +1,4 @@
-"""Signatures by which ptq4vm recognizes its own PNGs and videos in an output folder.
+"""Signatures by which ptq4vm recognizes its own images and videos.
 
 A signature is a checksum of the file's content, so an edited file counts as the user's. It is
 stored at the end of the file, in a form that decoders skip.
@@ -18,12 +18,14 @@ _FREE = b"\0\0\0\x2ffree"
 _VOID = b"\xec\xa7"
 """Head of a Matroska element that is skipped, with 39 bytes of data."""
 _HEADS = {".mp4": _FREE, ".mov": _FREE, ".mkv": _VOID, ".webm": _VOID}
+_MARKER = b"ptq4vm\0"
+_LONGEST_ENDING = 64
 _SEGMENT = b"\x18\x53\x80\x67\x01"
 """Head of Matroska's segment as FFmpeg writes it. The size follows in 7 bytes."""
 
 
 def sign(path: Path, name: str = "") -> None:
-    """Sign a finished file. Files of other formats stay unchanged.
+    """Sign a finished image or video.
 
     Args:
         path: the file.
@@ -53,13 +55,21 @@ def is_signed(path: Path, name: str = "") -> bool:
     """Return whether a file was signed, and hasn't changed since."""
     try:
         with path.open("rb") as file:
+            file.seek(-_LONGEST_ENDING, os.SEEK_END)
+            if _MARKER not in file.read():  # saves hashing the files of a large data set
+                return False
             ending_size = len(_ending(file, 0, path.suffix, name))
             length = file.seek(-ending_size, os.SEEK_END)
             expected = _ending(file, length, path.suffix, name)
             file.seek(length)
-            return bool(expected) and file.read() == expected
+            return file.read() == expected
     except OSError:
         return False
+
+
+def is_output(path: Path) -> bool:
+    """Return whether a file is as ptq4vm wrote it, alone or as a frame of a folder."""
+    return is_signed(path) or is_signed(path, path.name)
 
 
 def _ending(file: IO[bytes], length: int, suffix: str, name: str) -> bytes:
@@ -68,9 +78,9 @@ def _ending(file: IO[bytes], length: int, suffix: str, name: str) -> bytes:
     for start in sorted({0, max(length - _SAMPLE, 0)}):
         file.seek(start)
         digest.update(file.read(min(length, _SAMPLE)))
-    text = b"ptq4vm\0" + digest.hexdigest()[:32].encode()
+    text = _MARKER + digest.hexdigest()[:32].encode()
     suffix = suffix.lower()
     if suffix == ".png":
         chunk = b"tEXt" + text
         return len(text).to_bytes(4) + chunk + zlib.crc32(chunk).to_bytes(4) + _PNG_END
-    return _HEADS[suffix] + text if suffix in _HEADS else b""
+    return _HEADS.get(suffix, b"") + text  # decoders of other images ignore what follows them

@@ -114,6 +114,7 @@ def open_writer(
     first: int = 0,
     comment: str | None = None,
     recorded: str | None = None,
+    overwrite: bool = False,
 ) -> FrameWriter:
     """Open a writer by suffix: a video, a folder of PNGs (none, or a slash) or one image.
 
@@ -130,10 +131,11 @@ def open_writer(
         first: Number of the first frame, for a part of a video; see :meth:`FrameWriter.append`.
         comment: Text that is stored in a video or a folder, for :func:`read_comment`.
         recorded: Date and time of a video's recording, as :attr:`FrameReader.recorded` has it.
+        overwrite: Replace a file that ptq4vm didn't write. A folder with such files always stays.
 
     Raises:
         PTQ4VMError: The suffix is unknown, the format can't hold alpha or the sound, or the target
-            can't be written, is the source of the sound, or is a folder with the user's files.
+            can't be written, is the source of the sound, or is the user's.
     """
     sound = None if sound is None else Path(sound)
     require_output(path, alpha)
@@ -142,7 +144,7 @@ def open_writer(
         return FolderWriter(Path(path), size, names, first, comment)
     path = Path(path)
     if path.suffix.lower() in _IMAGES:
-        return ImageWriter(path, size)
+        return ImageWriter(path, size, overwrite=overwrite)
     return VideoWriter(
         path,
         size,
@@ -154,6 +156,7 @@ def open_writer(
         first=first,
         comment=comment,
         recorded=recorded,
+        overwrite=overwrite,
     )
 
 
@@ -192,8 +195,9 @@ class VideoWriter(FrameWriter):
         first: int = 0,
         comment: str | None = None,
         recorded: str | None = None,
+        overwrite: bool = False,
     ) -> None:
-        super().__init__(path, size, first)
+        super().__init__(path, size, first, overwrite)
         # MPEG-4 stores numerator and denominator in 16 bits.
         self._rate = max(rate, Fraction(1, 1000)).limit_denominator(1001 if rate < 60 else 100)
         self._time = Fraction(-1)  # of the last frame

@@ -42,6 +42,9 @@ def _make_parser() -> ArgumentParser:
         "--json", type=Path | None, default=None, help="write the metrics to this file, for compare"
     )
     parser.add_argument(
+        "--overwrite", action="store_true", help="replace a JSON file that ptq4vm didn't write"
+    )
+    parser.add_argument(
         "--alpha",
         type=Path | None,
         default=None,

@@ -53,7 +53,7 @@ from ptq4vm.settings.scoring import Coverage
 from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash
 from ptq4vm.utils.files import require_writable
-from ptq4vm.utils.overwrite import require_not_inputs
+from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
 from ptq4vm.video.folders import media_files
 
 _MODEL_OPTIONS = {"alpha": None, "downsample_ratio": "auto", "runtime": None, "weights": None}
@@ -80,6 +80,7 @@ def run_job(config: Namespace) -> None:
         media = chain(media_files(Path(config.data)), media_files(model))
         require_not_inputs([config.json], chain(media, run_files(model), [config.weights]))
         require_writable(config.json)
+        check_output(config.json, config.overwrite)
     method = _Mattes(config) if holds_mattes(Path(config.model)) else _Model(config)
     opened = {}
     for name, folder in places.items():
@@ -148,7 +149,8 @@ def _write_json(
         meta |= {"noise": noise and row_values(noise), "noise_ratio": row.noise_ratio}
     else:
         meta |= {"suite": config.suite, "conditions": conditions, "not_found": missing}
-    write_metrics(config.json, [scores.row for scores in scored], meta)
+    with recorded_write(config.json, config.overwrite) as part:
+        write_metrics(part, [scores.row for scores in scored], meta)
 
 
 def _summarize(

@@ -37,6 +37,7 @@ def run_matte(
     precision: Precision | None = None,
     mask: Path | None = None,
     working_size: int | None = None,
+    overwrite: bool = False,
     **outputs: Any,
 ) -> None:
     """Compute the mattes of videos, folders of frames or images.
@@ -68,8 +69,9 @@ def run_matte(
             for the first frame, or a video or image folder with one mask per frame
         working_size: longer side in pixels at which the body of the model works, in place of a
             ratio: 320 is faster than the usual 512, and less sharp
+        overwrite: replace files that ptq4vm didn't write
     """
-    files = MatteOutputs(**outputs)
+    files = MatteOutputs(overwrite=overwrite, **outputs)
     if Path(files.background).exists():
         files = replace(files, background=Path(files.background))
     if live:

@@ -98,6 +98,7 @@ def _sensitivity(
     with atomic_write(picture) as part:
         draw_sensitivity(bars, part)
         sign(part)
+        require_replaceable([picture], is_signed)
     _print_most_sensitive(sensitivity, widths[0])
     console.print(f"layers      {path}\npicture     {picture}", soft_wrap=True)
 

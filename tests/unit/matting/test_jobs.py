@@ -250,3 +250,27 @@ def test_no_output_replaces_an_input_of_any_clip(film, tmp_path):
 def test_absurd_streams_are_refused(streams):
     with pytest.raises(PTQ4VMError, match="streams"):
         MatteSettings(streams=streams)
+
+
+def test_a_recording_in_place_of_a_forgotten_output_stays(film, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(
+        "ptq4vm.cli.commands.matte.open_model", lambda *_: PyTorchBackend(Counting().eval())
+    )
+    recording = tmp_path / "take1.mp4"
+    recording.write_text("a recording")
+    line = ["matte", "--alpha", str(recording), str(film)]
+    assert cli.main(line) == 2
+    assert "--overwrite" in capsys.readouterr().err
+    assert recording.read_text() == "a recording"
+    assert cli.main([*line, "--overwrite"]) == 0
+    assert cli.main(line) == 0
+
+
+def test_overwrite_replaces_no_folder_with_files_of_the_user(film, tmp_path):
+    notes = tmp_path / "work/notes.txt"
+    notes.parent.mkdir()
+    notes.write_text("mine")
+    outputs = MatteOutputs(alpha=notes.parent, overwrite=True)
+    (result,) = matte_clips(Counting().eval(), [(film, outputs)], PYTORCH)
+    assert "notes.txt" in str(result.error)
+    assert notes.read_text() == "mine"

@@ -52,9 +52,8 @@ def test_only_recorded_and_unchanged_files_are_replaceable():
 
 def test_a_file_that_appears_during_the_work_is_kept():
     table = Path("table.csv")
-    with pytest.raises(OutputError, match="--overwrite"), recorded_write(table) as part:
+    with pytest.raises(OutputError, match="--overwrite"), recorded_write(table):
         table.write_text("the user's")
-        part.write_text("ours")
     assert table.read_text() == "the user's"
     with recorded_write(table, overwrite=True) as part:
         part.write_text("ours")

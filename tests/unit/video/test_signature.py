@@ -3,6 +3,7 @@
 import shutil
 
 import av
+import cv2
 import numpy as np
 import pytest
 from coded import encode, numbered
@@ -65,5 +66,30 @@ def test_a_writer_replaces_neither_its_sound_nor_its_part(tmp_path):
     path = encode(tmp_path / "a.mp4", FRAMES, "libx264")
     with pytest.raises(OutputError, match="input"):
         write(path, sound=path)
-    with pytest.raises(OutputError, match="input"), open_writer(path, (64, 96)) as writer:
+    writer = open_writer(path, (64, 96), overwrite=True)
+    with pytest.raises(OutputError, match="input"), writer:
         writer.append(path)
+
+
+@pytest.mark.parametrize("suffix", [".jpg", ".webp", ".tif", ".bmp"])
+def test_other_images_are_signed_and_decode_as_without_the_signature(tmp_path, suffix):
+    signed = write(tmp_path / f"signed{suffix}", FRAMES[:1])
+    plain = tmp_path / f"plain{suffix}"
+    cv2.imwrite(str(plain), FRAMES[0])
+    assert is_signed(signed)
+    assert not is_signed(plain)
+    with Image.open(signed) as image, Image.open(plain) as expected:
+        np.testing.assert_array_equal(image, expected)
+    np.testing.assert_array_equal(cv2.imread(str(signed)), cv2.imread(str(plain)))
+
+
+@pytest.mark.parametrize("name", ["a.mp4", "a.jpg"])
+def test_a_file_of_the_user_that_appears_during_the_work_stays(tmp_path, name):
+    path = tmp_path / name
+    writer = open_writer(write(path, FRAMES[:1]), (64, 96))
+    writer.write(FRAMES[0])
+    path.write_text("a recording")
+    with pytest.raises(OutputError, match=name):
+        writer.close()
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["a recording"]
+    assert is_signed(write(path, FRAMES[:1], overwrite=True))

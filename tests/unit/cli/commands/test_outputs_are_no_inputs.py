@@ -18,6 +18,7 @@ FILES = ("run/run.json", "run/w8a8/quantized.safetensors", "own.pth", "sensitivi
         ("compare run --json run/run.json", "run.json is an input"),
         ("compare run --csv table --latex table", "two outputs"),
         ("evaluate run --data clips --weights own.pth --json own.pth", "own.pth is an input"),
+        ("evaluate run --data clips --json own.pth", "--overwrite"),
         ("sensitivity rvm_mobilenetv3 --output .", "sensitivity.png would be replaced"),
         ("adapt run clip.mp4 --steps 1000000000000", "steps"),
     ],
