@@ -1,7 +1,6 @@
 """The calibration sources that users can name, and `Auto`, which finds them in a data folder."""
 
 import glob
-import shlex
 import warnings
 from collections import Counter
 from collections.abc import Sequence
@@ -94,12 +93,6 @@ def _find_videos(settings: DataSettings) -> str | None:
         top, *below = PurePath(clip.name).parts or (".",)
         if top != HELD_OUT_FOLDER or clip.name in named:
             places.add(top if below else ".")
-    stills = {PurePath(clip.name).parent for clip in clips if clip.kind == "photograph"}
-    for folder in stills if len(places) > 1 else ():
-        if folder.parts[1:] == ("train",):
-            option = f"--data.source.backgrounds {shlex.quote(str(folder.parent))}"
-            remedy = f"If it shows backgrounds: {option}"
-            warnings.warn(f"{folder.as_posix()} counts as people. {remedy}", stacklevel=2)
     return places.pop() if len(places) == 1 else "."
 
 
@@ -116,16 +109,11 @@ def _find_backgrounds(settings: DataSettings, videos: str | None) -> str | None:
     people = {clip.files[0].parent for clip in list_videos(settings, videos)} if videos else ()
     backgrounds = settings.entries(".", "background")
     overruled = {clip.data_set for clip in backgrounds if clip.files[0].parent in people}
-    doubts = {}
-    for clip in backgrounds:
-        if not clip.held_out and clip.data_set not in overruled:
-            doubts[clip.data_set.relative_to(settings.root).as_posix()] = clip.note
-    depth = min((name.count("/") for name in doubts), default=0)
-    nearest = [name for name in doubts if name.count("/") == depth]
-    folder = _only_one(nearest, settings.root, "source.backgrounds")
-    if folder is not None and doubts[folder]:
-        warnings.warn(doubts[folder], stacklevel=2)
-    return folder
+    data_sets = dict.fromkeys(clip.data_set for clip in backgrounds if not clip.held_out)
+    names = [x.relative_to(settings.root).as_posix() for x in data_sets if x not in overruled]
+    depth = min((name.count("/") for name in names), default=0)
+    nearest = [name for name in names if name.count("/") == depth]
+    return _only_one(nearest, settings.root, "source.backgrounds")
 
 
 def _find_evaluation(settings: DataSettings) -> str | None:

@@ -9,14 +9,14 @@ from typing import NamedTuple
 
 from ptq4vm.matting.masks import Masks, Resumed
 from ptq4vm.matting.model import MatteFunction
-from ptq4vm.matting.outputs import JOB, MatteOutputs
+from ptq4vm.matting.outputs import MatteOutputs
 from ptq4vm.matting.parts import PartReport, VideoParts
 from ptq4vm.matting.runner import MatteReport, Part, write_mattes
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.utils.digests import content_digest, short_hash
 from ptq4vm.video.frames import MAX_PIXELS
 from ptq4vm.video.images import list_frames
-from ptq4vm.video.videos import open_frames, read_comment
+from ptq4vm.video.videos import JOB, open_frames, read_comment
 
 PART = 1000
 """Minimum number of frames in a part of a long video."""

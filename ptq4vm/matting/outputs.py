@@ -19,11 +19,9 @@ from ptq4vm.video.frames import Frame, FrameReader, FrameWriter
 from ptq4vm.video.images import list_frames, require_own_frames
 from ptq4vm.video.reader import VideoReader
 from ptq4vm.video.signature import is_output
-from ptq4vm.video.videos import is_folder, open_writer, read_comment, require_output
+from ptq4vm.video.videos import has_job_comment, is_folder, open_writer, require_output
 
 BLUR = "blur"
-JOB = "ptq4vm "
-"""Start of the comment by which a job finds its finished outputs."""
 CutoutAlpha = Literal["straight", "premultiplied"]
 """How the color of a cutout is stored: as it is, or multiplied by alpha."""
 _SHRINK = 8
@@ -122,7 +120,7 @@ class MatteOutputs:
                 comment doesn't allow replacing them: editors copy comments into their results.
         """
         for path in self.paths.values():
-            if keep_finished and (read_comment(Path(path)) or "").startswith(JOB):
+            if keep_finished and has_job_comment(Path(path)):
                 continue
             if is_folder(path):
                 require_own_frames(Path(path))

@@ -15,6 +15,7 @@ from ptq4vm.matting.outputs import Matte, MatteOutputs
 from ptq4vm.matting.prefetch import prefetch
 from ptq4vm.video.cuts import CutDetector, CutList
 from ptq4vm.video.frames import Frame, FrameReader
+from ptq4vm.video.sequences import are_photographs
 
 if TYPE_CHECKING:
     from ptq4vm.matting.masks import Masks
@@ -173,7 +174,7 @@ def _cut_finder(reader: FrameReader, find: bool) -> Callable[[int, Fraction, Fra
     """Return a predicate of frame index, time and picture that is True at a cut."""
     if not find:
         return lambda number, time, frame: False
-    if reader.are_photographs():
+    if are_photographs(reader):
         warnings.warn(
             f"{reader.path}: taken for photographs, each of which is matted by itself. If they are "
             "frames of a video, add --cuts off.",

@@ -1,38 +1,17 @@
-"""Clips in folders as cameras, phones, disks and archives leave them."""
+"""The clips to matte in a folder, and their names."""
 
-import os
 import warnings
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from functools import cache
 from pathlib import Path
 
-from ptq4vm.errors import PTQ4VMError, SourceError, reason, remedy
-from ptq4vm.video.images import IMAGE_SUFFIXES, image_size, is_photograph, list_frames, natural_key
+from ptq4vm.errors import SourceError, reason, remedy
+from ptq4vm.video.images import natural_key
+from ptq4vm.video.listing import NO_FOOTAGE, PREVIEWS, Folder, is_system_name
+from ptq4vm.video.listing import is_image as is_image
+from ptq4vm.video.listing import is_video as is_video
+from ptq4vm.video.listing import media_files as media_files
 
-VIDEO_SUFFIXES = (
-    ".mp4", ".m4v", ".mov", ".qt", ".ismv", ".insv", ".mkv", ".mk3d", ".webm", ".avi", ".divx",
-    ".mpg", ".mpeg", ".mpe", ".m1v", ".m2v", ".mpv", ".vob", ".vro", ".evo", ".mod", ".tod", ".ts",
-    ".m2t", ".mts", ".m2ts", ".tp", ".trp", ".wmv", ".asf", ".wtv", ".dvr-ms", ".flv", ".f4v",
-    ".ogv", ".ogm", ".3gp", ".3g2", ".amv", ".mj2", ".mxf", ".gxf", ".dv", ".dif", ".dnxhd", ".rm",
-    ".rmvb", ".nsv", ".nuv", ".dav", ".gif", ".y4m", ".nut", ".ivf", ".obu", ".vc1", ".h261",
-    ".h263", ".264", ".h264", ".avc", ".265", ".h265", ".hevc", ".266", ".h266", ".vvc", ".mjpg",
-    ".mjpeg",
-)  # fmt: skip
-"""Suffixes of videos in a folder; a file given by path may have any suffix."""
-_SYSTEM_NAMES = (
-    "__macosx", "lost+found", "lost.dir",  # of a Mac's zip files, Linux, Android
-    "$recycle.bin", "recycler", "system volume information", "found.000",  # Windows
-    "thumbs.db", "desktop.ini",
-    "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot",  # Synology, QNAP
-)  # fmt: skip
-"""Names, in lower case, of what systems keep in folders: thumbnails, metadata, deleted files."""
-PROXIES = ("m4root/sub", "xdroot/sub", "contents/proxy", "contents/audio")
-"""Folders in which cameras of Sony and Panasonic keep small copies and the sound of videos."""
-_LAYERS = {"train", "com"}
-"""Folders of data sets whose images are layers, not clips."""
-_SAMPLE = 8
-"""Number of images whose sizes are compared."""
 _NAMED = 10
 """Number of kinds that are named of what is left out."""
 
@@ -42,7 +21,8 @@ def list_clips(folder: Path, photographs: bool = True, results: Sequence[Path] =
 
     Clips are videos at any depth, and folders of frames next to them. Without videos, clips are all
     folders of frames, and each other image. Frames are images of one size. Folders inside of a
-    folder with videos or frames aren't searched: they often hold results.
+    folder with videos or frames aren't searched: they often hold results. What ptq4vm wrote is
+    left out, unless the folder holds nothing else.
 
     Args:
         folder: Folder of clips. A folder of frames is its own only clip.
@@ -66,15 +46,19 @@ def find_clips(
 ) -> tuple[list[Path], str]:
     """Return the clips as :func:`list_clips` does, and a description of what is left out."""
     try:
-        os.scandir(folder).close()
+        top = Folder(folder)
+        if top.has_only_outputs:
+            top = Folder(folder, named=folder)
     except OSError as error:
         raise SourceError(
             f"Can't read the folder {folder}: {reason(error)}. {remedy(error)}", folder
         ) from error
-    skipped = {path.resolve() for path in results}
-    clips, left_out = _find_videos(folder, skipped)
-    if not clips:
-        clips, left_out = _find_images(folder, skipped, photographs)
+    _remove_(top, {path.resolve() for path in results})
+    left_out = Counter[str]()
+    if any(part.videos for part in top.walk()):
+        clips = list(_find_videos(top, left_out))
+    else:
+        clips = list(_find_images(top, left_out, photographs))
 
     def natural_order(clip: Path) -> list[list[tuple[int, int, str]]]:
         return [natural_key(Path(part)) for part in clip.relative_to(folder).parts]
@@ -117,122 +101,62 @@ def _stem(clip: Path) -> str:
     return clip.name if clip.is_dir() else clip.stem
 
 
-def is_video(path: Path) -> bool:
-    """Return whether a path has the suffix of a video."""
-    return path.suffix.lower() in VIDEO_SUFFIXES
+def _remove_(top: Folder, results: Collection[Path]) -> None:
+    """Remove folders and files from a tree, by their resolved paths."""
+    for folder in top.walk():
+        place = folder.path.resolve()
+        folder.videos = [video for video in folder.videos if place / video.name not in results]
+        for name, below in list(folder.folders.items()):
+            if below.path.resolve() in results:
+                del folder.folders[name]
 
 
-def is_image(path: Path) -> bool:
-    """Return whether a path has the suffix of an image."""
-    return path.suffix.lower() in IMAGE_SUFFIXES
-
-
-def is_system_name(name: str) -> bool:
-    """Return whether a file or folder is hidden, or belongs to the system that wrote the disk."""
-    return name.startswith(".") or name.lower() in _SYSTEM_NAMES
-
-
-def _find_videos(top: Path, skipped: Collection[Path]) -> tuple[list[Path], Counter[str]]:
-    """Return videos and the frames next to them, and the number of things left out by kind."""
-    clips: list[Path] = []
-    left_out = Counter[str]()
-    for place, folders, files in _walk(top, skipped):
-        videos = [file for file in files if is_video(file)]
-        clips += videos
-        left_out.update(_kind(file) for file in files if not is_video(file))
-        if videos:
-            frames = [name for name in folders if _holds_frames(place / name)]
-            clips += [place / name for name in frames]
-            left_out.update(f"{name}/" for name in folders if name not in frames)
-            folders.clear()
-    return clips, left_out
-
-
-def _find_images(
-    top: Path, skipped: Collection[Path], photographs: bool
-) -> tuple[list[Path], Counter[str]]:
-    """Return folders of frames and photographs, and the number of things left out by kind."""
-    clips: list[Path] = []
-    left_out = Counter[str]()
-    for place, folders, files in _walk(top, skipped):
-        images = [file for file in files if is_image(file)]
-        left_out.update(_kind(file) for file in files if not is_image(file))
-        if place == top and "com" in folders:  # a clip with its true alpha
-            clips.append(place / "com")
-            left_out.update(f"{name}/" for name in folders if name != "com")
-            break
-        has_layers = not _LAYERS.isdisjoint(folders)
-        # A single image above other folders is a cover.
-        has_frames = _holds_frames(place) and (len(images) > 1 or not folders)
-        if has_layers or has_frames:
-            left_out.update(f"{name}/" for name in folders)
-            folders.clear()
-        if has_frames and not has_layers:
-            clips.append(place)
-        elif photographs:
-            clips += images
+def _find_videos(folder: Folder, left_out: Counter[str]) -> Iterator[Path]:
+    """Yield videos and the frames next to them, and count what is left out by kind."""
+    left_out.update(_skipped_kinds(folder))
+    left_out.update(map(_kind, folder.images))
+    yield from folder.videos
+    for name, below in folder.folders.items():
+        if not folder.videos:
+            yield from _find_videos(below, left_out)
+        elif below.has_one_size:
+            yield below.path
         else:
-            left_out.update(map(_kind, images))
-    return clips, left_out
+            left_out[f"{name}/"] += 1
 
 
-def walk_files(folder: Path) -> Iterator[Path]:
-    """Yield the files at any depth of a folder, also through links, without hidden files."""
-    if folder.is_dir():
-        for _, _, files in _walk(folder, ()):
-            yield from files
+def _find_images(folder: Folder, left_out: Counter[str], photographs: bool) -> Iterator[Path]:
+    """Yield folders of frames and photographs, and count what is left out by kind."""
+    left_out.update(_skipped_kinds(folder))
+    if "com" in folder.folders:  # a clip with its true alpha
+        yield folder.path / "com"
+        left_out.update(f"{name}/" for name in folder.folders if name != "com")
+        return
+    # A single image above other folders is a cover.
+    if folder.has_one_size and (len(folder.images) > 1 or not folder.folders):
+        yield folder.path
+        left_out.update(f"{name}/" for name in folder.folders)
+        return
+    if photographs:
+        yield from folder.images
+    else:
+        left_out.update(map(_kind, folder.images))
+    for below in folder.folders.values():
+        yield from _find_images(below, left_out, photographs)
 
 
-def media_files(place: Path) -> Iterator[Path]:
-    """Yield a path, and the images and videos below it."""
-    yield place
-    yield from (file for file in walk_files(place) if is_image(file) or is_video(file))
+def _skipped_kinds(folder: Folder) -> Iterator[str]:
+    """Yield the kind of each skipped file, except for those of systems and cameras."""
+    for path, why in folder.skipped.items():
+        if why != PREVIEWS and not is_system_name(path.name):
+            yield _kind(path) if why == NO_FOOTAGE else f"{_kind(path)} ({why})"
 
 
 def _kind(file: Path) -> str:
     return file.suffix.lower() or file.name
 
 
-def _walk(top: Path, skipped: Collection[Path]) -> Iterator[tuple[Path, list[str], list[Path]]]:
-    """Yield each folder, the names of its subfolders, and its files, without those of systems.
-
-    Subfolders are walked next, but for those whose names the caller removes.
-    """
-    for place, folders, files in os.walk(top, onerror=_warn_of, followlinks=True):
-        folder = Path(place)
-        searched = [name for name in folders if _is_searched(folder / name)]
-        folders[:] = [name for name in searched if (folder / name).resolve() not in skipped]
-        resolved = folder.resolve()
-        names = [name for name in files if resolved / name not in skipped]
-        yield folder, folders, [folder / name for name in names if not is_system_name(name)]
-
-
-def _warn_of(unreadable: OSError) -> None:
-    warnings.warn(f"{unreadable.filename} can't be read and is left out", stacklevel=2)
-
-
-def _is_searched(folder: Path) -> bool:
-    is_copy = f"{folder.parent.name}/{folder.name}".lower() in PROXIES
-    is_loop = folder.is_symlink() and folder.parent.resolve().is_relative_to(folder.resolve())
-    return not (is_copy or is_loop or is_system_name(folder.name))
-
-
-def _holds_frames(folder: Path) -> bool:
-    """Return whether a folder holds images of one size, judged by some of them."""
-    try:
-        return _count_sizes(folder, folder.stat().st_mtime_ns) == 1
-    except (OSError, PTQ4VMError):  # it can't be read
-        return False
-
-
-@cache
-def _count_sizes(folder: Path, changed: int) -> int:
-    """Count the sizes of some images of a folder.
-
-    They are opened once in a process, unless the folder has ``changed`` at another time.
-    """
-    images = list_frames(folder)
-    compared = images[:: len(images) // _SAMPLE + 1]
-    if any(is_photograph(image) for image in compared):  # of which a few may be upright
-        compared = images
-    return len({image_size(image) for image in compared})
+def walk_files(folder: Path) -> Iterator[Path]:
+    """Yield the files at any depth of a folder."""
+    yield from folder.rglob("*")
+    yield from media_files(folder) if folder.is_dir() else ()

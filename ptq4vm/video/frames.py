@@ -81,10 +81,6 @@ class FrameReader(ABC):
         """Notes on the source for the user, one line each; complete after the last frame."""
         return ()
 
-    def are_photographs(self) -> bool:
-        """Return whether the frames are photographs, each of its own scene."""
-        return False
-
     def opacity(self, number: int) -> Frame | None:
         """Return a frame's own alpha, (H, W); None if it is opaque, and for videos."""
         return None

@@ -19,7 +19,6 @@ from PIL import ExifTags
 from ptq4vm.errors import OutputError, SourceError, reason, remedy
 from ptq4vm.utils.files import temporary_path
 from ptq4vm.utils.overwrite import require_replaceable
-from ptq4vm.video.cuts import show_other_things
 from ptq4vm.video.frames import (
     DEFAULT_RATE,
     MAX_PIXELS,
@@ -43,8 +42,6 @@ _JPEG_VIDEOS = (".mjpg", ".mjpeg")
 """Suffixes of videos that begin like an image."""
 _TIFF_WIDTH, _TIFF_HEIGHT = 256, 257
 """Tags of TIFF."""
-_COMPARED = 5
-"""Number of pairs of neighbouring images by which photographs are recognised."""
 UNSUPPORTED = (".avif", ".jxl", ".heic", ".heif")
 
 
@@ -198,64 +195,47 @@ class ImageReader(FrameReader):
         self, path: Path, rate: Fraction = DEFAULT_RATE, max_pixels: int = MAX_PIXELS
     ) -> None:
         self.path, self.rate = path, rate
-        self._files = list_frames(path) if path.is_dir() else [path]
-        if not self._files:
+        self.files = list_frames(path) if path.is_dir() else [path]
+        if not self.files:
             raise SourceError(
                 f"There are no images in the folder {path} ({', '.join(IMAGE_SUFFIXES)}). Name "
                 "another folder.",
                 path,
             )
-        self.height, self.width = read_image(self._files[0], max_pixels).shape[:2]
+        self.height, self.width = read_image(self.files[0], max_pixels).shape[:2]
         require_pixels(path, self.width, self.height, max_pixels)  # of a format without a header
-        self.num_frames = len(self._files)
-        self.names = tuple(file.stem for file in self._files) if path.is_dir() else ()
+        self.num_frames = len(self.files)
+        self.names = tuple(file.stem for file in self.files) if path.is_dir() else ()
 
     def __iter__(self) -> Iterator[Frame]:
         return (image for _, image in self.timed_between(0))
 
     def count(self) -> int:
         """Return the number of images."""
-        return len(self._files)
+        return len(self.files)
 
     def opacity(self, number: int) -> Frame | None:
         """Return an image's own alpha, (H, W); None if it is opaque."""
-        return read_opacity(self._files[number])
+        return read_opacity(self.files[number])
 
     def part_starts(self, length: int) -> list[int]:
         """Return the images at which parts begin, as described in the base class."""
-        return [0, *range(length, len(self._files) - length + 1, length)]
+        return [0, *range(length, len(self.files) - length + 1, length)]
 
     def timed_between(
         self, start: int, stop: int | None = None
     ) -> Iterator[tuple[Fraction, Frame]]:
         """Yield images [start, stop) as :meth:`timed` does; others aren't read."""
-        for number, file in islice(enumerate(self._files), start, stop):
+        for number, file in islice(enumerate(self.files), start, stop):
             image = read_image(file)
             if image.shape[:2] != (self.height, self.width):
                 raise SourceError(
                     f"{file.name} is {image.shape[1]}x{image.shape[0]}, unlike "
-                    f"{self._files[0].name} ({self.width}x{self.height}). All images in "
+                    f"{self.files[0].name} ({self.width}x{self.height}). All images in "
                     f"{self.path} need one size.",
                     self.path,
                 )
             yield number / self.rate, image
-
-    def are_photographs(self) -> bool:
-        """Return whether images are photographs: by their names, else by some of their pictures.
-
-        The names of a video's frames differ in numbers alone.
-        """
-        count = len(self._files)
-        names_without_numbers = {re.sub(r"[0-9]+", "0", file.stem) for file in self._files}
-        if len(names_without_numbers) == count:
-            return count > 1
-        step = max((count - 1) // _COMPARED, 1)
-        show_others = []
-        for number in range(0, count - 1, step):
-            image = read_image(self._files[number])
-            next_image = read_image(self._files[number + 1])
-            show_others.append(show_other_things(image, next_image))
-        return 2 * sum(show_others) > len(show_others)
 
 
 def save_image(path: Path, frame: Frame) -> None:

@@ -29,6 +29,8 @@ from ptq4vm.video.pictures import BT709, to_yuv420
 from ptq4vm.video.reader import VideoReader
 from ptq4vm.video.sound import Sound
 
+JOB = "ptq4vm "
+"""Start of the comment by which a job finds its finished outputs."""
 _CONTAINERS = {".mp4": "mp4", ".mkv": "matroska", ".webm": "webm", ".mov": "mov"}
 _IMAGES = (".png", ".jpg", ".jpeg", ".webp", ".tif", ".tiff", ".bmp")
 _WITH_ALPHA = (".mov", ".webm", ".png")
@@ -172,6 +174,11 @@ def read_comment(path: Path) -> str | None:
             if tag.lower() == "comment":  # in capitals in Matroska
                 return str(value)
     return None
+
+
+def has_job_comment(path: Path) -> bool:
+    """Return whether a video or a folder of frames has the comment of a matting job."""
+    return (read_comment(path) or "").startswith(JOB)
 
 
 class VideoWriter(FrameWriter):

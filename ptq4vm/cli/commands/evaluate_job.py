@@ -54,7 +54,7 @@ from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash
 from ptq4vm.utils.files import require_writable
 from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
-from ptq4vm.video.folders import media_files
+from ptq4vm.video.listing import media_files
 
 _MODEL_OPTIONS = {"alpha": None, "downsample_ratio": "auto", "runtime": None, "weights": None}
 """Options that have no effect on a folder of mattes, with their defaults."""

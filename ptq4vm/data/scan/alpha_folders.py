@@ -7,9 +7,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from ptq4vm.data.scan.files import list_folders, normalize_name
-from ptq4vm.data.scan.listing import Folder
-from ptq4vm.data.scan.photographs import find_frames
-from ptq4vm.video.folders import is_image, is_video
+from ptq4vm.video.listing import Folder, is_image, is_video
 
 # Keywords in folder names. Examples, as people/alpha: fgr/pha (VideoMatte240K), image/matte
 # (PPM-100), original/mask (AIM-500), blurred_image/mask (P3M-10k), FG/GT (Distinctions-646),
@@ -68,7 +66,10 @@ def is_layer(folder: Path) -> bool:
         return False
     names = _layer_names([path.name for path in list_folders(folder.parent)])
     pairs = [[folder.with_name(name) for name in pair] for pair in names if folder.name in pair]
-    return any(_pair_clips(Folder(people), Folder(alpha), True) for people, alpha in pairs)
+    for people, alpha in pairs:
+        if _pair_clips(Folder(people, named=folder), Folder(alpha, named=folder), True):
+            return True
+    return False
 
 
 def is_alpha_file(path: Path) -> bool:
@@ -120,7 +121,7 @@ def _pair_clips(people: Folder, alpha: Folder, are_videos: bool) -> list[Pair]:
 
     pairs: list[Pair]
     folders = [folder for folder in people.walk() if folder.images and folder is not people]
-    if folders and (are_videos or find_frames(folders[0], folders[0].images)):
+    if folders and (are_videos or folders[0].frames):
         mattes: dict[Path, Sequence[Path]] = {place(x.path): x.images for x in alpha.walk()}
         pairs = [(clip.path, clip.images, mattes.get(place(clip.path), [])) for clip in folders]
         if any(files for _, _, files in pairs):  # a clip without alpha raises an error later

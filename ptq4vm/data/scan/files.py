@@ -15,9 +15,9 @@ from torch.nn import functional
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.video import images
-from ptq4vm.video.folders import is_system_name
 from ptq4vm.video.frames import Frame
 from ptq4vm.video.image_headers import read_opacity
+from ptq4vm.video.listing import is_system_name
 
 _MAX_LISTED_NAMES = 50
 """Maximum number of names that a message lists."""

@@ -1,7 +1,6 @@
-"""Classification of the files in a data folder, by the rules in the table in docs/recipes.md."""
+"""Classification of the files in a data folder, by the rules in the table in docs/data.md."""
 
 import re
-import shlex
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -10,17 +9,12 @@ from typing import Literal, NamedTuple
 
 from ptq4vm.data.scan.alpha_folders import SCORED, AlphaFolder, find_alpha, has_word, split_words
 from ptq4vm.data.scan.files import normalize_name
-from ptq4vm.data.scan.listing import Folder, names_by_folder
-from ptq4vm.data.scan.matte_detection import (
-    find_mattes,
-    has_color,
-    is_composite_of,
-    is_matte,
-    is_matte_image,
-)
-from ptq4vm.data.scan.photographs import SHORTEST_SIDE, find_frames, is_intact, is_sticker
+from ptq4vm.data.scan.matte_detection import find_mattes, has_color, is_matte, is_matte_image
+from ptq4vm.data.scan.photographs import is_intact, is_sticker
 from ptq4vm.errors import PTQ4VMError, reason, remedy
 from ptq4vm.utils.progress import print_notes
+from ptq4vm.video.listing import Folder, names_by_folder
+from ptq4vm.video.sequences import SHORTEST_SIDE, find_frames
 
 _BACKGROUNDS = {"background", "backgrounds", "bg", "bgr"}
 _MEDIA = {"image", "images", "photos", "pictures", "video", "videos"}
@@ -55,7 +49,7 @@ class Entry(NamedTuple):
     held_out: bool = False
     """True if the entry is in a held-out folder."""
     note: str = ""
-    """Why the entry is skipped, or why its kind is uncertain."""
+    """Why the entry is skipped."""
 
     @property
     def files(self) -> Sequence[Path]:
@@ -86,7 +80,14 @@ class Inventory:
         return [entry for entry in self._entries[top] if not kinds or entry.kind in kinds]
 
     def folder(self, path: Path) -> Folder:
-        """Return the tree of a folder; raise a PTQ4VMError if it can't be read."""
+        """Return the tree of a folder; raise a PTQ4VMError if it can't be read.
+
+        It has outputs of ptq4vm only if the named folder holds nothing else.
+        """
+        named = path.parent if path.name == ".." else path  # a layer stands for the pair of layers
+        return Folder(path, named=named) if self._read(named).has_only_outputs else self._read(path)
+
+    def _read(self, path: Path) -> Folder:
         listed = 0
 
         def report(count: int) -> None:
@@ -114,7 +115,6 @@ def _list_entries(top: Folder) -> list[Entry]:
         name = entry.name or entry.path.relative_to(top.path).as_posix()
         is_held_out = entry.held_out or not held_out.isdisjoint([entry.folder, entry.data_set])
         entries.append(entry._replace(name=name, held_out=is_held_out))
-    entries = _skip_results(entries)
     taken: dict[Path, list[str]] = defaultdict(list)
     for entry in entries:
         for path, names in names_by_folder(entry.files) + names_by_folder(entry.alpha):
@@ -126,19 +126,6 @@ def _list_entries(top: Folder) -> list[Entry]:
         skipped = dict.fromkeys(unused, "unused part of a data set") | folder.skipped
         entries += [Entry("skipped", path, note=why) for path, why in skipped.items()]
     return entries
-
-
-def _skip_results(entries: list[Entry]) -> list[Entry]:
-    """Skip what `matte` has made of a video one folder up. It would leak held-out people."""
-    videos = {e.path.with_suffix(""): e.path for e in entries if e.kind == "video" and not e.frames}
-    checked = []
-    for entry in entries:
-        source = videos.get(entry.path.parent.parent / entry.path.stem)
-        is_suspect = entry.kind == "video" and not entry.frames and not entry.held_out
-        if is_suspect and source not in (None, entry.path) and is_composite_of(entry.path, source):  # type: ignore[arg-type]
-            entry = entry._replace(kind="skipped", note="a result of matting another video")
-        checked.append(entry)
-    return checked
 
 
 def _is_test(part: Path) -> bool:
@@ -183,12 +170,6 @@ def _classify(folder: Folder, top: Path) -> Iterator[Entry]:
             if not entry.frames:  # folders of frames have none of this folder's own images
                 paired |= {entry.path, *entry.alpha}
             yield entry
-    elif "train" in below and _has_clips_of_images(below["train"]):
-        layers |= {"train", *SCORED}
-        train = below["train"].path.relative_to(top).as_posix()
-        option = f"--data.source.videos {shlex.quote(train)}"
-        doubt = f"{train} counts as backgrounds. If it shows people: {option}"
-        yield from (e._replace(note=e.note or doubt) for e in list_backgrounds(folder))
     yield from _people_without_alpha(folder, top, paired)
     for name in below:
         if name not in layers:
@@ -209,13 +190,6 @@ def _shows_people(alpha: Folder) -> bool:
     return bool(footage) and has_color(footage[:1])
 
 
-def _has_clips_of_images(folder: Folder) -> bool:
-    """Return whether most of a folder is ``<clip>/<frame>``, without alpha."""
-    frames = sum(len(clip.images) for clip in folder.folders.values())
-    footage = sum(len(part.videos) + len(part.images) for part in folder.walk())
-    return 2 * frames > footage and not any(map(find_alpha, folder.walk()))
-
-
 def list_backgrounds(data_set: Folder) -> Iterator[Entry]:
     """Yield the stills and frame folders of a dataset, from its ``train`` folder if it has one."""
     top = data_set.folders.get("train", data_set)
@@ -229,7 +203,7 @@ def list_backgrounds(data_set: Folder) -> Iterator[Entry]:
         found = found._replace(held_out=folder.path in held_out)
         place = folder.path.relative_to(top.path)
         is_clip = folder is not top and folder.has_one_size
-        if is_clip and (has_clips or find_frames(folder, folder.images)):
+        if is_clip and (has_clips or folder.frames):
             yield found._replace(frames=folder.images, name=place.as_posix())
             continue
         for image in folder.images:
@@ -260,7 +234,7 @@ def _people_without_alpha(folder: Folder, top: Path, paired: set[Path]) -> Itera
             yield Entry("video", video)
     stems = {video.stem for video in folder.videos}
     images = [image for image in folder.images if image not in paired]
-    frames = find_frames(folder, [image for image in images if image.stem not in stems])
+    frames = find_frames([image for image in images if image.stem not in stems], folder.sizes)
     if frames and is_matte(frames):
         yield Entry("skipped", folder.path, frames, note=_MATTE)
     elif frames:

@@ -9,9 +9,9 @@ import numpy as np
 from ptq4vm.data.scan.alpha_folders import is_named_alpha
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.video import Frame
-from ptq4vm.video.folders import is_video
 from ptq4vm.video.image_headers import UNREADABLE, open_image
 from ptq4vm.video.images import read_image
+from ptq4vm.video.listing import is_video
 from ptq4vm.video.reader import VideoReader
 
 _TINT = 8
@@ -21,8 +21,6 @@ _MIN_WHITE_FRACTION = 0.4
 """Minimum fraction of a matte's non-black pixels that are white. The rest are soft edges."""
 _MIN_BINARY_FRACTION = 0.75
 """Minimum fraction of a matte's pixels that are black or white."""
-_MIN_SHARED = 0.02
-"""Minimum fraction of the pixels that a composite shares with its source: the people."""
 
 
 def find_mattes(videos: Sequence[Path], *, is_below: bool) -> set[Path]:
@@ -48,20 +46,6 @@ def is_matte_image(path: Path) -> bool:
     """Return whether an image is a matte. Only single-channel files are decoded."""
     with suppress(*UNREADABLE), open_image(path) as image:
         return len(image.getbands()) == 1 and is_matte([path])
-    return False
-
-
-def is_composite_of(result: Path, source: Path) -> bool:
-    """Return whether a video has the size and length of another, and shares part of its picture."""
-    with suppress(PTQ4VMError):
-        if VideoReader(result).count() != VideoReader(source).count():
-            return False
-        for one, other in zip(_sample_frames([result]), _sample_frames([source]), strict=False):
-            if one.shape != other.shape:
-                return False
-            difference = np.abs(_shrink(one).astype(int) - _shrink(other)).max(axis=2)
-            if (difference <= _TINT).mean() >= _MIN_SHARED:
-                return True
     return False
 
 

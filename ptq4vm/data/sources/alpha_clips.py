@@ -18,7 +18,7 @@ from ptq4vm.data.sources.image_folders import ImageClips, check_layers, check_sa
 from ptq4vm.data.sources.true_alpha import read_alpha
 from ptq4vm.data.sources.videos import Videos
 from ptq4vm.types import MattingClip
-from ptq4vm.video.folders import is_video
+from ptq4vm.video.listing import is_video
 
 _PORTRAIT_SIZE = (288, 512)
 """Default height and width of the frames made from a portrait."""

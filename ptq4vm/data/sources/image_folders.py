@@ -13,7 +13,6 @@ from torch import Tensor
 
 from ptq4vm.data.scan.files import list_folders, named_below, read_frames, require_folder, size_text
 from ptq4vm.data.scan.inventory import COMPOSITE_LAYERS, Entry
-from ptq4vm.data.scan.listing import Files
 from ptq4vm.data.sources.base import EVALUATION_FOLDER, ClipSource, DataSettings
 from ptq4vm.data.sources.true_alpha import read_alpha
 from ptq4vm.data.sources.videos import cuts_of_images
@@ -21,6 +20,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.scoring import SuiteName
 from ptq4vm.types import MattingClip
 from ptq4vm.video.image_headers import read_opacity
+from ptq4vm.video.listing import Files
 
 EVALUATION_LAYOUT = "<set>/<clip>/{com,pha,fgr}/<frame>.jpg|png"
 
@@ -178,8 +178,8 @@ class EvaluationTree(ImageClips):
                 layers["pha"] = [by_name.get(path.stem) for path in layers["com"]]
             if settings.labels and not any(layers.get("pha", ())):
                 raise PTQ4VMError(
-                    f"Clip {name} has no true alpha in {clip.path.with_name('pha')}. Add it, or "
-                    "calibrate with labels: false."
+                    f"Clip {name} has no true alpha in {clip.path.with_name('pha')}. Mattes that "
+                    "ptq4vm wrote don't count. Add true alpha, or calibrate with labels: false."
                 )
             self.layers.append(layers)
 

@@ -8,12 +8,13 @@ from pathlib import Path
 
 from ptq4vm.data.scan.files import matching
 from ptq4vm.data.scan.inventory import WITH_ALPHA, WITHOUT_ALPHA, Entry
-from ptq4vm.data.scan.listing import NO_FOOTAGE, names_by_folder
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER, ClipSource, DataSettings
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.digests import content_digest, short_hash
+from ptq4vm.video.listing import NO_FOOTAGE, names_by_folder
 
 ROLES = ("calibration", "held out", "background", "true alpha", "skipped")
+_LISTED_PAIRS = 4
 
 
 class Roles(Mapping[Path, tuple[str, str]]):
@@ -21,6 +22,8 @@ class Roles(Mapping[Path, tuple[str, str]]):
 
     def __init__(self) -> None:
         self.by_folder: dict[Path, dict[str, tuple[str, str]]] = {}
+        self.pairs: dict[Path, Path] = {}
+        """For each folder of people with true alpha, the folder of that alpha."""
 
     def assign(self, files: Sequence[Path], role: str, remark: str = "") -> None:
         """Set the role of these files."""
@@ -93,6 +96,8 @@ def assign_roles(
     def assign(clip: Entry, role: str, remark: str = "") -> None:
         roles.assign(clip.files, role, remark)
         roles.assign(clip.alpha, role if remark else "true alpha", remark)
+        if clip.kind in WITH_ALPHA and clip.alpha and not remark:
+            roles.pairs[_layer(clip.files[0], clip.data_set)] = _layer(clip.alpha[0], clip.data_set)
 
     held_out = list_held_out(settings)
     entries = [entry for folder in folders for entry in settings.entries(folder)]
@@ -108,6 +113,11 @@ def assign_roles(
             role = "background" if clip.kind == "background" else "calibration"
             assign(clip, "held out" if clip.held_out else role)
     return roles
+
+
+def _layer(file: Path, data_set: Path) -> Path:
+    """Return the subfolder of a data set that holds a file, or the data set if it holds it."""
+    return data_set.joinpath(*file.parent.relative_to(data_set).parts[:1])
 
 
 def fingerprint_calibration(roles: Roles, root: Path) -> str:
@@ -131,7 +141,7 @@ def explain_unused(problem: str, entries: Iterable[Entry]) -> PTQ4VMError:
 
 
 def describe_roles(roles: Roles) -> list[str]:
-    """Return log lines: the file count per role, then one line per reason for skipping files."""
+    """Return log lines: the file count per role, paired folders, and the reasons for skipping."""
     counts = Counter[str]()
     skipped = defaultdict(list)
     for folder, files in roles.by_folder.items():
@@ -139,7 +149,12 @@ def describe_roles(roles: Roles) -> list[str]:
             counts[role] += 1
             if role == "skipped" and why != NO_FOOTAGE:
                 skipped[why].append(folder / name)
-    lines = [f"files       {', '.join(f'{counts[role]} {role}' for role in ROLES)}"]
+    by_role = ", ".join(f"{counts[role]} {role}" for role in ROLES)
+    lines = [f"files       {by_role} (frames count as files)"]
+    for people, alpha in list(roles.pairs.items())[:_LISTED_PAIRS]:
+        lines.append(f"true alpha  {alpha}, paired with {people}")
+    if len(roles.pairs) > _LISTED_PAIRS:
+        lines[-1] += f", and {len(roles.pairs) - _LISTED_PAIRS} more pairs"
     for why, (first, *others) in skipped.items():
         more = f" and {len(others)} more" if others else ""
         lines.append(f"skipped     {first}{more}: {why}")

@@ -30,9 +30,9 @@ from ptq4vm.types import MattingClip
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.quiet import ShardWarning
 from ptq4vm.video.cuts import MEMORY, CutDetector, find_cuts
-from ptq4vm.video.folders import is_image
 from ptq4vm.video.frames import Frame
 from ptq4vm.video.images import natural_key, read_image
+from ptq4vm.video.listing import is_image
 from ptq4vm.video.reader import VideoReader
 
 LAYOUT = "<clip>.mp4|mkv|mov|avi|webm and <clip>/<frame>.jpg|png"

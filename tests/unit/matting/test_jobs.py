@@ -160,7 +160,7 @@ def test_outputs_of_several_clips_have_their_names(film, tmp_path):
     clips = tmp_path / "clips"
     clips.mkdir()
     for name in ("take.mp4", "take.mov", "b.webm", "notes.txt", "._b.webm"):
-        (clips / name).touch()
+        (clips / name).write_text("content")
     film.rename(clips / "shot.v1")
     outputs = MatteOutputs(alpha="out/", cutout="cut")
     named = {}

@@ -127,7 +127,7 @@ def test_each_photograph_of_a_folder_is_matted_by_itself(tmp_path, model):
     (tmp_path / "photos").mkdir()
     photographs = (data.astronaut(), data.coffee(), data.chelsea())
     for number, picture in enumerate(photographs):
-        small = cv2.resize(picture, (96, 64), interpolation=cv2.INTER_AREA)
+        small = cv2.resize(picture, (192, 128), interpolation=cv2.INTER_AREA)
         cv2.imwrite(str(tmp_path / "photos" / f"{number:04d}.png"), small[..., ::-1])
     with pytest.warns(UserWarning, match=r"photographs.* --cuts off"):
         matte_video(model, tmp_path / "photos", alpha=tmp_path / "a")

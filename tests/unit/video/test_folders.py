@@ -46,7 +46,7 @@ def fill(folder, names):
             size = (32, 48) if "32x48" in name else (48, 32)
             Image.new("RGB", size).save(path)
         else:
-            path.touch()
+            path.write_text("content")
     return folder
 
 
@@ -68,7 +68,7 @@ def clips_and_rest(folder, **options):
             ["DCIM/100GOPRO/GH010001.MP4", "DCIM/100GOPRO/GH010002.MP4"],
             {"1 .lrv", "1 .thm", "1 .jpg", "1 .txt"},
         ),
-        (SONY, ["PRIVATE/M4ROOT/CLIP/C0001.MP4"], {"3 .jpg", "1 .xml"}),
+        (SONY, ["PRIVATE/M4ROOT/CLIP/C0001.MP4"], {"2 .jpg", "1 .xml"}),
         (
             PANASONIC,
             ["DCIM/100_PANA/P1000001.MP4", "PRIVATE/AVCHD/BDMV/STREAM/00000.MTS"],
@@ -117,9 +117,10 @@ def test_one_upright_photograph_among_many_is_found(tmp_path):
     assert list_clips(tmp_path) == [tmp_path]
 
 
-def test_layers_of_data_sets_are_no_clips(tmp_path):
-    fill(tmp_path, "people/train/fgr/anna/1.png people/preview.jpg judge/set/anna/com/1.png")
-    assert clips_and_rest(tmp_path, photographs=False)[0] == []
+def test_clips_of_data_sets_are_found(tmp_path):
+    fill(tmp_path, "people/train/anna/1.png people/preview.jpg judge/set/anna/com/1.png")
+    clips, _ = clips_and_rest(tmp_path, photographs=False)
+    assert clips == ["judge/set/anna/com", "people/train/anna"]
     clip = fill(tmp_path / "judge/set/anna", "pha/1.png")
     assert clips_and_rest(clip) == (["com"], "pha/")
 
@@ -151,7 +152,7 @@ def test_a_folder_that_cannot_be_read_is_named(tmp_path, monkeypatch):
         return scan(path)
 
     monkeypatch.setattr(os, "scandir", refuse)
-    with pytest.warns(UserWarning, match=r"private can't be read"):
+    with pytest.warns(UserWarning, match=r"private.*can't be read"):
         assert list_clips(tmp_path) == [tmp_path / "mine/a.mp4"]
     with pytest.raises(PTQ4VMError, match=r"gone.*Permission denied"):
         list_clips(tmp_path / "gone")

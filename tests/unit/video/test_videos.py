@@ -13,6 +13,7 @@ from ptq4vm.errors import OutputError, PTQ4VMError
 from ptq4vm.utils import files
 from ptq4vm.video import open_frames, open_writer, reader
 from ptq4vm.video.pictures import BT709, to_yuv420
+from ptq4vm.video.sequences import are_photographs
 
 
 def write_png(path, frame):
@@ -96,7 +97,7 @@ def test_photographs_are_told_from_frames_by_names_and_pictures(tmp_path):
         folder.mkdir()
         for name, picture in zip(file_names, pictures, strict=True):
             write_png(folder / name, picture)
-        assert open_frames(folder).are_photographs() == expected
+        assert are_photographs(open_frames(folder)) == expected
 
 
 def test_folder_of_different_sizes(tmp_path, make_frames):

@@ -34,10 +34,10 @@ def write_videos(folder, count):
 
 def test_layouts_are_found_in_the_root_and_below(tmp_path):
     write_foregrounds(tmp_path / "people")
-    write_backgrounds(tmp_path / "places")
+    write_backgrounds(tmp_path / "bg")
     write_evaluation(tmp_path / "judge")
     write_videos(tmp_path / "mine", 1)
-    assert discover(tmp_path) == DataFolders("mine", "people", "places", "judge")
+    assert discover(tmp_path) == DataFolders("mine", "people", "bg", "judge")
     assert discover(tmp_path / "mine") == DataFolders(videos=".")
 
 
@@ -48,11 +48,12 @@ def test_videos_of_several_folders_are_taken_unless_one_is_named(tmp_path):
     names = Videos(".").open(DataSettings(tmp_path)).names
     assert names == [f"{tmp_path.name}/{clip}/clip [0].mkv" for clip in ("a", "b/deep")]
     assert discover(tmp_path, videos="b").videos == "b"
-    write_backgrounds(tmp_path / "c")
-    write_backgrounds(tmp_path / "d")
-    with pytest.raises(PTQ4VMError, match=r"c, d.*--data.source.backgrounds"):
+    write_backgrounds(tmp_path / "c/bg")
+    write_backgrounds(tmp_path / "d/bg")
+    with pytest.raises(PTQ4VMError, match=r"c/bg, d/bg.*--data.source.backgrounds"):
         discover(tmp_path)
-    assert discover(tmp_path, videos="b", backgrounds="d") == DataFolders("b", backgrounds="d")
+    folders = discover(tmp_path, videos="b", backgrounds="d/bg")
+    assert folders == DataFolders("b", backgrounds="d/bg")
 
 
 @pytest.mark.parametrize("missing", [True, False])
@@ -141,13 +142,6 @@ def test_one_of_two_clips_of_a_name_is_held_out(tmp_path):
     data.setup("fit")
     assert data._prepared.sources[1].names == ["clips/take.avi"]
     assert data.evaluation_set.source.names == ["clips/take.mkv"]
-
-
-def test_images_of_a_folder_are_opened_once(tmp_path):
-    write_images(tmp_path / "frames", 48, 48)
-    clips = list_clips(tmp_path)
-    (tmp_path / "frames" / "IMG_0.jpg").write_bytes(b"no picture")
-    assert list_clips(tmp_path) == clips == [tmp_path / "frames"]
 
 
 def test_frames_beside_a_folder_of_videos_are_used(tmp_path):

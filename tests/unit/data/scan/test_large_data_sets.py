@@ -16,8 +16,9 @@ from layouts import (
 )
 
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.data.scan import inventory, listing
+from ptq4vm.data.scan import inventory
 from ptq4vm.reporting import run_folder
+from ptq4vm.video import listing
 
 
 def roles_by_folder(root, depth=2):

@@ -1,14 +1,19 @@
 """Mattes are never people, and people are never mattes, whatever their folders are called."""
 
+import re
 import shutil
 
+import av
 import numpy as np
 import pytest
-from layouts import alpha, shot, write_all, write_video
+from layouts import HEIGHT, WIDTH, alpha, shot, write_all, write_video
 from PIL import Image
 
 from ptq4vm.data import Auto, DataSettings, VideoMattingDataModule, Videos
 from ptq4vm.data.scan.inventory import Inventory
+from ptq4vm.video import open_frames, open_writer
+from ptq4vm.video.folders import list_clips
+from ptq4vm.video.sequences import are_photographs
 
 
 def write_people(folder, names=("anna", "carla")):
@@ -38,19 +43,62 @@ def test_mattes_below_the_clips_change_no_role(tmp_path, pattern):
     assert set(after.values()) == {"skipped"}
 
 
-def test_composites_below_the_clips_are_skipped(tmp_path):
+def write_output(path, frames):
+    """Write frames as `matte` does."""
+    with open_writer(path, (HEIGHT, WIDTH)) as writer:
+        for frame in frames:
+            writer.write(frame)
+
+
+@pytest.mark.parametrize("name", ["green/carla.mp4", "a/b/other.mkv", "over.mp4", "frames"])
+def test_what_ptq4vm_wrote_is_no_footage(tmp_path, name):
     write_people(tmp_path)
     before = roles(tmp_path)
-    pha = alpha(0)[..., None] / 255
-    composite = shot(1, 8) * pha + np.array([0, 255, 0]) * (1 - pha)
-    write_all(tmp_path / "green" / "carla.avi", composite.astype(np.uint8))
-    assert roles(tmp_path) == {**before, "green/carla.avi": "skipped"}
+    write_output(tmp_path / name, shot(1, 40))
+    after = roles(tmp_path)
+    assert {name: after.pop(name) for name in before} == before
+    assert set(after.values()) == {"skipped"}
+    assert list_clips(tmp_path) == [tmp_path / "anna.avi", tmp_path / "carla.avi"]
 
 
-@pytest.mark.parametrize(("seed", "frames"), [(5, 8), (0, 9)])
-def test_other_footage_of_the_same_name_is_used(tmp_path, seed, frames):
+def test_unsigned_results_of_a_job_are_no_footage(tmp_path):
     write_people(tmp_path)
-    write_all(tmp_path / "day 2" / "anna.avi", shot(seed, frames))
+    (tmp_path / "green").mkdir()
+    with av.open(str(tmp_path / "green/carla.mp4"), "w") as file:
+        file.metadata["comment"] = "ptq4vm 0123456789abcdef"
+        stream = file.add_stream("mpeg4", 25, width=WIDTH, height=HEIGHT)
+        file.mux(stream.encode(av.VideoFrame.from_ndarray(shot(1, 1)[0])) + stream.encode())
+    assert roles(tmp_path)["green/carla.mp4"] == "skipped"
+
+
+def test_a_named_folder_of_outputs_is_footage(tmp_path):
+    for seed, name in enumerate(["a.mp4", "b.mp4"]):
+        write_output(tmp_path / name, shot(seed, 8))
+    assert roles(tmp_path) == {"a.mp4": "calibration", "b.mp4": "held out"}
+    assert list_clips(tmp_path) == [tmp_path / "a.mp4", tmp_path / "b.mp4"]
+
+
+@pytest.mark.parametrize("suffix", [".mp4", ""])
+def test_mattes_of_ptq4vm_are_true_alpha_only_if_their_folder_is_named(tmp_path, suffix):
+    for seed, name in enumerate(["anna", "carla"]):
+        write_all(tmp_path / "source" / f"{name}{suffix and '.avi'}", shot(seed, 8))
+        write_output(tmp_path / "mattes" / f"{name}{suffix}", map(alpha, range(8)))
+    for root in (tmp_path, tmp_path / "source"):
+        data = VideoMattingDataModule(root, seq_length=2)
+        assert "true alpha" not in {role for role, _ in data.roles().values()}
+        assert not data.evaluation_set.has_true_alpha
+    named = VideoMattingDataModule(tmp_path / "mattes", seq_length=2)
+    assert named.evaluation_set.has_true_alpha
+    assert re.search(
+        r"true alpha .*mattes, paired with .*source\n", "\n".join([*named.describe(), ""])
+    )
+
+
+def test_a_second_take_from_the_same_studio_is_used(tmp_path):
+    write_people(tmp_path)
+    take = shot(0, 8)  # anna's room, with another person
+    take[:, 8:, 16:32] = 200
+    write_all(tmp_path / "day 2" / "anna.avi", take)
     assert roles(tmp_path)["day 2/anna.avi"] != "skipped"
 
 
@@ -81,6 +129,7 @@ def test_frames_of_a_camera_or_with_letters_are_one_video(tmp_path, names, camer
         )
     (entry,) = Inventory().entries(tmp_path)
     assert (entry.kind, len(entry.frames)) == ("video", 10)
+    assert not are_photographs(open_frames(tmp_path / "clip"))  # for `matte` too
 
 
 def test_numbered_portraits_that_count_as_a_video_get_a_warning(tmp_path):

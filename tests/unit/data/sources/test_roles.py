@@ -11,17 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from layouts import (
-    alpha,
-    make_flow,
-    make_teacher,
-    picture,
-    shot,
-    write,
-    write_all,
-    write_backgrounds,
-    write_video,
-)
+from layouts import alpha, make_flow, make_teacher, picture, shot, write, write_all, write_video
 from PIL import Image
 
 from ptq4vm.cli.commands.evaluate_job import open_clips
@@ -161,21 +151,13 @@ def test_the_training_layout_of_rvm(root):
     }
 
 
-def test_an_ambiguous_folder_names_the_option_that_decides(root):
-    write_backgrounds(root / "places")
-    with pytest.warns(UserWarning, match="counts as"), pytest.raises(PTQ4VMError) as error:
-        make_data(root).setup()
-    assert "--data.source.videos places/train" in str(error.value)
-    album(root / "places/train/anna", [1, 2])
-    assert "background" not in roles(make_data(root, Auto(videos="places/train"))).values()
-
-    shutil.rmtree(root)
-    album(root / "places/train", [1, 2])
-    album(root / "people", [3, 4])
-    with pytest.warns(UserWarning, match="--data.source.backgrounds places"):
-        make_data(root).setup()
-    named = make_data(root, Auto(backgrounds="places"))
-    assert ("places/train", "background") in roles_by_folder(named)
+def test_clips_in_train_are_people_unless_they_are_given_as_backgrounds(root):
+    for seed, name in enumerate(["anna", "ben"]):
+        write_video(root / f"{name}.avi")
+        write_all(root / f"set/train/{name}", shot(seed, 3))
+    assert ("set/train/anna", "calibration") in roles_by_folder(make_data(root))
+    named = make_data(root, Auto(backgrounds="set"))
+    assert ("set/train/anna", "background") in roles_by_folder(named)
 
 
 @pytest.mark.parametrize("folder", ["held_out", "public/held_out/2024", "val"])
