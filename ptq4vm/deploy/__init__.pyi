@@ -1,8 +1,8 @@
 from .backends import as_network, choose_downsample_ratio
-from .benchmark import Speed, is_exported, measure_speed
+from .benchmark import Speed, measure_speed
 from .checked_export import Exported, ExportOptions, export, require_job
 from .executorch_export import export_program
-from .exported import ExportedNetwork
+from .exported import ExportedNetwork, is_exported
 from .onnx.export import export_onnx, require_exportable
 from .parity import Parity, measure_parity
 from .targets import require_executable

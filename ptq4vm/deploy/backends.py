@@ -35,7 +35,6 @@ from ptq4vm.matting.model import (
     float_note,
     require_ratio,
 )
-from ptq4vm.matting.runtimes import choose_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import pick_device
 from ptq4vm.settings.export import TargetName
@@ -127,14 +126,17 @@ class ExportingBackend:
     def __init__(self, network: MattingModel, runtime: str | None, key: str | None) -> None:
         # The exporter is slow to import, and the processes of a benchmark don't need it.
         from ptq4vm.deploy.onnx.any_size import choose_target
+        from ptq4vm.deploy.onnx.rewrites import as_written
 
         self._network, self._runtime = network, runtime
         self._key = key or f"{network.name}-{network_digest(network)}"
         self.mask = network.mask
-        self.why = runtime or choose_runtime(choose_target(network))
+        self._target = cast(TargetName, runtime or choose_target(network))
+        self.why: str = self._target
         if network.qconfig is not None:
             fault: Fault | None = "saturation" if _may_saturate(network) else None
-            self.why += float_note(self.why, network.qconfig.placement, fault)
+            placement = as_written(network, self._target).qconfig.placement
+            self.why += float_note(self._target, placement, fault)
 
     def digest(self) -> str:
         """Return an identifier of the model."""
@@ -177,10 +179,10 @@ class ExportingBackend:
         if network.working_multiple is None and network.fixed_ratio is None:
             network.downsample_ratio = ratio
             key += f"-{ratio:.6g}"
-        path = cached_path(key)
+        path = cached_path(key, self._runtime)
         if not is_exported(path):
             with one_thread():  # several wait for each other on a busy machine
-                export_any_size(network, path, cast(TargetName | None, self._runtime), self._key)
+                export_any_size(network, path, self._target, self._key, overwrite=True)
             remove_oldest_models()
         return ExportedModel(path, self._runtime)
 

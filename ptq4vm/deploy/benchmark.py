@@ -23,6 +23,7 @@ from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.matting.model import ExportedModel, Ratio
 from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.runtimes import RUNTIMES
+from ptq4vm.model_files import find_checkpoint
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.base import frame_channels
 from ptq4vm.models.download import WEIGHTS
@@ -197,12 +198,13 @@ class _Worker:
     def speed(self) -> Speed:
         """Return the results of the frames that were timed."""
         median = 1e3 * float(np.percentile(self.seconds, 50))
+        file = find_checkpoint(self.plan.source)
         return Speed(
             model=self.plan.model,
             bits=self.facts.bits,
             runtime=self.facts.runtime,
             layers=self.facts.layers,
-            size_mb=self.facts.size_mb,
+            size_mb=file.stat().st_size / 1e6 if file.is_file() else self.facts.size_mb,
             median_ms=median,
             p90_ms=1e3 * float(np.percentile(self.seconds, 90)),
             fps=1e3 / median,

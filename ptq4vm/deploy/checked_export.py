@@ -7,9 +7,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import onnx
 import torch
-from onnx import TensorProto
 from torch import Tensor
 from torch.nn.functional import interpolate
 
@@ -25,17 +23,23 @@ from ptq4vm.deploy.onnx.compilers import are_exported_encodings, encodings_path,
 from ptq4vm.deploy.onnx.export import export_onnx, require_batch_size
 from ptq4vm.deploy.onnx.operators import describe_float_operations
 from ptq4vm.deploy.onnx.rewrites import as_written
-from ptq4vm.deploy.onnx.stateful import StatefulModel, are_exported_weights, weights_path
+from ptq4vm.deploy.onnx.stateful import (
+    StatefulModel,
+    are_exported_weights,
+    is_stateful_model,
+    weights_path,
+)
 from ptq4vm.deploy.parity import TOLERANCE, Parity, require_parity, require_tolerance
+from ptq4vm.deploy.storage import describe_storage, float_layers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.description import Layout
-from ptq4vm.matting.integer_faults import IntegerFaults
+from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.settings.export import ExportOptions
-from ptq4vm.settings.targets import find_target, target_options
+from ptq4vm.settings.export_target import with_target
 from ptq4vm.utils.files import atomic_write, require_writable
-from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
+from ptq4vm.utils.overwrite import check_output, require_not_inputs
 from ptq4vm.video import open_frames
 from ptq4vm.video.images import list_frames
 
@@ -58,6 +62,8 @@ class Exported(NamedTuple):
     parity: Parity
     layout: Layout
     """Inputs and outputs of the graph."""
+    float_layers: tuple[str, ...] = ()
+    """Names of the layers of a quantized network that run in float."""
 
 
 def export(
@@ -70,6 +76,7 @@ def export(
     frames: int = MIN_FRAMES,
     tolerance: float = TOLERANCE,
     progress: Callable[[int, int, str], None] | None = None,
+    overwrite: bool = False,
 ) -> Exported:
     """Export a network and check its mattes in the runtime against PyTorch over a clip.
 
@@ -85,12 +92,14 @@ def export(
         path: ONNX file to write; for target ``aimet`` also the encodings beside it; for
             ``litert`` a ``.tflite`` file and for ``executorch`` a program (``.pte``) instead; with
             ``stateful`` an OpenVINO model (``.xml``) with its weights beside it.
-        options: target, opset and storage.
+        options: target, opset and storage. Without a target, the suffix of ``path`` and the
+            network's calibration choose it.
         clip: video or folder of images for the parity check; a built-in clip by default. Frames are
             resized to the export size; a clip that is too short is repeated back and forth.
         frames: number of frames to compare, at least 30.
         tolerance: maximum mean |Δα| between PyTorch and the runtime.
         progress: callback, called with (frames done, total frames, description).
+        overwrite: replace a file at ``path`` even if it isn't an exported model.
 
     Raises:
         PTQ4VMError: as for :func:`ptq4vm.deploy.export_onnx`; the runtime isn't installed; or the
@@ -109,7 +118,8 @@ def export(
     """
     path = Path(path)
     clip = None if clip is None else Path(clip)
-    require_job(height, width, path, options, clip, frames)
+    options = with_target(options, path, getattr(network, "target", None))
+    require_job(height, width, path, options, clip, frames, overwrite)
     require_tolerance(tolerance)
     # Compared on the CPU, where the runtime computes: a GPU rounds some values to other codes.
     network = on_cpu(network)
@@ -135,13 +145,15 @@ def export(
         if options.graph_target == "litert":
             written = with_written_codes(written)
         parity = require_parity(network, written, checked, src, tolerance, report)
-        if options.target == "aimet":
-            split_encodings(temporary, Path(path))
-        size_mb = temporary.stat().st_size / 1e6
         storage = describe_storage(exported) + describe_float_operations(written, height, width)
+        in_float = float_layers(written, options.graph_target)
+        check_outputs(path, options, overwrite)
+        if options.target == "aimet":
+            split_encodings(temporary, path)
+        size_mb = temporary.stat().st_size / 1e6
         if options.stateful:
-            checked.save(temporary, Path(path))
-        return Exported(path, size_mb, storage, exported.runtime, parity, layout)
+            checked.save(temporary, path)
+        return Exported(path, size_mb, storage, exported.runtime, parity, layout, in_float)
 
 
 def require_job(
@@ -151,6 +163,7 @@ def require_job(
     options: ExportOptions,
     clip: str | Path | None = None,
     frames: int = MIN_FRAMES,
+    overwrite: bool = False,
 ) -> None:
     """Check the arguments of :func:`export` that don't depend on the network.
 
@@ -167,13 +180,19 @@ def require_job(
     if clip is not None:
         open_frames(clip)
         require_not_inputs([path], [clip, *list_frames(Path(clip))])
+    check_outputs(path, options, overwrite)
+
+
+def check_outputs(path: Path, options: ExportOptions, overwrite: bool) -> None:
+    """Check that an export can write its files, and replaces only those of an earlier export."""
     require_writable(path)
+    check_output(path, overwrite, is_stateful_model if options.stateful else is_exported)
     if options.target == "aimet":
-        require_replaceable([encodings_path(path)], partial(are_exported_encodings, path=path))
         require_writable(encodings_path(path))
+        check_output(encodings_path(path), overwrite, partial(are_exported_encodings, path=path))
     if options.stateful:
-        require_replaceable([weights_path(path)], are_exported_weights)
         require_writable(weights_path(path))
+        check_output(weights_path(path), overwrite, are_exported_weights)
 
 
 def _frames(network: MattingModel, clip: Path | None, size: tuple[int, int], count: int) -> Tensor:
@@ -199,33 +218,3 @@ def _frames(network: MattingModel, clip: Path | None, size: tuple[int, int], cou
     source = Builtin().make("test", small, 1, count, cutout=cut_out, labels=False)
     src = source.read(0, 0, count).src
     return src if small == size else fitted(src)
-
-
-def describe_storage(exported: ExportedNetwork) -> str:
-    """Describe the bits of the stored weights and the arithmetic reported by the runtime."""
-    target = find_target(exported.description["target"])
-    counts = exported.layers
-    if not target.is_runtime:
-        return (
-            f"{exported.description['bits']} for a compiler that reads {target.title}; "
-            f"{exported.runtime} simulates it"
-        )
-    if not target.reads_onnx:
-        widths = [8 if counts["int8"] else 32]
-    else:
-        tensors = onnx.load(exported.path).graph.initializer
-        stored = {tensor.data_type for tensor in tensors}
-        if any(tensor.name.endswith("_packed") for tensor in tensors):
-            stored.add(TensorProto.UINT4)
-        bits = {TensorProto.INT4: 4, TensorProto.UINT4: 4, TensorProto.INT8: 8}
-        widths = sorted({bits[data_type] for data_type in stored & bits.keys()}) or [32]
-    storage = (
-        f"weights stored at {' and '.join(map(str, widths))} bits; {exported.runtime} executes "
-        f"{counts['int8']} of {sum(counts.values())} layers as int8, the others in float32"
-    )
-    if target.saturates and IntegerFaults(exported.path.read_bytes()).saturating_weights():
-        storage += (
-            "; in other programs, its sums may saturate on x86 CPUs without VNNI: for those, "
-            f"calibrate again with {target_options(target.name)}, and weight_range safe"
-        )
-    return storage

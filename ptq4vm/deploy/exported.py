@@ -12,6 +12,7 @@ from torch import Tensor
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.cpu import count_threads, integer_instructions
 from ptq4vm.matting.description import REMEDY
+from ptq4vm.matting.exported_files import is_exported as is_exported
 from ptq4vm.matting.exported_files import open_exported
 from ptq4vm.matting.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames

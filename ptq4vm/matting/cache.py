@@ -1,6 +1,7 @@
 """Local cache of exported and compiled models."""
 
 import hashlib
+import platform
 import sys
 from contextlib import suppress
 from functools import cache
@@ -18,9 +19,13 @@ _ABOVE_EXPORTS = ("cli", "pipeline", "fit", "parsing", "phases", "reporting", "c
 """Packages that ``deploy`` can't import, by the contract in setup.cfg."""
 
 
-def cached_path(key: str) -> Path:
-    """Return the cache path of an exported model for the current exporter code."""
-    return cache_folder() / "models" / f"{key}-{_digest_exporter()}.onnx"
+def cached_path(key: str, runtime: str | None = None) -> Path:
+    """Return the cache path of a model that the current code exports for a runtime.
+
+    Without a runtime, it is for the fastest one on this kind of CPU.
+    """
+    target = runtime or platform.machine()
+    return cache_folder() / "models" / f"{key}-{target}-{_digest_exporter()}.onnx"
 
 
 @cache

@@ -124,10 +124,9 @@ def require_ratio(ratio: float) -> float:
 
 def float_note(runtime: str, placement: str, fault: Fault | None = None) -> str:
     """Return a note if the runtime runs a quantized model in float; else an empty string."""
-    for_onnxruntime = target_options("onnxruntime")
     if runtime == "openvino" and is_arm():
         reason = "OpenVINO has no integer kernels for it on Arm"
-        remedy = f"Install onnxruntime, leave out --runtime, and calibrate with {for_onnxruntime}"
+        remedy = "Install onnxruntime, and leave out --runtime"
     elif runtime == "openvino" and fault == "saturation":
         reason = "its integer sums could overflow on this CPU, which has no VNNI"
         remedy = f"Calibrate with {target_options('openvino')}, and weight_range safe"
@@ -135,8 +134,8 @@ def float_note(runtime: str, placement: str, fault: Fault | None = None) -> str:
         reason = "OpenVINO's integer kernels get its signed activations wrong"
         remedy = "Export it for OpenVINO"
     elif runtime == "onnxruntime" and placement != "full":
-        reason = "it was quantized for another runtime"
-        remedy = f"Calibrate with {for_onnxruntime}"
+        reason = "its layers have no output grids"
+        remedy = "Export it with --target onnxruntime"
     else:
         return ""
     return f". This quantized model runs in float, because {reason}. {remedy}."

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from ptq4vm.errors import ModelError
 from ptq4vm.matting.cache import cache_key, cached_path
-from ptq4vm.matting.description import read_description, read_metadata
+from ptq4vm.matting.description import read_metadata
 from ptq4vm.matting.exported_files import is_exported, open_exported
 from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
@@ -70,7 +70,7 @@ def open_model(
             raise ModelError(f"There is no model {path}. Check the path.", path)
         exported = None
         if device in (None, "cpu") and runtime != "pytorch" and precision != "float16":
-            exported = find_exported(path, network)
+            exported = find_exported(path, network, runtime)
         if exported is not None:
             found = ExportedModel(exported, runtime)
             is_quantized = found.description["bits"] != "W32A32"
@@ -91,6 +91,12 @@ def _is_exported_onnx(path: Path) -> bool:
     return path.suffix.lower() == ".onnx" and path.is_file() and bool(read_metadata(path)[0])
 
 
+def _gains_by_another_export(model: ExportedModel) -> bool:
+    """Return whether ONNX Runtime would run a file for OpenVINO in float, and we can export."""
+    in_float = model.runtime == "onnxruntime" and model.description["placement"] == "deploy"
+    return in_float and importlib.util.find_spec("torch") is not None
+
+
 def may_have_gpu() -> bool:
     """Return whether PyTorch may find a GPU, without importing it."""
     if importlib.util.find_spec("torch") is None:
@@ -104,23 +110,26 @@ def may_have_gpu() -> bool:
     return any((_DEVICES / name).exists() for name in files)
 
 
-def find_exported(model: Path, network: str) -> Path | None:
+def find_exported(model: Path, network: str, runtime: str | None = None) -> Path | None:
     """Return the exported file of a model, from its folder or from the cache; else None.
 
     Args:
         model: name of a published model, run folder, checkpoint or weights file.
         network: network of a file of float weights.
+        runtime: runtime that will run it; None for the fastest.
     """
     checkpoint = find_checkpoint(model)
     delivered = checkpoint.with_name(MODEL_FILE)
     if checkpoint.name in (FINAL_CHECKPOINT, SLIM_CHECKPOINT) and delivered.is_file():
         with suppress(ModelError):  # of a file that isn't ours
-            if read_description(delivered).get("source") == digest_file(checkpoint):
+            model_file = ExportedModel(delivered, runtime)
+            is_current = model_file.description.get("source") == digest_file(checkpoint)
+            if is_current and not _gains_by_another_export(model_file):
                 return delivered
     key = cache_key(model, network)
     if key is None:
         return None
-    path = cached_path(key)
+    path = cached_path(key, runtime)
     if not is_exported(path):
         return None
     with suppress(OSError):  # in a cache that can only be read

@@ -63,8 +63,8 @@ class ExportOptions:
             ``tensorrt`` (checked in ONNX Runtime), or ``litert`` and ``executorch`` (for phones,
             not ONNX files). Two formats for compilers also allow activations below 8 bits:
             ``qonnx``, and ``aimet``, a float model with its encodings (FILE.encodings). By default
-            ``onnxruntime`` for layout ``obs``, else ``openvino``; the command prefers the runtime
-            that the model was calibrated for.
+            ``litert`` for a .tflite file, ``executorch`` for a .pte file, and ``onnxruntime`` for
+            layout ``obs``; else the target that the model was calibrated for, or ``openvino``.
         opset: ONNX opset version, 13 to 20; 17 by default, and 21 with ``pack``.
         dynamic_size: export with dynamic height and width. The given size is used for tracing.
         pack: store weights of up to 4 bits as INT4 or UINT4, two per byte, which requires opset 21.

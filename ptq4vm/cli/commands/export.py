@@ -11,28 +11,37 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import is_exported
+from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.matting.model import Ratio
-from ptq4vm.matting.runtimes import require_runtime
+from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint
 from ptq4vm.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.reporting.advice import matte_command
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import is_run, read_run
-from ptq4vm.settings.export import OBS_SIZE, ExportOptions, TargetName
+from ptq4vm.settings.export import (
+    ANY_SIZE_TARGETS,
+    OBS_SIZE,
+    ExportOptions,
+    TargetName,
+    require_target,
+)
+from ptq4vm.settings.export_target import suffix_of, with_target
+from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.files import require_writable
-from ptq4vm.utils.overwrite import require_not_inputs
+from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
 from ptq4vm.utils.progress import WorkBar
 from ptq4vm.utils.terminal import format_command
 
 if TYPE_CHECKING:
     from ptq4vm.models.base import MattingModel
 
-_ONNX_RUNTIMES = ("openvino", "onnxruntime", "tensorrt")
-_FOR_ANY_SIZE = ("model", "out", "bits", "network", "tolerance", "target", "simulate")
+_FOR_ANY_SIZE = ("model", "out", "bits", "network", "tolerance", "target", "simulate", "overwrite")
 """Options of `export` that need no frame size."""
+_HD = (720, 1280)
+_WEB_RATIO = 0.5
 _ADD_SIZE = "Add its height and width, such as --size"
 
 
@@ -54,7 +63,7 @@ def _refuse_without_size(given: Mapping[str, Any], defaults: Mapping[str, Any]) 
     """Refuse the options that the file for every frame size doesn't have."""
     names = [name for name in given if name not in _FOR_ANY_SIZE]
     refused = [f"--{name}" for name in names if given[name] != defaults[name]]
-    if given["target"] not in (None, *_ONNX_RUNTIMES):
+    if given["target"] not in (None, *ANY_SIZE_TARGETS):
         refused.append(f"--target {given['target']}")
     if given["out"] is not None and given["out"].suffix.lower() != ".onnx":
         refused.append(f"--out {given['out']}")
@@ -73,6 +82,7 @@ def _export(
     clip: Path | None = None,
     frames: int = 30,
     tolerance: float = 5e-4,
+    overwrite: bool = False,
     **options: Any,
 ) -> None:
     """Export a model for other programs.
@@ -96,20 +106,20 @@ def _export(
         clip: video or folder of images for the check; a built-in clip by default
         frames: number of frames to compare, at least 30
         tolerance: largest mean difference of alpha between PyTorch and the runtime
+        overwrite: replace the output even if it isn't an exported model
     """
     checkpoint = find_checkpoint(model)
-    is_target_stated = options["target"] is not None
-    if not is_target_stated:
-        options["target"] = _default_target(checkpoint, out, ExportOptions(**options))
-    chosen = ExportOptions(**options)
-    frame = parse_size(size or OBS_SIZE) if size or chosen.layout == "obs" else None
-    if frame is not None or chosen.target is not None:
-        require_runtime(chosen.graph_target)
-    if out is None:
-        out = _default_out(checkpoint, frame, chosen)
+    stated = with_target(ExportOptions(**options), out, None)
+    frame = parse_size(size or OBS_SIZE) if size or stated.layout == "obs" else None
+    if stated.target is not None:
+        require_runtime(stated.target)
 
     from ptq4vm.deploy import choose_downsample_ratio, export, require_executable, require_job
+    from ptq4vm.deploy.storage import describe_layers
     from ptq4vm.graph import load_model
+
+    chosen = with_target(stated, out, _calibrated_for(checkpoint))
+    out = out or _default_out(checkpoint, frame, chosen)
 
     # Check the arguments first, since loading the network takes seconds.
     # A run's own exported model isn't read, so it may be exported again.
@@ -117,8 +127,9 @@ def _export(
     require_not_inputs([out], chain([model], inputs))
     if frame is None:
         require_writable(out)
+        check_output(out, overwrite, is_exported)
     else:
-        require_job(*frame, out, chosen, clip, frames)
+        require_job(*frame, out, chosen, clip, frames, overwrite)
     opened = load_model(checkpoint, network)
     if bits == 32 and opened.qconfig is not None:
         raise PTQ4VMError(
@@ -126,50 +137,70 @@ def _export(
             "weights."
         )
     if frame is None:
-        if is_target_stated and not chosen.simulate:
+        if stated.target is not None and not chosen.simulate:
             require_executable(opened, TARGETS[chosen.graph_target])
-        _export_any_size(opened, checkpoint, out, chosen.target, tolerance)
+        _export_any_size(opened, checkpoint, out, chosen.target, tolerance, overwrite)
         return
     height, width = frame
     opened.downsample_ratio = choose_downsample_ratio(opened, downsample_ratio, height, width)
     with WorkBar(console=console) as bar:
         bar(0, frames, "exporting")
-        exported = export(opened, height, width, out, chosen, clip, frames, tolerance, bar)
+        exported = export(
+            opened, height, width, out, chosen, clip, frames, tolerance, bar, overwrite
+        )
     parity = exported.parity
-    console.print(
-        f"file        {exported.path}  ({exported.size_mb:.2f} MB)\n"
-        f"ratio       {opened.downsample_ratio:.4g} of {height}x{width}, baked in\n"
-        f"inputs      {', '.join(exported.layout.inputs)}\n"
-        f"outputs     {', '.join(exported.layout.outputs)}\n"
-        f"executes    {exported.storage}\n"
-        f"parity      mean |Δα| {parity.mean:.1e}, largest {parity.highest:.1e}, "
-        f"{100 * parity.share:.2f} % of pixels more than 1/255 apart, over {parity.frames} frames "
-        f"in {exported.runtime}",
-        soft_wrap=True,
-    )
+    target = with_target(chosen, out, opened.target).graph_target
+    lines = {
+        "file": f"{exported.path}  ({exported.size_mb:.2f} MB)",
+        "for": TARGETS[target].title,
+        "ratio": f"{opened.downsample_ratio:.4g} of {height}x{width}, baked in",
+        "inputs": ", ".join(exported.layout.inputs),
+        "outputs": ", ".join(exported.layout.outputs),
+        "executes": exported.storage,
+        "in float": describe_layers(exported.float_layers),
+        "parity": (
+            f"mean |Δα| {parity.mean:.1e}, largest {parity.highest:.1e}, "
+            f"{100 * parity.share:.2f} % of pixels more than 1/255 apart, over {parity.frames} "
+            f"frames in {exported.runtime}"
+        ),
+        "time it": "" if chosen.stateful else _timing_command(out, target, frame),
+    }
+    _print_lines(lines)
 
 
-def _default_target(checkpoint: Path, out: Path | None, options: ExportOptions) -> str | None:
-    """Return the target that the output's name implies, or that the model was calibrated for."""
-    if out is not None and out.suffix == TARGETS["litert"].suffix:
-        return "litert"
-    if options.stateful or options.layout == "obs" or not checkpoint.is_file():
+def _calibrated_for(checkpoint: Path) -> TargetName | None:
+    """Return the target that a model stores. For older models, it is in the run's folder."""
+    from ptq4vm.graph.checkpoint import is_quantized_checkpoint, read_header
+
+    if not checkpoint.is_file():
         return None
+    if is_quantized_checkpoint(checkpoint) and (target := read_header(checkpoint)["target"]):
+        return require_target(target)
     for folder in filter(is_run, checkpoint.absolute().parents[:2]):
         target = read_run(folder).target
-        return target if target in _ONNX_RUNTIMES else None
+        return require_target(target) if target in ANY_SIZE_TARGETS else None
     return None
 
 
 def _default_out(checkpoint: Path, frame: tuple[int, int] | None, options: ExportOptions) -> Path:
     """Return a file next to the model, such as ``model.onnx`` or ``model_720x1280.onnx``."""
     out = exported_path(checkpoint)
-    if frame is not None:
-        suffix = ".xml" if options.stateful else TARGETS[options.graph_target].suffix
-        out = out.with_name(f"{out.stem}_{frame[0]}x{frame[1]}{suffix}")
-    if out.exists() and not is_exported(out):
-        raise PTQ4VMError(f"{out} exists already. Name the file to write with --out.")
-    return out
+    if frame is None:
+        return out
+    return out.with_name(f"{out.stem}_{frame[0]}x{frame[1]}{suffix_of(options)}")
+
+
+def _timing_command(path: Path, target: str, frame: tuple[int, int]) -> str:
+    """Return the command that times a file; nothing if ptq4vm can't run it in its runtime."""
+    if target not in RUNTIMES:
+        return ""
+    return format_command("ptq4vm", "benchmark", path, "--size", f"{frame[0]}x{frame[1]}")
+
+
+def _print_lines(lines: Mapping[str, str]) -> None:
+    for label, text in lines.items():
+        if text:
+            console.print(f"{label:12}{text}", soft_wrap=True)
 
 
 def _export_any_size(
@@ -178,12 +209,14 @@ def _export_any_size(
     out: Path,
     target: TargetName | None,
     tolerance: float,
+    overwrite: bool,
 ) -> None:
     """Write and describe the file for every frame size."""
     from ptq4vm.deploy import ExportedNetwork
-    from ptq4vm.deploy.checked_export import describe_storage
     from ptq4vm.deploy.dry_run import without_output
     from ptq4vm.deploy.onnx.any_size import export_any_size, takes_any_size
+    from ptq4vm.deploy.onnx.rewrites import as_written
+    from ptq4vm.deploy.storage import describe_layers, describe_storage, float_layers
 
     if not takes_any_size(network):
         height, width = network.fixed_size or network.example_size
@@ -194,15 +227,23 @@ def _export_any_size(
     console.print(f"exporting   {checkpoint}", soft_wrap=True)
     source = digest_file(checkpoint) if checkpoint.is_file() else ""
     with without_output():
-        export_any_size(network, out, target, source, tolerance)
+        export_any_size(network, out, target, source, tolerance, overwrite)
     exported = ExportedNetwork(out)
-    console.print(
-        f"file        {out}  ({out.stat().st_size / 1e6:.2f} MB)\n"
-        "frames      every size; add --size for a file with fixed shapes\n"
-        f"executes    {describe_storage(exported)}\n"
-        f"next        {matte_command('VIDEO', out, network.mask)}",
-        soft_wrap=True,
-    )
+    written_for = exported.description["target"]
+    frame = network.example_size
+    if network.working_multiple is not None:
+        frame = _HD
+        network.downsample_ratio = auto_downsample_ratio(*frame)
+    lines = {
+        "file": f"{out}  ({out.stat().st_size / 1e6:.2f} MB)",
+        "for": TARGETS[written_for].title,
+        "frames": "every size; add --size for a file with fixed shapes",
+        "executes": describe_storage(exported),
+        "in float": describe_layers(float_layers(as_written(network, written_for), written_for)),
+        "time it": _timing_command(out, written_for, frame),
+        "next": matte_command("VIDEO", out, network.mask),
+    }
+    _print_lines(lines)
 
 
 @command
@@ -211,7 +252,7 @@ def run_web(
     *,
     out: Path,
     size: str = "360x640",
-    downsample_ratio: float = 0.5,
+    downsample_ratio: float | None = None,
     weights: str | None = None,
     clip: Path | None = None,
     tolerance: float = 5e-4,
@@ -224,7 +265,8 @@ def run_web(
         model: run folder, quantized checkpoint or slim model
         out: folder of the page
         size: height x width of 16:9 frames; other aspect ratios get the same number of pixels
-        downsample_ratio: fraction of the frame size at which the body of the model works, in (0, 1]
+        downsample_ratio: fraction of the frame size at which the body of the model works, in
+            (0, 1]; by default 0.5, unless the network has a fixed ratio
         weights: weights of the float model: official, or a file; by default the weights that the
             model was made from
         clip: video or folder of images for the check; a built-in clip by default
@@ -244,6 +286,8 @@ def run_web(
     weights = find_weights(quantized.name, quantized.float_model, weights)
     bits = "slim" if quantized.qconfig is None else network_facts(quantized, *frame).bits
     networks = {bits: quantized, "float": float_network(quantized.name, weights=weights)}
+    if downsample_ratio is None:
+        downsample_ratio = quantized.fixed_ratio or _WEB_RATIO
     for network in networks.values():
         network.downsample_ratio = choose_downsample_ratio(network, downsample_ratio, *frame)
     say = partial(console.print, soft_wrap=True)
@@ -267,6 +311,7 @@ def run_benchmark(
     device: str = "cpu",
     network: str = "rvm_mobilenetv3",
     json: Path | None = None,
+    overwrite: bool = False,
 ) -> None:
     """Measure the speed and memory of models on random frames.
 
@@ -285,6 +330,7 @@ def run_benchmark(
         device: device of models in PyTorch, e.g. cuda; exported models run on the CPU
         network: architecture of a file of float weights
         json: write the results to this file
+        overwrite: replace that file even if ptq4vm didn't write it
     """
     settings: dict[str, Any] = {
         "downsample_ratio": downsample_ratio,
@@ -302,6 +348,7 @@ def run_benchmark(
         paths = [*models, *(model.rpartition("@")[0] or model for model in models)]
         require_not_inputs([json], chain.from_iterable(map(run_files, paths)))
         require_writable(json)
+        check_output(json, overwrite)
 
     with WorkBar(console=console) as bar:
         bar(0, rounds, "loading")
@@ -316,7 +363,8 @@ def run_benchmark(
         )
     render_cells(speed_cells(speeds), console)
     if json is not None:
-        write_speeds(json, speeds, {"size": size, **settings, "machine": platform.machine()})
+        with recorded_write(json, overwrite) as part:
+            write_speeds(part, speeds, {"size": size, **settings, "machine": platform.machine()})
 
 
 @command

@@ -29,12 +29,15 @@ from ptq4vm.deploy.onnx.rewrites import as_written, exportable
 from ptq4vm.deploy.parity import TOLERANCE, require_parity, require_tolerance
 from ptq4vm.deploy.passes.few_channels import resize
 from ptq4vm.deploy.targets import target_violations
+from ptq4vm.matting.cpu import is_arm
 from ptq4vm.matting.description import Layout
+from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.matting.runtimes import is_installed
 from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
 from ptq4vm.settings.export import ANY_SIZE_TARGETS, ExportOptions, TargetName
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.overwrite import check_output
 
 _RUNTIMES: tuple[TargetName, ...] = ("openvino", "onnxruntime")
 """Runtimes that models are made for, the fastest first."""
@@ -51,6 +54,7 @@ def export_any_size(
     target: TargetName | None = None,
     source: str = "",
     tolerance: float = TOLERANCE,
+    overwrite: bool = False,
 ) -> Path:
     """Export a network for frames of any size, and check its mattes against PyTorch's.
 
@@ -60,9 +64,11 @@ def export_any_size(
     Args:
         network: float or quantized network; it isn't modified.
         path: file to write.
-        target: runtime to write it for; None for the fastest that executes it as integers.
+        target: runtime to write it for; None for the network's own. If that takes no such file, it
+            is the fastest that executes the network as integers.
         source: digest of the file of weights that the network was loaded from.
         tolerance: largest mean difference of alpha between PyTorch and the exported model.
+        overwrite: replace a file at ``path`` even if it isn't an exported model.
 
     Returns:
         ``path``.
@@ -72,7 +78,9 @@ def export_any_size(
         PTQ4VMError: as for :func:`ptq4vm.deploy.export_onnx`.
     """
     require_tolerance(tolerance)
+    check_output(Path(path), overwrite, is_exported)
     network = on_cpu(network)
+    target = target or network.target
     if target not in ANY_SIZE_TARGETS:
         target = choose_target(network)
     size = network.example_size if network.working_multiple is None else _TRACED
@@ -93,6 +101,7 @@ def export_any_size(
             description["state_sizes"] = state_sizes
         finish_graph(onnx.load(temporary), temporary, options, description)
         _compare(network, ExportedNetwork(temporary), options.graph_target, tolerance)
+        check_output(Path(path), overwrite, is_exported)
     return Path(path)
 
 
@@ -106,6 +115,8 @@ def takes_any_size(network: MattingModel) -> bool:
 def choose_target(network: MattingModel) -> TargetName:
     """Return the fastest installed runtime, preferring one that runs all layers as integers."""
     installed = [name for name in _RUNTIMES if is_installed(name)] or [_RUNTIMES[0]]
+    if is_arm():  # where OpenVINO has no integer kernels
+        return installed[-1]
     return min(installed, key=lambda name: any(target_violations(network, TARGETS[name])))
 
 

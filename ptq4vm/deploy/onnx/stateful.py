@@ -31,13 +31,19 @@ def weights_path(path: Path) -> Path:
     return path.with_suffix(".bin")
 
 
+def is_stateful_model(path: Path) -> bool:
+    """Return whether a file is a FILE.xml that :class:`StatefulModel` saved."""
+    return path.is_file() and b"pha_values" in path.read_bytes()
+
+
 def are_exported_weights(weights: Path) -> bool:
     """Return whether a file is the FILE.bin of a FILE.xml that :class:`StatefulModel` saved."""
     path = weights.with_suffix(".xml")
-    content = path.read_bytes() if path.is_file() else b""
-    constants = re.findall(rb'offset="(\d+)" size="(\d+)"', content)
+    if not is_stateful_model(path):
+        return False
+    constants = re.findall(rb'offset="(\d+)" size="(\d+)"', path.read_bytes())
     ends = [int(offset) + int(size) for offset, size in constants]
-    return b"pha_values" in content and weights.stat().st_size == max(ends, default=None)
+    return weights.stat().st_size == max(ends, default=None)
 
 
 def fit_ffmpeg(model: onnx.ModelProto, layout: Layout) -> None:
