@@ -86,6 +86,8 @@ class ClipJob:
             appearance["cropping"] = self.reader.cropping
         if self.reader.is_deep:
             appearance["deep"] = True  # so that no job keeps mattes of too dark frames
+        if self.reader.transparent:
+            appearance["transparent"] = True  # nor mattes that show hidden pixels
         about = {**job, "source": hash_file(self.source), "appearance": appearance}
         digest = f"{JOB}{short_hash(about)}"
         if keep:

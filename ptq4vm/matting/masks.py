@@ -110,7 +110,10 @@ class Masks:
                 for picture in self._pictures[start:]
             )
         else:
-            levels = (frame.max(-1) for _, frame in self._masks.timed_between(start))
+            levels = (
+                frame.max(-1) if opacity is None else opacity  # of a cutout, as in a picture
+                for _, frame, opacity in self._masks.with_opacity(start)
+            )
         for mask in levels:
             yield np.asarray(cv2.resize(mask, self._size, interpolation=cv2.INTER_AREA))
 

@@ -14,7 +14,7 @@ from ptq4vm.matting.model import MatteFunction, State
 from ptq4vm.matting.outputs import Matte, MatteOutputs
 from ptq4vm.matting.prefetch import prefetch
 from ptq4vm.video.cuts import CutDetector, CutList
-from ptq4vm.video.frames import Frame, FrameReader
+from ptq4vm.video.frames import Frame, FrameReader, ShownFrame
 from ptq4vm.video.sequences import are_photographs
 
 if TYPE_CHECKING:
@@ -129,20 +129,19 @@ def write_mattes(
     listed = None if cuts in ("auto", "off") else CutList.read(Path(cuts))
     is_cut = listed or _cut_finder(reader, find=cuts == "auto")
 
-    def read_frame(number: int, time: Fraction, frame: Frame) -> ReadFrame:
-        opacity = reader.opacity(number)
+    def read_frame(number: int, shown: ShownFrame) -> ReadFrame:
+        time, frame, opacity = shown
         if opacity is not None:  # editors leave the colors of erased pixels in the file
             frame = np.where(opacity[..., None] > 0, frame, np.uint8(0))
         return ReadFrame(frame, is_cut(number, time, frame), time, opacity)
 
     def read() -> Iterator[ReadFrame]:
         # Read separately: of a damaged video, only whole parts have an exact number of frames.
-        early = reader.timed_between(start - lead, start) if lead else ()
-        for number, (time, frame) in enumerate(early, start - lead):
-            yield read_frame(number, time, frame)._replace(time=None)
-        frames = reader.timed_between(start, stop)
-        for number, (time, frame) in enumerate(frames, start):
-            yield read_frame(number, time, frame)
+        early = reader.with_opacity(start - lead, start) if lead else ()
+        for number, shown in enumerate(early, start - lead):
+            yield read_frame(number, shown)._replace(time=None)
+        for number, shown in enumerate(reader.with_opacity(start, stop), start):
+            yield read_frame(number, shown)
 
     frames = prefetch(read() if masks is None else masks.join(read(), start - lead), 1)
     done = 0

@@ -11,7 +11,7 @@ import cv2
 import numpy as np
 
 from ptq4vm.errors import SourceError
-from ptq4vm.video.frames import Frame, FrameReader
+from ptq4vm.video.frames import Frame, FrameReader, ShownFrame
 from ptq4vm.video.images import holds_image
 from ptq4vm.video.videos import open_frames
 
@@ -88,7 +88,7 @@ class Background:
             )
         reader = open_frames(path)
         if path.is_file() and holds_image(path):
-            self._picture = cover_crop(_over_black(next(iter(reader)), reader.opacity(0)), size)
+            self._picture = cover_crop(_over_black(next(reader.with_opacity(0))), size)
             return
         if path.is_dir():
             reader.rate = rate
@@ -103,7 +103,8 @@ class Background:
         return self._picture if self._loop is None else self._loop.at(time)
 
 
-def _over_black(image: Frame, opacity: Frame | None) -> Frame:
+def _over_black(shown: ShownFrame) -> Frame:
+    _, image, opacity = shown
     if opacity is None:
         return image
     return np.asarray(cv2.multiply(image, cv2.merge([opacity] * 3), scale=1 / 255), np.uint8)
@@ -128,14 +129,15 @@ class _Loop:
     def at(self, time: Fraction) -> Frame:
         """Return the picture at a time in seconds since the loop began, at the composite's size."""
         position = self._first + (time + _TOLERANCE) % self._length
-        is_far = self._next is not None and position > self._next[0] + _SKIPPED / self._reader.rate
+        is_far = (
+            self._next is not None and position > self._next.time + _SKIPPED / self._reader.rate
+        )
         if position < self._time or is_far:
             self._seek(position)
-        while self._next is not None and self._next[0] <= position:
+        while self._next is not None and self._next.time <= position:
             self._advance()
         if self._picture is None:
-            opacity = self._reader.opacity(round(self._time * self._reader.rate))
-            self._picture = cover_crop(_over_black(self._frame, opacity), self._size)
+            self._picture = cover_crop(_over_black(self._shown), self._size)
         return self._picture
 
     def _seek(self, position: Fraction) -> None:
@@ -143,9 +145,9 @@ class _Loop:
         number = math.floor((position - self._first) * self._reader.rate)
         step = 1
         while True:
-            self._frames = self._reader.timed_between(number)
+            self._frames = self._reader.with_opacity(number)
             self._next = next(self._frames, None)
-            if number == 0 or (self._next is not None and self._next[0] <= position):
+            if number == 0 or (self._next is not None and self._next.time <= position):
                 break
             number = max(number - step, 0)  # the frame has been shown for longer
             step *= 4
@@ -153,7 +155,7 @@ class _Loop:
 
     def _advance(self) -> None:
         if self._next is not None:
-            self._time, self._frame = self._next
+            self._time, self._shown = self._next.time, self._next
             self._picture = None
             self._next = next(self._frames, None)
         if self._next is None and self._time < self._last - 1 / self._reader.rate:

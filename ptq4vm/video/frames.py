@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from fractions import Fraction
 from itertools import islice
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import av
 import numpy as np
@@ -29,6 +29,15 @@ MAX_SIDE = 16384
 """Maximum height and width of a frame; larger values are considered errors."""
 MAX_PIXELS = 2**27
 """Maximum pixels of a frame, e.g. 16384 × 8192; larger ones are rejected before decoding."""
+
+
+class ShownFrame(NamedTuple):
+    """Frame of a source with its time and its transparency."""
+
+    time: Fraction
+    frame: Frame
+    opacity: Frame | None
+    """(H, W) alpha; None if no pixel is transparent."""
 
 
 def require_size(height: int, width: int) -> None:
@@ -71,6 +80,8 @@ class FrameReader(ABC):
     """Date and time of the recording in ISO 8601, by which photo libraries sort."""
     is_deep = False
     """True for a video in YUV with more than 8 bits."""
+    transparent = False
+    """True for a video whose first frame has transparent pixels."""
     cropping = Cropping()
     """Sides of the stored frames that aren't shown."""
     end: Fraction | None = None
@@ -80,10 +91,6 @@ class FrameReader(ABC):
     def notes(self) -> Sequence[str]:
         """Notes on the source for the user, one line each; complete after the last frame."""
         return ()
-
-    def opacity(self, number: int) -> Frame | None:
-        """Return a frame's own alpha, (H, W); None if it is opaque, and for videos."""
-        return None
 
     @abstractmethod
     def __iter__(self) -> Iterator[Frame]:
@@ -128,6 +135,10 @@ class FrameReader(ABC):
         of the whole source.
         """
         yield from islice(self.timed(), start, stop)
+
+    def with_opacity(self, start: int, stop: int | None = None) -> Iterator[ShownFrame]:
+        """Yield frames as :meth:`timed_between` does, each with its own alpha."""
+        return (ShownFrame(time, frame, None) for time, frame in self.timed_between(start, stop))
 
     def sample(self, start: int, stop: int) -> Iterator[Frame]:
         """Yield one frame for each number in [start, stop), as at a constant rate."""

@@ -25,6 +25,7 @@ from ptq4vm.video.frames import (
     Frame,
     FrameReader,
     FrameWriter,
+    ShownFrame,
     require_pixels,
 )
 from ptq4vm.video.image_headers import UNREADABLE, check_header, read_opacity
@@ -214,9 +215,10 @@ class ImageReader(FrameReader):
         """Return the number of images."""
         return len(self.files)
 
-    def opacity(self, number: int) -> Frame | None:
-        """Return an image's own alpha, (H, W); None if it is opaque."""
-        return read_opacity(self.files[number])
+    def with_opacity(self, start: int, stop: int | None = None) -> Iterator[ShownFrame]:
+        """Yield images as :meth:`timed_between` does, each with its own alpha."""
+        for number, (time, image) in enumerate(self.timed_between(start, stop), start):
+            yield ShownFrame(time, image, read_opacity(self.files[number]))
 
     def part_starts(self, length: int) -> list[int]:
         """Return the images at which parts begin, as described in the base class."""

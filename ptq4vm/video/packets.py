@@ -11,7 +11,7 @@ import av
 from av.format import Flags
 from av.stream import Disposition
 
-from ptq4vm.errors import SourceError, reason
+from ptq4vm.errors import PTQ4VMError, SourceError, reason
 from ptq4vm.video.archives import refuse_archive
 from ptq4vm.video.frames import DEFAULT_RATE, MAX_PIXELS, require_pixels
 
@@ -20,10 +20,6 @@ _DEMUXERS = (
     "mpegvideo,mjpeg,yuv4mpegpipe"
 )
 """FFmpeg formats in use; playlists (e.g. HLS), which open other files, are excluded."""
-_ANY_TAGS: dict[str, Any] = (
-    {} if int(av.__version__.split(".")[0]) >= 19 else {"metadata_errors": "replace"}
-)
-"""PyAV 18 refuses files whose tags, which aren't used, are not in UTF-8, unless told otherwise."""
 _FASTEST = 240
 """Frames per second above which a header's rate is measured instead: browsers write 1000."""
 _MEASURED = 250
@@ -32,6 +28,8 @@ _OVERLAP, _LEAP = Fraction(-1, 10), 10
 """Seconds between packets of a track, outside of which another recording begins."""
 _RESIZABLE = ("vp8", "vp9", "av1", "h264", "hevc")
 """Codecs of video calls, whose frames become larger or smaller with the connection."""
+_ALPHA_DECODERS = {"vp8": "libvpx", "vp9": "libvpx-vp9"}
+"""Decoders for WebM with alpha, which is a second picture that FFmpeg's own decoders skip."""
 _PLACES = 8
 """Number of places of a video whose sizes are compared."""
 
@@ -49,7 +47,7 @@ def open_container(path: Path) -> Any:
         "fflags": "-genpts",
     }
     # "file:" keeps FFmpeg from taking a name like "a:b.mkv" for a protocol.
-    return av.open(f"file:{path}", options=options, **_ANY_TAGS)
+    return av.open(f"file:{path}", options=options)
 
 
 def is_container(path: Path) -> bool:
@@ -219,13 +217,22 @@ def sample_keyframes(container: Any, stream: Any) -> Iterator[Any]:
                 yield from packet.decode() or stream.decode(None)  # which may hold the frame back
 
 
-def is_transparent(stream: Any, frame: Any) -> bool:
-    """Return whether a decoded frame of a video has transparent pixels."""
-    if any(tag.lower() == "alpha_mode" for tag in stream.metadata):
-        return True  # WebM keeps alpha in a second picture, which isn't decoded
-    if not any(component.is_alpha for component in frame.format.components):
-        return False
-    return bool(frame.to_ndarray(format="rgba")[..., 3].min() < 250)  # ProRes rounds 255 down
+def open_alpha_decoder(stream: Any) -> Any:
+    """Return the decoder for WebM with alpha; None for other streams, which need no other.
+
+    Raises:
+        PTQ4VMError: PyAV lacks it.
+    """
+    name = _ALPHA_DECODERS.get(stream.codec_context.codec.canonical_name)
+    tags = {tag.lower(): value for tag, value in stream.metadata.items()}
+    if name is None or tags.get("alpha_mode") != "1":
+        return None
+    if name not in av.codecs_available:
+        raise PTQ4VMError(
+            "This build of PyAV can't read the alpha of WebM, since it lacks libvpx. Install the "
+            "one from PyPI: pip install --force-reinstall --only-binary av av"
+        )
+    return av.CodecContext.create(name, "r")
 
 
 def find_timecode(container: Any, stream: Any) -> str | None:

@@ -19,6 +19,8 @@ PQ, HLG = 16, 18
 _FULL_RANGE = 2  # FFmpeg's AVCOL_RANGE_JPEG
 _DEEP_WHITE = 255 * 256
 """The 16-bit level to which FFmpeg converts the white of limited range."""
+_OPAQUE = 250
+"""Alpha from which a pixel of a video is opaque: codecs round 255 down."""
 _HD_WIDTH, _SD_HEIGHT = 1280, 576
 _WHITE_NITS, _HLG_PEAK_NITS, _HLG_GAMMA = 203.0, 1000.0, 1.2
 _KNEE = 0.7
@@ -82,6 +84,16 @@ def to_rgb(
         if frame.color_primaries in _WIDE:
             image = _narrow_colors(image, _WIDE[frame.color_primaries])
     return turn_upright(image, display_matrix(frame))
+
+
+def to_opacity(frame: Any, cropping: Cropping) -> Frame | None:
+    """Return the alpha of an ``av.VideoFrame``, (H, W) uint8, upright; None if it is opaque."""
+    if not (frame.format.has_palette or any(part.is_alpha for part in frame.format.components)):
+        return None
+    alpha = cropping.cut(frame.to_ndarray(format="rgba", threads=1))[..., 3]
+    if alpha.min() >= _OPAQUE:
+        return None
+    return turn_upright(np.where(alpha >= _OPAQUE, np.uint8(255), alpha), display_matrix(frame))
 
 
 def is_deep(frame: Any) -> bool:
@@ -163,7 +175,7 @@ def swaps_sides(matrix: tuple[int, int, int, int] | None) -> bool:
 
 
 def fit_within(image: Frame, size: tuple[int, int]) -> Frame:
-    """Scale (h, w, 3) to ``size`` (H, W) as players do: undistorted, between black bars."""
+    """Scale a picture to ``size`` (H, W) as players do: undistorted, between black bars."""
     height, width = size
     image_height, image_width = image.shape[:2]
     scale = min(height / image_height, width / image_width)
@@ -173,7 +185,7 @@ def fit_within(image: Frame, size: tuple[int, int]) -> Frame:
     scaled = cv2.resize(image, (scaled_width, scaled_height), interpolation=method)
     top = (height - scaled_height) // 2
     left = (width - scaled_width) // 2
-    fitted = np.zeros((height, width, 3), np.uint8)
+    fitted = np.zeros((height, width, *image.shape[2:]), np.uint8)
     fitted[top : top + scaled_height, left : left + scaled_width] = scaled
     return fitted
 

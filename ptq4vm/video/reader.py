@@ -11,7 +11,7 @@ import av
 
 from ptq4vm.errors import SourceError
 from ptq4vm.video.cropping import find_cropping
-from ptq4vm.video.frames import MAX_PIXELS, Frame, FrameReader, require_pixels
+from ptq4vm.video.frames import MAX_PIXELS, Frame, FrameReader, ShownFrame, require_pixels
 from ptq4vm.video.interlacing import TimedFrame, deinterlace
 from ptq4vm.video.packets import (
     find_rate,
@@ -20,13 +20,22 @@ from ptq4vm.video.packets import (
     find_time,
     find_timecode,
     has_steady_clock,
-    is_transparent,
     may_leap,
+    open_alpha_decoder,
     open_stream,
     read_packets,
     sample_keyframes,
 )
-from ptq4vm.video.pictures import HLG, PQ, display_matrix, fit_within, is_deep, swaps_sides, to_rgb
+from ptq4vm.video.pictures import (
+    HLG,
+    PQ,
+    display_matrix,
+    fit_within,
+    is_deep,
+    swaps_sides,
+    to_opacity,
+    to_rgb,
+)
 
 _MAX_PIXEL_ASPECT = 100
 """Frames are stretched to square pixels, so a damaged header could take all memory."""
@@ -76,9 +85,9 @@ class VideoReader(FrameReader):
             stream.codec_context.thread_count = 1  # more would decode more frames than needed
             self._origin = find_start(container, stream)
             self.rate = find_rate(container, stream)
-            self.cropping = find_cropping(container, stream)
+            self.cropping = find_cropping(stream)
             first = self._read_first_frame(container, stream)
-            self.transparent = is_transparent(stream, first)
+            self.transparent = to_opacity(first, self.cropping) is not None
             self.is_deep = is_deep(first)
             self.transfer = int(stream.codec_context.color_trc or 0)
             self.pixel_aspect = Fraction(stream.sample_aspect_ratio or 1)
@@ -145,7 +154,7 @@ class VideoReader(FrameReader):
                 "interlaced: deinterlaced to one frame for each pair of fields (FFmpeg's bwdif)"
             )
         if self.transparent:
-            lines.append("its alpha channel is ignored: transparent pixels may become visible")
+            lines.append("it has an alpha channel: what is transparent stays hidden")
         if kind := {PQ: "PQ", HLG: "HLG"}.get(self.transfer):
             lines.append(f"HDR ({kind}): tone-mapped to SDR, BT.709, reference white 203 cd/m²")
         return [f"{self.path}: {line}" for line in lines]
@@ -161,8 +170,12 @@ class VideoReader(FrameReader):
         self, start: int, stop: int | None = None
     ) -> Iterator[tuple[Fraction, Frame]]:
         """Yield frames [start, stop) with their times in seconds from the beginning of the file."""
+        return ((shown.time, shown.frame) for shown in self.with_opacity(start, stop))
+
+    def with_opacity(self, start: int, stop: int | None = None) -> Iterator[ShownFrame]:
+        """Yield frames as :meth:`timed_between` does, each with its own alpha."""
         self.concealed, self.end = 0, None
-        picture = None
+        shown = None
         for frame, time, is_repeated in self._decode_from(start):
             if stop is not None and time >= self._earliest(stop):
                 return
@@ -170,24 +183,28 @@ class VideoReader(FrameReader):
                 continue
             if is_repeated:
                 self._count_damage(time)
-            if picture is None or not is_repeated:
-                picture = self._convert(frame)
-            yield time, picture
+            if shown is None or not is_repeated:
+                shown = self._convert(frame, time)
+            yield shown._replace(time=time)
 
     def sample(self, start: int, stop: int) -> Iterator[Frame]:
         """Yield one frame for each number in [start, stop), as at a constant rate.
 
         At varying intervals, frames are repeated or left out.
         """
+        return (shown.frame for shown in self.sample_with_opacity(start, stop))
+
+    def sample_with_opacity(self, start: int, stop: int) -> Iterator[ShownFrame]:
+        """Yield frames as :meth:`sample` does, each with its own alpha."""
         self.concealed = 0
         number = start
         for frame, time, is_repeated in self._decode_from(start):
             if time < self._earliest(number):
                 continue
             self.concealed += is_repeated
-            picture = self._convert(frame)
+            shown = self._convert(frame, time)
             while number < stop and time >= self._earliest(number):
-                yield picture
+                yield shown
                 number += 1
             if number == stop:
                 return
@@ -282,6 +299,7 @@ class VideoReader(FrameReader):
         rate. A gap is filled after damage that FFmpeg reports, and at the end of the file.
         """
         step = 1 / self.rate
+        alpha_decoder = open_alpha_decoder(stream)
         last: Any = None
         packet_time = Fraction(0)
         due: Fraction | None = None  # time of the next frame at the video's rate
@@ -295,7 +313,7 @@ class VideoReader(FrameReader):
             if packet.is_corrupt:  # a part of a broadcast was not received
                 near_damage = _DELAY
             try:
-                frames = packet.decode()
+                frames = packet.decode() if alpha_decoder is None else alpha_decoder.decode(packet)
             except av.error.FFmpegError:
                 frames = []
                 near_damage = _DELAY
@@ -370,10 +388,13 @@ class VideoReader(FrameReader):
             return len(columns), len(rows)
         return len(rows), len(columns)
 
-    def _convert(self, frame: Any) -> Frame:
-        """Convert a decoded frame to RGB of the reader's size."""
+    def _convert(self, frame: Any, time: Fraction) -> ShownFrame:
+        """Convert a decoded frame to RGB and alpha of the reader's size."""
         picture = to_rgb(frame, self.transfer, self.cropping)
-        if picture.shape[:2] == (self.height, self.width):
-            return picture
-        self.scaled = True
-        return fit_within(picture, (self.height, self.width))
+        opacity = to_opacity(frame, self.cropping)
+        size = self.height, self.width
+        if picture.shape[:2] != size:
+            self.scaled = True
+            picture = fit_within(picture, size)
+            opacity = None if opacity is None else fit_within(opacity, size)
+        return ShownFrame(time, picture, opacity)

@@ -125,8 +125,12 @@ def read_image_tensor(path: Path) -> Tensor:
 
 
 def read_opaque(path: Path) -> Frame:
-    """Read an image, composited over grey. Transparent pixels often hide the erased background."""
-    image, opacity = images.read_image(path), read_opacity(path)
+    """Read an image, composited over grey."""
+    return over_grey(images.read_image(path), read_opacity(path))
+
+
+def over_grey(image: Frame, opacity: Frame | None) -> Frame:
+    """Composite a frame over grey. Transparent pixels often hide the erased background."""
     if opacity is None:
         return image
     share = opacity / np.float32(255)

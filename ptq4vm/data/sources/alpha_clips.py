@@ -18,6 +18,7 @@ from ptq4vm.data.sources.image_folders import ImageClips, check_layers, check_sa
 from ptq4vm.data.sources.true_alpha import read_alpha
 from ptq4vm.data.sources.videos import Videos
 from ptq4vm.types import MattingClip
+from ptq4vm.video.frames import Frame
 from ptq4vm.video.listing import is_video
 
 _PORTRAIT_SIZE = (288, 512)
@@ -45,6 +46,7 @@ class AlphaVideos(ClipSource):
         self._people = Videos().use_entries(root, clips, settings)
         mattes = [clip._replace(path=clip.alpha[0]) for clip in clips]
         self._alpha = Videos().use_entries(root, mattes, settings)
+        self._people.flatten, self._alpha.flatten = _colors, _alpha
 
     claims_are_within = Videos.claims_are_within
 
@@ -71,6 +73,15 @@ class AlphaVideos(ClipSource):
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
         """Return the color video and the alpha video."""
         return self._people.files(index, start, stop) + self._alpha.files(index, start, stop)
+
+
+def _colors(frame: Frame, opacity: Frame | None) -> Frame:
+    return frame
+
+
+def _alpha(frame: Frame, opacity: Frame | None) -> Frame:
+    """Return a frame of an alpha video: its grey levels, or the fourth channel of a cutout."""
+    return frame if opacity is None else opacity[..., None].repeat(3, axis=2)
 
 
 class Portraits(ClipSource):

@@ -28,7 +28,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-import av
 import numpy as np
 from filelock import FileLock
 from numpy.typing import NDArray
@@ -44,7 +43,7 @@ from ptq4vm.utils.downloads import GoneError, Report, SourceError, fetch_file, f
 from ptq4vm.utils.files import cache_folder, temporary_path
 from ptq4vm.video import Frame
 from ptq4vm.video.images import IMAGE_SUFFIXES
-from ptq4vm.video.packets import open_stream
+from ptq4vm.video.packets import open_alpha_decoder, open_stream
 
 ADDRESS = "https://raw.githubusercontent.com"
 LIST = Path(__file__).with_name("public.tsv")
@@ -312,15 +311,9 @@ def _cut(
 
 
 def _frames_with_alpha(path: Path) -> Iterator[Any]:
-    """Yield the frames of a VP8 video using libvpx. FFmpeg's built-in decoder drops alpha."""
-    try:
-        decoder = av.CodecContext.create("libvpx", "r")
-    except ValueError as error:
-        raise PTQ4VMError(
-            "This build of PyAV can't read alpha, since it lacks libvpx. Install the one from "
-            "PyPI: pip install --force-reinstall --only-binary av av"
-        ) from error
+    """Yield the decoded frames of a WebM video with alpha."""
     with open_stream(path) as (container, stream):
+        decoder = open_alpha_decoder(stream)
         for packet in container.demux(stream):
             yield from decoder.decode(packet)
 

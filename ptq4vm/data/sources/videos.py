@@ -1,7 +1,7 @@
 """The source for videos and frame folders without alpha, with cached cut detection."""
 
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -15,6 +15,7 @@ from ptq4vm.data.scan.files import (
     cover_crop_clip,
     named_below,
     normalize_name,
+    over_grey,
     read_opaque,
     require_folder,
     to_floats,
@@ -44,6 +45,8 @@ _SEARCHED = 40
 """Cost of seeking to one sequence and checking it for cuts, in sequentially scanned frames."""
 _FIRST_FRAMES = 16
 """Number of leading frames that are faster to decode than seeking to the end for a frame count."""
+Flatten = Callable[[Frame, Frame | None], Frame]
+"""Function that makes an RGB frame of a video's frame and its alpha, which is None if opaque."""
 
 
 class Shots(NamedTuple):
@@ -160,6 +163,7 @@ class Videos(ClipSource):
         self.names = [clip.name for clip in clips]  # type: ignore[assignment]  # no longer patterns
         self.own_sizes = False  # if True, resize each clip to its working size, not to ``size``
         self.kept_size: tuple[int, int] | None = None  # clips of this size aren't resized
+        self.flatten: Flatten = over_grey
         self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
         self._readers: dict[int, VideoReader] = {}
         self._counts: dict[int, int] = {}
@@ -233,7 +237,8 @@ class Videos(ClipSource):
         clip = self._clip(index)
         if isinstance(clip, list):
             return map(read_opaque, clip[start:stop])
-        return clip.sample(start, stop)
+        sampled = clip.sample_with_opacity(start, stop)
+        return (self.flatten(frame, opacity) for _, frame, opacity in sampled)
 
     def read(self, index: int, start: int, stop: int) -> MattingClip:
         """Return frames [start, stop) of a clip."""
@@ -245,7 +250,7 @@ class Videos(ClipSource):
         self.check_range(index, start, stop)
         clip = self._clip(index)
         if isinstance(clip, VideoReader):
-            return _decode(clip, start, stop)
+            return _decode(clip, self._frames(index, start, stop), start, stop)
         if self.used_entries[index].kind != "photograph":
             return (to_floats(frame).contiguous() for frame in self._frames(index, start, stop))
         longest = _WORKING_SIDE if self.own_sizes and not self.kept_size else _PHOTOGRAPH_SIDE
@@ -260,13 +265,19 @@ class Videos(ClipSource):
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:
         """Return the video file, or the files of these frames of a folder."""
         clip = self._clip(index)
-        return named_below(self.root, clip[start:stop] if isinstance(clip, list) else [clip.path])
+        if isinstance(clip, list):
+            return named_below(self.root, clip[start:stop])
+        ((name, path),) = named_below(self.root, [clip.path])
+        # Names are part of cache keys, and a cache may hold these frames with their hidden pixels.
+        return [(f"{name} with alpha" if clip.transparent else name, path)]
 
 
-def _decode(reader: VideoReader, start: int, stop: int) -> Iterator[Tensor]:
+def _decode(
+    reader: VideoReader, frames: Iterable[Frame], start: int, stop: int
+) -> Iterator[Tensor]:
     """Yield frames [start, stop) of a video as (1, 3, H, W) floats with square pixels."""
     decoded = 0
-    for src in map(to_floats, reader.sample(start, stop)):
+    for src in map(to_floats, frames):
         if abs(reader.pixel_aspect - 1) > 0.01:
             size = (src.shape[-2], max(1, round(src.shape[-1] * reader.pixel_aspect)))
             src = functional.interpolate(src, size, mode="bilinear", antialias=True).clamp(0, 1)

@@ -175,9 +175,9 @@ def test_interlaced_video_may_change_its_size(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "alpha", "is_told"), [
-    ("a.mov", 0, True), ("a.mov", 255, False), ("a.webm", 0, True),
+    ("a.mov", 0, True), ("a.mov", 255, False), ("a.webm", 0, True), ("a.webm", 255, False),
 ])  # fmt: skip
-def test_a_note_tells_that_the_transparency_of_a_video_is_ignored(tmp_path, name, alpha, is_told):
+def test_a_note_tells_that_a_video_is_transparent(tmp_path, name, alpha, is_told):
     with open_writer(tmp_path / name, (16, 16), alpha=True) as writer:
         writer.write(np.full((16, 16, 4), alpha, np.uint8))
     assert ("alpha channel" in " ".join(open_frames(tmp_path / name).notes)) == is_told

@@ -281,7 +281,7 @@ def test_the_working_directory_is_filled_and_causes_no_warning(footage, tmp_path
     with warnings.catch_warnings(action="error", category=UserWarning):
         fetch(footage, tmp_path)
         data = VideoMattingDataModule(Path(), seq_length=2, cache_dir=tmp_path / "cache")
-        assert len(data.describe()) == 2
+        assert not any(line.startswith("skipped") for line in data.describe())
         assert len(list(data.val_dataloader())) == 2
 
 

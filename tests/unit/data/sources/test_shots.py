@@ -78,13 +78,13 @@ def test_cuts_in_folders_of_images_are_looked_for_where_sequences_lie(tmp_path):
 def test_a_video_is_looked_through_once(tmp_path, monkeypatch):
     path = write_shots(tmp_path / "v" / "a.avi", 9, 8)
     sampled = []
-    sample = VideoReader.sample
+    sample = VideoReader.sample_with_opacity
 
     def counted(reader, start, stop):
         sampled.append(reader.path.name)
         yield from sample(reader, start, stop)
 
-    monkeypatch.setattr(VideoReader, "sample", counted)
+    monkeypatch.setattr(VideoReader, "sample_with_opacity", counted)
 
     def shots(cache="renamed"):
         source = Videos(tmp_path / "v").open(DataSettings(cache_dir=tmp_path / cache))
