@@ -1,5 +1,6 @@
 """Ranges of the layers' output channels. Exports need them for runtimes with integer outputs."""
 
+from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
@@ -28,14 +29,14 @@ def measure_outputs(network: MattingModel, clips: Iterable[Tensor]) -> OutputRan
         clips: this process's clips, (T, 3, H, W) each; only the first few are used.
 
     Returns:
-        None if no export could use the ranges: outputs are quantized already, or activations have
-        fewer than 8 bits.
+        The ranges, in the order in which the layers run. None if no export could use them: outputs
+        are quantized already, or activations have fewer than 8 bits.
     """
     layers = quantized_layers(network)
     has_fewer_bits = any(layer.activation_spec.bits < 8 for layer in layers.values())
     if network.qconfig.placement != "deploy" or has_fewer_bits:
         return None
-    seen: dict[str, list[Tensor]] = {name: [] for name in layers}
+    seen: dict[str, list[Tensor]] = defaultdict(list)
 
     def observe(name: str, layer: QuantizedLayer, inputs: tuple[Tensor], output: Tensor) -> None:
         values = layer.as_map(output)
@@ -46,13 +47,12 @@ def measure_outputs(network: MattingModel, clips: Iterable[Tensor]) -> OutputRan
             hooks.enter_context(layer.register_forward_hook(partial(observe, name)))
         for clip in islice(clips, max(1, _SEQUENCES // distributed.world_size())):
             network.unroll(clip[None, :_FRAMES].to(network.runs_on))
-    extremes = {name: torch.stack(values) for name, values in seen.items() if values}
+    extremes = {name: torch.stack(values) for name, values in seen.items()}
     of_processes = distributed.gather(extremes)
     ranges = {}
-    for name in layers:
-        if values := [each[name] for each in of_processes if name in each]:
-            lowest, highest = torch.cat(values).aminmax(dim=0)
-            ranges[name] = [_rounded(lowest), _rounded(highest)]
+    for name in seen:
+        lowest, highest = torch.cat([each[name] for each in of_processes]).aminmax(dim=0)
+        ranges[name] = [_rounded(lowest), _rounded(highest)]
     return ranges
 
 

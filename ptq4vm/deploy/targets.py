@@ -18,12 +18,21 @@ def require_executable(network: MattingModel, target: Target) -> None:
         raise PTQ4VMError(f"{target.title} can't run this model as integers: {problem}")
 
 
+def gets_output_grids(network: MattingModel, target: Target) -> bool:
+    """Return whether the export turns the network's placement ``deploy`` into ``full``."""
+    has_ranges = network.output_ranges is not None and network.qconfig.placement == "deploy"
+    return has_ranges and target.output_grids
+
+
 def target_violations(network: MattingModel, target: Target) -> Iterator[str]:
     """Yield why a target doesn't execute a network as integers, with remedies."""
+    if gets_output_grids(network, target):  # only models with 8-bit activations have ranges
+        return
     layers = quantized_layers(network)
     remedy = f"Calibrate again with {target_options(target.name)}."
     if layers and network.qconfig.placement not in target.placements:
-        yield f"its placement is {network.qconfig.placement}. {remedy}"
+        missing = "outputs" if network.qconfig.placement == "deploy" else "inputs"
+        yield f"it has no grids for the layers' {missing}. {remedy}"
     for name, layer in layers.items():
         for quantizer in layer.activation_quantizers:
             spec = quantizer.spec

@@ -21,7 +21,7 @@ from ptq4vm.types import FrameModel, MattingOutput, NetworkFacts, RecurrentState
 from ptq4vm.utils.values import to_builtin
 
 OutputRanges = dict[str, list[list[float]]]
-"""By the name of a layer, the lowest and the highest values of its output channels."""
+"""The lowest and the highest values of the output channels, by layer, in the order of a frame."""
 
 
 @dataclass(frozen=True)

@@ -73,6 +73,8 @@ class QuantizedLayer(nn.Module, ABC):
     """
     input_scale: Tensor | None
     """Per-channel divisor of the shifted input, shaped like ``input_shift``."""
+    output_scale: Tensor | None
+    """Per-channel factor after the output's grid, (C, 1, 1) or (C,). Only exports set it."""
     enough_sequences = 1
     """With fewer calibration sequences than this, input scales leave headroom for unseen scenes."""
 
@@ -113,6 +115,7 @@ class QuantizedLayer(nn.Module, ABC):
         shape = self._input_scale_shape(layer)
         self.register_buffer("input_shift", None if shape is None else torch.zeros(shape))
         self.register_buffer("input_scale", None if shape is None else torch.ones(shape))
+        self.register_buffer("output_scale", None)
         self.input_padding = (0, 0, 0, 0)
         """Padding applied to the input before it is shifted: (left, right, top, bottom)."""
         self.scales_input = self.shifts_input = False
@@ -170,6 +173,14 @@ class QuantizedLayer(nn.Module, ABC):
         _find_scaling(self)
         self.weight_quantizer.restart_(self.weight)
 
+    @torch.no_grad()
+    def scale_output_(self, factors: Tensor) -> None:
+        """Multiply the output channels by positive factors, (C,). The integer weights stay."""
+        by_row = factors.view_as(self.weight_quantizer.scale)
+        self.weight.mul_(by_row)
+        self.weight_quantizer.absorb_(by_row)
+        self.bias.mul_(factors)
+
     def read_from_(self, source: LearnedScaleFakeQuantize) -> None:
         """Make the layer expect an input that is already shifted, scaled and quantized.
 
@@ -201,7 +212,9 @@ class QuantizedLayer(nn.Module, ABC):
         x = self._add_codes(x, weight) if self.adds_codes else self._add_values(x, weight)
         if self.activation is not None:
             x = self.activation(x)
-        return x if self.output_quantizer is None else self.output_quantizer(x)
+        if self.output_quantizer is not None:
+            x = self.output_quantizer(x)
+        return x if self.output_scale is None else x * self.output_scale
 
     @property
     def adds_codes(self) -> bool:
@@ -236,7 +249,7 @@ class QuantizedLayer(nn.Module, ABC):
         """Reshape an input or output of the layer to a feature map, (B, C, h, w)."""
 
     @abstractmethod
-    def _for_each_output(self, values: Tensor) -> Tensor:
+    def for_outputs(self, values: Tensor) -> Tensor:
         """Reshape (out channels,) to broadcast against the output."""
 
     def _add_codes(self, x: Tensor, codes: Tensor) -> Tensor:
@@ -261,8 +274,8 @@ class QuantizedLayer(nn.Module, ABC):
         else:
             x = self.input_quantizer.codes(x)
         x = self.multiply(x, codes, bias=None)
-        step = self._for_each_output(self.accumulator_scale())
-        bias = self._for_each_output(self.bias)
+        step = self.for_outputs(self.accumulator_scale())
+        bias = self.for_outputs(self.bias)
         if self.output_quantizer is None:
             return x.mul_(step).add_(bias)
         # Round the bias to the accumulator scale, since kernels add it as a 32-bit integer.
@@ -417,7 +430,7 @@ class QuantizedConv2d(QuantizedLayer):
     def as_map(self, x: Tensor) -> Tensor:  # noqa: D102
         return x
 
-    def _for_each_output(self, values: Tensor) -> Tensor:
+    def for_outputs(self, values: Tensor) -> Tensor:  # noqa: D102
         return values.reshape(-1, 1, 1)
 
     def _plain(self) -> nn.Conv2d:
@@ -435,7 +448,7 @@ class QuantizedLinear(QuantizedLayer):
         # Put all rows into one map, since the first dimension may be windows or tokens, not frames.
         return x.reshape(1, -1, 1, x.shape[-1]).permute(0, 3, 1, 2)
 
-    def _for_each_output(self, values: Tensor) -> Tensor:
+    def for_outputs(self, values: Tensor) -> Tensor:  # noqa: D102
         return values
 
     def _plain(self) -> nn.Linear:

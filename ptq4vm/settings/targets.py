@@ -18,6 +18,8 @@ class Target:
     """Supported placements of quantizers; the first is the default for calibration."""
     channel_grids: bool = False
     """True if integer depthwise convolutions support per-channel scales of the input."""
+    output_grids: bool = False
+    """True if integer layers need quantized outputs. The export adds them to placement deploy."""
     zero_points: bool = True
     """True if activations may have a zero point; otherwise the grid must be symmetric."""
     saturates: bool = False
@@ -98,16 +100,23 @@ class Target:
 _ALL_PLACEMENTS: tuple[Placement, ...] = ("deploy", "full", "paper")
 TARGETS: Mapping[str, Target] = {
     # ONNX Runtime fuses integer kernels only if input, weight and output are all quantized.
-    "onnxruntime": Target("ONNX Runtime", ("full",), saturates=True),
+    "onnxruntime": Target("ONNX Runtime", ("full",), output_grids=True, saturates=True),
     "openvino": Target("OpenVINO", ("deploy", "full"), channel_grids=True, saturates=True),
     "tensorrt": Target(
         "TensorRT", ("deploy", "full"), zero_points=False, refused=REFUSED["tensorrt"]
     ),
     # XNNPACK, like ONNX Runtime, multiplies integers only between quantized tensors.
     "litert": Target(
-        "LiteRT", ("full",), refused=REFUSED["litert"], suffix=".tflite", always_exported=True
+        "LiteRT",
+        ("full",),
+        output_grids=True,
+        refused=REFUSED["litert"],
+        suffix=".tflite",
+        always_exported=True,
     ),
-    "executorch": Target("ExecuTorch", ("full",), refused=REFUSED["executorch"], suffix=".pte"),
+    "executorch": Target(
+        "ExecuTorch", ("full",), output_grids=True, refused=REFUSED["executorch"], suffix=".pte"
+    ),
     "qonnx": Target(
         "QONNX", _ALL_PLACEMENTS, channel_grids=True, is_runtime=False, refused=REFUSED["qonnx"]
     ),

@@ -54,6 +54,7 @@ def _choose_channels(codes: Tensor) -> list[int]:
 
 def _keep_outputs_(layer: Any, channels: list[int]) -> None:
     _select_(layer, ("codes", "weight_scale", "weight_zero_point", "bias", "bias_scale"), channels)
+    _select_(layer, ("output_scale",), channels)
 
 
 def _keep_inputs_(layer: Any, channels: list[int]) -> None:

@@ -19,7 +19,7 @@ from torch.export import Dim
 
 from ptq4vm.deploy.onnx.exact_sizes import ExactSizes, SameSizes
 from ptq4vm.deploy.onnx.missing_functions import MissingFunctions
-from ptq4vm.deploy.passes.few_channels import FewChannels
+from ptq4vm.deploy.passes.few_channels import faster_functions
 from ptq4vm.deploy.passes.simplify import rename, set_nodes
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.tracing.export import describe_error, errors_only
@@ -64,10 +64,10 @@ def trace_to(
 
 @contextmanager
 def _resizing(options: ExportOptions) -> Iterator[None]:
-    fixed_size, for_openvino = not options.dynamic_size, options.graph_target == "openvino"
+    fixed_size = not options.dynamic_size
     with (
         ExactSizes() if fixed_size else nullcontext(),
-        FewChannels(fixed_size) if for_openvino else nullcontext(),
+        faster_functions(options),
         SameSizes() if fixed_size else nullcontext(),  # the last one sees each call first
     ):
         yield

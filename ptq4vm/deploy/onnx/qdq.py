@@ -65,6 +65,8 @@ class IntegerLayer(nn.Module):
     """Subtracted from the channels of the padded input, (C, 1, 1) or (C,); None if it is 0."""
     input_gain: Tensor | None
     """Factor for each input channel, shaped like ``input_shift``; None if it is 1."""
+    output_scale: Tensor | None
+    """Factor for each output channel, after its grid; None if it is 1."""
 
     grid: Callable[[LearnedScaleFakeQuantize], nn.Module] = IntegerGrid
     """Makes the quantizers of input and output."""
@@ -98,6 +100,7 @@ class IntegerLayer(nn.Module):
         self.register_buffer("input_shift", layer.input_shift if layer.shifts_input else None)
         scaled_by = layer.input_scale if layer.scales_input else None
         self.register_buffer("input_gain", None if scaled_by is None else 1 / scaled_by)
+        self.register_buffer("output_scale", layer.output_scale)
         self.input_grid = None
         if layer.input_quantizer is not None:
             self.input_grid = self.grid(layer.input_quantizer)
@@ -115,7 +118,9 @@ class IntegerLayer(nn.Module):
         x = self.multiply(x)
         if self.activation is not None:
             x = self.activation(x)
-        return x if self.output_grid is None else self.output_grid(x)
+        if self.output_grid is not None:
+            x = self.output_grid(x)
+        return x if self.output_scale is None else x * self.output_scale
 
     def multiply(self, x: Tensor) -> Tensor:
         """Return the convolution or matrix product of x, with the bias."""

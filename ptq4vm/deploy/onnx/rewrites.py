@@ -6,13 +6,16 @@ import onnx
 
 from ptq4vm.deploy.onnx.dead_channels import drop_dead_channels_
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rvm_tail import with_fast_tail
-from ptq4vm.deploy.passes import simplify
+from ptq4vm.deploy.onnx.rvm_tail import can_rewrite_tail, rewrite_tail_
+from ptq4vm.deploy.passes import channels_last, simplify
 from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
+from ptq4vm.deploy.passes.output_grids import add_output_grids_, measured_ranges
 from ptq4vm.deploy.passes.splitting import split_convolutions
 from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
+from ptq4vm.deploy.targets import gets_output_grids
 from ptq4vm.graph import fold_batch_norm_, quantized_layers
 from ptq4vm.models.base import MattingModel
+from ptq4vm.quantizers import QuantizedConv2d
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import find_target
 
@@ -22,7 +25,19 @@ def as_written(network: MattingModel, target: str) -> MattingModel:
 
     These rewrites round at other points than the calibrated model. All later ones are exact.
     """
-    return with_fast_tail(network, target)
+    adds_grids = bool(target) and gets_output_grids(network, find_target(target))
+    has_fast_tail = can_rewrite_tail(network, target, adds_grids)
+    if not adds_grids and not has_fast_tail:
+        return network
+    written = copy.deepcopy(network).cpu()
+    ranges = measured_ranges(written) if adds_grids else {}  # before layers get other names
+    if target != "executorch":  # only there do integer linear layers need output grids
+        ranges = {layer: ranges[layer] for layer in ranges if isinstance(layer, QuantizedConv2d)}
+    if has_fast_tail:
+        rewrite_tail_(written, target)
+    if adds_grids:
+        add_output_grids_(written, ranges)
+    return written
 
 
 def exportable(
@@ -53,9 +68,12 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
     simplify.scale_before_concat(model)
     if options.graph_target == "onnxruntime":
         simplify.align_channels(model)
-        simplify.quantize_before_concat(model)
-        simplify.quantize_before_pooling(model)
         simplify.repeat_sums(model)
+        simplify.move_codes(model)
+        if simplify.nodes_of(model, "QuantizeLinear"):  # float layers have another layout
+            channels_last.transpose_joining_maps(model)
+            channels_last.repeat_along_rows(model)
+            channels_last.average_by_products(model)
     elif options.graph_target == "openvino":
         split_convolutions(model)
         if options.dynamic_size:

@@ -10,6 +10,7 @@ from torch.nn import functional as F
 
 from ptq4vm.deploy.onnx.new_layers import rectified_layer
 from ptq4vm.deploy.onnx.qdq import IntegerGrid
+from ptq4vm.deploy.passes.output_grids import write_for_
 from ptq4vm.models.rvm_layers import apply_slope, gray, window_statistics
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantSpec
 
@@ -142,13 +143,13 @@ class _Reading(nn.Module):
         return self.grid(x if self.gain is None else x * self.gain)
 
 
-def quantize_refiner_(network: Any, spec: QuantSpec, in_strips: bool) -> None:
+def quantize_refiner_(network: Any, spec: QuantSpec, target: str) -> None:
     """Give the refiner integer layers; the last features are quantized once for both readers.
 
     Args:
         network: quantized RVM.
         spec: grid of the weights.
-        in_strips: use the form for OpenVINO, :class:`StripRefiner`.
+        target: name of the runtime.
     """
     refiner, projection = network.refiner, network.project_mat.conv
     layers = [layer for layer in refiner.conv if isinstance(layer, nn.Conv2d)]
@@ -156,11 +157,11 @@ def quantize_refiner_(network: Any, spec: QuantSpec, in_strips: bool) -> None:
         return  # calibration has quantized some of them
     ranges = [torch.tensor(values).view(-1, 1, 1) for values in network.refiner_ranges]
     ranges = [values.clamp(min=_LEAST_RANGE) for values in ranges]
+    step = network.decoder.decode0.conv
+    if target == "onnxruntime" and projection.input_quantizer and not projection.shifts_input:
+        step[-3].activation, step[-1] = step[-1], nn.Identity()
+        write_for_(step[-3], projection)
     slope = IntegerSlope(layers, ranges, projection, spec)
-    if in_strips:
-        network.refiner = StripRefiner(refiner.box_filter.weight, slope, spec)
-    else:
-        refiner.conv = slope
-        refiner.predict_slope = slope.forward
+    network.refiner = StripRefiner(refiner.box_filter.weight, slope, spec)
     if projection.input_quantizer is not None:
-        network.decoder.decode0.conv.append(_Reading(projection))
+        step.append(_Reading(projection))

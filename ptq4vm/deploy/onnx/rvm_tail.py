@@ -4,7 +4,6 @@ Both round at other points than the calibrated model. They change alpha a tenth 
 quantization does. They apply to models whose calibration has measured the refiner's ranges.
 """
 
-from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
@@ -22,21 +21,24 @@ _UPSAMPLING = ((0.75, 0.25, 0.0), (0.25, 0.75, 0.0), (0.0, 0.75, 0.25), (0.0, 0.
 """Bilinear upsampling weights of the coarse pixels -1, 0 and 1 for the fine pixels -1 to 2."""
 
 
+def can_rewrite_tail(network: MattingModel, target: str, adds_grids: bool) -> bool:
+    """Return whether this is a quantized RVM with a faster form in the target."""
+    if not _has_eight_bit_tail(network):
+        return False
+    has_output_grids = adds_grids or network.qconfig.placement == "full"
+    # In LiteRT, the float refiner is as fast.
+    return target == "openvino" or (target == "onnxruntime" and has_output_grids)
+
+
 @torch.no_grad()
-def with_fast_tail(model: MattingModel, target: str) -> MattingModel:
-    """Return a quantized RVM as a copy optimized for a runtime, and other networks unchanged."""
-    if not _has_eight_bit_tail(model):
-        return model
-    network: Any = deepcopy(model).cpu()
-    placement = network.qconfig.placement
+def rewrite_tail_(network: Any, target: str) -> None:
+    """Give a quantized RVM on the CPU the last layers that are fastest in a target."""
     step = network.decoder.decode0.conv
     is_shifted = step[0].shifts_input or step[3].shifts_input
-    if target == "openvino" and placement == "deploy" and not is_shifted:
-        network.decoder.decode0 = HalfSizeOutput(step, _weight_spec(network))
-    # In LiteRT, the float refiner is as fast.
-    if target == "openvino" or (target == "onnxruntime" and placement == "full"):
-        quantize_refiner_(network, _weight_spec(network), in_strips=target == "openvino")
-    return network  # type: ignore[no-any-return]
+    is_deploy = network.qconfig.placement == "deploy"
+    if is_deploy and not is_shifted:
+        network.decoder.decode0 = HalfSizeOutput(step, _weight_spec(network), target)
+    quantize_refiner_(network, _weight_spec(network), target)
 
 
 def _has_eight_bit_tail(network: MattingModel) -> bool:
@@ -69,7 +71,7 @@ class HalfSizeOutput(nn.Module):
         spec: grid of the weights.
     """
 
-    def __init__(self, layers: Any, spec: QuantSpec) -> None:
+    def __init__(self, layers: Any, spec: QuantSpec, target: str) -> None:
         super().__init__()
         first, second = layers[0], layers[3]
         features, colors = first.weight.split([first.weight.shape[1] - 3, 3], 1)
@@ -92,7 +94,11 @@ class HalfSizeOutput(nn.Module):
         self.grid = IntegerGrid(grid)
         self.gain = nn.Buffer(1 / first.input_scale[:-3])
         self.color_gain = nn.Buffer(1 / first.input_scale[-3:])
-        second.read_from_(second.input_quantizer)
+        if target == "openvino":
+            second.read_from_(second.input_quantizer)
+        else:  # which needs a grid right before each layer, and a ReLU only with zero point 0
+            second.scales_input = False
+            self.pack.activation = None
         self.conv = nn.Sequential(*layers[3:])
 
     def forward(self, x: Tensor, src: Tensor) -> Tensor:

@@ -11,6 +11,8 @@ import onnx
 from onnx import NodeProto, TensorProto, numpy_helper
 from onnx.helper import get_node_attr_value, make_node
 
+_MOVING = ("Concat", "MaxPool", "Reshape", "Slice", "Transpose")
+
 
 class Links:
     """Snapshot of a graph's nodes and constants, indexed by tensor name."""
@@ -74,11 +76,19 @@ def set_nodes(model: onnx.ModelProto, nodes: list[NodeProto]) -> None:
     model.graph.node.extend(nodes)
 
 
+def replace_nodes(model: onnx.ModelProto, replacements: Mapping[str, list[NodeProto]]) -> None:
+    """Replace nodes, which are given by their first output."""
+    nodes = []
+    for node in model.graph.node:
+        nodes += replacements.get(node.output[0], [node])
+    set_nodes(model, nodes)
+
+
 def _insert_before(model: onnx.ModelProto, reader: NodeProto, node: NodeProto) -> None:
     model.graph.node.insert(list(model.graph.node).index(reader), node)
 
 
-def _shapes(model: onnx.ModelProto) -> dict[str, list[int]]:
+def infer_shapes(model: onnx.ModelProto) -> dict[str, list[int]]:
     """Return the shapes of all tensors by name, with 0 for dynamic sizes."""
     # Without the values of weights, which inference would copy several times.
     light = deepcopy(model)
@@ -86,11 +96,22 @@ def _shapes(model: onnx.ModelProto) -> dict[str, list[int]]:
         if len(tensor.dims) > 1 and tensor.data_type in (TensorProto.FLOAT, TensorProto.INT8):
             tensor.ClearField("raw_data")
     graph = onnx.shape_inference.infer_shapes(light, data_prop=True).graph
-    shapes = {
-        value.name: [dim.dim_value for dim in value.type.tensor_type.shape.dim]
-        for value in (*graph.input, *graph.value_info, *graph.output)
-    }
-    return defaultdict(lambda: [0, 0], shapes)
+    shapes: dict[str, list[int]] = defaultdict(lambda: [0, 0])
+    for value in (*graph.input, *graph.value_info, *graph.output):
+        shapes[value.name] = [dim.dim_value for dim in value.type.tensor_type.shape.dim]
+    # ONNX forgets all sides after a crop to a dynamic size, although the channels stay.
+    constants = Links(model).constants
+    for node in nodes_of(model, "Slice"):
+        source, result = shapes[node.input[0]], shapes[node.output[0]]
+        if _is_crop(node, constants) and len(source) == len(result) == 4:
+            result[:2] = source[:2]
+    return shapes
+
+
+def _is_crop(slicing: NodeProto, constants: Mapping[str, Any]) -> bool:
+    """Return whether a Slice cuts only rows and columns."""
+    axes = constants.get(slicing.input[3]) if len(slicing.input) > 3 else None
+    return axes is not None and bool(np.all(axes >= 2))
 
 
 def _is_dense(conv: NodeProto) -> bool:
@@ -102,7 +123,7 @@ def drop_whole_slices(model: onnx.ModelProto) -> None:
 
     With constant sizes, crops to an input's size often keep everything.
     """
-    shapes = _shapes(model) if nodes_of(model, "Slice") else {}
+    shapes = infer_shapes(model) if nodes_of(model, "Slice") else {}
     constants = Links(model).constants
     outputs = {value.name for value in model.graph.output}
     for node in nodes_of(model, "Slice"):
@@ -159,7 +180,7 @@ def scale_before_concat(model: onnx.ModelProto) -> None:
     Runtimes can then quantize each part where it is computed. A part that is upsampled is scaled
     before.
     """
-    shapes = _shapes(model) if nodes_of(model, "Mul") else {}
+    shapes = infer_shapes(model) if nodes_of(model, "Mul") else {}
     links = Links(model)
     for node in nodes_of(model, "Mul"):
         concat = links.sole(node.input[0], "Concat")
@@ -173,6 +194,8 @@ def scale_before_concat(model: onnx.ModelProto) -> None:
         for position, (name, channel_scale) in enumerate(parts):
             reader = concat
             input_index = position
+            while (crop := links.sole(name, "Slice")) and _is_crop(crop, links.constants):
+                name = crop.input[0]
             if resize := links.sole(name, "Resize"):
                 reader = resize
                 input_index = 0
@@ -191,7 +214,7 @@ def align_channels(model: onnx.ModelProto, multiple: int = 4) -> None:
     The padding repeats channels, with weights of 0. ONNX Runtime reads aligned inputs in place. It
     copies other inputs for each kernel position, which takes twice the time (seen in 1.32).
     """
-    shapes = _shapes(model)
+    shapes = infer_shapes(model)
     links = Links(model)
     for conv in nodes_of(model, "Conv"):
         concat: NodeProto | None = conv
@@ -219,41 +242,43 @@ def align_channels(model: onnx.ModelProto, multiple: int = 4) -> None:
         weight.input[0] = store(model, f"{weight.input[0]}_filled", filled_codes)
 
 
-def quantize_before_concat(model: onnx.ModelProto) -> None:
-    """Quantize the inputs of Concat too, on the grid of its output.
+def move_codes(model: onnx.ModelProto) -> None:
+    """Quantize before the operators that only select or move values, instead of after them.
 
-    Concatenating int8 takes a quarter of the time of float32.
+    Bytes are a quarter of the work. Values that were just dequantized from the same grid keep their
+    codes.
     """
-    _quantize_before(model, "Concat")
-
-
-def quantize_before_pooling(model: onnx.ModelProto) -> None:
-    """Quantize the input of MaxPool too, on the grid of its output.
-
-    The largest code is the code of the largest value, and int8 takes a quarter of the time.
-    """
-    _quantize_before(model, "MaxPool")
-
-
-def _quantize_before(model: onnx.ModelProto, operator: str) -> None:
-    """Quantize the inputs of an operator that only selects values, if its output is quantized."""
     links = Links(model)
+
+    def grid_of(node: NodeProto) -> list[Any]:
+        return [links.constants[name].tolist() for name in node.input[1:]]
+
+    def codes_of(name: str, quantize: NodeProto, nodes: list[NodeProto]) -> str:
+        """Add the nodes that compute a tensor on a quantizer's grid, and return its name."""
+        source = links.made_by.get(name, NodeProto())
+        if source.op_type == "DequantizeLinear" and grid_of(source) == grid_of(quantize):
+            return source.input[0]
+        if source.op_type in _MOVING and links.reads[name] == 1:
+            node = NodeProto(op_type=source.op_type, input=source.input, attribute=source.attribute)
+            maps = node.input[:] if node.op_type == "Concat" else node.input[:1]
+            node.input[: len(maps)] = [codes_of(each, quantize, nodes) for each in maps]
+        else:
+            node = make_node("QuantizeLinear", [name, *quantize.input[1:]], [])
+        node.name = f"{quantize.output[0]}_{len(nodes)}"
+        node.output.append(node.name)
+        nodes.append(node)
+        return node.name
+
+    replacements = {}
     for quantize in nodes_of(model, "QuantizeLinear"):
-        node = links.sole(quantize.input[0], operator)
-        grid = quantize.input[1:]
-        if node is None:
-            continue
-        # The grid's constants may come behind the node, but not behind its reader.
-        model.graph.node.remove(node)
-        for position, name in enumerate(node.input):
-            codes = f"{node.output[0]}_codes_{position}"
-            values = f"{node.output[0]}_values_{position}"
-            to_codes = make_node("QuantizeLinear", [name, *grid], [codes], name=codes)
-            to_values = make_node("DequantizeLinear", [codes, *grid], [values], name=values)
-            _insert_before(model, quantize, to_codes)
-            _insert_before(model, quantize, to_values)
-            node.input[position] = values
-        _insert_before(model, quantize, node)
+        source = links.made_by.get(quantize.input[0], NodeProto())
+        if source.op_type in _MOVING and links.constants[quantize.input[1]].size == 1:
+            nodes: list[NodeProto] = []
+            codes_of(quantize.input[0], quantize, nodes)
+            nodes[-1].output[0] = quantize.output[0]
+            replacements[quantize.output[0]] = nodes
+    replace_nodes(model, replacements)
+    drop_unread(model)
 
 
 def repeat_sums(model: onnx.ModelProto) -> None:
@@ -285,6 +310,7 @@ def unshare_constants(model: onnx.ModelProto) -> None:
         if shared := constants.get(node.input[0]):
             model.graph.initializer.add().CopyFrom(shared)
             model.graph.initializer[-1].name = node.output[0]
+            constants[node.output[0]] = shared
             model.graph.node.remove(node)
 
 

@@ -4,7 +4,7 @@ import onnx
 from onnx import NodeProto
 from onnx.helper import get_node_attr_value
 
-from ptq4vm.deploy.passes.simplify import Links, nodes_of, set_nodes, store
+from ptq4vm.deploy.passes.simplify import Links, nodes_of, replace_nodes, store
 
 _VECTOR = 16
 """Floats in an AVX-512 vector. Halves that don't fill a vector are slower than the copy."""
@@ -34,8 +34,7 @@ def split_convolutions(model: onnx.ModelProto) -> None:
             nodes[-1].output[0] = output
         replacements[split.output[0]] = nodes
     # The nodes that were copied are dropped later, since nothing reads them.
-    nodes = [new for node in model.graph.node for new in replacements.get(node.output[0], [node])]
-    set_nodes(model, nodes)
+    replace_nodes(model, replacements)
 
 
 def _copy_rows(

@@ -1,0 +1,131 @@
+"""Exact passes for ONNX Runtime, which stores the maps around integer layers with channels last.
+
+It moves its transposes through most operators, until they cancel. These passes remove what
+stops them, and write operators so that they are fast in that layout.
+"""
+
+from typing import Any
+
+import numpy as np
+import onnx
+from onnx import NodeProto
+
+from ptq4vm.deploy.passes.simplify import (
+    Links,
+    infer_shapes,
+    nodes_of,
+    parse_nodes,
+    replace_nodes,
+    set_nodes,
+    store,
+)
+
+_FEW = 8
+"""With fewer channels, a map is faster with channels first."""
+_MANY = 64
+"""With this many channels, starting the loop over a pixel's channels takes little of its time."""
+
+_ANY_LAYOUT = {
+    "Add", "Clip", "Concat", "DequantizeLinear", "Div", "HardSigmoid", "HardSwish", "LeakyRelu",
+    "MaxPool", "Mul", "Pad", "QuantizeLinear", "Relu", "Resize", "Sigmoid", "Slice", "Split", "Sub",
+    "Tanh",
+}  # fmt: skip
+"""Operators through which ONNX Runtime moves a transpose."""
+
+# The reshapes hide the first transpose, which ONNX Runtime would cancel against the second.
+_TO_LAST = """
+    planes = Reshape (map, planes_shape)
+    rows = Transpose <perm = [0, 2, 1]> (planes)
+    shape = Shape (map)
+    shape_last = Gather (shape, order)
+    pixels = Reshape (rows, shape_last)
+    result = Transpose <perm = [0, 3, 1, 2]> (pixels)
+"""
+_AVERAGE = """
+    pixels = Transpose <perm = [0, 2, 3, 1]> (x)
+    rows = Reshape (pixels, rows_shape)
+    shape = Shape (rows)
+    count = Gather (shape, second)
+    divisor = Cast <to = 1> (count)
+    share = Reciprocal (divisor)
+    shares = Expand (share, count)
+    means = MatMul (shares, rows)
+    y = Reshape (means, means_shape)
+"""
+_ROW = """
+    shape = Shape (x)
+    width = Gather (shape, last)
+    row = Expand (values, width)
+"""
+
+
+def transpose_joining_maps(model: onnx.ModelProto) -> None:
+    """Give channels last to the maps that join those of integer layers, such as recurrent states.
+
+    Otherwise the result has channels first, and so have all maps up to the next layer. Resizing
+    them takes three times as long.
+    """
+    links = Links(model)
+    shapes = infer_shapes(model)
+    integer_biases = {name for name, values in links.constants.items() if values.dtype == np.int32}
+    are_last: set[str] = set()
+    transposed: dict[str, str] = {}
+    nodes: list[NodeProto] = []
+    for node in model.graph.node:
+        if node.op_type == "Conv":
+            bias = links.made_by.get(node.input[-1], NodeProto())
+            if not integer_biases.isdisjoint(bias.input):
+                are_last.update(node.output)
+        elif node.op_type in _ANY_LAYOUT and not are_last.isdisjoint(node.input):
+            are_last.update(node.output)
+            for position, name in enumerate(node.input):
+                if name in are_last or name in links.constants or len(shapes[name]) != 4:
+                    continue
+                if name not in transposed:
+                    sizes = {"planes_shape": [0, 0, -1], "order": [0, 2, 3, 1]}
+                    nodes += _fill(model, _TO_LAST, f"{name}_last", {"map": name}, **sizes)
+                    transposed[name] = nodes[-1].output[0]
+                node.input[position] = transposed[name]
+        nodes.append(node)
+    set_nodes(model, nodes)
+
+
+def average_by_products(model: onnx.ModelProto) -> None:
+    """Write global averages as matrix products over the pixels, which need no transpose."""
+    shapes = infer_shapes(model)
+    replacements = {}
+    for node in nodes_of(model, "GlobalAveragePool"):
+        x, y = node.input[0], node.output[0]
+        if len(shape := shapes[x]) == 4 and shape[1] >= _FEW:
+            sizes = {"rows_shape": [0, -1, shape[1]], "means_shape": [0, shape[1], 1, 1]}
+            replacements[y] = _fill(model, _AVERAGE, y, {"x": x, "y": y}, second=[1], **sizes)
+    replace_nodes(model, replacements)
+
+
+def repeat_along_rows(model: onnx.ModelProto) -> None:
+    """Repeat per-channel constants for a whole row, so that one loop covers many pixels."""
+    constants = Links(model).constants
+    shapes = infer_shapes(model)
+    replacements = {}
+    for node in (*nodes_of(model, "Mul"), *nodes_of(model, "Sub")):
+        values = constants.get(node.input[1], np.zeros(()))
+        is_per_channel = values.shape[1:] == (1, 1) and _FEW <= len(values) < _MANY
+        if is_per_channel and len(shape := shapes[node.input[0]]) == 4 and shape[3] != 1:
+            names = {"x": node.input[0], "values": node.input[1]}
+            nodes = _fill(model, _ROW, node.output[0], names, last=[3])
+            node.input[1] = nodes[-1].output[0]
+            replacements[node.output[0]] = [*nodes, node]
+    replace_nodes(model, replacements)
+
+
+def _fill(
+    model: onnx.ModelProto, template: str, prefix: str, names: dict[str, str], **constants: Any
+) -> list[NodeProto]:
+    """Return the nodes of a template, with these names of tensors. All others get the prefix."""
+    for name, value in constants.items():
+        store(model, f"{prefix}_{name}", value)
+    nodes = parse_nodes(template)
+    for new in nodes:
+        for side in (new.input, new.output):
+            side[:] = [names.get(name, f"{prefix}_{name}") for name in side]
+    return nodes
