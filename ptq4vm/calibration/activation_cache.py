@@ -110,7 +110,7 @@ class ActivationCache:
             for state_number, state in enumerate(states):
                 self.store.write(f"first/state{state_number}", sequence, state)
 
-    def reach(self, block: Block) -> None:
+    def advance_to(self, block: Block) -> None:
         """Run the networks up to a block, then run the teacher's block to get the targets."""
         self.run_up_to(block)
         self._run_over_all(block.name, "float")

@@ -268,7 +268,7 @@ def _measure(
     total = len(todo)
     for position, block in enumerate(partition(teacher)):
         with disable_quantization(quantized_layers(teacher).values()):
-            cache.reach(block)
+            cache.advance_to(block)
         for name in block_layers(teacher, block):
             for bits, network in networks.items():
                 if (name, bits) in todo:

@@ -2,11 +2,11 @@
 
 * BIQ: ``biq/method.py`` has the equation and the loss, and ``biq/module.py`` runs the fit.
   ``solver`` initializes a block with GPTQ. ``retraining`` trains new weights for several blocks,
-  for low-bit activations. ``biq/plan.py`` assigns the blocks to epochs, and ``biq/stages.py`` runs
-  a block or a retrained part.
+  for low-bit activations. ``biq/plan.py`` assigns the blocks to epochs.
 * GAC and OFA: ``gac/method.py`` has the equation and the loss, and ``gac/module.py`` runs the fit.
 * ``slim`` distills a slim decoder, before BIQ and GAC.
-* ``fitting`` has the Lightning code that all phases share. It contains none of the method.
+* ``base.py`` has the LightningModule that all phases extend, and ``fitting`` its helpers. They
+  contain none of the method.
 
 The learned parameters are defined in ``layers.py`` and ``weights.py`` of :mod:`ptq4vm.quantizers`.
 All phases follow these rules:

@@ -79,7 +79,7 @@ def merge(values: Mapping[str, Result]) -> dict[str, Result]:
     return {name: value for shard in gather(values) for name, value in shard.items()}
 
 
-def together(work: Callable[[], Result]) -> Result:
+def run_on_all_ranks(work: Callable[[], Result]) -> Result:
     """Run ``work`` on every rank. If one rank fails, raise on all ranks to avoid a deadlock.
 
     Raises:
@@ -101,27 +101,27 @@ def together(work: Callable[[], Result]) -> Result:
 
 
 def run_on_main(work: Callable[..., Any], *arguments: Any) -> None:
-    """Run ``work`` on rank 0 while the other ranks wait. See :func:`together` for errors."""
-    together(lambda: work(*arguments) if rank() == 0 else None)
+    """Run ``work`` on rank 0 while the others wait. See :func:`run_on_all_ranks` for errors."""
+    run_on_all_ranks(lambda: work(*arguments) if rank() == 0 else None)
 
 
 def broadcast_from_main(work: Callable[..., Result], *arguments: Any) -> Result:
-    """Run ``work`` on rank 0 and broadcast its result. See :func:`together` for errors.
+    """Run ``work`` on rank 0 and broadcast its result. See :func:`run_on_all_ranks` for errors.
 
     Use this to check for files that rank 0 writes. An NFS client caches a failed lookup for up to a
     minute, so other machines might not see a new file.
     """
-    result = together(lambda: work(*arguments) if rank() == 0 else None)
+    result = run_on_all_ranks(lambda: work(*arguments) if rank() == 0 else None)
     return gather(result)[0]  # type: ignore[return-value]
 
 
 def main_process_first(work: Callable[[], Result]) -> Result:
     """Run ``work`` on rank 0 first, so that the other ranks can reuse the files it writes.
 
-    See :func:`together` for errors.
+    See :func:`run_on_all_ranks` for errors.
     """
-    result = together(lambda: work() if rank() == 0 else None)
-    others = together(lambda: work() if rank() > 0 else None)
+    result = run_on_all_ranks(lambda: work() if rank() == 0 else None)
+    others = run_on_all_ranks(lambda: work() if rank() > 0 else None)
     return others if rank() > 0 else result  # type: ignore[return-value]
 
 
@@ -133,15 +133,15 @@ def leave() -> None:
         distributed.destroy_process_group()
 
 
-def introduce(jointly: bool = True) -> None:
+def register_ranks(joint_work: bool = True) -> None:
     """Exchange process names, so that a dead rank can be reported later; a collective call.
 
     Args:
-        jointly: Begin joint work, which lasts until :func:`end_joint_work` or :func:`leave`. If
+        joint_work: Begin joint work, which lasts until :func:`end_joint_work` or :func:`leave`. If
             rank 0 exits during joint work, the other ranks on its machine are killed.
     """
     global _joint
-    _joint += jointly
+    _joint += joint_work
     _known[:] = gather(this_process())
     if world_size() > 1:
         atexit.unregister(_end_joint_run)
@@ -151,7 +151,7 @@ def introduce(jointly: bool = True) -> None:
 
 
 def end_joint_work() -> None:
-    """End the joint work that the last :func:`introduce` began."""
+    """End the joint work that the last :func:`register_ranks` began."""
     global _joint
     _joint = max(0, _joint - 1)
 
@@ -192,7 +192,7 @@ def _end_joint_run() -> None:
 def exit_with_parent() -> None:
     """Make a rank that Lightning launched exit when its parent, rank 0, dies.
 
-    After :func:`introduce`, this applies only during joint work.
+    After :func:`register_ranks`, this applies only during joint work.
     """
     # Skip torchrun, which also sets RANK and terminates its workers itself.
     if int(os.environ.get("LOCAL_RANK", 0)) > 0 and "RANK" not in os.environ:
@@ -292,3 +292,6 @@ def _wait_for_end(processes: Sequence[str], seconds: float) -> None:
 
 def _dead_ranks() -> list[int]:
     return [number for number, process in enumerate(_known) if is_running(process) is False]
+
+
+together, introduce = run_on_all_ranks, register_ranks

@@ -1,4 +1,4 @@
-"""Less noise: no advertisements of Lightning, and only relevant warnings, each printed once."""
+"""Silence Lightning's startup messages and expected warnings, and print other warnings once."""
 
 import logging
 import os
@@ -27,17 +27,25 @@ _EXPECTED_WARNINGS = (
     "compute.. method of metric .* was called before",  # on a rank without a clip
     "AccumulateGrad node's stream does not match",  # Lightning builds DDP on a side stream
     "LightningCLI's args parameter is intended",  # it always gets them
+    "isinstance.treespec, LeafSpec",  # Lightning's use of PyTorch
 )
 
 
 @contextmanager
-def quiet_lightning() -> Iterator[None]:
-    """Silence what Lightning says of every trainer; a run makes one for each of its steps."""
-    loggers = [logging.getLogger(name) for name in _LOGGERS]
-    levels = [logger.level for logger in loggers]
+def ignore_expected_warnings() -> Iterator[None]:
+    """Ignore the warnings of Lightning and PyTorch that every fit causes, and that are harmless."""
     with warnings.catch_warnings():
         for message in _EXPECTED_WARNINGS:
             warnings.filterwarnings("ignore", message=f".*{message}")
+        yield
+
+
+@contextmanager
+def quiet_lightning() -> Iterator[None]:
+    """Silence the startup messages of every Trainer, and expected warnings."""
+    loggers = [logging.getLogger(name) for name in _LOGGERS]
+    levels = [logger.level for logger in loggers]
+    with ignore_expected_warnings():
         warnings.filterwarnings("ignore", category=FutureWarning)
         for logger in loggers:
             logger.setLevel(logging.WARNING)

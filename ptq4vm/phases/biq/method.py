@@ -10,7 +10,7 @@ V are the AdaRound variables of the weights, and s the activation scales.
 loop, and :class:`~ptq4vm.phases.BlockReconstructionModule` as a Lightning fit.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, zip_longest
@@ -62,6 +62,8 @@ class StepLosses(NamedTuple):
 
 class BlockReconstruction:
     """BIQ of one block: :meth:`begin`, optimizer steps on :meth:`losses`, and :meth:`end`.
+
+    One object serves a block from its beginning to its end.
 
     Args:
         block: block of the quantized network; its layers are changed in place.
@@ -116,6 +118,72 @@ class BlockReconstruction:
             solver.solve()
         return nearest_loss
 
+    def losses(self, index: Tensor | slice, progress: float) -> StepLosses:
+        """Return the losses of a step.
+
+        Args:
+            index: indices of the sequences in the batch.
+            progress: fraction of the block's steps that are done, in [0, 1].
+        """
+        settings = self.settings
+        inputs = self._inputs(index)
+        # Round the weights once per step, not per frame. Their gradient sums over the frames.
+        with (
+            dropping(range_quantizers(self.layers), settings.drop_prob),
+            cached_weights(self.layers),
+        ):
+            reconstruction = self.loss(inputs, index)
+        penalty = self._rounding_penalty(progress)
+        if penalty is None:
+            return StepLosses(reconstruction, reconstruction, rounding=None)
+        total = reconstruction + settings.rounding_weight * penalty
+        return StepLosses(total, reconstruction, rounding=penalty)
+
+    def loss(self, inputs: Sequence[Tensor], index: Tensor | slice) -> Tensor:
+        """Return ‖Q(x_q) − y‖², a scalar, for these inputs of the sequences ``index``."""
+        outputs = self.cache.run(self.block, "quantized", inputs, index)
+        targets = self.cache.targets(self.block, index)
+        self.terms = self.compare(outputs, targets)
+        return sum_terms(self.terms)
+
+    def end(self) -> tuple[Tensor, Tensor]:
+        """Harden the learned rounding; return the loss before and after hardening."""
+        soft_loss = self._score()
+        harden(self.layers)
+        return soft_loss, self._score()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a fit that resumes within this block restores, instead of calling `begin`.
+
+        These are the attributes that hold a tensor, a number or a string. A subclass that keeps
+        anything else overrides this method and :meth:`load_state_dict`.
+        """
+        return {
+            name: x for name, x in vars(self).items() if isinstance(x, Tensor | int | float | str)
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a :meth:`state_dict`, whose tensors are on the block's device."""
+        vars(self).update(state)
+
+    def _inputs(self, index: Tensor | slice) -> list[Tensor]:
+        """Return x_q. QDrop replaces a random fraction of its values by the float block's."""
+        inputs = self.cache.inputs(self.block, "quantized", index)
+        drop_prob = self.settings.drop_prob
+        if drop_prob == 0.0 or f"float/{self.block.inputs[0]}" not in self.cache.store:
+            return inputs
+        pairs = zip(inputs, self.cache.inputs(self.block, "float", index), strict=True)
+        return [torch.lerp(x, floats, random_mask(x, drop_prob).to(x.dtype)) for x, floats in pairs]
+
+    def _rounding_penalty(self, progress: float) -> Tensor | None:
+        """Return Σ (1 − |2 h(V) − 1|^β); None during the warm-up, or if no rounding has one."""
+        beta = annealed_beta(progress, self.settings.warmup)
+        if beta is None:
+            return None
+        of_layers = [layer.weight_quantizer.rounding.penalty(beta) for layer in self.layers]
+        penalties = [penalty for penalty in of_layers if penalty is not None]
+        return torch.stack(penalties).sum() if penalties else None
+
     def _scale_inputs(self, run: Callable[[], None], sequences: int) -> None:
         # Sort by size to balance the large layers across ranks.
         layers = sorted(self.layers, key=lambda layer: layer.weight.numel())
@@ -134,41 +202,6 @@ class BlockReconstruction:
         for first, scale in zip(others, scales, strict=False):
             readers = [first, *others[first]]
             set_input_scales(readers, [scale] * len(readers))
-
-    def losses(self, index: Tensor | slice, progress: float) -> StepLosses:
-        """Return the losses of a step.
-
-        Args:
-            index: indices of the sequences in the batch.
-            progress: fraction of the block's steps that are done, in [0, 1].
-        """
-        inputs = self.cache.inputs(self.block, "quantized", index)
-        float_inputs = None
-        if self.settings.drop_prob > 0.0 and f"float/{self.block.inputs[0]}" in self.cache.store:
-            float_inputs = self.cache.inputs(self.block, "float", index)
-        return block_step(
-            reconstruct=lambda mixed_inputs: self.loss(mixed_inputs, index),
-            layers=self.layers,
-            inputs=inputs,
-            float_inputs=float_inputs,
-            settings=self.settings,
-            progress=progress,
-        )
-
-    def end(self) -> tuple[Tensor, Tensor]:
-        """Harden the learned rounding; return the loss before and after hardening."""
-        soft_loss = self._score()
-        harden(self.layers)
-        return soft_loss, self._score()
-
-    def loss(self, inputs: Sequence[Tensor], index: Tensor | slice) -> Tensor:
-        """Return the block's scalar reconstruction loss on the given inputs."""
-        outputs = self.cache.run(self.block, "quantized", inputs, index)
-        return self._sum_terms(outputs, self.cache.targets(self.block, index))
-
-    def _sum_terms(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> Tensor:
-        self.terms = self.compare(outputs, targets)
-        return sum_terms(self.terms)
 
     def _synced_qparams(self, observer: Observer) -> tuple[Tensor, Tensor]:
         """Merge the observers of all ranks; return the scale and zero point from rank 0."""
@@ -209,6 +242,10 @@ class LayerReconstruction(BlockReconstruction):
             run_float=lambda: cache.run(block, "float", cache.inputs(block, "float", index), index),
             compare=self._sum_terms,
         )
+
+    def _sum_terms(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> Tensor:
+        self.terms = self.compare(outputs, targets)
+        return sum_terms(self.terms)
 
 
 @dataclass(frozen=True)
@@ -331,54 +368,7 @@ def find_ranges(
         run()
 
 
-def block_step(
-    reconstruct: Callable[[Sequence[Tensor]], Tensor],
-    layers: Sequence[QuantizedLayer],
-    inputs: Sequence[Tensor],
-    float_inputs: Sequence[Tensor] | None,
-    settings: ReconstructionSettings,
-    progress: float,
-) -> StepLosses:
-    """Return the loss of one step: reconstruction with QDrop, plus the rounding penalty.
-
-    Args:
-        reconstruct: runs the block on inputs and returns its scalar reconstruction loss.
-        layers: the block's layers.
-        inputs: outputs of the preceding quantized blocks, (B, T, C, h, w) each.
-        float_inputs: outputs of the preceding float blocks; None leaves ``inputs`` unmixed.
-        settings: block reconstruction settings.
-        progress: fraction of the block's steps that are done, in [0, 1].
-    """
-    if settings.drop_prob > 0.0 and float_inputs is not None:
-        # Apply QDrop to the block input. dropping() below applies it to the block's quantizers.
-        pairs = zip(inputs, float_inputs, strict=True)
-        inputs = [_mix(quantized, floats, settings.drop_prob) for quantized, floats in pairs]
-    # Round the weights once per step, not per frame. Their gradient sums over the frames.
-    with dropping(range_quantizers(layers), settings.drop_prob), cached_weights(layers):
-        reconstruction = reconstruct(inputs)
-    beta = annealed_beta(progress, settings.warmup)
-    penalty = None if beta is None else _rounding_penalty(layers, beta)
-    if penalty is None:
-        return StepLosses(reconstruction, reconstruction, rounding=None)
-    total = reconstruction + settings.rounding_weight * penalty
-    return StepLosses(total, reconstruction, rounding=penalty)
-
-
-def _rounding_penalty(layers: Sequence[QuantizedLayer], beta: float) -> Tensor | None:
-    penalties = []
-    for layer in layers:
-        penalty = layer.weight_quantizer.rounding.penalty(beta)
-        if penalty is not None:
-            penalties.append(penalty)
-    return torch.stack(penalties).sum() if penalties else None
-
-
 def harden(layers: Iterable[QuantizedLayer]) -> None:
     """Switch the learned roundings from soft to hard, in place."""
     for layer in layers:
         layer.weight_quantizer.rounding.harden()
-
-
-def _mix(quantized: Tensor, floats: Tensor, drop_prob: float) -> Tensor:
-    """Replace a random fraction of the quantized values by float values (QDrop)."""
-    return torch.lerp(quantized, floats, random_mask(quantized, drop_prob).to(quantized.dtype))

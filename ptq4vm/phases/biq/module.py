@@ -1,22 +1,24 @@
 """BIQ as a Lightning fit that trains the blocks in execution order.
 
-``plan.py`` assigns one epoch to each block and several to a retrained part. ``stages.py`` has a
-class for each of the two. The hooks of :class:`BlockReconstructionModule` call the current stage,
-and are listed in the order in which Lightning calls them.
+``plan.py`` divides the fit into stages: a block gets one epoch, and a retrained part several. A
+block is run by a ``BlockReconstruction`` of ``method.py``, and a part by a ``Retraining``. Each has
+a ``begin``, the loss of a step, and an ``end``.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import lightning.pytorch as L
 import torch
-from torch import Generator, Tensor, nn
+from lightning.pytorch.utilities import move_data_to_device
+from torch import Tensor, nn
 
 from ptq4vm.calibration.activation_cache import ActivationCache
+from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.data.calibration.dataset import CalibrationSet
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
@@ -24,26 +26,38 @@ from ptq4vm.graph.float_model import describe_float_model
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
+from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.biq.method import (
     BlockReconstruction,
     LayerReconstruction,
+    StepLosses,
     compare_outputs,
     harden,
     prepare_layers,
 )
 from ptq4vm.phases.biq.plan import (
+    Stage,
     choose_parts,
     has_float_layers,
     plan_stages,
     warn_of_other_network,
     warn_of_settings,
 )
-from ptq4vm.phases.biq.stages import AnyStage, RetrainingStage, StagedPhase
-from ptq4vm.phases.fitting.custom_loader import read_loader
+from ptq4vm.phases.fitting.calibration_clips import (
+    CalibrationShard,
+    digest_tensors,
+    is_indices,
+    read_loader,
+    train_dataset,
+)
 from ptq4vm.phases.fitting.initial_model import latest_slim, load_slim_of
+from ptq4vm.phases.fitting.seeds import seeded
 from ptq4vm.phases.fitting.snapshot import substituted
+from ptq4vm.phases.losses import sum_terms
 from ptq4vm.phases.optimizers import (
     complete_optimizer_,
+    forget_parameters_,
+    has_moved_weights,
     make_optimizer,
     range_quantizers,
     report_unchanged_weights,
@@ -59,7 +73,7 @@ from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.keywords import BlockReconstructionKeywords
 from ptq4vm.settings.phases import BlockReconstructionSettings, left_out
 from ptq4vm.settings.targets import choose_quantizers
-from ptq4vm.types import CalibrationClip, MattingClip, MattingOutput
+from ptq4vm.types import CalibrationClip
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption, Unpack
 
@@ -69,22 +83,23 @@ else:
     QConfigOption = QConfig  # with a union, the parser would lose the options of its fields
 
 _MOVED_WEIGHTS = "ptq4vm_moved_weights"
+_RECONSTRUCTION = "ptq4vm_reconstruction"
 _SCORED_SEQUENCES = 2
 """Number of sequences for a block's logged losses: enough for a log, and cheap to run."""
 
 
-class BlockReconstructionModule(StagedPhase):
+class BlockReconstructionModule(PTQPhase):
     """Quantizes a network block by block against the float network's own blocks.
 
-    The defaults give our best model for the bits: the weights are solved, and each setting that is
-    left out comes from :mod:`ptq4vm.settings.defaults`. For QDrop, pass ``rounding="adaround"``.
+    The defaults give our best model for the bits: the weights are solved, and each unset
+    setting comes from :mod:`ptq4vm.settings.defaults`. For QDrop, pass ``rounding="adaround"``.
 
     Each epoch trains one block, so the phase sets the trainer's epochs. The hooks call
     :class:`~ptq4vm.phases.biq.method.BlockReconstruction`, which implements the method. Each step
     takes a batch of sequences. The datamodule's ``steps_per_epoch`` sets the epoch length.
 
-    The clips may also come from a DataLoader of tensors (B, T, 3, H, W) in [0, 1], of one size. It
-    is read once before the first block, and each block then takes as many steps as it has batches.
+    The clips may also come from a DataLoader of tensors (B, T, 3, H, W) in [0, 1], of one size. One
+    epoch of it is read before the first block. Each block takes as many steps as that had batches.
 
     With ``retrain_factor``, the blocks of a part learn together, for several epochs. A step then
     takes a frame or four crops for each sequence of the batch.
@@ -118,6 +133,7 @@ class BlockReconstructionModule(StagedPhase):
         (0.1, 0.015, 25)
     """
 
+    settings: BlockReconstructionSettings
     epoch_is = "block"
     log_name = "biq"
     takes_loader = True
@@ -157,6 +173,7 @@ class BlockReconstructionModule(StagedPhase):
         source = weights if isinstance(network, str) else None
         self._in_memory = [teacher] if source is None else []
         origin = quantized.float_model = describe_float_model(teacher, source, self._probe)
+        quantized.target = target
         self.save_settings(
             network=teacher.name,
             weights=origin["weights"],
@@ -170,86 +187,71 @@ class BlockReconstructionModule(StagedPhase):
         self._slim_model = [] if slim is None else [start]  # a list hides it from Lightning
         self._find_blocks()
         prepare_layers(quantized_layers(self.network).values(), options)
-        self._has_ended = False
-        self._loader_order: Tensor | None = None
-        """Order of the clips of a DataLoader; None with a datamodule."""
         self._make_plan(qconfig)
 
-    def defaults(self) -> Values:  # noqa: D102
-        return self._defaults | single_frames(self.model_bits, self._teacher[0])
+        # The state of a fit.
+        self._cache: ActivationCache | None = None
+        self._clips: CalibrationShard | list[CalibrationClip] = []
+        """This rank's calibration clips."""
+        self.reconstruction: BlockReconstruction | None = None
+        """The reconstruction of the latest block, from its beginning until the next epoch."""
+        self._resumed_state: Mapping[str, Any] = {}
+        """The state of the reconstruction in the checkpoint from which the fit resumes."""
+        self._has_ended = False
+        """Whether the current stage has ended."""
+        self._moved_weights = False
+        """Whether the steps have changed any integer weight so far."""
 
-    def _make_plan(self, qconfig: QConfig) -> None:
-        parts = choose_parts(self.network, qconfig, self.settings)
-        parts = [part for part in parts if not has_float_layers(self.network, part.blocks)]
-        names = [block.name for block in self.learned_blocks]
-        self._stages = plan_stages(names, parts, self.settings.retrain_factor or 0)
-        self.retrainings = nn.ModuleDict()
-        for stage in self._stages:
-            if isinstance(stage, RetrainingStage):
-                self.retrainings[stage.part.name] = Retraining(stage.part, stage.layers(self))
-        self._retrained = [name for part in parts for name in part.blocks]
-        if parts:
-            self.epoch_is = "epoch"
+    # ---- the method, in the order in which Lightning calls it ------------------------------------
 
-    def _find_blocks(self) -> None:
-        self.blocks = partition(self.network)
-        layers = quantized_layers(self.network)
-        self.layers = {}
-        for block in self.blocks:
-            names = block_layers(self.network, block)
-            self.layers[block.name] = {name: layers[name] for name in names}
-        self.learned_blocks = tuple(block for block in self.blocks if self.layers[block.name])
+    def configure_optimizers(self) -> torch.optim.Optimizer | None:
+        """Return one Adam for the parameters of all blocks; None for round-to-nearest."""
+        if not self.settings.learns:
+            return None
+        layers = quantized_layers(self.network).values()
+        return make_optimizer(layers, self.settings, self._retrained_groups())
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Omit the blocks, because ``ddp_spawn`` can't pickle their functions."""
-        return {**super().__getstate__(), "blocks": (), "learned_blocks": ()}
+    def on_fit_start(self) -> None:
+        """Read the calibration clips into the activation cache."""
+        self._require_unlearned()
+        super().on_fit_start()
+        if self.retrainings:
+            complete_optimizer_(self.trainer.optimizers[0], self._retrained_groups())
+        self._clips, batch_size = self._read_clips()
+        float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
+        frames = (clip.src[0] for clip in self._clips)
+        self.network.refiner_ranges = measure_refiner(float_twin, frames)
+        self._cache = ActivationCache(
+            SequenceStore(Path(self.trainer.default_root_dir), len(self._clips), self.device),
+            self.network,
+            float_twin,
+            layers={block: list(named.values()) for block, named in self.layers.items()},
+            batch_size=batch_size,
+            float_sequences=None if self.settings.learns else _SCORED_SEQUENCES,
+        )
+        self._cache.read_clips(self._clips, edges=self.settings.solves)
+        if self.settings.solves:
+            self._cache.outlier_sequences = find_outlier_sequences(self._cache)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Rebuild the blocks after unpickling."""
-        super().__setstate__(state)  # type: ignore[no-untyped-call]
-        self._find_blocks()
+    def on_train_epoch_start(self) -> None:
+        """Begin the epoch's block or part, unless it is under way."""
+        self.reconstruction, self._has_ended = None, False
+        if self.settings.solver is not None:  # its random numbers must repeat on resume
+            torch.manual_seed(derive_seed(self.seed, self.current_epoch))
+        resumed_epoch, resumed_batches = self.resume_position
+        batches_done = resumed_batches if self.current_epoch == resumed_epoch else 0
+        if self.stage.part is None:
+            self._begin_block(batches_done)
+        elif self.current_epoch in (self.stage.epochs[0], resumed_epoch):
+            self._retraining_of(self.stage).begin(self.cache, self.seed)
+        self._set_learning_rates(self.current_epoch, batches_done)
 
-    def _unfold(self) -> None:
-        if self._is_finished:
-            super()._unfold()
-            self._find_blocks()
-
-    @property
-    def epochs(self) -> int:
-        """Number of epochs: one for each block that learns, or several for a retrained part."""
-        return sum(len(stage.epochs) for stage in self._stages)
-
-    @property
-    def learns(self) -> bool:
-        """Whether any parameter is trained; False for round-to-nearest."""
-        return self.settings.learns
-
-    def stage_at(self, epoch: int) -> AnyStage:
-        """Return the stage, a block or a retrained part, that an epoch trains."""
-        return next(stage for stage in self._stages if epoch in stage.epochs)
-
-    @property
-    def current_stage(self) -> AnyStage:
-        """The stage that the current epoch trains."""
-        return self.stage_at(self.current_epoch)
-
-    @property
-    def block(self) -> Block:
-        """The block of the current epoch, or the first block of a retrained part."""
-        return next(block for block in self.blocks if block.name == self.current_stage.blocks[0])
-
-    @property
-    def finished_layers(self) -> dict[str, QuantizedLayer]:
-        """The layers whose training ends with the current epoch, by name."""
-        is_last = self.current_epoch == self.current_stage.epochs[-1]
-        return self.current_stage.layers(self) if is_last else {}
-
-    @property
-    def reconstruction(self) -> BlockReconstruction:
-        """The reconstruction of the current epoch's block."""
+    def _begin_block(self, batches_done: int) -> None:
+        """Find the block's ranges and solve its weights, unless a resumed fit has done so."""
+        self.cache.advance_to(self.block)
         by_layer = self.settings.granularity == "layer"
         kind = LayerReconstruction if by_layer else self.reconstruction_class
-        return kind(
+        self.reconstruction = kind(
             self.block,
             self.cache,
             self.settings,
@@ -258,6 +260,265 @@ class BlockReconstructionModule(StagedPhase):
             shard=distributed.shard,
             compare=self.losses,
         )
+        quantizers = range_quantizers(self.reconstruction.layers)
+        if batches_done > 0 or any(quantizer.ready for quantizer in quantizers):
+            state = move_data_to_device(self._resumed_state, self.device)
+            self.reconstruction.load_state_dict(state)
+        else:
+            self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
+
+    def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
+        """Seed by step and rank: QDrop masks must repeat on resume, and differ between ranks."""
+        step_seed = derive_seed(self.seed, self.global_step)
+        torch.manual_seed(derive_seed(step_seed, distributed.rank()))
+
+    def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:
+        """Return the loss of the current block or part; the batch has indices of sequences."""
+        if not self.settings.learns:  # Lightning requires a loss, at least with several ranks
+            return torch.zeros((), device=self.device, requires_grad=True)
+        step, steps = self._position(self.current_epoch, batch_idx)
+        if self.reconstruction is None:
+            retraining = self._retraining_of(self.stage)
+            outputs, targets = retraining.run(step, len(batch))
+            terms = self.losses(outputs, targets)
+            loss = sum_terms(terms)
+            self._log_part(retraining, terms, loss)
+        else:
+            # The same outputs, terms and sum, plus the rounding penalty. A subclass can replace it.
+            index = batch // distributed.world_size()  # into this rank's shard
+            losses = self.reconstruction.losses(index, progress=step / steps)
+            loss = losses.total
+            self._log_block(self.reconstruction.terms, losses)
+        return loss
+
+    def losses(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> dict[str, Tensor]:
+        """Return the scalar terms of the reconstruction loss by name; a subclass can add terms.
+
+        Training minimizes their sum plus the rounding penalty. Each term is logged as ``biq/NAME``
+        or ``retrain/PART/NAME``. ``rec`` is the feature map term.
+
+        Args:
+            outputs: outputs of the quantized block, (B, T, C, h, w) each, with the recurrent state
+                last. For a retrained part, the feature maps that its loss compares.
+            targets: the corresponding outputs of the float block.
+        """
+        if self._cache is not None and self.stage.part is not None:
+            return self._retraining_of(self.stage).part.compare(outputs, targets)
+        return compare_outputs(outputs, targets)
+
+    def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
+        """End a stage together with its last step, so that no checkpoint comes between them."""
+        super().optimizer_step(*args, **kwargs)
+        self._end_stage()
+
+    def _end_stage(self) -> None:
+        """Fix the integer weights of the block or part, if this is its last batch."""
+        layers = self.finished_layers
+        if not (self.trainer.is_last_batch and layers) or self._has_ended:
+            return
+        self._has_ended = True
+        finished: list[nn.Module] = [*layers.values()]
+        if self.reconstruction is None:
+            retraining = self._retraining_of(self.stage)
+            retraining.end(layers, find_solver(self.settings.solver))
+            harden(layers.values())
+            finished.append(retraining)
+        else:
+            soft_loss, hard_loss = self.reconstruction.end()
+            self._moved_weights = self._moved_weights or has_moved_weights(layers.values())
+            self._log_block_end(soft_loss, hard_loss)
+        forget_parameters_(self.trainer.optimizers, finished)
+        if self.current_epoch + 1 == self.epochs:
+            frames = (clip.src for clip in self._clips)
+            self.network.output_ranges = measure_outputs(self.network, frames)
+
+    def on_train_batch_end(self, outputs: Any, batch: Tensor, batch_idx: int) -> None:
+        """Set the next learning rates, as a scheduler would."""
+        self._end_stage()  # a subclass may have replaced optimizer_step
+        if not self.trainer.is_last_batch:
+            self._set_learning_rates(self.current_epoch, batch_idx + 1)
+        elif self.current_epoch + 1 < self.epochs:
+            self._set_learning_rates(self.current_epoch + 1, 0)
+
+    def _set_learning_rates(self, epoch: int, batch_idx: int) -> None:
+        """Set all learning rates for a batch: its stage follows its schedule, the others have 0."""
+        optimizer, stage = self.trainer.optimizers[0], self._stage_at(epoch)
+        step, steps = self._position(epoch, batch_idx)
+        layers = list(self._layers_of(stage).values()) if stage.part is None else []
+        set_learning_rates(optimizer, layers, self.settings, step / steps if layers else 1.0)
+        for retraining in self._all_retrainings():
+            own_step = step if retraining.kind is stage.part else steps
+            retraining.set_learning_rates(optimizer, self.settings, own_step, steps)
+
+    def on_fit_end(self) -> None:
+        """Fold the learned parameters into the weights and write the quantized checkpoint."""
+        rate = self.settings.rounding_lr
+        is_explicit = self.settings.learn_rounding and rate != self._defaults["rounding_lr"]
+        if is_explicit and not (self._moved_weights or self._retrained):
+            report_unchanged_weights(self.trainer, "rounding_lr", rate)
+        solved = {"solved": True} if self.settings.solves else {}
+        self._save({"phase": "block_reconstruction", **solved})
+
+    # ---- blocks and stages -----------------------------------------------------------------------
+
+    def _find_blocks(self) -> None:
+        self.blocks = partition(self.network)
+        layers = quantized_layers(self.network)
+        self.layers: dict[str, dict[str, QuantizedLayer]] = {}
+        """The quantized layers, by block and name."""
+        for block in self.blocks:
+            names = block_layers(self.network, block)
+            self.layers[block.name] = {name: layers[name] for name in names}
+        self.learned_blocks = tuple(block for block in self.blocks if self.layers[block.name])
+
+    def _make_plan(self, qconfig: QConfig) -> None:
+        parts = choose_parts(self.network, qconfig, self.settings)
+        parts = [part for part in parts if not has_float_layers(self.network, part.blocks)]
+        names = [block.name for block in self.learned_blocks]
+        self._stages = plan_stages(names, parts, self.settings.retrain_factor or 0)
+        self.retrainings = nn.ModuleDict()
+        for stage in self._stages:
+            if stage.part is not None:
+                self.retrainings[stage.part.name] = Retraining(stage.part, self._layers_of(stage))
+        self._retrained = [name for part in parts for name in part.blocks]
+        if parts:
+            self.epoch_is = "epoch"
+
+    @property
+    def epochs(self) -> int:
+        """Number of epochs: one for each block that learns, or several for a retrained part."""
+        return sum(len(stage.epochs) for stage in self._stages)
+
+    @property
+    def stage(self) -> Stage:
+        """The block or the retrained part that the current epoch trains."""
+        return self._stage_at(self.current_epoch)
+
+    @property
+    def block(self) -> Block:
+        """The block of the current epoch, or the first block of a retrained part."""
+        name = self.stage.blocks[0]
+        return next(block for block in self.blocks if block.name == name)
+
+    @property
+    def finished_layers(self) -> dict[str, QuantizedLayer]:
+        """The layers whose training ends with the current epoch, by name."""
+        return self._layers_of(self.stage) if self.current_epoch == self.stage.epochs[-1] else {}
+
+    def _stage_at(self, epoch: int) -> Stage:
+        return next(stage for stage in self._stages if epoch in stage.epochs)
+
+    def _position(self, epoch: int, batch_idx: int) -> tuple[int, int]:
+        """Return the index of a batch within its stage, and the stage's number of batches."""
+        epochs = self._stage_at(epoch).epochs
+        batches = max(1, int(self.trainer.num_training_batches))
+        return (epoch - epochs[0]) * batches + batch_idx, len(epochs) * batches
+
+    def _layers_of(self, stage: Stage) -> dict[str, QuantizedLayer]:
+        return {name: layer for block in stage.blocks for name, layer in self.layers[block].items()}
+
+    def _retraining_of(self, stage: Stage) -> Retraining:
+        return next(each for each in self._all_retrainings() if each.kind is stage.part)
+
+    def _all_retrainings(self) -> list[Retraining]:
+        return cast(list[Retraining], [*self.retrainings.values()])
+
+    def _retrained_groups(self) -> list[dict[str, Any]]:
+        return [group for each in self._all_retrainings() for group in each.groups()]
+
+    # ---- data ------------------------------------------------------------------------------------
+
+    def defaults(self) -> Values:  # noqa: D102
+        return self._defaults | single_frames(self.model_bits, self._teacher[0])
+
+    def setup(self, stage: str) -> None:
+        """Warn about settings that have no effect, then prepare the data."""
+        if stage == "fit" and self.trainer.is_global_zero:
+            explicit = vars(self.settings).keys() - self.chosen.keys()
+            if self.reconstruction_class is not BlockReconstruction:
+                explicit.add("reconstruction_class")
+            warn_of_settings(self.settings, explicit, len(self._retrained))
+            has_default_factor = "retrain_factor" not in explicit
+            if not self._retrained and has_default_factor and self.qconfig is not None:
+                warn_of_other_network(self.network, self.qconfig, self.settings)
+        super().setup(stage)
+
+    def _read_clips(self) -> tuple[CalibrationShard | list[CalibrationClip], int]:
+        """Return this rank's calibration clips, and the size of a batch."""
+        data = self.matting_data
+        # A DataLoader that shuffles or augments must give a resumed fit the same clips.
+        with seeded(derive_seed(self.seed, distributed.rank())):
+            if data is not None and is_indices(train_dataset(self.trainer)):
+                return self._calibration_shard(), data.local_batch_size
+            teacher = self._make_teacher(self.teacher)
+            clips, batch_size = read_loader(self.trainer, teacher, self.seed, self.resume_position)
+        self._require_same_clips(digest_tensors(clip.src for clip in clips))
+        return clips, batch_size
+
+    @property
+    def cache(self) -> ActivationCache:
+        """The cache of the activations between blocks; only while a fit runs."""
+        if self._cache is None:
+            raise RuntimeError("activations are kept only during a fit")
+        return self._cache
+
+    def free_memory(self) -> None:
+        """Free the clips, the activation cache and the retraining data."""
+        super().free_memory()
+        for retraining in self._all_retrainings():
+            retraining.drop_data()
+        if self._cache is not None:
+            self._cache.store.close()
+        self._cache, self._clips, self.reconstruction = None, [], None
+
+    # ---- logging and validation ------------------------------------------------------------------
+
+    def _log_block(self, terms: Mapping[str, Tensor], losses: StepLosses) -> None:
+        named = {"rec": losses.reconstruction, **terms}
+        if losses.rounding is not None:
+            named["round"] = losses.rounding
+        logged = {f"biq/{name}": term for name, term in named.items()}
+        self._report_losses({**logged, "loss": losses.total})
+
+    def _log_block_end(self, soft_loss: Tensor, hard_loss: Tensor) -> None:
+        number = self.learned_blocks.index(self.block)
+        values = {"biq/block": number, "biq/soft": soft_loss, "biq/hard": hard_loss}
+        for name, value in values.items():
+            self.log(name, float(value), on_epoch=True, on_step=False, sync_dist=True, batch_size=1)  # type: ignore[arg-type]
+
+    def _log_part(self, retraining: Retraining, terms: Mapping[str, Tensor], loss: Tensor) -> None:
+        prefix = f"retrain/{retraining.kind.name}"
+        logged = {f"{prefix}/{name}": term for name, term in terms.items()}
+        self._report_losses({**logged, f"{prefix}/loss": loss, "loss": loss})
+        for name, group in retraining.groups_in(self.trainer.optimizers[0]).items():
+            rate = torch.tensor(group["lr"])  # Lightning copies numbers to the GPU
+            self.log(f"{prefix}/lr_{name}", rate)
+
+    def on_validation_start(self) -> None:
+        """Check that the network is calibrated, except during a fit."""
+        if not self.is_fitting:
+            super().on_validation_start()
+
+    @contextmanager
+    def _validation_mode(self) -> Iterator[None]:
+        """During a fit, run later blocks in float, and a part with its trainable layers."""
+        float_layers: list[QuantizedLayer] = []
+        learners: dict[str, nn.Module] = {}
+        if self.is_fitting:
+            epoch = -1 if self.trainer.sanity_checking else self.current_epoch
+            for stage in self._stages:
+                if stage.epochs[0] > epoch:
+                    float_layers += self._layers_of(stage).values()
+                elif stage.part is not None and self._retraining_of(stage).is_learning:
+                    learners |= self._retraining_of(stage).named_learners()
+        with (
+            disable_quantization(float_layers),
+            substituted(self.network, learners),
+            super()._validation_mode(),
+        ):
+            yield
+
+    # ---- checkpoints -----------------------------------------------------------------------------
 
     def fingerprint(  # noqa: D102
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
@@ -272,181 +533,12 @@ class BlockReconstructionModule(StagedPhase):
         chosen = import_choices([self.settings.rounding, self.settings.solver, range_method])
         return [*super()._classes(), self.reconstruction_class, *chosen]
 
-    def losses(self, outputs: tuple[Tensor, ...], targets: tuple[Tensor, ...]) -> dict[str, Tensor]:
-        """Return the scalar terms of the reconstruction loss by name; a subclass can add terms.
-
-        Training minimizes their sum plus the rounding penalty. Each term is logged as ``biq/NAME``
-        or ``retrain/PART/NAME``. ``rec`` is the feature map term.
-
-        Args:
-            outputs: outputs of the quantized block, (B, T, C, h, w) each, with the recurrent state
-                last. For a retrained part, the feature maps that its loss compares.
-            targets: the corresponding outputs of the float block.
-        """
-        if self._cache is None:  # no fit is running
-            return compare_outputs(outputs, targets)
-        return self.current_stage.compare(self, outputs, targets)
-
-    # ---- the fit, hook by hook -------------------------------------------------------------------
-
-    def setup(self, stage: str) -> None:
-        """Warn about settings that have no effect, then prepare the data."""
-        if stage == "fit" and self.trainer.is_global_zero:
-            stated = vars(self.settings).keys() - self.chosen.keys()
-            if self.reconstruction_class is not BlockReconstruction:
-                stated.add("reconstruction_class")
-            warn_of_settings(self.settings, stated, len(self._retrained))
-            if not self._retrained and "retrain_factor" not in stated and self.qconfig is not None:
-                warn_of_other_network(self.network, self.qconfig, self.settings)
-        super().setup(stage)
-
-    def configure_optimizers(self) -> torch.optim.Optimizer | None:
-        """Return one Adam for the parameters of all blocks; None for round-to-nearest."""
-        if not self.learns:
-            return None
-        layers = quantized_layers(self.network).values()
-        return make_optimizer(layers, self.settings, self._retrained_groups())
-
-    def on_fit_start(self) -> None:
-        """Open the activation cache and load the calibration sequences into it."""
-        quantizers = range_quantizers(quantized_layers(self.network).values())
-        has_learned = self.retrainings.state_dict() or any(each.ready for each in quantizers)
-        if self.trainer.ckpt_path is None and has_learned:
-            raise PTQ4VMError(
-                f"This {type(self).__name__} has learned some blocks already. Create a new one, "
-                "and pass ckpt_path to resume."
-            )
-        super().on_fit_start()
-        if self.retrainings:
-            complete_optimizer_(self.trainer.optimizers[0], self._retrained_groups())
-        clips: CalibrationSet | list[CalibrationClip]
-        if self.matting_data is None:
-            clips, batch_size = read_loader(self.trainer, self._make_teacher(self.teacher))
-            shard: Sequence[int] = range(len(clips))
-            self._loader_order = torch.randperm(
-                len(clips), generator=Generator().manual_seed(self.seed)
-            )
-        else:
-            clips = self.matting_data.calibration_set
-            batch_size = self.matting_data.local_batch_size
-            shard = distributed.shard(range(len(clips)))
-        store = SequenceStore(Path(self.trainer.default_root_dir), len(shard), self.device)
-        layers = {block: list(named.values()) for block, named in self.layers.items()}
-        float_twin = self._slim_model[0].to(self.device) if self._slim_model else self.teacher
-        frames = (clips[index].src[0] for index in shard)
-        self.network.refiner_ranges = measure_refiner(float_twin, frames)
-        self._cache = ActivationCache(
-            store,
-            self.network,
-            float_twin,
-            layers,
-            batch_size=batch_size,
-            float_sequences=None if self.learns else _SCORED_SEQUENCES,
-        )
-        self._cache.read_clips((clips[index] for index in shard), edges=self.settings.solves)
-        if self.settings.solves:
-            self._cache.outlier_sequences = find_outlier_sequences(self._cache)
-
-    def on_train_start(self) -> None:
-        """Set the first learning rates, before callbacks read them."""
-        self._set_learning_rates(*self.resume_position)
-
-    def on_train_epoch_start(self) -> None:
-        """Begin the epoch's stage, unless it is under way."""
-        self._has_ended = False
-        if self.settings.solver is not None:  # its random numbers must repeat on resume
-            torch.manual_seed(derive_seed(self.seed, self.current_epoch))
-        resumed_epoch, resumed_batches = self.resume_position
-        batches_done = resumed_batches if self.current_epoch == resumed_epoch else 0
-        self.current_stage.begin_epoch(self, batches_done)
-        self._set_learning_rates(self.current_epoch, batches_done)
-
-    def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
-        """Seed the random number generator for this step."""
-        # Seed by step and rank: QDrop masks must repeat on resume and differ between ranks.
-        step_seed = derive_seed(self.seed, self.global_step)
-        torch.manual_seed(derive_seed(step_seed, distributed.rank()))
-
-    def training_step(self, batch: Tensor, batch_idx: int) -> Tensor:
-        """Return the loss of the current block or retrained part."""
-        if not self.learns:
-            # Lightning requires a loss, at least with several ranks, so return a dummy.
-            return torch.zeros((), device=self.device, requires_grad=True)
-        if self._loader_order is not None:
-            batch = self._cached_sequences(self._loader_order, batch_idx)
-        return self.current_stage.loss(self, batch, batch_idx)
-
-    def _cached_sequences(self, order: Tensor, batch_idx: int) -> Tensor:
-        """Return the indices that stand for a batch of a DataLoader, whose clips are cached."""
-        size = self.cache.batch_size
-        first = (self.current_epoch * int(self.trainer.num_training_batches) + batch_idx) * size
-        places = torch.arange(first, first + size) % len(order)
-        return order[places] * distributed.world_size()  # as indices into the clips of all ranks
-
-    def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
-        """End a stage together with its last step, so that no checkpoint comes between them."""
-        super().optimizer_step(*args, **kwargs)
-        self._end_stage()
-
-    def _end_stage(self) -> None:
-        """End the stage once, if this is its last batch."""
-        is_due = self.trainer.is_last_batch and self.finished_layers
-        if is_due and not self._has_ended:
-            self._has_ended = True
-            self.current_stage.end(self)
-
-    def on_train_batch_end(self, outputs: Any, batch: Tensor, batch_idx: int) -> None:
-        """Set the next learning rates, as a scheduler would."""
-        self._end_stage()  # a subclass may have replaced optimizer_step
-        if not self.trainer.is_last_batch:
-            self._set_learning_rates(self.current_epoch, batch_idx + 1)
-        elif self.current_epoch + 1 < self.epochs:
-            self._set_learning_rates(self.current_epoch + 1, 0)
-
-    def on_fit_end(self) -> None:
-        """Fold the learned parameters into the weights and write the quantized checkpoint."""
-        has_chosen_rate = self.settings.learn_rounding and "rounding_lr" not in self.chosen
-        if has_chosen_rate and not (self._moved_weights or self._retrained):
-            report_unchanged_weights(self.trainer, "rounding_lr", self.settings.rounding_lr)
-        solved = {"solved": True} if self.settings.solves else {}
-        self._save({"phase": "block_reconstruction", **solved})
-
-    def free_memory(self) -> None:
-        """Free the activation cache and the retraining data."""
-        super().free_memory()
-        for retraining in self.retrainings.values():
-            retraining.drop_data()  # type: ignore[operator]
-        if self._cache is not None:
-            self._cache.store.close()
-            self._cache = None
-
-    # ---- validation between blocks ---------------------------------------------------------------
-
-    def on_validation_start(self) -> None:
-        """Check that the network is calibrated, except during a fit."""
-        if not self.is_fitting:
-            super().on_validation_start()
-
-    def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]
-        """Score the network; blocks that haven't started training run in float."""
-        float_layers: list[QuantizedLayer] = []
-        learners: dict[str, nn.Module] = {}
-        if self.is_fitting:
-            epoch = -1 if self.trainer.sanity_checking else self.current_epoch
-            for stage in self._stages:
-                if stage.epochs[0] > epoch:
-                    float_layers += stage.layers(self).values()
-            if epoch >= 0:
-                learners = self.current_stage.validated_layers(self)
-        with disable_quantization(float_layers), substituted(self.network, learners):
-            return super().validation_step(batch, batch_idx)
-
-    # ---- resuming --------------------------------------------------------------------------------
-
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Omit the rounding parameters of blocks that are finished or not yet started."""
         super().on_save_checkpoint(checkpoint)
         checkpoint[_MOVED_WEIGHTS] = self._moved_weights
+        if self.reconstruction is not None and not self._has_ended:
+            checkpoint[_RECONSTRUCTION] = self.reconstruction.state_dict()
         network = [*self._unfolded, self.network][0]
         for name, layer in quantized_layers(network).items():
             layer.shrink_state_(checkpoint["state_dict"], f"network.{name}.")
@@ -455,21 +547,31 @@ class BlockReconstructionModule(StagedPhase):
         """Harden the rounding of finished blocks, or of all blocks outside a fit."""
         super().on_load_checkpoint(checkpoint)
         self._moved_weights = checkpoint.get(_MOVED_WEIGHTS, False)
+        self._resumed_state = checkpoint.get(_RECONSTRUCTION, {})
         epoch = self.resume_position[0] if self.is_fitting else self.epochs
         for stage in self._stages:
             if stage.epochs[-1] < epoch:
-                harden(stage.layers(self).values())
+                harden(self._layers_of(stage).values())
 
-    # ---- helpers ---------------------------------------------------------------------------------
+    def _require_unlearned(self) -> None:
+        quantizers = range_quantizers(quantized_layers(self.network).values())
+        has_learned = self.retrainings.state_dict() or any(each.ready for each in quantizers)
+        if self.trainer.ckpt_path is None and has_learned:
+            raise PTQ4VMError(
+                f"This {type(self).__name__} has learned some blocks already. Create a new one, "
+                "and pass ckpt_path to resume."
+            )
 
-    def _retrained_groups(self) -> list[dict[str, Any]]:
-        return [group for each in self.retrainings.values() for group in each.groups()]  # type: ignore[operator]
+    def _unfold(self) -> None:
+        if self._unfolded:
+            super()._unfold()
+            self._find_blocks()
 
-    def _set_learning_rates(self, epoch: int, batch_idx: int) -> None:
-        """Set the learning rates for a batch; they are 0 for groups its stage doesn't train."""
-        # At the end of their schedules, all rates are 0.
-        optimizer = self.trainer.optimizers[0]
-        set_learning_rates(optimizer, [], self.settings, progress=1.0)
-        for retraining in self.retrainings.values():
-            retraining.set_learning_rates(optimizer, self.settings, step=1, steps=1)  # type: ignore[operator]
-        self.stage_at(epoch).set_learning_rates(self, epoch, batch_idx)
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the blocks, because ``ddp_spawn`` can't pickle their functions."""
+        return {**super().__getstate__(), "blocks": (), "learned_blocks": ()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Rebuild the blocks after unpickling."""
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        self._find_blocks()

@@ -2,16 +2,24 @@
 
 import warnings
 from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from torch import nn
 
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.biq.stages import AnyStage, BlockStage, RetrainingStage
 from ptq4vm.phases.retraining.part import Part
 from ptq4vm.phases.retraining.rvm import PARTS
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
+
+
+class Stage(NamedTuple):
+    """A block and its epoch, or a retrained part and its epochs."""
+
+    blocks: tuple[str, ...]
+    epochs: range
+    part: type[Part] | None = None
 
 
 def choose_parts(
@@ -31,7 +39,7 @@ def has_float_layers(network: MattingModel, blocks: Collection[str]) -> bool:
     return any(isinstance(module, nn.Conv2d) for module in modules)
 
 
-def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int) -> list[AnyStage]:
+def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int) -> list[Stage]:
     """Return the stages of a fit, in order.
 
     Args:
@@ -39,31 +47,31 @@ def plan_stages(blocks: Iterable[str], parts: Sequence[type[Part]], factor: int)
         parts: the retrained parts.
         factor: ``retrain_factor``.
     """
-    stages: list[AnyStage] = []
+    stages: list[Stage] = []
     for block in blocks:
         start = stages[-1].epochs.stop if stages else 0
         part = next((part for part in parts if block in part.blocks), None)
         if part is None:
-            stages.append(BlockStage((block,), range(start, start + 1)))
+            stages.append(Stage((block,), range(start, start + 1)))
         elif block == part.blocks[0]:
             epochs = range(start, start + part.epochs(factor))
-            stages.append(RetrainingStage(part.blocks, epochs, part))
+            stages.append(Stage(part.blocks, epochs, part))
     return stages
 
 
 def warn_of_settings(
-    settings: BlockReconstructionSettings, stated: Collection[str], retrained: int
+    settings: BlockReconstructionSettings, explicit: Collection[str], retrained: int
 ) -> None:
     """Warn about settings that retraining ignores, or needs and doesn't get.
 
     Args:
         settings: settings of the fit.
-        stated: settings that weren't left out, plus ``reconstruction_class`` if it is overridden.
+        explicit: explicit settings, plus ``reconstruction_class`` if it is overridden.
         retrained: number of retrained blocks.
     """
     if not retrained:
         for name in ("retrain_factor", *(f"retrain_{rate}" for rate in RETRAINING_RATES)):
-            if name in stated and getattr(settings, name) and settings.learns:
+            if name in explicit and getattr(settings, name) and settings.learns:
                 _warn(
                     f"{name} has no effect on this model. Retraining needs a retrain_factor, RVM "
                     "MobileNetV3, affine input grids of fewer than 8 bits, rounding solved, "
@@ -77,14 +85,14 @@ def warn_of_settings(
         "reconstruction_class": True,
     }
     for name in is_set:
-        if name in stated and is_set[name]:
+        if name in explicit and is_set[name]:
             _warn(
                 f"{name} has no effect in the {retrained} retrained blocks. To apply it to all "
                 "blocks, set retrain_factor to 0."
             )
     for name in RETRAINING_RATES:
         is_overridden = getattr(settings, f"retrain_{name}") is not None
-        if is_overridden and name in stated and f"retrain_{name}" not in stated:
+        if is_overridden and name in explicit and f"retrain_{name}" not in explicit:
             _warn(
                 f"{name} has no effect in the {retrained} retrained blocks. For these, set "
                 f"retrain_{name}."

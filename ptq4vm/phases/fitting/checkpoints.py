@@ -28,6 +28,8 @@ RESULTS = "ptq4vm_results"
 """State dict key under which a forked or spawned process returns its results."""
 TEACHER = "ptq4vm_teacher"
 """Key of a custom model's output on a fixed clip, which reveals changed code."""
+CLIPS = "ptq4vm_clips"
+"""Key of the digests of a DataLoader's clips, one for each rank."""
 INTERRUPTED = "ptq4vm_interrupted"
 """Key that marks a checkpoint saved by user code after an exception, possibly mid-step."""
 FORMAT_VERSION = 3

@@ -1,24 +1,30 @@
 """LightningModules that score matting networks on evaluation clips."""
 
-from contextlib import ExitStack
-from typing import Any, Self
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from typing import Any, Literal, Self
 
 import lightning.pytorch as L
 import torch
 from torch import Generator, Tensor
+from torchmetrics import MetricCollection
 
 from ptq4vm.data.masks import frames_for
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
+from ptq4vm.graph.teacher import folded_copy
 from ptq4vm.metrics import Protocol, Scoring, fidelity_metrics, matting_metrics
-from ptq4vm.models.base import at_scoring_ratio
+from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.devices import full_float32
+from ptq4vm.phases.fitting.batches import join_outputs, split_clips
 from ptq4vm.phases.fitting.checkpoints import without_imports
 from ptq4vm.phases.fitting.pictures import worst_frame
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState
 from ptq4vm.utils import distributed
+
+Comparison = Literal["truth", "float", "baseline"]
+"""The network against true alpha, the network against its teacher, the teacher against truth."""
 
 
 class _FullFloat32(L.Callback):
@@ -37,35 +43,62 @@ class _FullFloat32(L.Callback):
 
 
 class MattingModule(L.LightningModule):
-    """Runs and scores a matting network chunk by chunk, in validation, test and prediction.
+    """Runs and scores a matting network, in validation, test and prediction.
 
-    The recurrent state is carried between the chunks of a clip. Clips with true alpha get the five
+    A batch is a chunk of an evaluation clip, or whole clips as a tensor, (B, T, 3, H, W). The
+    recurrent state is carried between the chunks of a clip. Clips with true alpha get the five
     matting metrics. Clips with float alpha get :func:`~ptq4vm.metrics.fidelity_metrics`.
     Unannotated frames are skipped, see :class:`~ptq4vm.types.MattingClip`.
+
+    Scores are logged as ``test/mad``; with several DataLoaders, as ``test/loader_0/mad``.
 
     Args:
         network: float, quantized or exported network.
         scoring: ``float``, or ``png8`` to truncate mattes to 8 bits, as the reference code does.
-        protocol: metrics of tests, see :func:`ptq4vm.metrics.matting_metrics`.
+        protocol: metrics against true alpha, see :func:`ptq4vm.metrics.matting_metrics`.
+        teacher: float network. It mattes clips that lack float alpha, and is scored too, as
+            ``test/float/mad``.
     """
 
+    hooks_change_frames = False
+    """True if a custom hook may change the frames, which invalidates the cached float alpha."""
+
     def __init__(
-        self, network: FrameModel, scoring: Scoring = "float", protocol: Protocol = "lr"
+        self,
+        network: FrameModel,
+        scoring: Scoring = "float",
+        protocol: Protocol = "lr",
+        teacher: MattingModel | None = None,
     ) -> None:
         super().__init__()
+        matting_metrics(scoring, protocol=protocol)  # fail early on an unknown name
         self.network = network
         self.scoring = scoring
-        self.val_metrics = matting_metrics(scoring, prefix="val/")
-        self.val_fidelity = fidelity_metrics(scoring, prefix="val/")
-        self.test_metrics = matting_metrics(scoring, "test/", protocol)
-        self.test_fidelity = fidelity_metrics(scoring, prefix="test/")
+        self.protocol = protocol
+        # In a list, to hide the teacher from Lightning's checkpoints and optimizers.
+        self._teacher = [] if teacher is None else [folded_copy(teacher)]
         self._state: RecurrentState | None = None
-        self._previous: dict[str, tuple[Tensor, Tensor] | None] = {}
-        """Alpha and target of the last scored frame per comparison, for dtSSD across chunks."""
+        self._teacher_state: RecurrentState | None = None
+        self._metrics: dict[tuple[int, Comparison], MetricCollection] = {}
+        """Metrics of the running test or validation, by DataLoader and comparison."""
+        self._previous: dict[Comparison, tuple[Tensor, Tensor] | None] = {}
+        """Alpha and target of the last scored frame, for dtSSD across chunks."""
         self.per_frame: dict[str, dict[str, list[float]]] = {}
         """Values of each frame in the last test or validation, by clip and metric."""
+        self.float_per_frame: dict[str, dict[str, list[float]]] = {}
+        """Like :attr:`per_frame`, for the teacher."""
         self.pictures: dict[str, bytes] | None = None
         """Side-by-side image of each scored clip and its float alpha; None disables them."""
+
+    @property
+    def teacher(self) -> MattingModel:
+        """Float network with folded BatchNorm, on this module's device, if one was given."""
+        if not self._teacher:
+            raise AttributeError("teacher")
+        teacher = self._teacher[0]
+        if teacher.runs_on != self.device:  # even a no-op .to() visits every submodule
+            teacher.to(self.device)
+        return teacher
 
     @classmethod
     def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:  # type: ignore[override]
@@ -76,10 +109,152 @@ class MattingModule(L.LightningModule):
         checked = without_imports(checkpoint_path, kwargs)
         return super().load_from_checkpoint(checked, *args, **kwargs)
 
-    def use_protocol(self, protocol: Protocol) -> None:
-        """Use this protocol for the ground-truth metrics, in both test and validation."""
-        self.val_metrics = matting_metrics(self.scoring, "val/", protocol)
-        self.test_metrics = matting_metrics(self.scoring, "test/", protocol)
+    def forward(self, src: Tensor, state: RecurrentState | None = None) -> MattingOutput:
+        """Matte a clip (B, T, 3, H, W), RGB in [0, 1]."""
+        return self.network.unroll(src, state)
+
+    # ---- Lightning's hooks -----------------------------------------------------------------------
+
+    def configure_callbacks(self) -> list[L.Callback]:
+        """Return the callback that keeps GPUs from computing in less than float32."""
+        return [_FullFloat32()]
+
+    def on_validation_epoch_start(self) -> None:
+        """Forget the scores of the last epoch."""
+        self._metrics, self.per_frame, self.float_per_frame = {}, {}, {}
+
+    on_test_epoch_start = on_validation_epoch_start
+
+    def validation_step(  # type: ignore[override]
+        self, batch: Any, batch_idx: int, dataloader_idx: int = 0
+    ) -> MattingOutput | None:
+        """Score a batch, and return its mattes."""
+        with self._validation_mode():
+            return self._step(batch, dataloader_idx)
+
+    def test_step(  # type: ignore[override]
+        self, batch: Any, batch_idx: int, dataloader_idx: int = 0
+    ) -> MattingOutput | None:
+        """Score a batch, and return its mattes."""
+        return self._step(batch, dataloader_idx)
+
+    def predict_step(
+        self, batch: Any, batch_idx: int, dataloader_idx: int = 0
+    ) -> MattingOutput | None:
+        """Return the mattes of a batch."""
+        return join_outputs([self._matte(clip) for clip in split_clips(batch, self.network)])
+
+    def on_validation_epoch_end(self) -> None:  # noqa: D102
+        self._log_metrics("val", loaders=len(self.trainer.num_val_batches))
+
+    def on_test_epoch_end(self) -> None:  # noqa: D102
+        self._log_metrics("test", loaders=len(self.trainer.num_test_batches))
+
+    # ---- matting and scoring ---------------------------------------------------------------------
+
+    def _validation_mode(self) -> AbstractContextManager[None]:
+        """Return a context in which ``network`` is the model to validate; a fit may change it."""
+        return nullcontext()
+
+    def _step(self, batch: Any, loader: int) -> MattingOutput | None:
+        outputs = []
+        for clip in split_clips(batch, self.network):
+            if self._teacher:
+                clip = self.with_float_alpha(clip)
+                curves = self.float_per_frame.setdefault(clip.name, {})
+                self._compare(loader, "baseline", clip, clip.float_pha, clip.pha, curves)
+            output = self._matte(clip)
+            self.score(clip, output.pha, loader)
+            outputs.append(output)
+        return join_outputs(outputs)
+
+    def _matte(self, clip: MattingClip) -> MattingOutput:
+        frames = frames_for(self.network, clip)
+        layers = quantized_layers(self).values()  # none in an exported network
+        with cached_weights(layers), at_scoring_ratio(self.network, clip.downsample_ratio):
+            output: MattingOutput = self(frames, self._state if int(clip.start) > 0 else None)
+        self._state = output.state
+        return output._replace(pha=output.pha.clamp(0, 1))  # as in any written matte
+
+    def with_float_alpha(self, clip: MattingClip) -> MattingClip:
+        """Add the teacher's alpha to the next chunk, unless it has a valid cached alpha."""
+        if clip.float_pha is not None and not self.hooks_change_frames:
+            return clip
+        state = self._teacher_state if int(clip.start) > 0 else None
+        with at_scoring_ratio(self.teacher, clip.downsample_ratio):
+            output = self.teacher.unroll(frames_for(self.teacher, clip), state)
+        self._teacher_state = output.state
+        return clip._replace(float_pha=output.pha.clamp(0, 1))
+
+    def score(self, clip: MattingClip, pha: Tensor, loader: int = 0) -> None:
+        """Score the alpha of a chunk, (1, T, 1, H, W), against its true and its float alpha."""
+        if clip.pha is None and clip.float_pha is None:
+            raise PTQ4VMError(
+                f"{clip.name} has no true alpha to score against. Choose evaluation clips that "
+                "have it."
+            )
+        curves = self.per_frame.setdefault(clip.name, {})
+        self._compare(loader, "truth", clip, pha, clip.pha, curves)
+        self._compare(loader, "float", clip, pha, clip.float_pha, curves)
+        if self.pictures is not None and clip.float_pha is not None and int(clip.start) == 0:
+            self.pictures[clip.name] = worst_frame(clip.src[0], clip.float_pha[0], pha[0])
+
+    test_metrics = None
+
+    def _score_alpha(self, clip: MattingClip, pha: Tensor, *_: Any) -> None:
+        self.score(clip._replace(float_pha=None), pha)
+
+    def _compare(
+        self,
+        loader: int,
+        comparison: Comparison,
+        clip: MattingClip,
+        preds: Tensor | None,
+        target: Tensor | None,
+        curves: dict[str, list[float]],
+    ) -> None:
+        """Update the metrics with the frames of a chunk whose target is known.
+
+        Args:
+            loader: Index of the DataLoader.
+            comparison: What is compared.
+            clip: The chunk.
+            preds: Alpha, (1, T, 1, H, W); None if missing.
+            target: Target alpha of the same shape, NaN in unannotated frames; None if missing.
+            curves: Per-frame values by metric, extended in place.
+        """
+        if int(clip.start) == 0:
+            self._previous[comparison] = None
+        if preds is None or target is None:
+            return
+        annotated = target[0, :, 0, 0, 0].isfinite()
+        if not annotated.any():
+            return
+        preds, target = preds[0, annotated], target[0, annotated]
+        metrics = self._metrics_of(loader, comparison)
+        metrics.update(preds, target, previous=self._previous.get(comparison))
+        self._previous[comparison] = (preds[-1], target[-1])
+        for name, metric in metrics.items(keep_base=True):
+            curves.setdefault(name, []).extend(metric.latest.tolist())  # type: ignore[operator]
+
+    def _metrics_of(self, loader: int, comparison: Comparison) -> MetricCollection:
+        if (loader, comparison) not in self._metrics:
+            if comparison == "float":
+                metrics = fidelity_metrics(self.scoring)
+            else:
+                prefix = "float/" if comparison == "baseline" else ""
+                metrics = matting_metrics(self.scoring, prefix, self.protocol)
+            self._metrics[loader, comparison] = metrics.to(self.device)
+        return self._metrics[loader, comparison]
+
+    def _log_metrics(self, stage: str, loaders: int) -> None:
+        # compute() is a collective operation, so a rank without such clips calls it too.
+        used = {key for of_rank in distributed.gather([*self._metrics]) for key in of_rank}
+        for loader, comparison in sorted(used):
+            prefix = stage if loaders == 1 else f"{stage}/loader_{loader}"
+            values = self._metrics_of(loader, comparison).compute()
+            self.log_dict({f"{prefix}/{name}": value.float() for name, value in values.items()})
+        self._metrics = {}
 
     def gather_per_frame(self) -> dict[str, dict[str, list[float]]]:
         """Gather :attr:`per_frame` from all ranks; every rank must call this."""
@@ -90,108 +265,6 @@ class MattingModule(L.LightningModule):
                 for metric, values in curves.items():
                     clip.setdefault(metric, []).extend(values)
         return joined
-
-    def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callback that keeps GPUs from computing in less than float32."""
-        return [_FullFloat32()]
-
-    def forward(self, src: Tensor, state: RecurrentState | None = None) -> MattingOutput:
-        """Matte a clip (B, T, 3, H, W), RGB in [0, 1]."""
-        return self.network.unroll(src, state)
-
-    def _step(
-        self, clip: MattingClip, truth: Any | None, fidelity: Any | None
-    ) -> MattingOutput | None:
-        if clip.src.shape[1] == 0:  # empty batch: this rank has no clip
-            return None
-        frames = frames_for(self.network, clip)
-        layers = quantized_layers(self).values()  # none in an exported network
-        with cached_weights(layers), at_scoring_ratio(self.network, clip.downsample_ratio):
-            output = self(frames, self._state if int(clip.start) > 0 else None)
-        self._state = output.state
-        output = output._replace(pha=output.pha.clamp(0, 1))  # as in any written matte
-        self._score_alpha(clip, output.pha, truth, fidelity)
-        return output
-
-    def _score_alpha(
-        self, clip: MattingClip, pha: Tensor, truth: Any | None, fidelity: Any | None
-    ) -> None:
-        """Score the alpha of a chunk, (1, T, 1, H, W), against truth and the float network."""
-        if truth is None:  # prediction
-            return
-        if clip.pha is None and (clip.float_pha is None or fidelity is None):
-            raise PTQ4VMError(
-                f"{clip.name} has no true alpha to score against. Choose evaluation clips that "
-                "have it."
-            )
-        curves = self.per_frame.setdefault(clip.name, {})
-        self._compare("truth", clip, truth, pha, clip.pha, curves)
-        self._compare("float", clip, fidelity, pha, clip.float_pha, curves)
-        if self.pictures is not None and clip.float_pha is not None and int(clip.start) == 0:
-            self.pictures[clip.name] = worst_frame(clip.src[0], clip.float_pha[0], pha[0])
-
-    def _compare(
-        self,
-        comparison: str,
-        clip: MattingClip,
-        metrics: Any | None,
-        preds: Tensor,
-        target: Tensor | None,
-        curves: dict[str, list[float]],
-    ) -> None:
-        """Update metrics with the frames of a chunk whose target is known.
-
-        Args:
-            comparison: Key under which the last frame is kept for the next chunk.
-            clip: The chunk.
-            metrics: Collection of metrics; None for no comparison.
-            preds: Alpha, (1, T, 1, H, W).
-            target: Target alpha of the same shape, NaN in unannotated frames; None if missing.
-            curves: Per-frame values by metric, extended in place.
-        """
-        if int(clip.start) == 0:
-            self._previous[comparison] = None
-        if metrics is None or target is None:
-            return
-        annotated = target[0, :, 0, 0, 0].isfinite()
-        if not annotated.any():
-            return
-        preds, target = preds[0, annotated], target[0, annotated]
-        metrics.update(preds, target, previous=self._previous.get(comparison))
-        self._previous[comparison] = (preds[-1], target[-1])
-        for name, metric in metrics.items(keep_base=True):
-            curves.setdefault(name, []).extend(metric.latest.tolist())
-
-    def validation_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
-        return self._step(batch, self.val_metrics, self.val_fidelity)
-
-    def test_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # type: ignore[override]  # noqa: D102
-        return self._step(batch, self.test_metrics, self.test_fidelity)
-
-    def predict_step(self, batch: MattingClip, batch_idx: int) -> MattingOutput | None:  # noqa: D102
-        return self._step(batch, None, None)
-
-    def on_validation_epoch_start(self) -> None:  # noqa: D102
-        self.per_frame = {}
-
-    def on_test_epoch_start(self) -> None:  # noqa: D102
-        self.per_frame = {}
-
-    def on_validation_epoch_end(self) -> None:  # noqa: D102
-        self._log_metrics(self.val_metrics)
-        self._log_metrics(self.val_fidelity)
-
-    def on_test_epoch_end(self) -> None:  # noqa: D102
-        self._log_metrics(self.test_metrics)
-        self._log_metrics(self.test_fidelity)
-
-    def _log_metrics(self, metrics: Any) -> None:
-        # compute() is a collective operation, so either all ranks call it or none does.
-        called = any(metric.update_called for metric in metrics.values())
-        if self.trainer.strategy.reduce_boolean_decision(called, all=False):
-            values = metrics.compute()
-            self.log_dict({name: value.float() for name, value in values.items()})
-            metrics.reset()
 
 
 class FloatMattes(MattingModule):
@@ -204,7 +277,7 @@ class FloatMattes(MattingModule):
             raise PTQ4VMError(
                 f"{batch.name} has no alpha of the float network. Call add_references first."
             )
-        self._score_alpha(batch, batch.float_pha, self.test_metrics, self.test_fidelity)
+        self.score(batch, batch.float_pha)
 
 
 class NoisyFrames(MattingModule):

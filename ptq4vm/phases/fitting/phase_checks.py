@@ -1,6 +1,9 @@
 """Checks that a Trainer suits a phase, before any work starts."""
 
+from __future__ import annotations
+
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import lightning.pytorch as L
 from lightning.fabric.plugins import TorchCheckpointIO
@@ -18,8 +21,10 @@ from lightning.pytorch.strategies import DDPStrategy
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
-from ptq4vm.phases.fitting.phase_state import PhaseState
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, require_float32, require_unused
+
+if TYPE_CHECKING:
+    from ptq4vm.phases.base import PTQPhase
 
 _REFUSED = {
     BaseFinetuning: "the phase decides which parameters learn",
@@ -31,7 +36,7 @@ _REFUSED = {
 """Lightning's callbacks that no phase can run, with the reasons."""
 
 
-def check_trainer(phase: PhaseState, trainer: L.Trainer, stage: str) -> None:
+def check_trainer(phase: PTQPhase, trainer: L.Trainer, stage: str) -> None:
     """Check the options of a Trainer.
 
     Raises:
@@ -50,11 +55,11 @@ def check_trainer(phase: PhaseState, trainer: L.Trainer, stage: str) -> None:
         return
     set_epochs(phase, trainer)
     check_callbacks(phase, trainer)
-    if not phase.has_chosen_output:
+    if not phase._is_default_output:
         require_new_output(phase, trainer)
 
 
-def require_new_output(phase: PhaseState, trainer: L.Trainer) -> None:
+def require_new_output(phase: PTQPhase, trainer: L.Trainer) -> None:
     """Raise a PTQ4VMError if a fit would overwrite a model."""
     if phase.writes(trainer) and Path(phase.output).exists():  # type: ignore[arg-type]
         raise PTQ4VMError(
@@ -63,7 +68,7 @@ def require_new_output(phase: PhaseState, trainer: L.Trainer) -> None:
         )
 
 
-def set_epochs(phase: PhaseState, trainer: L.Trainer) -> None:
+def set_epochs(phase: PTQPhase, trainer: L.Trainer) -> None:
     """Give a Trainer without a limit the phase's number of epochs; raise if they conflict."""
     epochs = phase.epochs
     if epochs is None:
@@ -91,11 +96,11 @@ def set_epochs(phase: PhaseState, trainer: L.Trainer) -> None:
         )
 
 
-def check_callbacks(phase: PhaseState, trainer: L.Trainer) -> None:
+def check_callbacks(phase: PTQPhase, trainer: L.Trainer) -> None:
     """Refuse callbacks that can't work with a phase."""
     for callback in trainer.callbacks:  # type: ignore[attr-defined]
         reasons = [reason for kind, reason in _REFUSED.items() if isinstance(callback, kind)]
-        if type(callback) is WeightAveraging and callback is not phase.averaging:
+        if type(callback) is WeightAveraging:
             reasons.append("it can't average the quantizers' flags; GAC has the setting `average`")
         if phase.epochs is not None:
             if isinstance(callback, SpikeDetection):

@@ -145,16 +145,18 @@ def describe_resumption(
         PTQ4VMError: the checkpoint is already past ``epochs``.
     """
     epoch, batch = resume_position(checkpoint)
-    place = f"{epoch_is} {epoch}, batch {batch}, step {checkpoint.get('global_step')}"
+    step = checkpoint.get("global_step")
     if epochs is None:
-        return f"weights of {path} ({place})"
+        return f"Weights of {path}, after step {step}"
     planned = checkpoint[FINGERPRINT]["max_epochs"]
     if 0 <= epochs < epoch:
         raise PTQ4VMError(
             f"{path} already has {epoch} epochs, max_epochs is {epochs}. "
             "Set the Trainer's `max_epochs` (--trainer.max_epochs) higher to train longer."
         )
-    line = f"fit goes on from {path}: {place}"
+    # Count from 1, as the progress bar does.
+    place = f"{epoch_is} {epoch + 1}, batch {batch + 1}" if epoch != epochs else "training is done"
+    line = f"Resuming from {path}, after step {step}: {place}"
     if epochs != planned:
         line += (
             f". max_epochs is {epochs} instead of {planned}, and the learning rate decays over "

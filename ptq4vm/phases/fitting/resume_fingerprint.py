@@ -14,6 +14,7 @@ from lightning.pytorch.callbacks import (
 )
 
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.phases.fitting.averaging import MovingAverage
 from ptq4vm.phases.fitting.trainer_checks import max_epochs
 from ptq4vm.utils.values import to_builtin
 
@@ -40,20 +41,14 @@ def fit_seed(data: VideoMattingDataModule | None) -> int:
     return int(os.environ.get("PL_GLOBAL_SEED", data_seed))
 
 
-def trainer_fingerprint(trainer: L.Trainer, phase_callback: L.Callback | None) -> dict[str, Any]:
-    """Return the settings of a trainer that affect the model.
-
-    Args:
-        trainer: the trainer.
-        phase_callback: callback to leave out, because the phase's settings already describe it.
-    """
+def trainer_fingerprint(trainer: L.Trainer) -> dict[str, Any]:
+    """Return the settings of a trainer that affect the model."""
     fingerprint = {name: getattr(trainer, name) for name in TRAINER_OPTIONS}
     fingerprint |= {"max_epochs": max_epochs(trainer), "processes": trainer.world_size}
     limit = trainer.limit_train_batches
     if isinstance(limit, int) and limit == 1:  # 1 (one batch) equals 1.0 (all batches)
         fingerprint["one_batch"] = True
-    others = [each for each in trainer.callbacks if each is not phase_callback]  # type: ignore[attr-defined]
-    callbacks = describe_callbacks(others)
+    callbacks = describe_callbacks(trainer.callbacks)  # type: ignore[attr-defined]
     if callbacks:
         fingerprint["callbacks"] = callbacks
     if "EarlyStopping" in callbacks:  # these trainer options affect when it stops
@@ -69,7 +64,8 @@ def describe_callbacks(callbacks: Iterable[object]) -> dict[str, dict[str, Any]]
     described = {}
     for callback in callbacks:
         for kind, names in _CALLBACKS.items():
-            if isinstance(callback, kind):
+            # The phase's settings describe its own moving average.
+            if isinstance(callback, kind) and not isinstance(callback, MovingAverage):
                 settings = {name: getattr(callback, name) for name in names}
                 described[type(callback).__name__] = settings
     return described

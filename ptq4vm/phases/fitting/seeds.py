@@ -1,12 +1,23 @@
-"""Keeps the global seed from leaking between fits."""
+"""Contexts that keep a seed from leaking into later work."""
 
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import torch
+from lightning.pytorch.utilities.seed import isolate_rng
+
 SEEDS = 2**32
 """Number of seeds that ``lightning.seed_everything`` takes."""
 _NAMES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seed PyTorch inside this context, and restore the CPU's generators afterwards."""
+    with isolate_rng(include_cuda=False):
+        torch.manual_seed(seed)
+        yield
 
 
 @contextmanager

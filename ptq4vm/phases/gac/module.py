@@ -11,7 +11,6 @@ import lightning.pytorch as L
 import torch
 from lightning.pytorch.callbacks import Callback, WeightAveraging
 from torch import Tensor
-from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
@@ -24,7 +23,9 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.fitting.custom_loader import with_targets
+from ptq4vm.phases.fitting.averaging import MovingAverage
+from ptq4vm.phases.fitting.batches import with_targets
+from ptq4vm.phases.fitting.calibration_clips import digest_dataset, train_dataset
 from ptq4vm.phases.fitting.initial_model import (
     is_solved,
     latest_checkpoint,
@@ -97,6 +98,8 @@ class GACModule(PTQPhase):
             default the weights that the checkpoint was made from.
         output: path of the quantized checkpoint; by default in the folder of the fit.
         scoring: ``float`` or ``png8`` metrics.
+        keep_better_start: if the start is closer to float on the held-out clips, the fit's model is
+            the start. False keeps the last step, as published.
         settings: fields of :class:`GACSettings`.
 
     Raises:
@@ -123,6 +126,7 @@ class GACModule(PTQPhase):
         weights: str | MattingModel | None = None,
         output: PathOption | None = None,
         scoring: Scoring = "float",
+        keep_better_start: bool = True,
         **settings: Unpack[GACKeywords],
     ) -> None:
         options = GACSettings(**settings)
@@ -154,7 +158,12 @@ class GACModule(PTQPhase):
         self._in_memory = [teacher] if source is None else []
         origin = describe_float_model(teacher, source, self._probe)
         network.float_model = network.float_model or origin
-        self.save_settings(checkpoint=checkpoint.resolve(), weights=origin["weights"])
+        self.save_settings(
+            checkpoint=checkpoint.resolve(),
+            weights=origin["weights"],
+            keep_better_start=keep_better_start,
+        )
+        self.keep_better_start = keep_better_start
         self.checkpoint = checkpoint
         self._trains = False
         self._retrained = retrained_blocks(checkpoint, network)
@@ -241,10 +250,12 @@ class GACModule(PTQPhase):
             self._unfold()  # in a second fit, the average copies the network before our `setup`
         if self.settings.average == 0:
             return callbacks
-        # Lightning's EMAWeightAveraging averages one parameter at a time: three times as slow.
-        average = get_ema_multi_avg_fn(self.settings.average)
-        self.averaging = WeightAveraging(use_buffers=False, multi_avg_fn=average)
-        return [self.averaging, *callbacks]  # EMA goes first: other callbacks save its state
+        return [MovingAverage(self.settings.average), *callbacks]  # first: others save its state
+
+    def on_fit_start(self) -> None:
+        """Check that a resumed fit has the same dataset."""
+        super().on_fit_start()
+        self._require_same_clips(digest_dataset(train_dataset(self.trainer)))
 
     @cached_property
     def _targets(self) -> Teacher:
@@ -252,8 +263,7 @@ class GACModule(PTQPhase):
 
     def training_step(self, batch: CalibrationClip, batch_idx: int) -> Tensor:
         """Return the loss of a window of the clips, (B, T, ...)."""
-        if not isinstance(batch, CalibrationClip):  # the batch is from a custom DataLoader
-            batch = with_targets(batch, self._targets, self.flow)
+        batch = with_targets(batch, self._targets, self.flow)  # the datamodule's batches have them
         relearned = self.network.relearned
         window = sample_clips(
             batch,

@@ -22,6 +22,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.edge_crops import draw_crop
+from ptq4vm.phases.fitting.calibration_clips import is_indices, train_dataset
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
@@ -125,14 +126,18 @@ class SlimModule(PTQPhase):
     def on_fit_start(self) -> None:
         """Cache the decoder's input features, and choose the channels to keep."""
         super().on_fit_start()
-        clips = self.calibration.calibration_set
-        shard = distributed.shard(range(len(clips)))
-        self._store = SequenceStore(Path(self.trainer.default_root_dir), len(shard), self.device)
+        if not is_indices(train_dataset(self.trainer)):
+            raise PTQ4VMError(
+                f"{type(self).__name__} reads the datamodule's calibration set, and can't use "
+                "another train_dataloader. Give the datamodule a source of your own instead."
+            )
+        clips = self._calibration_shard()
+        self._store = SequenceStore(Path(self.trainer.default_root_dir), len(clips), self.device)
         self._fit.callback(self._store.close)
         cache = ActivationCache(self._store, None, self.teacher, {}, batch_size=1)
-        cache.read_clips(clips[index] for index in shard)
+        cache.read_clips(clips)
         cache.run_up_to(named_blocks(self.teacher, self._learned)[0])
-        self._alphas = [clips[index].teacher_pha[-1].half() for index in shard]
+        self._alphas = [clip.teacher_pha[-1].half() for clip in clips]
         if not self._has_channels:
             self._choose_channels()
 

@@ -13,7 +13,7 @@ def test_one_process_does_it_all():
     assert (distributed.world_size(), distributed.rank()) == (1, 0)
     assert distributed.shard([1, 2, 3]) == [1, 2, 3]
     assert distributed.gather("a") == ["a"]
-    assert distributed.main_process_first(lambda: 5) == distributed.together(lambda: 5) == 5
+    assert distributed.main_process_first(lambda: 5) == distributed.run_on_all_ranks(lambda: 5) == 5
 
 
 @pytest.mark.parametrize("rank", [0, 1])
@@ -28,7 +28,7 @@ def test_what_fails_in_one_process_fails_in_all(monkeypatch, rank):
             raise OSError("disk full")
 
     with pytest.raises((PTQ4VMError, OSError)[rank], match="disk full"):
-        distributed.together(work)
+        distributed.run_on_all_ranks(work)
 
 
 def test_the_first_process_works_before_the_others(monkeypatch):

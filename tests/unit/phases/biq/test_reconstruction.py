@@ -3,11 +3,12 @@ import pytest
 import torch
 from small_network import make_batch, make_network
 
+from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import block_layers, quantize_network, run_block, run_blocks
 from ptq4vm.phases.biq.method import (
+    BlockReconstruction,
     ReconstructionSettings,
-    block_step,
     find_ranges,
     prepare_layers,
     reconstruct_block,
@@ -207,18 +208,15 @@ def test_scales_alone_and_roundings_alone_are_learned():
 
 @pytest.mark.parametrize("progress", [0.1, 1.0])
 def test_a_step_has_the_loss_of_the_formula(progress):
-    layer, (block, _, inputs, targets) = quantized_block("encoder")
+    layer, (block, network, inputs, targets) = quantized_block("encoder")
     settings = ReconstructionSettings(drop_prob=0.0, rounding_weight=0.3)
     prepare_layers([layer], settings)
     find_ranges([layer], lambda: run_block(block, inputs))
     with torch.no_grad():
         layer.weight_quantizer.rounding.v += 0.5
 
-    def reconstruct(block_inputs):
-        output = run_block(block, block_inputs)[0]
-        return (output - targets[0]).square().sum(2).mean()
-
-    losses = block_step(reconstruct, [layer], inputs, None, settings, progress)
+    cache = ActivationCache.at(block, network, [layer], inputs, None, targets)
+    losses = BlockReconstruction(block, cache, settings).losses(slice(None), progress)
 
     grid = layer.weight_quantizer.grid
     scale, zero_point = grid.scale.numpy(), grid.zero_point.numpy()
@@ -244,19 +242,21 @@ def test_a_step_has_the_loss_of_the_formula(progress):
 def test_quantized_inputs_are_mixed_with_float_ones():
     block_inputs = []
 
-    def reconstruct(inputs):
-        block_inputs.append(inputs[0])
-        return inputs[0].sum()
+    class Noting(BlockReconstruction):
+        def loss(self, inputs, index):
+            block_inputs.append(inputs[0])
+            return inputs[0].sum()
 
+    _, (block, network, _, targets) = quantized_block("encoder")
     settings = ReconstructionSettings(learn_rounding=False, drop_prob=0.25)
     quantized = torch.zeros(4, 3, 8, 10, 10)
-    floats = torch.ones(4, 3, 8, 10, 10)
-    block_step(reconstruct, [], [quantized], [floats], settings, 0.5)
-    block_step(reconstruct, [], [quantized], None, settings, 0.5)
+    for floats in ([torch.ones_like(quantized)], None):
+        cache = ActivationCache.at(block, network, [], [quantized], floats, targets)
+        Noting(block, cache, settings).losses(slice(None), 0.5)
     mixed, unmixed = block_inputs
     assert mixed.unique().tolist() == [0.0, 1.0]
     assert mixed.mean().item() == pytest.approx(0.25, abs=0.03)
-    assert unmixed is quantized
+    assert not unmixed.any()
 
 
 def test_layerwise_losses_have_no_gradient_between_layers():

@@ -90,7 +90,7 @@ def test_frames_without_an_annotation_are_left_out():
     expected_dtssd = dtssd(preds, pha[annotated])  # from one annotated frame to the next
     assert module.per_frame["a"]["mad"] == pytest.approx(expected_mad.tolist())
     assert module.per_frame["a"]["dtssd"] == pytest.approx(expected_dtssd.tolist())
-    mean = module.test_metrics.compute()["test/mad"]
+    mean = module._metrics_of(0, "truth").compute()["mad"]
     assert mean == pytest.approx(float(expected_mad.mean()))
 
 

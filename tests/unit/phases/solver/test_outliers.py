@@ -63,7 +63,7 @@ def solved_error(cache):
     block, *_ = partition(cache.networks["quantized"])
     settings = ReconstructionSettings(rounding="solved", scale_inputs=True)
     prepare_layers(cache.layers[block.name], settings)
-    cache.reach(block)
+    cache.advance_to(block)
     BlockReconstruction(block, cache, settings).begin()
     exact, solved = (network.unroll(scenes(2)).pha for network in cache.networks.values())
     return (exact - solved).abs().mean()

@@ -1,17 +1,14 @@
-"""Converts batches of a custom DataLoader to calibration or evaluation clips."""
+"""Converts the batches of a user's DataLoader to calibration or evaluation clips."""
 
-import math
-from collections.abc import Sized
+from collections.abc import Sequence
 from typing import Any
 
-import lightning.pytorch as L
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_map
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.base import MattingModel
-from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
+from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, MattingOutput, Teacher
 
 _OVERSHOOT = 0.25
 """Tolerance beyond [0, 1] for resizing overshoot. Normalized or 0-255 frames far exceed it."""
@@ -41,42 +38,22 @@ def checked_frames(batch: Any, channels: int) -> Tensor:
     return src.clamp(0, 1)
 
 
-def scored_clips(batch: Any, teacher: MattingModel) -> list[MattingClip]:
+def split_clips(batch: Any, network: Any) -> list[MattingClip]:
     """Split a tensor batch into clips; a chunk of an evaluation clip is passed through."""
     if hasattr(batch, "src"):
-        return [batch]
-    clips = checked_frames(batch, channels=3 if teacher.mask is None else 4).split(1)
-    masks = [None if teacher.mask is None else clip[:, :, 3:] for clip in clips]
-    return [MattingClip(clip[:, :, :3], mask=mask) for clip, mask in zip(clips, masks, strict=True)]
+        return [batch] if batch.src.shape[1] > 0 else []  # a rank without a clip gets no frames
+    has_mask = getattr(network, "mask", None) is not None
+    clips = checked_frames(batch, channels=4 if has_mask else 3).split(1)
+    return [
+        MattingClip(clip[:, :, :3], mask=clip[:, :, 3:] if has_mask else None) for clip in clips
+    ]
 
 
-@torch.no_grad()
-def read_loader(trainer: L.Trainer, teacher: Teacher) -> tuple[list[CalibrationClip], int]:
-    """Return this rank's clips of the trainer's DataLoader, on the CPU, and the size of a batch.
-
-    Raises:
-        PTQ4VMError: The loader has no length, or its clips differ in shape.
-    """
-    _ = trainer.estimated_stepping_batches  # sets the loader up, with a sampler for each rank
-    loader = trainer.train_dataloader
-    if not isinstance(loader, Sized) or not 0 < trainer.num_training_batches < math.inf:
-        raise PTQ4VMError("BIQ reads all clips first, so it needs one DataLoader with a length.")
-    clips: list[CalibrationClip] = []
-    batch_size = 1
-    for batch in loader:  # type: ignore[attr-defined]
-        frames = checked_frames(batch, channels=3 if teacher.mask is None else 4)
-        batch_size = max(batch_size, len(frames))
-        for src in frames:
-            if clips and src.shape != clips[0].src.shape:
-                raise PTQ4VMError(
-                    f"BIQ needs clips of one shape, got {tuple(clips[0].src.shape)} and "
-                    f"{tuple(src.shape)}. Crop or resize them."
-                )
-            clip = with_targets(src[None].to(trainer.strategy.root_device), teacher, flow=None)
-            unused = torch.zeros(1, 0)  # BIQ needs neither the flow nor the later states
-            clip = clip._replace(teacher_state=(), flow=unused, visible=unused)
-            clips.append(tree_map_only(Tensor, lambda part: part[0].cpu(), clip))
-    return clips, batch_size
+def join_outputs(outputs: Sequence[MattingOutput]) -> MattingOutput | None:
+    """Undo :func:`split_clips` for the mattes of the clips; None if there are none."""
+    if len(outputs) <= 1:
+        return outputs[0] if outputs else None
+    return tree_map(lambda *parts: None if parts[0] is None else torch.cat(parts), *outputs)  # type: ignore[no-any-return]
 
 
 def with_targets(batch: Any, teacher: Teacher, flow: FlowEstimator | None) -> CalibrationClip:
@@ -84,13 +61,15 @@ def with_targets(batch: Any, teacher: Teacher, flow: FlowEstimator | None) -> Ca
 
     Args:
         batch: clips, (B, T, 3, H, W) in [0, 1], optionally in a one-element list as from a
-            ``TensorDataset``.
+            ``TensorDataset``. A :class:`~ptq4vm.types.CalibrationClip` is returned as it is.
         teacher: the float network, which begins each clip with an empty state.
         flow: flow estimator; None for a flow of 0.
 
     Raises:
         PTQ4VMError: The batch has the wrong type, shape, dtype or value range.
     """
+    if isinstance(batch, CalibrationClip):
+        return batch
     src = checked_frames(batch, channels=3 if teacher.mask is None else 4)
     output = teacher.forward(src, None)
     count, time, _, height, width = src.shape

@@ -1,4 +1,4 @@
-"""Callbacks that keep a fit resumable, no matter when it is interrupted.
+"""The callback that keeps a fit resumable, no matter when it is interrupted.
 
 A signal or an error can arrive while a block is half solved or the optimizer is mid-step.
 Checkpoints are therefore saved only between steps.
@@ -15,12 +15,16 @@ from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.utils.progress import print_notes
 
 
-class LastGoodCheckpoint(L.Callback):
-    """Replaces Lightning's on-exception checkpoints by a checkpoint before each epoch.
+class Resumable(L.Callback):
+    """Saves a checkpoint before the first step, and before each epoch instead of on an exception.
 
     Saving after an exception would store a half-finished step, and the barrier in the save would
     hang the other ranks.
     """
+
+    def on_train_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
+        if trainer.ckpt_path is None:
+            save_now(trainer, filename="last")
 
     def on_train_epoch_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
         for callback in () if is_fast_dev_run(trainer) else trainer.checkpoint_callbacks:
@@ -46,24 +50,6 @@ class LastGoodCheckpoint(L.Callback):
 
 def _skip_once(callback: L.Callback, *_: Any) -> None:
     del callback.on_exception  # this restores the method of the class
-
-
-class FreeOnException(L.Callback):
-    """Frees the phase's memory after an exception, when Lightning skips teardown.
-
-    A sweep's pruner ends trials by raising, so each pruned trial would leak its activation cache.
-    """
-
-    def on_exception(self, trainer: L.Trainer, phase: Any, exception: BaseException) -> None:  # noqa: D102
-        phase.free_memory()
-
-
-class FirstCheckpoint(L.Callback):
-    """Saves ``last.ckpt`` before the first step, so that the first epoch is resumable too."""
-
-    def on_train_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
-        if trainer.ckpt_path is None:
-            save_now(trainer, filename="last")
 
 
 def save_now(trainer: L.Trainer, filename: str | None = None) -> None:
