@@ -55,11 +55,6 @@ class MattingClip(NamedTuple):
     """
     fgr: Tensor | None = None
     """Ground-truth foreground color, RGB; None if unknown."""
-    flow: Tensor | None = None
-    """Exact backward flow, (T-1, 2, H, W) in pixels (x, y).
-
-    The point at p in frame t+1 was at p + flow[t](p) in frame t.
-    """
     name: str = ""
     """Clip name, `<set>/<clip>`."""
     start: int = 0

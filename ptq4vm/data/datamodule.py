@@ -185,6 +185,11 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self.progress: Progress | None = None
         """Default progress callback of long operations; an argument takes precedence."""
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in BATCH_ARGUMENTS and value != AUTO:  # scripts may assign these
+            check_numbers({name: value})
+        super().__setattr__(name, value)
+
     def choose(self, defaults: Values, network: MattingModel) -> Values:
         """Choose the settings that are left out, in place, and return them.
 
@@ -363,7 +368,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             progress: Called after each sequence; :attr:`progress` if not given.
 
         Raises:
-            PTQ4VMError: Files can't be read or written.
+            PTQ4VMError: Files can't be read or written, or no calibration sequence shows a person.
         """
         progress = progress or self.progress
         teacher = with_cache_key(teacher, self.cache_dir)
@@ -385,7 +390,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             folder = self.cache_dir / "calibration"
             prepared.broadcast_positions()
             distributed.together(lambda: prepared.build(teacher, flow, folder, progress))
-            distributed.run_on_main(self.calibration_set.look_for_people)
+            distributed.run_on_main(self.calibration_set.require_people)
 
     def add_references(
         self, teacher: Teacher, flow: FlowEstimator, progress: Progress | None = None
@@ -481,7 +486,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self, batch: Any, device: torch.device, dataloader_idx: int
     ) -> Any:
         """Move clips to the device. Index batches stay on the CPU, where they are used."""
-        if isinstance(batch, Tensor):
+        if isinstance(batch, Tensor) and batch.ndim == 1 and not batch.is_floating_point():
             return batch
         return super().transfer_batch_to_device(batch, device, dataloader_idx)
 

@@ -1,6 +1,5 @@
 """The calibration set: sampled sequences, cached with teacher outputs and optical flow."""
 
-import warnings
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from pathlib import Path
@@ -10,7 +9,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Generator, Tensor
-from torch.nn import functional
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, Dataset
 
@@ -28,6 +26,7 @@ from ptq4vm.data.sources.composites import CutOuts
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
 from ptq4vm.data.teacher_keys import PROBED
 from ptq4vm.data.workers import worker_options
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.scoring import LEAST_ALPHA
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 from ptq4vm.utils import distributed
@@ -37,30 +36,6 @@ _REQUIRED_TENSORS = ("src", "teacher_pha", "flow", "visible")
 """Tensors that every file must contain. pha and fgr are optional; like src, they are uint8."""
 _WARMUP_CHUNK = 16
 """Warm-up frames per call of the teacher, which returns the states of all frames."""
-
-
-def exact_visibility(pha: Tensor, flow: Tensor) -> Tensor:
-    """Compute the visibility mask of an exact backward flow.
-
-    Args:
-        pha: Exact alpha, (T, 1, H, W).
-        flow: Exact backward flow, (T-1, 2, H, W) in pixels.
-
-    Returns:
-        (T-1, 1, H, W); 1 where the flow target lies inside the previous frame and its alpha
-        differs by less than 0.1, else 0.
-    """
-    height, width = flow.shape[-2:]
-    rows = torch.arange(height, device=flow.device)
-    columns = torch.arange(width, device=flow.device)
-    y, x = torch.meshgrid(rows, columns, indexing="ij")
-    position = torch.stack([x, y], dim=-1) + flow.permute(0, 2, 3, 1)
-    size = torch.tensor([width, height], device=flow.device)
-    is_inside = ((position >= 0) & (position <= size - 1)).all(dim=-1)[:, None]
-    grid = (2 * position + 1) / size - 1
-    before = functional.grid_sample(pha[:-1], grid, padding_mode="border", align_corners=False)
-    is_alike = (before - pha[1:]).abs() < 0.1
-    return (is_inside & is_alike).float()
 
 
 def compose_sequence(
@@ -88,7 +63,7 @@ def compose_sequence(
     if augmentation:
         sequence = color_light(sequence, settings.colored_light, derive_seed(seed + 1, 0))
     if not settings.labels:
-        sequence = sequence._replace(pha=None, fgr=None, flow=None)
+        sequence = sequence._replace(pha=None, fgr=None)
     return sequence
 
 
@@ -97,31 +72,17 @@ def _default_augmentation(is_whole: bool) -> ClipAugmentation:
     return CameraAugmentation() if is_whole else ClipAugmentation()
 
 
-def has_exact_flow(positions: list[SequencePosition], settings: DataSettings) -> bool:
-    """Return whether the exact flow of the sources is used.
-
-    Exact flow counts as a label. Augmenting or enlarging the frames invalidates it.
-    """
-    untouched = settings.labels and not settings.augment and settings.enlarge <= 1
-    return untouched and all(position.source.exact_flow for position in positions)
-
-
 def compose_tensors(
     positions: list[SequencePosition], settings: DataSettings, number: int
 ) -> dict[str, Tensor]:
-    """Return a sequence's tensors in storage format. Flow is included only if it is exact."""
+    """Return a sequence's tensors in storage format."""
     clip = compose_sequence(positions[number], settings, number)
     stored = {}
     for name in ("src", "pha", "fgr"):
         frames = getattr(clip, name)
         if frames is not None:
             stored[name] = (frames * 255).round().to(torch.uint8)
-    if not has_exact_flow(positions, settings):
-        return stored
-    if clip.flow is None or clip.pha is None:
-        raise TypeError(f"Expected exact flow and alpha of clip {clip.name}, got none.")
-    visible = exact_visibility(clip.pha, clip.flow)
-    return stored | _stored_flow(clip.flow, visible)
+    return stored
 
 
 def prefetch_sequences(
@@ -176,7 +137,7 @@ def build_sequences(
         settings: As for :func:`compose_sequence`.
         key: JSON-serializable values that determine the sequences; part of the cache key.
         teacher: Float network.
-        flow: Flow estimator; unused if the sources' exact flow is used.
+        flow: Flow estimator.
         folder: Parent folder of all sets. Each set has a subfolder named by its cache key.
         progress: Called after each sequence.
         files: Files that this process has verified before.
@@ -185,9 +146,8 @@ def build_sequences(
     Raises:
         PTQ4VMError: A source can't be read or the folder can't be written.
     """
-    flow_key = "exact" if has_exact_flow(positions, settings) else flow.key
     weights, mark, probe = teacher.key.partition(PROBED)
-    key = {**key, "teacher": weights, "flow": flow_key, "format": FORMAT_VERSION}
+    key = {**key, "teacher": weights, "flow": flow.key, "format": FORMAT_VERSION}
     folder = make_folder(folder / teacher.cache_folder / f"{short_hash(key)}{mark}{probe}")
     sequences = CalibrationSet(folder, len(positions), files)
     shard = distributed.shard(range(len(positions)))
@@ -272,13 +232,12 @@ class CalibrationSet(Dataset[CalibrationClip]):
         grid = make_grid(small, nrow=6, pad_value=1)
         return (grid * 255).round().byte().permute(1, 2, 0).contiguous().numpy()
 
-    def look_for_people(self) -> None:
-        """Warn if the float network finds nobody in any sequence."""
+    def require_people(self) -> None:
+        """Raise a PTQ4VMError if the float network finds nobody in any sequence."""
         if all(self[number].teacher_pha.mean() < LEAST_ALPHA for number in range(len(self))):
-            warnings.warn(
-                "The float model finds no person in the calibration clips. Calibrate on clips with "
-                "people, or the quantized model may miss them",
-                stacklevel=2,
+            raise PTQ4VMError(
+                "The float model finds no person in the calibration clips, so the quantized model "
+                "would miss people. Calibrate on clips with people, or check the model's weights."
             )
 
 
@@ -334,8 +293,6 @@ def _with_targets(
     for i, steps in enumerate(output.state):
         states[f"state{i}"] = steps[0].half()
     targets = {"teacher_pha": output.pha[0].float(), **states}
-    if "flow" in stored:
-        return stored | targets
     if len(src) > 1:
         # Use the teacher's device, since the estimator may be a network (RAFT).
         flow, visible = estimator.forward(src.to(output.pha.device))
@@ -343,7 +300,7 @@ def _with_targets(
         height, width = src.shape[-2:]
         flow = src.new_zeros(0, 2, height, width)
         visible = src.new_zeros(0, 1, height, width)
-    return stored | targets | _stored_flow(flow, visible)
+    return stored | targets | {"flow": flow.half(), "visible": visible.to(torch.uint8)}
 
 
 def _find_alpha(stored: dict[str, Tensor], teacher: Teacher) -> Tensor:
@@ -352,7 +309,3 @@ def _find_alpha(stored: dict[str, Tensor], teacher: Teacher) -> Tensor:
         return stored["pha"].float() / 255
     src = stored["src"].float() / 255
     return teacher.finder.forward(src[None]).pha[0].float().cpu()
-
-
-def _stored_flow(flow: Tensor, visible: Tensor) -> dict[str, Tensor]:
-    return {"flow": flow.half(), "visible": visible.to(torch.uint8)}

@@ -57,10 +57,7 @@ class ClipAugmentation:
         self._background_color = _for_clips(color, lens)
 
     def layers(self, layers: Layers, seed: int) -> Layers:
-        """Augment foreground and background independently; alpha follows the foreground.
-
-        Flow is dropped.
-        """
+        """Augment foreground and background independently; alpha follows the foreground."""
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             person = self._move_person(torch.cat([layers.fgr, layers.pha], dim=1))
@@ -69,7 +66,7 @@ class ClipAugmentation:
         return Layers(fgr, person[:, 3:].contiguous(), bgr)
 
     def clip(self, clip: MattingClip, seed: int) -> MattingClip:
-        """Augment a composite together with its alpha and foreground, if known; flow is dropped."""
+        """Augment a composite together with its alpha and foreground, if known."""
         layers = [layer for layer in (clip.src, clip.fgr, clip.pha) if layer is not None]
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
@@ -82,7 +79,7 @@ class ClipAugmentation:
                 colors = torch.cat([moved[:, :3], moved[:, 3:6]])
                 src, fgr = _apply(self._color, colors).split(len(clip.src))
         pha = None if clip.pha is None else moved[:, -1:].contiguous()
-        return clip._replace(src=src, fgr=fgr, pha=pha, flow=None)
+        return clip._replace(src=src, fgr=fgr, pha=pha)
 
     def _move_camera(self, frames: Tensor) -> Tensor:
         """Apply the geometric augmentation to full frames, (T, C, H, W)."""
@@ -180,7 +177,7 @@ def crop_or_downscale(
     """Crop or downscale a clip to a size, with equal probability.
 
     Args:
-        clip: Frames at least as large as ``size``. Flow is dropped if they are larger.
+        clip: Frames at least as large as ``size``.
         size: Height and width.
         seed: Seed of the choice and of the crop's position, the same in all frames.
         keeps_heads: Start the crop just above the highest head, instead of anywhere.
@@ -202,7 +199,7 @@ def crop_or_downscale(
             return functional.interpolate(layer, size, mode="bilinear", antialias=True)
         return layer[..., top : top + size[0], left : left + size[1]]
 
-    return tree_map_only(Tensor, fit, clip._replace(flow=None))  # type: ignore[no-any-return]
+    return tree_map_only(Tensor, fit, clip)  # type: ignore[no-any-return]
 
 
 def _find_head(clip: MattingClip) -> tuple[int, int]:

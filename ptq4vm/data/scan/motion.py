@@ -1,7 +1,6 @@
-"""Smooth, seeded random motion of images, with exact resampling and optical flow."""
+"""Smooth, seeded random motion of images, with exact resampling."""
 
 import math
-from itertools import pairwise
 
 import torch
 from torch import Generator, Tensor
@@ -65,13 +64,3 @@ def sample(picture: Tensor, matrix: Tensor, size: tuple[int, int], padding: str)
     grid = ((2 * places + 1) / extent - 1).float()[None]
     frame = functional.grid_sample(picture[None], grid, padding_mode=padding, align_corners=False)
     return frame[0].clamp(0, 1)
-
-
-def flow_between(matrices: list[Tensor], size: tuple[int, int]) -> Tensor:
-    """Compute the backward flow, (T-1, 2, H, W) in pixels, of an object with a matrix per frame."""
-    places = pixel_coordinates(torch.eye(3, dtype=torch.float64), size)
-    flows = []
-    for before, after in pairwise(matrices):
-        places_before = pixel_coordinates(before @ torch.linalg.inv(after), size)
-        flows.append((places_before - places).permute(2, 0, 1).float())
-    return torch.stack(flows) if flows else torch.zeros(0, 2, *size)

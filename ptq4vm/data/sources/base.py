@@ -227,8 +227,6 @@ class ClipSource(SourceSettings):
     framing: Framing = "whole"
     cache: Path | None = None
     """Folder in which results are cached."""
-    exact_flow: bool = False
-    """True if :meth:`read` returns exact flow."""
     downsample_ratio: float | None = None
     """Ratio at which all clips are scored; None chooses it by the size of each clip."""
 
@@ -370,14 +368,12 @@ class Layers(NamedTuple):
     fgr: Tensor
     pha: Tensor
     bgr: Tensor
-    flow: Tensor | None = None
-    """Exact backward flow of the composite, see :class:`~ptq4vm.types.MattingClip`."""
 
 
 def compose(layers: Layers, name: str, start: int) -> MattingClip:
     """Compose the layers without linearization: src = fgr·pha + bgr·(1 − pha)."""
     src = layers.fgr * layers.pha + layers.bgr * (1 - layers.pha)
-    return MattingClip(src, layers.pha, layers.fgr, layers.flow, name, start)
+    return MattingClip(src, layers.pha, layers.fgr, name, start)
 
 
 class LayeredSource(ClipSource):

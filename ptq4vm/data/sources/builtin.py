@@ -1,4 +1,4 @@
-"""Clips of moving photographs from scikit-image and matplotlib, with exact alpha and flow."""
+"""Clips of moving photographs from scikit-image and matplotlib, with exact alpha."""
 
 import hashlib
 import math
@@ -17,7 +17,7 @@ from scipy import ndimage
 from torch import Generator, Tensor
 
 from ptq4vm.data.scan.files import cover_crop_clip, read_image_tensor
-from ptq4vm.data.scan.motion import Wave, flow_between, sample, similarity, uniform
+from ptq4vm.data.scan.motion import Wave, sample, similarity, uniform
 from ptq4vm.data.sources.base import DataSettings, Framing, LayeredSource, Layers, derive_seed
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, make_folder
 from ptq4vm.errors import PTQ4VMError
@@ -189,8 +189,6 @@ class Scene:
 class Builtin(LayeredSource):
     """People cut out of portraits, moved over photographs; needs no files."""
 
-    exact_flow = True
-
     def look(self, settings: DataSettings) -> None:  # noqa: D102
         if settings.scored:
             # Test clips ignore the seed, so that runs with different seeds are comparable.
@@ -261,7 +259,7 @@ class Builtin(LayeredSource):
         return self._num_frames
 
     def read_layers(self, index: int, start: int, stop: int) -> Layers:
-        """Return the layers of frames [start, stop), with the exact flow of the composite.
+        """Return the layers of frames [start, stop).
 
         Errors are as for :meth:`people`.
         """
@@ -279,12 +277,7 @@ class Builtin(LayeredSource):
         fgr = [sample(person.fgr, matrix, size, "border") for matrix in person_matrices]
         pha = [sample(person.pha, matrix, size, "zeros") for matrix in person_matrices]
         bgr = [sample(scene.picture, matrix, size, "reflection") for matrix in scene_matrices]
-
-        alpha = torch.stack(pha)
-        person_flow = flow_between(person_matrices, size)
-        scene_flow = flow_between(scene_matrices, size)
-        flow = torch.where(alpha[1:] >= 0.5, person_flow, scene_flow)
-        return Layers(fgr=torch.stack(fgr), pha=alpha, bgr=torch.stack(bgr), flow=flow)
+        return Layers(fgr=torch.stack(fgr), pha=torch.stack(pha), bgr=torch.stack(bgr))
 
     def people(self) -> dict[str, tuple[Tensor, Tensor]]:
         """Return colors (3, h, w) and alpha (1, h, w) of each portrait of the split.

@@ -24,7 +24,7 @@ class Arrays(ClipSource):
     def read(self, index, start, stop):
         frames = torch.tensor(np.load(self.paths[index])[start:stop]).permute(0, 3, 1, 2) / 255
         frames = functional.interpolate(frames, self.size, mode="area")
-        return MattingClip(frames, None, None, None, self.names[index], start)
+        return MattingClip(frames, name=self.names[index], start=start)
 
     def files(self, index, start, stop):
         return [(self.names[index], self.paths[index])]

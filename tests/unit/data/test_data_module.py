@@ -2,6 +2,7 @@ import gc
 import os
 import sys
 import warnings
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -103,9 +104,8 @@ def test_calibration_sequences_of_every_source(make, source, augment):
     tensors = (*images, *clip.teacher_state, *clip.first_state)
     assert {tensor.dtype for tensor in tensors if tensor is not None} == {torch.float32}
     assert torch.equal(clip.pha, clip.teacher_pha) == (source == VIDEOS)
-    has_exact_flow = source == Builtin() and not augment
-    assert len(flow_calls) == (0 if has_exact_flow else 4)
-    assert (clip.flow == 0.5).all() != has_exact_flow
+    assert len(flow_calls) == 4
+    assert (clip.flow == 0.5).all()
     assert set(clip.visible.unique().tolist()) <= {0, 1}
 
 
@@ -495,7 +495,6 @@ def test_builtin_evaluation_needs_the_portrait_cut_out_and_no_flow(make, tmp_pat
     module.attach(teacher)
     chunk = next(iter(module.val_dataloader()))
     assert chunk.src.shape == (1, 2, 3, HEIGHT, WIDTH)
-    assert chunk.flow.shape == (1, 1, 2, HEIGHT, WIDTH)
     with pytest.raises(PTQ4VMError, match=r"attach\(teacher, flow\)"):
         module.calibration_set  # noqa: B018
     again = make(source=Builtin(), evaluation=None)
@@ -639,3 +638,18 @@ def test_the_built_in_root_never_reads_the_working_directory(source, tmp_path, m
     monkeypatch.chdir(tmp_path)
     data = VideoMattingDataModule(root="builtin", source=source)
     assert data.settings() == VideoMattingDataModule().settings()
+
+
+def test_only_indices_stay_on_the_cpu():
+    move = partial(VideoMattingDataModule().transfer_batch_to_device, dataloader_idx=0)
+    meta = torch.device("meta")
+    assert move(torch.arange(2), meta).is_cpu
+    for dtype in (torch.float32, torch.uint8):  # clips from the loader of a subclass
+        assert move(torch.zeros(2, 2, 3, 4, 4, dtype=dtype), meta).is_meta
+
+
+@pytest.mark.parametrize("name", ["batch_size", "global_batch_size", "steps_per_epoch"])
+@pytest.mark.parametrize("value", [0, 10**9])
+def test_assigned_batch_settings_have_the_limits_of_the_constructor(name, value):
+    with pytest.raises(PTQ4VMError, match=name):
+        setattr(VideoMattingDataModule(), name, value)

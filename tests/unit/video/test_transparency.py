@@ -18,7 +18,7 @@ CODECS = {
     "prores.mov": ("prores_ks", "yuva444p10le", {"profile": "4444"}),
     "png.mov": ("png", "rgba"),
     "vp9.webm": ("libvpx-vp9", "yuva420p", {"lossless": "1"}),
-    "vp8.webm": ("libvpx", "yuva420p", {"auto-alt-ref": "0", "qmin": "0", "qmax": "4"}),
+    "vp8.webm": ("libvpx", "yuva420p", {"auto-alt-ref": "0", "crf": "4", "b": "1M"}),
 }
 OPACITY = np.full((4, *SIZE), 255, np.uint8)
 """Frame n is transparent in its first 16 n columns, so the first one is opaque."""

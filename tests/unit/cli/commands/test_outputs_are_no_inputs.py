@@ -19,6 +19,8 @@ FILES = ("run/run.json", "run/w8a8/quantized.safetensors", "own.pth", "sensitivi
         ("compare run --csv table --latex table", "two outputs"),
         ("evaluate run --data clips --weights own.pth --json own.pth", "own.pth is an input"),
         ("evaluate run --data clips --json own.pth", "--overwrite"),
+        ("export run --size 32x48 --out own.pth", "--overwrite"),
+        ("benchmark run@pytorch --size 32x48 --json own.pth", "--overwrite"),
         ("sensitivity rvm_mobilenetv3 --output .", "sensitivity.png would be replaced"),
         ("adapt run clip.mp4 --steps 1000000000000", "steps"),
     ],

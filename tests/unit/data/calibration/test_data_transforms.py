@@ -15,8 +15,7 @@ def layers():
     fgr = to_unit(picture(1)).expand(FRAMES, -1, -1, -1)
     pha = to_unit(alpha(0)).expand(FRAMES, -1, -1, -1)
     bgr = to_unit(picture(2)).expand(FRAMES, -1, -1, -1)
-    flow = torch.zeros(FRAMES - 1, 2, *fgr.shape[-2:])
-    return Layers(fgr, pha, bgr, flow)
+    return Layers(fgr, pha, bgr)
 
 
 def test_every_frame_is_changed_alike(layers):
@@ -27,7 +26,6 @@ def test_every_frame_is_changed_alike(layers):
         torch.testing.assert_close(after, after[:1].expand(FRAMES, -1, -1, -1), atol=1e-6, rtol=0)
         assert after.min() >= 0
         assert after.max() <= 1
-    assert changed.flow is None
 
 
 def test_alpha_follows_the_foreground_and_keeps_its_values(layers):
@@ -48,10 +46,10 @@ def test_foreground_and_background_are_changed_apart(layers):
 
 def test_composite_foreground_and_alpha_are_changed_together(layers):
     augmentation = ClipAugmentation()
-    clip = MattingClip(layers.fgr, layers.pha, layers.fgr, layers.flow, "set/clip", 5)
+    clip = MattingClip(layers.fgr, layers.pha, layers.fgr, "set/clip", 5)
     changed = augmentation.clip(clip, seed=2)
     torch.testing.assert_close(changed.src, changed.fgr)
-    assert (changed.name, changed.start, changed.flow) == ("set/clip", 5, None)
+    assert (changed.name, changed.start) == ("set/clip", 5)
     alone = augmentation.clip(MattingClip(layers.fgr), seed=2)
     assert alone.pha is None
     assert alone.fgr is None
@@ -87,7 +85,7 @@ def test_scale_is_moderate(layers):
 
 
 def test_a_larger_clip_is_cut_or_shrunk_alike_in_all_layers(layers):
-    clip = MattingClip(layers.fgr, layers.pha, layers.fgr, layers.flow, "set/clip", 5)
+    clip = MattingClip(layers.fgr, layers.pha, layers.fgr, "set/clip", 5)
     height, width = (side // 2 for side in clip.src.shape[-2:])
     shrunk = torch.nn.functional.interpolate(
         clip.src, (height, width), mode="bilinear", antialias=True
@@ -98,7 +96,7 @@ def test_a_larger_clip_is_cut_or_shrunk_alike_in_all_layers(layers):
         small = crop_or_downscale(clip, (height, width), seed)
         assert small.pha.shape == (FRAMES, 1, height, width)
         assert torch.equal(small.src, small.fgr)
-        assert (small.name, small.start, small.flow) == ("set/clip", 5, None)
+        assert (small.name, small.start) == ("set/clip", 5)
         if torch.equal(small.src, shrunk):
             outcomes.add("shrunk")
             continue

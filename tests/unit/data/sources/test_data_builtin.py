@@ -5,10 +5,8 @@ import pytest
 import skimage
 import torch
 from layouts import make_teacher
-from torch.nn import functional
 
 from ptq4vm.data import Builtin
-from ptq4vm.data.calibration.dataset import exact_visibility
 from ptq4vm.data.sources import builtin as builtin_module
 from ptq4vm.data.sources.builtin import (
     PICTURES,
@@ -32,16 +30,6 @@ def source(request):
     return Builtin().make(request.param, SIZE, num_clips=5, num_frames=40, seed=1, cutout=cutout)
 
 
-def warp(frames, flow):
-    """Warp frames backward bilinearly, independent of the code under test."""
-    height, width = flow.shape[-2:]
-    y, x = torch.meshgrid(torch.arange(height), torch.arange(width), indexing="ij")
-    positions = torch.stack([x, y]) + flow
-    last_pixel = torch.tensor([width - 1, height - 1])
-    grid = positions.movedim(1, -1) * 2 / last_pixel - 1
-    return functional.grid_sample(frames, grid, align_corners=True, padding_mode="border")
-
-
 def test_composites_are_exact_to_eight_bits(source):
     clip = source.read(0, 3, 8)
     layers = source.read_layers(0, 3, 8)
@@ -51,50 +39,15 @@ def test_composites_are_exact_to_eight_bits(source):
     assert (composite - src).abs().max() * 255 <= 1.5
     assert clip.src.dtype == torch.float32
     assert clip.src.shape == (5, 3, *SIZE)
-    assert clip.flow.shape == (4, 2, *SIZE)
     assert clip.name.startswith("builtin_")
     assert 0.05 < clip.pha.mean() < 0.9
 
 
-def test_flow_carries_each_layer_to_the_next_frame(source):
-    for index in range(len(source)):
-        clip = source.read(index, 5, 15)
-        visible = exact_visibility(clip.pha, clip.flow).bool()
-        assert 0.8 < visible.float().mean() < 1
-
-        softness = (clip.pha - clip.pha.round()).abs()
-        is_far_from_edges = functional.max_pool2d(softness, 5, 1, 2)[1:] < 0.01
-        compared = visible & is_far_from_edges
-        previous, current = clip.src[:-1], clip.src[1:]
-        change = (previous - current).abs().mean(1, keepdim=True)
-        error = (warp(previous, clip.flow) - current).abs().mean(1, keepdim=True)
-        assert error[compared].mean() < 0.012
-        assert error[compared].mean() < 0.5 * change[compared].mean()
-
-        is_person = clip.pha[1:] >= 0.5
-        alpha_error = (warp(clip.pha[:-1], clip.flow) - clip.pha[1:]).abs()
-        assert alpha_error[is_person & visible].mean() < 0.02
-
-
-def test_each_pixel_has_the_flow_of_what_is_seen_there(source):
-    """Fit an affine map to each layer's flow: both layers move affinely, so the fit is exact."""
-    clip = source.read(0, 0, 12)
-    y, x = torch.meshgrid(*(torch.arange(n, dtype=torch.float64) for n in SIZE), indexing="ij")
-    pixels = torch.stack([x, y, torch.ones_like(x)], dim=-1)
-    for pha, flow in zip(clip.pha[1:], clip.flow.double(), strict=True):
-        for layer in (pha[0] >= 0.5, pha[0] < 0.5):
-            positions = pixels[layer]
-            motion = flow.permute(1, 2, 0)[layer]
-            affine_map = torch.linalg.lstsq(positions, motion).solution
-            torch.testing.assert_close(positions @ affine_map, motion, atol=1e-3, rtol=0)
-
-
 def test_motion_is_smooth_and_moderate(source):
-    flow = source.read(2, 0, 40).flow
-    assert flow.abs().amax() < 0.05 * SIZE[1]
-    assert flow.abs().mean() > 0.1
-    centre = flow[:, :, SIZE[0] // 2, 5]
-    assert (centre[1:] - centre[:-1]).abs().max() < 0.5
+    alpha = source.read(2, 0, 40).pha[:, 0]
+    column = (alpha * torch.arange(SIZE[1])).sum((1, 2)) / alpha.sum((1, 2))  # of the person
+    assert 0.1 < column.diff().abs().max() < 0.05 * SIZE[1]
+    assert column.diff(n=2).abs().max() < 0.5
 
 
 def test_any_part_of_a_clip_is_the_same(source):
@@ -102,8 +55,6 @@ def test_any_part_of_a_clip_is_the_same(source):
     part = source.read(1, 4, 7)
     assert torch.equal(whole.src[4:7], part.src)
     assert torch.equal(whole.pha[4:7], part.pha)
-    assert torch.equal(whole.flow[4:6], part.flow)
-    assert source.read(1, 4, 5).flow.shape == (0, 2, *SIZE)
 
 
 def test_seed_decides_everything():

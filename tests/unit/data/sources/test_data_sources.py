@@ -152,7 +152,7 @@ def test_evaluation_reads_its_sets_also_one_folder_deeper(tmp_path, place):
     torch.testing.assert_close(clip.src, torch.stack(expected_src))
     torch.testing.assert_close(clip.fgr[0], to_unit(picture(59)))
     torch.testing.assert_close(clip.pha[0], to_unit(alpha(2)))
-    assert (clip.name, clip.start, clip.flow) == ("set_a/two", 2, None)
+    assert (clip.name, clip.start) == ("set_a/two", 2)
 
 
 def test_evaluation_does_without_foreground_and_without_labels(tmp_path):

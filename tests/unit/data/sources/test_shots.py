@@ -198,8 +198,8 @@ def test_sequences_drawn_elsewhere_are_another_set(tmp_path):
     assert folders[0] != folders[1]
 
 
-def test_the_portrait_is_asked_for_only_where_it_is_shown(tmp_path):
-    """Warn about an empty portrait matte only if built-in clips are used."""
+def test_calibration_clips_without_people_are_refused(tmp_path):
+    """The empty matte of the built-in portrait is reported only once it is scored."""
     write_shots(tmp_path / "vid" / "a.avi", 8)
 
     def blind(src, state=None):
@@ -209,13 +209,9 @@ def test_the_portrait_is_asked_for_only_where_it_is_shown(tmp_path):
     settings = {"height": 32, "width": 48, "num_sequences": 2, "seq_length": 2}
     settings["cache_dir"] = tmp_path / "cache"
     module = VideoMattingDataModule(tmp_path, Videos("vid"), **settings)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        module.attach(teacher, make_flow()[0])
-        assert len(list(module.train_dataloader())) == 2
-    (warning,) = caught
-    assert "no person in the calibration clips" in str(warning.message)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        with pytest.raises(PTQ4VMError, match="no person in the calibration clips"):
+            module.attach(teacher, make_flow()[0])
     with pytest.warns(UserWarning, match=r"no person in the built-in portrait"):
         module.val_dataloader()
-    with pytest.warns(UserWarning, match="no person in the built-in portrait"):
-        VideoMattingDataModule(tmp_path, Builtin(), **settings).attach(teacher, make_flow()[0])
