@@ -389,7 +389,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
         if flow is not None:
             folder = self.cache_dir / "calibration"
             prepared.broadcast_positions()
-            distributed.together(lambda: prepared.build(teacher, flow, folder, progress))
+            distributed.run_on_all_ranks(lambda: prepared.build(teacher, flow, folder, progress))
             distributed.run_on_main(self.calibration_set.require_people)
 
     def add_references(
@@ -481,14 +481,6 @@ class VideoMattingDataModule(pl.LightningDataModule):
             return DataLoader(torch.arange(count), batch_size=batch_size, sampler=sampler)  # type: ignore[arg-type]
         device = None if trainer is None else trainer.strategy.root_device
         return clip_loader(sequences, sampler, batch_size, self._arguments.num_workers, device)
-
-    def transfer_batch_to_device(
-        self, batch: Any, device: torch.device, dataloader_idx: int
-    ) -> Any:
-        """Move clips to the device. Index batches stay on the CPU, where they are used."""
-        if isinstance(batch, Tensor) and batch.ndim == 1 and not batch.is_floating_point():
-            return batch
-        return super().transfer_batch_to_device(batch, device, dataloader_idx)
 
     def on_after_batch_transfer(self, batch: Any, dataloader_idx: int) -> Any:
         """Turn calibration sequences into floats, on the device."""

@@ -294,7 +294,7 @@ class PreparedData:
                 progress=progress,
                 files=self.files,
             )
-            self.held_out = distributed.together(build_held_out)
+            self.held_out = distributed.run_on_all_ranks(build_held_out)
 
     def fit_clips(
         self,
@@ -337,5 +337,7 @@ class PreparedData:
         name = short_hash(key | {"format": MATTES_FORMAT} | self.settings.framing_key())
         folder = cache / "references" / teacher.cache_folder / name
         limited = within_limit(chunks, limit)
-        distributed.together(lambda: limited.add_mattes(teacher, folder, self.files, progress))
+        distributed.run_on_all_ranks(
+            lambda: limited.add_mattes(teacher, folder, self.files, progress)
+        )
         return limited

@@ -175,7 +175,7 @@ class EvaluationChunks(Dataset[MattingClip]):
     def find_people(self, teacher: Teacher) -> dict[int, int]:
         """Skip the beginning of videos in which people appear later. All ranks must call this."""
         if isinstance(self.source, Videos):
-            distributed.together(lambda: self._skip_titles(teacher))
+            distributed.run_on_all_ranks(lambda: self._skip_titles(teacher))
             for skipped in distributed.gather(self.skipped):
                 self.skip(skipped)
         return self.skipped

@@ -2,7 +2,6 @@ import gc
 import os
 import sys
 import warnings
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -640,12 +639,9 @@ def test_the_built_in_root_never_reads_the_working_directory(source, tmp_path, m
     assert data.settings() == VideoMattingDataModule().settings()
 
 
-def test_only_indices_stay_on_the_cpu():
-    move = partial(VideoMattingDataModule().transfer_batch_to_device, dataloader_idx=0)
-    meta = torch.device("meta")
-    assert move(torch.arange(2), meta).is_cpu
-    for dtype in (torch.float32, torch.uint8):  # clips from the loader of a subclass
-        assert move(torch.zeros(2, 2, 3, 4, 4, dtype=dtype), meta).is_meta
+def test_tensors_from_the_loader_of_a_subclass_reach_the_device():
+    clips = torch.zeros(2, 2, 3, 4, 4)
+    assert VideoMattingDataModule().transfer_batch_to_device(clips, torch.device("meta"), 0).is_meta
 
 
 @pytest.mark.parametrize("name", ["batch_size", "global_batch_size", "steps_per_epoch"])
