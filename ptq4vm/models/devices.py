@@ -1,29 +1,26 @@
-"""Device selection (a usable GPU, else the CPU), and full float32 precision on GPUs."""
+"""The choice of a device, a check that PyTorch can use it, and full float32 precision on GPUs."""
 
 import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import torch
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.utils import distributed
 
 Setting = TypeVar("Setting")
 _OLDER_BUILD = "install PyTorch 2.14 for CUDA 12.6, which works with older GPUs and drivers"
 
 
 def default_device() -> torch.device:
-    """Return the first accelerator that works, or the CPU; warn once if no GPU can be used."""
-    gpus = usable_gpus()
-    if gpus and gpus[0] > 0:  # beside an old card that only drives the display
-        return torch.device("cuda", gpus[0])
-    if not gpus and (problem := find_gpu_problem()) is not None:
-        _warn(f"{problem} Using the CPU instead.")
-        return torch.device("cpu")
+    """Return the machine's accelerator, or the CPU if it has none.
+
+    Raises:
+        PTQ4VMError: PyTorch can't use the first GPU.
+    """
+    require_usable_gpu()
     return torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 
 
@@ -62,59 +59,14 @@ def require_usable_gpu(number: int = 0) -> None:
         PTQ4VMError: The GPU is unusable.
     """
     if (problem := find_gpu_problem(number)) is not None:
-        raise PTQ4VMError(f"{problem} Or choose the CPU.")
+        raise PTQ4VMError(
+            f"{problem} Or set CUDA_VISIBLE_DEVICES to another GPU, or to nothing for the CPU."
+        )
 
 
 def usable_gpus() -> list[int]:
     """Return the indices of the GPUs that PyTorch can use."""
     return [number for number in range(torch.cuda.device_count()) if not find_gpu_problem(number)]
-
-
-def usable_accelerator(accelerator: object) -> object:
-    """Return Lightning's accelerator, with ``cpu`` for ``auto`` where no GPU can be used.
-
-    Lightning itself counts the GPUs that the driver lists, whether CUDA can use them or not.
-
-    Raises:
-        PTQ4VMError: A GPU is asked for, and none can be used.
-    """
-    if usable_gpus():
-        return accelerator
-    if accelerator in ("gpu", "cuda"):
-        require_usable_gpu()
-    elif accelerator in (None, "auto") and find_gpu_problem() is not None:
-        return default_device().type
-    return accelerator
-
-
-def usable_devices(devices: Any) -> Any:
-    """Return Lightning's ``devices`` argument, restricted to GPUs that PyTorch can use.
-
-    Given a count, Lightning takes the first GPUs. On most machines, these are usable.
-
-    Args:
-        devices: as for Lightning's Trainer: a number of GPUs, their numbers as a list or separated
-            by commas, ``auto`` or -1 for all of them; None for one.
-
-    Raises:
-        PTQ4VMError: A GPU is named that can't be used, or there are fewer than asked for.
-    """
-    gpus = usable_gpus()
-    if len(gpus) == torch.cuda.device_count():
-        return devices
-    if isinstance(devices, list | tuple) or "," in str(devices):
-        named = devices.split(",") if isinstance(devices, str) else devices
-        for number in named:
-            require_usable_gpu(int(number))
-        return devices
-    if str(devices) in ("auto", "-1"):
-        return gpus
-    count = 1 if devices is None else int(devices)
-    if count > len(gpus):
-        raise PTQ4VMError(
-            f"PyTorch can use {len(gpus)} GPUs here, not {count}. Lower --trainer.devices."
-        )
-    return gpus[:count]
 
 
 def find_gpu_problem(number: int = 0) -> str | None:
@@ -183,9 +135,3 @@ def _chosen(read: Callable[[], Setting], full: Setting) -> Setting:
         return read()
     except RuntimeError:
         return full
-
-
-@cache
-def _warn(message: str) -> None:
-    if distributed.is_main_process():
-        warnings.warn(message, stacklevel=2)

@@ -4,13 +4,11 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ptq4vm.models.devices import default_device, usable_accelerator
+from ptq4vm.models.devices import default_device
 from ptq4vm.parsing.options import console
 
 if TYPE_CHECKING:  # commands that only matte must not import Lightning
     import lightning.pytorch as L
-
-    from ptq4vm.data import VideoMattingDataModule
 
 
 def print_device(device: torch.device, runtime: str = "") -> None:
@@ -20,8 +18,8 @@ def print_device(device: torch.device, runtime: str = "") -> None:
     console.print(f"device      {name}, {runtime}", soft_wrap=True)
 
 
-def print_processes(trainer: "L.Trainer", data: "VideoMattingDataModule | None") -> None:
-    """Print a trainer's devices and processes, and how each batch is sharded across ranks."""
+def print_processes(trainer: "L.Trainer", *_: object) -> None:
+    """Print a trainer's devices and processes."""
     device, processes = trainer.strategy.root_device, trainer.world_size
     count = "1 process" if processes == 1 else f"{processes} processes"
     if trainer.num_nodes > 1:
@@ -36,8 +34,6 @@ def print_processes(trainer: "L.Trainer", data: "VideoMattingDataModule | None")
         print_device(device, gpus)
     else:
         print_device(device, f"{count} with {'1 thread' if forks else _threads()}")
-    if data is not None and processes > 1:
-        console.print(data.describe_batch(processes), soft_wrap=True)
 
 
 def _threads() -> str:
@@ -51,4 +47,4 @@ def trainer_device(accelerator: object) -> torch.device:
     Raises:
         PTQ4VMError: PyTorch can't use the requested GPU.
     """
-    return torch.device("cpu") if usable_accelerator(accelerator) == "cpu" else default_device()
+    return torch.device("cpu") if accelerator == "cpu" else default_device()

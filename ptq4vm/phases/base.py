@@ -31,6 +31,7 @@ from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting import checkpoints as keys
+from ptq4vm.phases.fitting.batches import describe_batch
 from ptq4vm.phases.fitting.calibration_clips import CalibrationShard, is_indices
 from ptq4vm.phases.fitting.end_of_fit import EndOfFit, has_taken_last_step
 from ptq4vm.phases.fitting.gradients import average_step_, mean_losses, open_cpu_group
@@ -61,6 +62,7 @@ from ptq4vm.types import Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.terminal import plain_console
 from ptq4vm.utils.user_code import digest_classes
 
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
@@ -293,6 +295,11 @@ class PTQPhase(MattingModule):
         if isinstance(self.trainer.strategy, DDPStrategy):
             self._fit.enter_context(self.trainer.strategy.block_backward_sync())
             open_cpu_group(self.trainer.strategy._timeout)
+
+    def on_train_start(self) -> None:
+        """Print the total batch of several processes, which may be larger than that of one."""
+        if self.trainer.world_size > 1 and self.trainer.is_global_zero:
+            plain_console().print(describe_batch(self.trainer, self.matting_data), soft_wrap=True)
 
     def _call_batch_hook(self, hook_name: str, *args: Any) -> Any:
         """Keep batches of indices on the CPU, and away from hooks that are written for clips."""
@@ -705,7 +712,7 @@ class PTQPhase(MattingModule):
             PTQ4VMError: The number of steps is unknown.
         """
         steps = self.trainer.estimated_stepping_batches
-        if steps < 0:
+        if steps < 0 and self.trainer.limit_train_batches != 0:
             raise PTQ4VMError(
                 "The DataLoader has no length, but the learning rate decays over all steps. Give "
                 "the Trainer max_steps, or limit_train_batches."

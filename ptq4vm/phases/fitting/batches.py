@@ -1,17 +1,29 @@
-"""Converts the batches of a user's DataLoader to calibration or evaluation clips."""
+"""Batches of a user's DataLoader: their size, and their conversion to clips with targets."""
 
 from collections.abc import Sequence
 from typing import Any
 
+import lightning.pytorch as L
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
 
+from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, MattingOutput, Teacher
 
 _OVERSHOOT = 0.25
 """Tolerance beyond [0, 1] for resizing overshoot. Normalized or 0-255 frames far exceed it."""
+
+
+def describe_batch(trainer: L.Trainer, data: VideoMattingDataModule | None) -> str:
+    """Return a log line that shows the total batch of a fit with several processes."""
+    processes = trainer.world_size
+    if data is not None and type(data).train_dataloader is VideoMattingDataModule.train_dataloader:
+        return data.describe_batch(processes)
+    size = getattr(trainer.train_dataloader, "batch_size", None)
+    total = f"{processes} batches" if size is None else size * processes
+    return f"batch       {total} per step: each of {processes} processes loads its own batch"
 
 
 def checked_frames(batch: Any, channels: int) -> Tensor:

@@ -129,6 +129,7 @@ def _batches_of_epoch(trainer: L.Trainer) -> Iterator[Any]:
     while not fetcher.done and (fetched := next(fetcher, None)) is not None:
         yield fetched[0]
     fetcher.teardown()  # ends the loader's workers
+    trainer.fit_loop._data_fetcher = None
 
 
 def _transfer(trainer: L.Trainer, batch: Any) -> Any:

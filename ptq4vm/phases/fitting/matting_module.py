@@ -18,6 +18,7 @@ from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.fitting.batches import join_outputs, split_clips
 from ptq4vm.phases.fitting.checkpoints import without_imports
 from ptq4vm.phases.fitting.pictures import worst_frame
+from ptq4vm.phases.fitting.trainer_checks import require_usable_gpus
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState
@@ -116,7 +117,9 @@ class MattingModule(L.LightningModule):
     # ---- Lightning's hooks -----------------------------------------------------------------------
 
     def configure_callbacks(self) -> list[L.Callback]:
-        """Return the callback that keeps GPUs from computing in less than float32."""
+        """Check the GPUs before Lightning uses them, and keep them in full float32."""
+        if self._trainer is not None:
+            require_usable_gpus(self._trainer)
         return [_FullFloat32()]
 
     def on_validation_epoch_start(self) -> None:

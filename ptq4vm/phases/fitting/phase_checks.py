@@ -21,7 +21,12 @@ from lightning.pytorch.strategies import DDPStrategy
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, require_float32, require_unused
+from ptq4vm.phases.fitting.trainer_checks import (
+    is_fast_dev_run,
+    require_float32,
+    require_unused,
+    require_usable_gpus,
+)
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
@@ -49,6 +54,9 @@ def check_trainer(phase: PTQPhase, trainer: L.Trainer, stage: str) -> None:
             "Set the Trainer's `strategy` to ddp (--trainer.strategy ddp)."
         )
     require_float32(trainer.precision)
+    will_fork = strategy.launcher is not None and strategy.launcher.is_interactive_compatible
+    if not will_fork:  # forks can't use CUDA once it is started; they check their GPUs themselves
+        require_usable_gpus(trainer)
     if type(strategy.checkpoint_io) is TorchCheckpointIO:  # Lightning's default
         strategy.checkpoint_io = AtomicCheckpointIO()
     if stage != "fit":

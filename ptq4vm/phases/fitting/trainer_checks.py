@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,7 +9,7 @@ import lightning.pytorch as L
 import torch
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.devices import usable_accelerator, usable_devices
+from ptq4vm.models.devices import require_usable_gpu
 
 
 def require_unused(trainer: L.Trainer) -> None:
@@ -22,33 +21,28 @@ def require_unused(trainer: L.Trainer) -> None:
         )
 
 
-def usable_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a Trainer's options, with the accelerator and the devices that PyTorch can use.
+def require_usable_gpus(trainer: L.Trainer) -> None:
+    """Raise a PTQ4VMError if PyTorch can't use one of the trainer's GPUs. This starts CUDA."""
+    if trainer.strategy.root_device.type == "cuda":
+        for number in trainer.device_ids:
+            require_usable_gpu(number)
 
-    Call this before the data are prepared, which may take hours.
+
+def check_options(options: Mapping[str, Any]) -> None:
+    """Check a Trainer's options before it is created, and settle who starts its processes.
 
     Raises:
-        PTQ4VMError: The precision isn't float32, a GPU is named that can't be used, or srun has
-            started processes in a way that Lightning doesn't support.
+        PTQ4VMError: The precision isn't float32, or srun has started processes in a way that
+            Lightning doesn't support.
     """
     require_float32(options.get("precision"))
-    if _will_fork(options):  # testing a GPU starts CUDA, which forked processes then can't use
-        _use_tasks_of_srun(has_several_devices=True)
-        return dict(options)
-    accelerator = usable_accelerator(options.get("accelerator"))
-    chosen = {**options, "accelerator": accelerator}
-    if accelerator != "cpu" and "devices" in options:
-        chosen["devices"] = usable_devices(options["devices"])
-    _use_tasks_of_srun(_has_several_devices(chosen))
-    return chosen
+    _use_tasks_of_srun(_has_several_devices(options))
 
 
-def _will_fork(options: Mapping[str, Any]) -> bool:
-    """Return whether Lightning forks its ranks, as it does for several devices in a notebook."""
-    if str(options.get("strategy")).startswith(("ddp_fork", "ddp_notebook")):
-        return True
-    is_interactive = hasattr(sys, "ps1") or bool(sys.flags.interactive)
-    return is_interactive and _has_several_devices(options)
+def usable_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Call :func:`check_options`."""
+    check_options(options)
+    return dict(options)
 
 
 def _has_several_devices(options: Mapping[str, Any]) -> bool:

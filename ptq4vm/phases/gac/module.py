@@ -317,6 +317,7 @@ class GACModule(PTQPhase):
         return loss_terms(values, states, batch, self.settings, self.teacher)
 
     def on_train_start(self) -> None:  # noqa: D102
+        super().on_train_start()
         self._trains = True
 
     def on_fit_end(self) -> None:

@@ -17,7 +17,8 @@ from torch.utils.data import get_worker_info
 
 from ptq4vm.data import CutOuts, Videos, prepared
 from ptq4vm.graph import read_header
-from ptq4vm.phases import BlockReconstructionModule, PTQPhase
+from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases.fitting.resume_callback import Resumable
 from ptq4vm.phases.retraining.stage import Retraining
 from ptq4vm.quantizers import observers
 from ptq4vm.reporting import read_run
@@ -47,17 +48,15 @@ def watched(line, gpus=0):
         seen["draws"] += 1
         return draw(*arguments)
 
-    def note_batch(phase, batch, dataloader_idx):
-        if phase.trainer.training:
-            seen["batches"].append(len(batch if torch.is_tensor(batch) else batch.src))
-        return batch
+    def note_batch(callback, trainer, phase, batch, batch_idx):
+        seen["batches"].append(len(batch if torch.is_tensor(batch) else batch.src))
 
     def note_retraining(retraining, step, size):
         seen["retrained"].append(size)
         return run(retraining, step, size)
 
     prepared.draw_from_all = note_draw
-    PTQPhase.on_before_batch_transfer = note_batch
+    Resumable.on_train_batch_start = note_batch
     Retraining.run = note_retraining
     command, *options = line.split()
     with pretend_gpus(gpus) if gpus else torch.enable_grad():

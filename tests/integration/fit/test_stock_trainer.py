@@ -134,13 +134,11 @@ def test_a_logger_whose_version_was_read_leaves_a_finished_fit_alone(data):
     assert max(logged(second.output.parent, "biq/lr")) == pytest.approx(0.2)
 
 
-def test_the_choice_is_printed_and_stored(cache, capsys):
+def test_the_choice_is_stored(cache):
     data = VideoMattingDataModule(**SMALL, cache_dir=cache)
     L.Trainer(**CPU, logger=CSVLogger(".")).fit(make_biq("W4A8", scale_lr=0.002), data)
-    said = " ".join(capsys.readouterr().err.split())
     chosen = read_record(FIRST)["chosen"]
     for name, value in (("rounding_lr", 0.015), ("data.steps_per_epoch", 4)):
-        assert f"{name} {value}" in said
         assert chosen[name] == value
     assert not chosen.keys() & {"scale_lr", "data.height"}
     hparams = yaml.safe_load((FIRST / "hparams.yaml").read_text())

@@ -1,6 +1,7 @@
 """Tests of calibration and matting on pretended GPUs, against the same work on the CPU."""
 
 import json
+from unittest import mock
 
 import lightning.pytorch as L
 import numpy as np
@@ -10,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from forked import Forked, ranks
 from jobs import QUIET, make_data, quantize, skip_report
-from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, WeightAveraging
 from pretend_device import pretend_gpus
 from safetensors.torch import load_file
 from torch import nn
@@ -24,7 +25,7 @@ from ptq4vm.graph import SequenceStore, load_model, quantize_network, quantized_
 from ptq4vm.matting import matte, open_model
 from ptq4vm.models import from_module, weights_checksum
 from ptq4vm.models.devices import full_float32
-from ptq4vm.phases import BlockReconstructionModule, GACModule, MattingModule
+from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.pipeline import Method
 from ptq4vm.pipeline.evaluation import cache_noise
 from ptq4vm.quantizers import QConfig, observers
@@ -356,7 +357,7 @@ def test_a_traced_network_is_calibrated_deterministically(tmp_path):
 # ---- two GPUs, one a process --------------------------------------------------------------------
 
 
-def calibrate(folder):
+def calibrate(folder, rounding):
     """Run both phases and a test; save what this process ends with."""
     data = make_data(folder / "cache", seq_length=3, steps_per_epoch=1, eval_clips=2)
     trainer = {**QUIET, "accelerator": "gpu", "devices": 2, "strategy": "ddp"}
@@ -365,27 +366,34 @@ def calibrate(folder):
     weights = str(folder / "tiny.safetensors")
     biq = folder / "biq.safetensors"
     phase = BlockReconstructionModule(
-        "tiny", weights, qconfig=QConfig("W4A4"), output=biq, rounding="adaround", scale_inputs=True
+        "tiny", weights, qconfig=QConfig("W4A4"), output=biq, rounding=rounding, scale_inputs=True
     )
     L.Trainer(max_epochs=phase.epochs, **trainer).fit(phase, datamodule=data)
     phase = GACModule(biq, weights=weights, feature_weight=0.5, weight_lr=1e-3, window=2)
     L.Trainer(max_epochs=1, **trainer).fit(phase, datamodule=data)
-    scored = MattingModule(phase.network)
-    (metrics,) = L.Trainer(**trainer).test(scored, datamodule=data, verbose=False)
+    # Lightning tests under no_grad with Gloo, but in inference mode with NCCL.
+    modes = []
+    noting = LambdaCallback(
+        on_test_start=lambda *_: modes.append(torch.is_inference_mode_enabled())
+    )
+    with mock.patch("lightning.pytorch.loops.utilities._distributed_is_initialized", bool):
+        (metrics,) = L.Trainer(**trainer, callbacks=noting).test(phase, data, verbose=False)
+    assert modes == [True]
     end = {"network": weights_checksum(phase.network), **metrics}
     (folder / f"end{distributed.rank()}.json").write_text(json.dumps(end))
 
 
-def work(folder):
+def work(folder, rounding):
     """Be one of two processes of a run."""
     observers._STEPS = 2  # of 40: quicker
     with pretend_gpus(2):
-        calibrate(folder)
+        calibrate(folder, rounding)
 
 
-def test_both_processes_end_with_the_same_network_and_metrics(tmp_path):
+@pytest.mark.parametrize("rounding", ["solved", "adaround"])
+def test_both_processes_end_with_the_same_network_and_metrics(tmp_path, rounding):
     tiny.save_weights(tmp_path / "tiny.safetensors")
-    both = Forked(ranks, 2, work, tmp_path)
+    both = Forked(ranks, 2, work, tmp_path, rounding)
     _, errors = both.communicate()
     assert both.returncode == 0, errors
     ends = [json.loads((tmp_path / f"end{rank}.json").read_text()) for rank in range(2)]

@@ -2,7 +2,6 @@
 
 import functools
 import json
-import warnings
 
 import cv2
 import numpy as np
@@ -13,9 +12,6 @@ from jobs import refused
 from pretend_device import pretend_gpus
 
 from ptq4vm.cli.commands import quantize_job
-from ptq4vm.models import devices
-from ptq4vm.models.devices import pick_device
-from ptq4vm.parsing.devices import trainer_device
 from ptq4vm.pipeline.run.trainers import Trainers
 
 LAUNCHERS = ("LOCAL_RANK", "TORCHELASTIC_RUN_ID", "SLURM_NTASKS", "SLURM_JOB_NAME")
@@ -23,8 +19,7 @@ LAUNCHERS = ("LOCAL_RANK", "TORCHELASTIC_RUN_ID", "SLURM_NTASKS", "SLURM_JOB_NAM
 
 @pytest.fixture(autouse=True)
 def _anew(monkeypatch):
-    """Let each test be warned, and find no launcher."""
-    devices._warn.cache_clear()
+    """Let each test find no launcher."""
     for name in LAUNCHERS:
         monkeypatch.delenv(name, raising=False)
 
@@ -97,26 +92,17 @@ def problem(request, monkeypatch):
         monkeypatch.undo()
 
 
-def test_without_a_usable_gpu_the_cpu_computes_and_one_warning_says_why(problem, trainer_of):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        assert pick_device(None) == trainer_device("auto") == torch.device("cpu")
-        assert trainer_of().strategy.root_device.type == "cpu"
-    messages = [str(warning.message) for warning in caught]
-    (message,) = [message for message in messages if "CUDA 12.6" in message]
-    assert problem in message
-
-
 LINES = (
     "quantize --data.source=Builtin --trainer.accelerator=gpu",
     "evaluate tiny.safetensors --network=tiny --data=. --accelerator=gpu",
     "matte frame.png --alpha=alpha.png --model=tiny.safetensors --network=tiny --device=cuda",
     "fit --model=BlockReconstructionModule --model.network=tiny --model.weights=tiny.safetensors "
     "--trainer.accelerator=gpu",
+    "fit --model=BlockReconstructionModule --model.network=tiny --model.weights=tiny.safetensors",
 )
 
 
-def test_a_gpu_that_is_named_and_unusable_is_an_error(problem, capsys, tmp_path, monkeypatch):
+def test_an_unusable_gpu_is_an_error(problem, capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     tiny.save_weights(tmp_path / "tiny.safetensors")
     cv2.imwrite("frame.png", np.zeros((32, 48, 3), np.uint8))

@@ -9,8 +9,8 @@ from jobs import QUIET, make_data
 from pretend_device import pretend_gpus
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.fitting.trainer_checks import usable_options
+from ptq4vm.phases import BlockReconstructionModule, MattingModule
+from ptq4vm.phases.fitting.trainer_checks import check_options
 from ptq4vm.quantizers import QConfig
 
 HALF = ("16-mixed", "bf16-mixed", "16-true", 16, "bf16")
@@ -32,23 +32,22 @@ def test_each_stage_refuses_half_precision_before_the_data_are_prepared(stage, t
 def test_options_with_half_precision_are_refused():
     for precision in HALF:
         with pytest.raises(PTQ4VMError, match=f"precision {precision} is not supported"):
-            usable_options({"precision": precision})
+            check_options({"precision": precision})
     for precision in (None, 32, "32", "32-true"):
-        usable_options({"accelerator": "cpu", "precision": precision})
+        check_options({"accelerator": "cpu", "precision": precision})
 
 
-def test_a_trainer_gets_the_gpus_that_work():
-    with pretend_gpus(4, old=(0, 2)):
-        choices = {1: [1], None: [1], 2: [1, 3], "auto": [1, 3], -1: [1, 3], "1,3": "1,3"}
-        for devices, expected in choices.items():
-            chosen = usable_options({"accelerator": "auto", "devices": devices})
-            assert chosen == {"accelerator": "auto", "devices": expected}
-        for devices, problem in ((3, "can use 2 GPUs"), ([0], "capability 6.1"), ("1,2", "6.1")):
-            with pytest.raises(PTQ4VMError, match=problem):
-                usable_options({"accelerator": "gpu", "devices": devices})
-        assert usable_options({"accelerator": "cpu", "devices": 4})["devices"] == 4
-    with pretend_gpus(4):
-        assert usable_options({"accelerator": "gpu", "devices": 3})["devices"] == 3
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize(("stage", "is_phase"), [("fit", True), ("test", True), ("test", False)])
+def test_a_stock_trainer_refuses_an_old_gpu_before_the_data_are_prepared(stage, is_phase, tmp_path):
+    weights = str(tiny.save_weights(tmp_path / "tiny.safetensors"))
+    phase = BlockReconstructionModule("tiny", weights)
+    module = phase if is_phase else MattingModule(phase.teacher)
+    with pretend_gpus(2, old=(1,)):
+        trainer = L.Trainer(**QUIET | {"accelerator": "auto", "devices": [1]})
+        with pytest.raises(PTQ4VMError, match=r"capability 6\.1"):
+            getattr(trainer, stage)(module, datamodule=make_data(tmp_path / "cache"))
+    assert not (tmp_path / "cache").exists()
 
 
 @pytest.fixture
@@ -68,16 +67,16 @@ def slurm(monkeypatch):
 def test_one_command_in_a_job_of_several_tasks_is_one_process(slurm):
     for variables in ({}, {"SLURM_NTASKS_PER_NODE": "4"}, {"SLURM_STEP_NUM_TASKS": "1"}):
         slurm(SLURM_NTASKS="4", SLURM_PROCID="0", SLURM_LOCALID="0", SLURM_NODEID="0", **variables)
-        trainer = L.Trainer(**usable_options({**QUIET}))
-        assert trainer.world_size == 1
+        check_options(QUIET)
+        assert L.Trainer(**QUIET).world_size == 1
 
 
 def test_processes_of_srun_belong_together_or_are_explained(slurm):
     slurm(SLURM_NTASKS="4", SLURM_STEP_NUM_TASKS="4", SLURM_NTASKS_PER_NODE="4")
-    usable_options({})
+    check_options({})
     assert os.environ["SLURM_NTASKS"] == "4"
     slurm(SLURM_NTASKS="4", SLURM_STEP_NUM_TASKS="4")
     with pytest.raises(PTQ4VMError, match="--cpus-per-task=4"):
-        usable_options({})
+        check_options({})
     slurm(SLURM_NTASKS="4", SLURM_STEP_NUM_TASKS="4", TORCHELASTIC_RUN_ID="1")
-    usable_options({})
+    check_options({})
