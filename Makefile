@@ -4,7 +4,7 @@
 # `make test-windows` and `make test-arm` run a short check under Wine and QEMU, before a release.
 # `make test-phone` runs .tflite files on a software GPU and compiles them for an NPU, before a release.
 # `make test-install` runs short fits from a wheel, and from git with pre-releases of dependencies, before a release.
-# `make bench` measures the speed of exported models.
+# `make bench MODEL=folder [DATA=folder]` measures speed and error of a W8A8 model in OpenVINO and ONNX Runtime.
 # `make study [DATA=folder]` tests the paper's claims and scores the full fits. It takes many hours; rerun it to resume.
 # `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
 # `make paper DATA=folder [SCALE=1/200] [EVALUATION=subfolder]` runs the paper's comparison, at a share of the published lengths.
@@ -67,8 +67,10 @@ study: $(VENV)/installed
 	$(BIN)/python -m benchmarks.study --root "$(or $(DATA),runs/data)"
 
 bench: $(VENV)/installed-test
-	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(BIN)/python -m benchmarks.speed.runtimes
+	@test -n "$(MODEL)" || { echo "Name a W8A8 fit or run: make bench MODEL=FOLDER"; exit 2; }
+	$(if $(DATA),,$(BIN)/ptq4vm data runs/data)
+	$(BIN)/pip install --quiet --editable ".[peers]"
+	$(BIN)/python -m benchmarks.speed.runtimes "$(MODEL)" --root "$(or $(DATA),runs/data)" --runtimes openvino onnxruntime
 
 gpu: $(VENV)/installed
 	$(BIN)/python -m benchmarks.gpu $(if $(MINUTES),--minutes $(MINUTES))

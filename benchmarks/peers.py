@@ -33,8 +33,9 @@ from ptq4vm import evaluate
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import METADATA
+from ptq4vm.matting.description import METADATA, Layout
 from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.parsing.errors import ArgumentParser
@@ -50,21 +51,25 @@ from ptq4vm.utils.terminal import plain_console
 Feed = dict[str, NDArray[np.float32]]
 """Graph inputs by name."""
 PeerName = Literal[
+    "defaults",
     "minmax",
     "minmax_7bit",
     "percentile",
     "dynamic",
     "nncf",
+    "nncf_defaults",
     "nncf_minmax",
     "nncf_7bit",
     "nncf_minmax_7bit",
 ]
 PEERS = {
+    "defaults": "ONNX Runtime, defaults",
     "minmax": "ONNX Runtime, min-max",
     "minmax_7bit": "ONNX Runtime, min-max, 7-bit weights",
     "percentile": "ONNX Runtime, percentile",
     "dynamic": "ONNX Runtime, dynamic",
     "nncf": "NNCF",
+    "nncf_defaults": "NNCF, defaults",
     "nncf_minmax": "NNCF, min-max",
     "nncf_7bit": "NNCF, 7-bit weights",
     "nncf_minmax_7bit": "NNCF, min-max, 7-bit weights",
@@ -142,7 +147,7 @@ def peers(
     height, width = data.size
     graph = export_onnx(teacher, height, width, Path(output) / "float.onnx", options)
     clips = (data.calibration_set[number].src for number in range(len(data.calibration_set)))
-    feeds = list(make_feeds(graph, teacher, clips, settled=states == "settled"))
+    feeds = list(make_feeds(teacher, clips, settled=states == "settled"))
     files: dict[str, Path] = {FLOAT: graph}
     minutes: dict[str, float] = {}
     for peer in peers:
@@ -206,17 +211,15 @@ def no_flow(src: Tensor) -> tuple[Tensor, Tensor]:
 
 
 @torch.no_grad()
-def make_feeds(
-    graph: Path, network: MattingModel, clips: Iterator[Tensor], *, settled: bool
-) -> Iterator[Feed]:
-    """Yield the graph's inputs for every frame of clips (T, 3, H, W).
+def make_feeds(network: MattingModel, clips: Iterator[Tensor], *, settled: bool) -> Iterator[Feed]:
+    """Yield the exported model's inputs for every frame of clips (T, 3, H, W).
 
     The recurrent state is the float network's before that frame, which starts from zeros, or with
     ``settled`` from a run over the clip backwards.
     """
-    names = [value.name for value in onnx.load(graph).graph.input]
     for clip in clips:
         state = network.initial_state(clip[:1])
+        names = Layout(len(state)).inputs
         if settled:
             state = network.unroll(clip.flip(0)[None], state).state
         for frame in clip.split(1):
@@ -247,7 +250,7 @@ def quantize(
     # Both tools print to standard output, which is reserved for the table.
     with contextlib.redirect_stdout(io.StringIO()):
         if peer.startswith("nncf"):
-            model = _quantize_nncf(graph, feeds, "minmax" in peer, "7bit" in peer)
+            model = _quantize_nncf(graph, feeds, peer)
         elif peer == "dynamic":
             model = _quantize_dynamically(graph)
         else:
@@ -290,6 +293,9 @@ def _quantize_onnx_runtime(
     kinds = {"percentile": CalibrationMethod.Percentile}
     try:
         quant_pre_process(graph, prepared, skip_symbolic_shape=True)
+        if method == "defaults":
+            quantize_static(prepared, output, _Reader(feeds))  # type: ignore[arg-type]
+            return onnx.load(output)
         quantize_static(
             prepared,
             output,
@@ -353,9 +359,7 @@ def _resizing_products(model: onnx.ModelProto) -> list[str]:
     return [node.name for node in products if node.input[0] not in changing]
 
 
-def _quantize_nncf(
-    graph: Path, feeds: Sequence[Feed], with_extremes: bool, has_7_bits: bool
-) -> onnx.ModelProto:
+def _quantize_nncf(graph: Path, feeds: Sequence[Feed], peer: str) -> onnx.ModelProto:
     import nncf
     from nncf.quantization.range_estimator import (
         RangeEstimatorParameters,
@@ -364,44 +368,23 @@ def _quantize_nncf(
 
     nncf.set_log_level(logging.ERROR)
     # By default, NNCF averages the extremes of the frames, and so clips those of some.
-    ranges = RangeEstimatorParametersSet.MINMAX if with_extremes else RangeEstimatorParameters()
+    ranges = RangeEstimatorParametersSet.MINMAX if "minmax" in peer else RangeEstimatorParameters()
     floats = onnx.load(graph)
     model: onnx.ModelProto = nncf.quantize(
         floats,
         nncf.Dataset(feeds),
         model_type=nncf.ModelType.TRANSFORMER if _is_transformer(floats) else None,
-        preset=nncf.QuantizationPreset.MIXED,
+        preset=None if peer == "nncf_defaults" else nncf.QuantizationPreset.MIXED,
         subset_size=len(feeds),
         ignored_scope=nncf.IgnoredScope(names=_resizing_products(floats)),  # float in ours too
         advanced_parameters=nncf.AdvancedQuantizationParameters(
             activations_range_estimator_params=ranges,
-            overflow_fix=nncf.OverflowFix.ENABLE if has_7_bits else None,
+            overflow_fix=nncf.OverflowFix.ENABLE if "7bit" in peer else None,
         ),
         # The full one fails on ONNX graphs whose inputs several parts read, as the states here.
         fast_bias_correction=True,
     )
-    return with_unsigned_activations(model)
-
-
-def with_unsigned_activations(model: onnx.ModelProto) -> onnx.ModelProto:
-    """Turn activations of int8 into the same of uint8: codes and zero points rise by 128.
-
-    OpenVINO 2026.5 computes NNCF's graph of RVM wrongly from int8, from the first convolution on,
-    and from uint8 as ONNX Runtime does.
-    """
-    stored = {tensor.name: tensor for tensor in model.graph.initializer}
-    unsigned: dict[str, onnx.TensorProto] = {}
-    for node in model.graph.node:
-        if node.op_type not in ("QuantizeLinear", "DequantizeLinear") or node.input[0] in stored:
-            continue  # weights are stored as codes
-        zero = onnx.numpy_helper.to_array(stored[node.input[2]])
-        if zero.dtype == np.int8:
-            name = f"{node.input[2]}_unsigned"
-            codes = (zero.astype(np.int16) + 128).astype(np.uint8)
-            unsigned[name] = onnx.numpy_helper.from_array(codes, name)
-            node.input[2] = name
-    model.graph.initializer.extend(unsigned.values())
-    del model.graph.value_info[:]  # they name the types of before
+    store_activations_unsigned(model)  # OpenVINO computes NNCF's int8 activations wrongly
     return model
 
 

@@ -122,7 +122,7 @@ def run_peers(network: MattingModel, seed: int, folder: Path, args: Namespace) -
             for_openvino = peer.startswith("nncf") and isinstance(network, ModuleNetwork)
             options = ExportOptions("openvino" if for_openvino else "onnxruntime")
             graph = export_onnx(network, *size, folder / "float.onnx", options)
-            feeds = list(make_feeds(graph, network, iter(clips), settled=False))
+            feeds = list(make_feeds(network, iter(clips), settled=False))
             start = time.process_time()
             quantize(peer, graph, feeds)
             costs[peer].write_text(json.dumps(time.process_time() - start))

@@ -86,11 +86,12 @@ def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> flo
 
 def time_nncf(root: Path) -> None:
     """Print the CPU seconds of reading frames, exporting, and quantizing with NNCF."""
-    from benchmarks.speed.speed_and_error import calibration_clips, quantize_peers
+    from benchmarks.speed.side_by_side import calibration_clips
+    from benchmarks.speed.speed_and_error import SIZE, quantize_peers
 
     start = time.process_time()
     with tempfile.TemporaryDirectory() as folder:
-        next(quantize_peers(calibration_clips(root), Path(folder), ["nncf"]))
+        next(quantize_peers(calibration_clips(root, SIZE), Path(folder), ["nncf"]))
     CONSOLE.print(f"NNCF: {time.process_time() - start:.0f} s")
 
 

@@ -1,164 +1,143 @@
-"""Speed of the float model and of W8A8 in each runtime.
+"""Speed and error of one calibration in each runtime: the table of docs/runtimes.md.
 
-Times the float network in PyTorch and in each runtime that is installed, our W8A8 networks, and the
-W8A8 networks of the stock quantizers, in alternation. Speed does not depend on the weights' values,
-so scales and ranges are chosen on a few built-in frames and nothing is learned. The graphs have the
-structure that `ptq4vm quantize --target` and `ptq4vm export` produce. NNCF requires the extra
-`peers`, ExecuTorch the extra `executorch`. The machine should be quiet.
+    python -m benchmarks.speed.runtimes runs/biq_w8a8 --root DATA
 
-    python -m benchmarks.speed.runtimes --peers minmax nncf
+DATA is the folder of `ptq4vm data`. In each runtime, the exported model takes turns with RVM's own
+file, with our float export, and with that export through the runtime's own quantizer at its
+defaults. All run on one thread, on the held-out clips that are at least as large as the frames.
+
+It needs the extras `peers`, `litert` and `executorch`, and `pip install ai-edge-quantizer`. With
+--runtimes, or for another network than RVM, the table is only printed.
 """
 
+import os
 from argparse import Namespace
-from dataclasses import replace
-from functools import partial
-from importlib.util import find_spec
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import torch
-from torch import Tensor
 
 from benchmarks import peers
-from benchmarks.common import make_parser, print_table
-from ptq4vm.data import Builtin
-from ptq4vm.deploy import ExportOptions, export_onnx, export_program, measure_speed
-from ptq4vm.deploy.onnx.layout import OutputNames
-from ptq4vm.graph import load_model, quantize_network, quantized_layers
+from benchmarks.common import make_parser, markdown, print_table, publish
+from benchmarks.speed import official_file, phone_quantizers
+from benchmarks.speed.side_by_side import Size, as_tensor, calibration_clips, score
+from ptq4vm.deploy import ExportOptions, choose_downsample_ratio, export
+from ptq4vm.deploy.onnx.any_size import export_any_size, takes_any_size
+from ptq4vm.graph import load_model
+from ptq4vm.matting import MatteFunction, open_model
+from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
-from ptq4vm.quantizers import QConfig, activation_quantizers, observing
-from ptq4vm.reporting import WorkBar, speed_cells, write_speeds
-from ptq4vm.reporting.tables import markdown_cells
+from ptq4vm.models.custom_network import open_network
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.targets import TARGETS
 
-SIZES = {
-    "288x512": (288, 512, 1.0),
-    "720x1280": (720, 1280, 0.375),
-    "1080x1920": (1080, 1920, 0.25),
+SIZES: dict[TargetName, Size] = {
+    "openvino": (720, 1280),
+    "onnxruntime": (720, 1280),
+    "litert": (288, 512),
+    "executorch": (288, 512),
 }
-"""Height, width and downsample ratio by name."""
-FRAMES = 4
-OURS: tuple[TargetName, ...] = ("onnxruntime", "openvino", "executorch")
-WAYS: dict[OutputNames, str] = {"both": "", "alpha": ", alpha alone"}
-"""Outputs of our quantized graphs, with the row's addition to its title."""
+"""Frame size by runtime, unless the network has a size of its own."""
+AVX2 = "openvino_avx2"
+RUNTIMES = ["openvino", AVX2, "onnxruntime", "litert", "executorch"]
+HEADINGS = ["runtime", "model", "ms", "times as fast", "difference", "worst clip"]
+FLOAT = "our float export"
+_RVM = "rvm_mobilenetv3"
+_AVX2_ALONE = {"ONEDNN_MAX_CPU_ISA": "AVX2", "OV_CPU_MAX_ISA": "AVX2"}
 
 
 def main() -> None:
-    """Measure, and print the tables."""
+    """Measure, and write the table."""
     parser = make_parser(__doc__)
-    parser.add_argument(
-        "--sizes",
-        nargs="+",
-        default=list(SIZES),
-        choices=list(SIZES),
-        help="frame sizes, HEIGHTxWIDTH",
-    )
-    parser.add_argument(
-        "--peers",
-        nargs="*",
-        default=["minmax"],
-        choices=["minmax", "percentile", "nncf"],
-        help="stock quantizers to compare with",
-    )
-    parser.add_argument("--rounds", type=int, default=40, help="timed rounds per graph")
-    parser.add_argument(
-        "--threads", type=int, default=None, help="threads per runtime (default: all cores)"
-    )
-    parser.add_argument(
-        "--output", type=Path, default=Path("runs/bench"), help="folder for the graphs and tables"
-    )
-    time_networks(parser.parse_args())
+    parser.add_argument("model", type=Path, help="folder of a W8A8 fit or run, or its model")
+    parser.add_argument("--root", type=Path, required=True, help="folder of `ptq4vm data`")
+    parser.add_argument("--network", default=_RVM, help="as for `ptq4vm fit`")
+    parser.add_argument("--runtimes", nargs="+", choices=RUNTIMES, default=RUNTIMES)
+    parser.add_argument("--frames", type=int, default=30, help="frames of each held-out clip")
+    args = parser.parse_args()
+    rows = []
+    for runtime in args.runtimes:
+        if runtime != AVX2:
+            rows += measure(runtime, TARGETS[runtime].title, args)
+            continue
+        # OpenVINO reads these variables once in a process.
+        pool = ProcessPoolExecutor(1, get_context("spawn"))
+        with patch.dict(os.environ, _AVX2_ALONE), pool:
+            rows += pool.submit(measure, "openvino", "OpenVINO, AVX2 alone", args).result()
+    table = markdown(HEADINGS, rows, names=2)
+    if args.network == _RVM and args.runtimes == RUNTIMES:
+        publish("runtimes.md", {"runtimes": table})
+    else:
+        print_table(table)
 
 
-def time_networks(args: Namespace) -> None:
-    """Export and time all graphs, and write their tables."""
-    peers.require_packages(["nncf"] if "nncf" in args.peers else [])
-    for size in args.sizes:
-        height, width, ratio = SIZES[size]
-        folder = args.output / size
-        folder.mkdir(parents=True, exist_ok=True)
-        graphs = make_graphs(folder, height, width, ratio, args.peers)
-        models = {"PyTorch float": "rvm_mobilenetv3@pytorch", **graphs}
-        with WorkBar() as bar:
-            speeds = measure_speed(
-                list(models.values()), height, width, ratio, args.rounds, args.threads,
-                progress=partial(bar, what=f"timing at {size}"), bfloat16=True,
-            )  # fmt: skip
-        titles = {model: title for title, model in models.items()}
-        titled = [replace(speed, model=titles[speed.model]) for speed in speeds]
-        write_speeds(
-            folder / "speed.json", titled, {"size": size, "ratio": ratio, "rounds": args.rounds}
-        )
-        print_table(f"{size}:\n\n{markdown_cells(speed_cells(titled))}")
+def measure(target: TargetName, title: str, args: Namespace) -> list[list[str]]:
+    """Return the rows of a runtime. Speeds are relative to its first row."""
+    torch.set_num_threads(1)
+    network = float_network(open_network(args.network))
+    quantized = load_model(args.model)
+    size = network.own_size or network.fixed_size or SIZES[target]
+    ratio = choose_downsample_ratio(network, "auto", *size)
+    network.downsample_ratio = quantized.downsample_ratio = ratio
+    with TemporaryDirectory() as folder:
+        functions = open_models(network, quantized, target, size, args.root, Path(folder))
+        scores = score(functions, FLOAT, args.root, size, args.frames)
+    first = next(iter(scores.values()))
+    rows = []
+    for name, result in scores.items():
+        figures = (first.seconds / result.seconds, result.difference, result.worst)
+        cells = [f"{1e3 * result.seconds:.0f}", *(f"{figure:.2f}" for figure in figures)]
+        rows.append(["" if rows else f"{title}, {size[1]}×{size[0]}", name, *cells])
+    return rows
 
 
-@torch.no_grad()
-def make_graphs(
-    folder: Path, height: int, width: int, ratio: float, stock: list[str]
-) -> dict[str, str]:
-    """Export all graphs to a folder.
+def open_models(
+    network: MattingModel,
+    quantized: MattingModel,
+    target: TargetName,
+    size: Size,
+    root: Path,
+    folder: Path,
+) -> dict[str, MatteFunction]:
+    """Export and open the models of a runtime. All but ExecuTorch's compute alpha alone."""
 
-    Args:
-        folder: existing output folder.
-        height: frame height in pixels.
-        width: frame width in pixels.
-        ratio: downsample ratio of the network.
-        stock: stock quantizers: minmax, percentile, nncf.
+    def opened(path: Path) -> MatteFunction:
+        return open_model(path).open(size, outputs="alpha", threads=1)
 
-    Returns:
-        Row title -> graph, in the notation of :func:`measure_speed`.
-    """
-    network = load_model("rvm_mobilenetv3", "rvm_mobilenetv3")
-    network.downsample_ratio = ratio
-    src = builtin_frames(network, height, width)
+    clips = calibration_clips(root, size)
+    ratio = network.downsample_ratio
+    functions = {}
+    if network.name == _RVM and target == "onnxruntime":
+        functions["RVM's file"] = official_file.in_onnxruntime(ratio)
+    elif network.name == _RVM and target == "openvino":
+        graph, _ = official_file.for_openvino(ratio, clips[:1])
+        functions["RVM's file"] = official_file.in_openvino(graph, default_precision=True)
 
-    def write(model: MattingModel, name: TargetName, outputs: OutputNames, stem: str) -> Path:
-        options = ExportOptions(target=name, outputs=outputs)
-        path = folder / f"{stem}-{name}-{outputs}"
-        if name == "executorch":
-            return export_program(model, height, width, path.with_suffix(".pte"), options)
-        return export_onnx(model, height, width, path.with_suffix(".onnx"), options)
+    options = ExportOptions(target, outputs="both" if target == "executorch" else "alpha")
+    suffix = TARGETS[target].suffix
+    floats = export(network, *size, folder / f"float{suffix}", options).path
+    functions[FLOAT] = opened(floats)
 
-    installed = [name for name in OURS if find_spec(name)]
-    floats = {name: write(network, name, "both", "float") for name in installed}
-    # A float ONNX file without a named runtime would run in that of the first quantized model.
-    models = {
-        f"{TARGETS[name].title} float": str(graph) if name == "executorch" else f"{graph}@{name}"
-        for name, graph in floats.items()
-    }
-    for name in installed:
-        quantized = ranged(network, src, name)
-        for outputs, way in WAYS.items():
-            if name != "executorch" or outputs == "both":
-                graph = write(quantized, name, outputs, "w8a8")
-                models[f"{TARGETS[name].title} W8A8, ours{way}"] = str(graph)
-    feeds = list(peers.make_feeds(floats["onnxruntime"], network, iter([src]), settled=True))
-    for peer in stock:
-        graph = floats["openvino" if peer == "nncf" else "onnxruntime"]
-        models[peers.PEERS[peer]] = str(peers.quantize(peer, graph, feeds))
-    return models
+    feeds = list(peers.make_feeds(network, map(as_tensor, clips), settled=True))
+    if target == "openvino":
+        functions["by NNCF"] = opened(peers.quantize("nncf_defaults", floats, feeds))
+    elif target == "onnxruntime":
+        functions["by `quantize_static`"] = opened(peers.quantize("defaults", floats, feeds))
+    elif target == "litert":
+        functions["by ai-edge-quantizer"] = phone_quantizers.through_litert(network, feeds, folder)
+    else:
+        stock = phone_quantizers.through_executorch(network, feeds, folder)
+        functions["by XNNPACKQuantizer"] = stock
 
-
-def builtin_frames(network: MattingModel, height: int, width: int) -> Tensor:
-    """Return a few frames (T, 3, height, width) on which ranges can be observed."""
-    source = Builtin().make(
-        "test", (height, width), 1, FRAMES, cutout=lambda src: network.unroll(src).pha
-    )
-    return source.read(0, 0, FRAMES).src
-
-
-def ranged(network: MattingModel, src: Tensor, target: TargetName) -> MattingModel:
-    """Quantize the network for a target, scales and ranges chosen on frames (T, 3, H, W)."""
-    qconfig = TARGETS[target].fit(QConfig("W8A8", range_method="minmax"))
-    quantized = quantize_network(network, qconfig)
-    layers = list(quantized_layers(quantized).values())
-    set_input_scales(layers, choose_input_scales(layers, lambda: quantized.unroll(src[None])))
-    with observing(activation_quantizers(quantized)):
-        quantized.unroll(src[None])
-    for layer in layers:
-        layer.fix_()
-    return quantized
+    ours = export(quantized, *size, folder / f"ours{suffix}", options).path
+    functions["**ptq4vm**"] = opened(ours)
+    if TARGETS[target].reads_onnx and takes_any_size(quantized):
+        any_size = export_any_size(quantized, folder / "model.onnx", target)
+        functions["ptq4vm, every size"] = opened(any_size)
+    return functions
 
 
 if __name__ == "__main__":

@@ -14,41 +14,34 @@ those of at least 1280x720 are scored.
 It needs the extra `peers`. On a CPU with VNNI, ONEDNN_MAX_CPU_ISA=AVX2 turns that off.
 """
 
-import time
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-import cv2
 import numpy as np
 import torch
 from matplotlib.figure import Figure
 
 from benchmarks import common, peers
-from benchmarks.common import make_parser, markdown, measured, publish, seed_cells
+from benchmarks.common import make_parser, markdown, publish, seed_cells
 from benchmarks.speed import official_file
+from benchmarks.speed.side_by_side import as_tensor, calibration_clips, errors, matte, read, score
 from ptq4vm.deploy import ExportOptions, export_onnx
 from ptq4vm.deploy.backends import as_network
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.matting.cpu import has_bfloat16
 from ptq4vm.matting.model import ExportedModel
-from ptq4vm.phases.fitting.matting_module import add_noise
-from ptq4vm.pipeline.scoring.exported import ClipErrors
-from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.settings.export import TargetName
-from ptq4vm.video import Frame, open_frames
-from ptq4vm.video.folders import find_clips
+from ptq4vm.video import Frame
 
 SIZE = (720, 1280)
 SIDES = (512, 448, 384, 256)
 """Working sizes; the first is the default."""
 PEERS = {"minmax": "our export through ONNX Runtime", "nncf": "our export through NNCF"}
-_CALIBRATION_CLIPS, _CALIBRATION_FRAMES = 16, 2
 _TRUE_FRAMES = 12
 
 
@@ -101,7 +94,7 @@ def main() -> None:
 
 def open_models(args: Namespace, folder: Path) -> dict[Model, MatteFunction]:
     """Open all models, the float one first. Smaller working sizes are of the first seed alone."""
-    clips = calibration_clips(args.root)
+    clips = calibration_clips(args.root, SIZE)
     files: dict[Model, Path | str] = {Model("float", SIDES[0]): "rvm_mobilenetv3"}
     files |= {Model(title, SIDES[0]): path for title, path in quantize_peers(clips, folder, PEERS)}
     for name in ("w8a8", "fast"):
@@ -136,13 +129,6 @@ def open_official_file(clips: list[Frame]) -> dict[Model, MatteFunction]:
     return functions
 
 
-def calibration_clips(root: Path) -> list[Frame]:
-    """Return the clips on which the other tools calibrate."""
-    paths = find_clips(root / "people", photographs=False)[0]
-    chosen = paths[:: max(1, len(paths) // _CALIBRATION_CLIPS)]
-    return [read(path, _CALIBRATION_FRAMES) for path in chosen]
-
-
 def quantize_peers(
     clips: list[Frame], folder: Path, names: Iterable[str]
 ) -> Iterator[tuple[str, Path]]:
@@ -154,7 +140,7 @@ def quantize_peers(
         target: TargetName = "openvino" if peer == "nncf" else "onnxruntime"
         options = ExportOptions(target, outputs="alpha")
         graphs[peer] = export_onnx(network, *SIZE, folder / f"{target}.onnx", options)
-    feeds = list(peers.make_feeds(graphs["minmax"], network, map(_as_tensor, clips), settled=True))
+    feeds = list(peers.make_feeds(network, map(as_tensor, clips), settled=True))
     for peer in names:
         yield PEERS[peer], peers.quantize(peer, graphs[peer], feeds)
 
@@ -162,84 +148,20 @@ def quantize_peers(
 def measure(functions: dict[Model, MatteFunction], args: Namespace) -> dict[Model, Point]:
     """Matte all clips with all models."""
     reference = next(iter(functions))
-    seconds: dict[Model, list[float]] = defaultdict(list)
-    to_float: dict[Model, dict[str, dict[str, list[float]]]] = defaultdict(dict)
-    to_truth, noise = defaultdict(list), {}
-    for path in filter(is_large_enough, find_clips(args.root / "held_out")[0]):
-        frames = read(path, args.frames)
-        alphas = matte(functions, frames, seconds)
-        noisy = matte({reference: functions[reference]}, _with_noise(frames), seconds)
-        noise[path.name] = errors(noisy[reference], alphas[reference])
-        for model, alpha in alphas.items():
-            to_float[model][path.name] = errors(alpha, alphas[reference])
-    if not to_float:
-        raise SystemExit(
-            f"Expected videos of at least {SIZE[1]}x{SIZE[0]} in {args.root}/held_out."
-        )
+    scores = score(functions, reference, args.root, SIZE, args.frames)
+    to_truth = defaultdict(list)
     for path in sorted((args.root / "evaluation").rglob("com")):
-        truth = read(path.with_name("pha"), _TRUE_FRAMES)[..., 0]
-        for model, alpha in matte(functions, read(path, _TRUE_FRAMES), seconds).items():
+        truth = read(path.with_name("pha"), SIZE, _TRUE_FRAMES)[..., 0]
+        alphas = matte(functions, read(path, SIZE, _TRUE_FRAMES), defaultdict(list))
+        for model, alpha in alphas.items():
             to_truth[model].append(np.mean(errors(alpha, truth)["mad_to_float"]))
 
     points = {}
-    for model in functions:
-        speed = np.median(seconds[reference]) / np.median(seconds[model])
+    for model, result in scores.items():
+        speed = scores[reference].seconds / result.seconds
         mad = np.mean(to_truth[model]) / np.mean(to_truth[reference])
-        difference = measured(noise_ratio(to_float[model], noise))
-        flicker = measured(noise_ratio(to_float[model], noise, "dtssd_to_float"))
-        worst = max(noise_ratio(to_float[model], {name: noise[name]}) or 0 for name in noise)
-        points[model] = Point(speed, difference, worst, flicker, float(mad))
+        points[model] = Point(speed, result.difference, result.worst, result.flicker, float(mad))
     return points
-
-
-def is_large_enough(path: Path) -> bool:
-    """Return whether a clip fills the frame without being enlarged."""
-    return all(np.greater_equal(next(iter(open_frames(path))).shape[:2], SIZE))
-
-
-def matte(
-    functions: dict[Model, MatteFunction], frames: Frame, seconds: dict[Model, list[float]]
-) -> dict[Model, Frame]:
-    """Return each model's alpha, (T, H, W), and add the CPU time of each frame to ``seconds``."""
-    alphas = defaultdict(list)
-    states = dict.fromkeys(functions)
-    for frame in frames:
-        for model, function in functions.items():
-            start = time.process_time()
-            _, alpha, states[model] = function(frame, states[model])
-            seconds[model].append(time.process_time() - start)
-            alphas[model].append(alpha)
-    return {model: np.stack(planes) for model, planes in alphas.items()}
-
-
-def errors(alpha: Frame, reference: Frame) -> dict[str, list[float]]:
-    """Return MAD and dtSSD in each frame of alpha, (T, H, W)."""
-    clip = ClipErrors()
-    for frame, target in zip(alpha, reference, strict=True):
-        clip.compare(frame, target)
-    return clip.curves
-
-
-def read(path: Path, count: int) -> Frame:
-    """Return the first frames of a clip at 1280x720 with their proportions; edges fill the rest."""
-    frames = []
-    for frame in islice(open_frames(path), count):
-        height, width = frame.shape[:2]
-        scale = min(SIZE[0] / height, SIZE[1] / width)
-        scaled = cv2.resize(frame, None, fx=scale, fy=scale, interpolation=cv2.INTER_CUBIC)
-        above, beside = np.subtract(SIZE, scaled.shape[:2])
-        margins = ((above, 0), (beside // 2, beside - beside // 2), (0, 0))
-        frames.append(np.pad(scaled, margins, "edge"))
-    return np.stack(frames)
-
-
-def _as_tensor(frames: Frame) -> torch.Tensor:
-    return torch.from_numpy(frames).permute(0, 3, 1, 2) / 255
-
-
-def _with_noise(frames: Frame) -> Frame:
-    noisy = add_noise(_as_tensor(frames)[None], 0)[0]
-    return (noisy * 255).round().byte().permute(0, 2, 3, 1).contiguous().numpy()
 
 
 def draw(points: dict[Model, Point], path: Path) -> None:

@@ -13,8 +13,6 @@ import torch
 from jobs import flags
 from transformer import PatchMatting
 
-from ptq4vm.deploy import export_onnx
-from ptq4vm.matting.runtimes import open_session
 from ptq4vm.models import create_model, registry
 
 HEIGHT, WIDTH = 48, 64
@@ -42,11 +40,10 @@ def root(tmp_path_factory):
     return root
 
 
-def test_calibration_frames_carry_the_float_networks_state(peers, random_rvm, tmp_path):
-    graph = export_onnx(random_rvm, HEIGHT, WIDTH, tmp_path / "float.onnx")
+def test_calibration_frames_carry_the_float_networks_state(peers, random_rvm):
     src = torch.rand(3, 3, HEIGHT, WIDTH)
-    fresh = list(peers.make_feeds(graph, random_rvm, iter([src]), settled=False))
-    settled = list(peers.make_feeds(graph, random_rvm, iter([src]), settled=True))
+    fresh = list(peers.make_feeds(random_rvm, iter([src]), settled=False))
+    settled = list(peers.make_feeds(random_rvm, iter([src]), settled=True))
     assert [list(feed) for feed in fresh + settled] == [["src", "r1i", "r2i", "r3i", "r4i"]] * 6
 
     assert not fresh[0]["r4i"].any()
@@ -56,35 +53,6 @@ def test_calibration_frames_carry_the_float_networks_state(peers, random_rvm, tm
     state = random_rvm.unroll(src[None, [2, 1, 0, 0, 1]]).state
     np.testing.assert_allclose(settled[2]["r1i"], state[0], atol=1e-4)
     np.testing.assert_array_equal(settled[2]["src"], src[2:])
-
-
-LAYER = """
-<ir_version: 8, opset_import: ["": 17]>
-layer (float[1, 3, 16, 16] x) => (float[1, 8, 16, 16] y)
-<float scale = {0.02}, int8 zero = {-6}, float step = {0.01}, int8 none = {0}>
-{
-  q = QuantizeLinear (x, scale, zero)
-  d = DequantizeLinear (q, scale, zero)
-  w = DequantizeLinear (codes, step, none)
-  y = Conv <pads = [1, 1, 1, 1]> (d, w)
-}
-"""
-
-
-def test_unsigned_activations_give_the_same_result(peers, tmp_path):
-    random = np.random.default_rng(0)
-    model = onnx.parser.parse_model(LAYER)
-    codes = random.integers(-60, 60, (8, 3, 3, 3)).astype(np.int8)
-    model.graph.initializer.append(onnx.numpy_helper.from_array(codes, "codes"))
-    feed = {"x": random.uniform(-2, 2, (1, 3, 16, 16)).astype(np.float32)}
-    outputs = []
-    for name, zero in (("signed", "zero"), ("unsigned", "zero_unsigned")):
-        assert model.graph.node[0].input[2] == zero
-        onnx.save(model, tmp_path / name)
-        session = open_session(tmp_path / name, "onnxruntime", 1, exact_sums=True)
-        outputs.append(session.run(feed)[0])
-        model = peers.with_unsigned_activations(model)
-    np.testing.assert_allclose(outputs[0], outputs[1], atol=1e-4)
 
 
 @pytest.mark.slow
