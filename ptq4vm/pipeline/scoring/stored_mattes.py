@@ -15,9 +15,9 @@ from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import frame_names
 from ptq4vm.types import FrameModel, MattingClip
 from ptq4vm.video.alpha import read_levels
-from ptq4vm.video.folders import is_image, walk_files
 from ptq4vm.video.images import list_frames
-from ptq4vm.video.signature import is_signed
+from ptq4vm.video.listing import is_image, media_files
+from ptq4vm.video.signature import is_output
 
 LAYOUT = "<set>/<clip>/pha/<frame>.png"
 _LOWER_WHITE: dict[Any, int] = {np.dtype(np.uint8): 1, np.dtype(np.uint16): 255}
@@ -26,10 +26,9 @@ _LOWER_WHITE: dict[Any, int] = {np.dtype(np.uint8): 1, np.dtype(np.uint16): 255}
 
 def holds_mattes(folder: Path) -> bool:
     """Return whether a path is a folder of images, and not of a run or a model."""
-    files = list(walk_files(folder))
-    if any(file.name == RECORD or file.suffix == ".safetensors" for file in files):
+    if not folder.is_dir() or any(folder.rglob(RECORD)) or any(folder.rglob("*.safetensors")):
         return False
-    return any(map(is_image, files))
+    return any(map(is_image, media_files(folder)))
 
 
 class StoredMattes(MattingModule):
@@ -59,7 +58,7 @@ class StoredMattes(MattingModule):
                 )
             mattes.append(_read_matte(files[name], size))
         pha = torch.stack(mattes)[None, :, None].to(batch.src.device)
-        self._score_alpha(batch, pha, self.test_metrics, None)
+        self.score(batch._replace(float_pha=None), pha)
 
 
 def _files_by_stem(folder: Path) -> dict[str, Path]:
@@ -72,7 +71,7 @@ def _require_full_range(files: list[Path]) -> None:
     """Refuse a clip that may have a lower white than its files' type, as masks of 0 and 1 do."""
     seen: set[int] = set()
     for path in files:
-        if is_signed(path) or is_signed(path, path.name):  # ptq4vm's mattes may be that faint
+        if is_output(path):  # ptq4vm's mattes may be that faint
             return
         levels = _read_levels(path)
         if levels.max() > _LOWER_WHITE[levels.dtype]:
