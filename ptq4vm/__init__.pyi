@@ -6,14 +6,12 @@ from .matting import matte_video
 from .phases import BlockReconstructionModule, GACModule
 from .pipeline import evaluate, quantize
 from .settings.qconfig import QConfig
-from .settings.quantize import QuantizeSettings
 
 __version__: str
 __all__ = [
     "BlockReconstructionModule",
     "GACModule",
     "QConfig",
-    "QuantizeSettings",
     "VideoMattingDataModule",
     "evaluate",
     "export",

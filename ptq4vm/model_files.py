@@ -22,15 +22,27 @@ START_CHECKPOINT = "start.safetensors"
 """Name of the copy of its start that a fit keeps if it made the model worse."""
 RECORD = "run.json"
 """Name of the record of a fit or run."""
+FITS = "fits.json"
+"""Name of the index of a run of `quantize`, which lists its fits."""
 
 
 def record_of(path: Path) -> dict[str, Any]:
     """Return the record of the fit or run that wrote a model or checkpoint; empty without one."""
-    for folder in path.absolute().parents[:2]:
+    for folder in original_model(path).absolute().parents[:2]:
         with suppress(OSError, ValueError, RecursionError):
             record = json.loads((folder / RECORD).read_bytes())
             return record if isinstance(record, dict) else {}
     return {}
+
+
+def original_model(path: Path) -> Path:
+    """Return the fit's own model if ``path`` is the result of `quantize`; else that path."""
+    with suppress(OSError, LookupError, TypeError, ValueError, AttributeError, RecursionError):
+        run = path.absolute().parents[1]
+        for bits, fits in json.loads((run / FITS).read_bytes())["fits"].items():
+            if bits.lower() == path.absolute().parent.name:
+                return Path(run, [*fits.values()][-1], FINAL_CHECKPOINT)
+    return path
 
 
 def newest_first(paths: Iterable[Path]) -> list[Path]:
@@ -106,9 +118,9 @@ def find_fitted(path: str | Path) -> Path:
     path = Path(path)
     if not path.is_dir():
         return path
-    checkpoints = sorted(path.rglob(FINAL_CHECKPOINT))
+    checkpoints = _list_results(path, FINAL_CHECKPOINT)
     if not checkpoints and not (path / "settings.json").exists():  # no unfinished run of `fast`
-        checkpoints = sorted(path.rglob(SLIM_CHECKPOINT))
+        checkpoints = _list_results(path, SLIM_CHECKPOINT)
     if len(checkpoints) == 1:
         return checkpoints[0]
     if checkpoints:
@@ -119,6 +131,17 @@ def find_fitted(path: str | Path) -> Path:
         "command, or name the model file.",
         path,
     )
+
+
+def _list_results(folder: Path, name: str) -> list[Path]:
+    """Return the models below a folder, but not those of the rows of a run: it has one result."""
+    around = folder.absolute().parent  # the run, if the folder is that of its bits
+    models = []
+    for model in sorted(folder.rglob(name)):
+        runs = [run for run in model.absolute().parents[2:] if run.is_relative_to(around)]
+        if not any((run / FITS).is_file() for run in runs):
+            models.append(model)
+    return models
 
 
 def exported_path(checkpoint: Path) -> Path:

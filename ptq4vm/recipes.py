@@ -1,4 +1,4 @@
-"""Recipes included in the package."""
+"""Finds and reads configuration files: the user's, and those that ship with the package."""
 
 import codecs
 import sys
@@ -9,7 +9,7 @@ from typing import Any
 import yaml
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.migrations.configs import upgrade_config, upgrade_phase
+from ptq4vm.migrations.configs import upgrade_config
 from ptq4vm.utils.yaml_files import parse_yaml, read_yaml
 
 DEFAULT_RECIPE = "w8a8"
@@ -51,34 +51,24 @@ def list_recipes() -> dict[str, str]:
     return summaries
 
 
-def find_recipe(name: str) -> Path:
-    """Return the configuration file of a recipe.
+def find_recipe(name: str | Path) -> Path:
+    """Return the file of a recipe: a shipped one by its name, or else the user's.
 
     Raises:
-        PTQ4VMError: There is no recipe of this name.
+        PTQ4VMError: There is no such recipe.
     """
     names = list_recipes()
-    if name not in names:
-        raise PTQ4VMError(
-            f"Expected a recipe of {', '.join(names)}, got {name!r}. A file of your own is given "
-            "with --config FILE."
-        )
-    return recipes_folder() / f"{name}.yaml"
-
-
-def find_configuration(name: str) -> Path:
-    """Return the file of a configuration: the user's, a shipped one, or a recipe by its name.
-
-    Raises:
-        PTQ4VMError: There is none.
-    """
-    return Path(name) if Path(name).is_file() else find_shipped(name) or find_recipe(name)
+    if str(name) in names:
+        return recipes_folder() / f"{name}.yaml"
+    if not _is_file(name):
+        raise PTQ4VMError(f"Expected a file or a recipe of {', '.join(names)}, got {str(name)!r}.")
+    return Path(name)
 
 
 def with_bases(path: Path) -> list[Path]:
     """Return the files of a configuration: its chain of ``base`` files first, then ``path``.
 
-    A base is a file, relative to the one that names it, a shipped file, or the name of a recipe.
+    A base is a file, relative to the one that names it, or a shipped file.
 
     Raises:
         PTQ4VMError: The base is missing or circular.
@@ -86,12 +76,10 @@ def with_bases(path: Path) -> list[Path]:
     files = [path]
     while isinstance(base := read_settings(files[0]).get("base"), str):
         base_file = find_shipped(base, files[0].parent) or files[0].parent / base
-        if not base_file.is_file() and base in list_recipes():
-            base_file = find_recipe(base)
         if not base_file.is_file() or base_file.resolve() in {path.resolve() for path in files}:
             raise PTQ4VMError(
-                f"{files[0]} names the base {base!r}, which is no other file relative to it and no "
-                f"recipe. Name a file, or one of {', '.join(list_recipes())}."
+                f"{files[0]} names the base {base!r}, which is no other file relative to it. Name "
+                "a file, or a shipped one such as fit/biq_w8a8.yaml."
             )
         files.insert(0, base_file)
     return files
@@ -164,55 +152,3 @@ def read_settings(path: Path) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError, yaml.YAMLError):
         return {}
     return settings if isinstance(settings, dict) else {}
-
-
-def settings_of_run(
-    path: Path, custom_clips: bool = False, stored: dict[str, Any] | None = None
-) -> dict[str, Any] | None:
-    """Return the settings of a run as a configuration of `ptq4vm quantize` has them.
-
-    Args:
-        path: ``settings.json`` in a run folder.
-        custom_clips: leave out which of the run's clips are scored and how they are found, since
-            the user gives others.
-        stored: content of the file in the current format; by default it is read.
-
-    Returns:
-        The configuration; None if the file is something else.
-    """
-    stored = stored or read_settings(path)
-    if not {"content", "format_version", "data"} <= stored.keys():
-        return None
-    data = dict(stored["data"])
-    height, width = data.pop("size")
-    sources = [
-        {"class_path": source.pop("source"), "init_args": source}
-        for source in map(dict, data.pop("sources"))
-    ]
-    data |= {"height": height, "width": width, "source": sources}
-    data = {"framing": "center", "colored_light": 0.0, "eval_frames": None} | data  # if not stored
-    if custom_clips:
-        for name in ("root", "source", "held_out", "score_held_out", "evaluation", "eval_clips"):
-            del data[name]
-    qconfig = {name: value for name, value in stored["qconfig"].items() if name != "bits"}
-    settings = {**stored, "qconfig": qconfig, "data": data, "output": str(path.parent)}
-    del settings["content"], settings["format_version"]
-    settings.setdefault("block_global_batch_size", None)
-    for name in settings.keys() & {"block_reconstruction", "gac"}:
-        settings[name] = upgrade_phase(settings[name])
-    for name in ("callbacks", "code", "code_origin"):
-        settings.pop(name, None)  # only described; the run's folder says if they differ
-    return settings
-
-
-def names_sources(files: Iterable[dict[str, Any]]) -> bool:
-    """Return whether the last of these files with ``data.source`` names sources in the data folder.
-
-    ``Auto`` recognises them, and ``Builtin`` needs no folder.
-    """
-    source: Any = "Builtin"
-    for file in files:
-        data = file.get("data")
-        source = data.get("source", source) if isinstance(data, dict) else source
-    name = source.get("class_path") if isinstance(source, dict) else source
-    return not (isinstance(name, str) and name.rpartition(".")[2] in ("Auto", "Builtin"))

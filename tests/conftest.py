@@ -22,7 +22,6 @@ import torch
 from forked import benchmark_process, fork_server
 from jobs import skip_report, use_small_samples
 
-from ptq4vm.cli.commands import quantize_job
 from ptq4vm.data.sources import builtin
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry
 from ptq4vm.phases.fitting.seeds import isolated_seed
@@ -31,17 +30,6 @@ from ptq4vm.utils.files import cache_folder
 torch.set_num_threads(1)
 # The people of the built-in portraits are cut out in a quarter of the time, not quite as well.
 builtin.WARMUP_FRAMES = 1
-# Making the parser takes half of the time until a run of `quantize` begins.
-quantize_job._settings = functools.cache(quantize_job._settings)
-_print_settings = quantize_job.print_settings
-
-
-def _print_and_forget(*arguments):
-    _print_settings(*arguments)
-    quantize_job._settings.cache_clear()  # help has made a recipe's values the defaults
-
-
-quantize_job.print_settings = _print_and_forget
 # Background jobs of a shell ignore SIGINT, those of nohup SIGHUP, and so do processes they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 if hasattr(signal, "SIGHUP"):  # not on Windows

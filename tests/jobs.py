@@ -1,6 +1,5 @@
-"""Commands, and quantization jobs with plain values as settings."""
+"""Commands, and small settings for fits."""
 
-from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 
@@ -8,16 +7,10 @@ import cv2
 import numpy as np
 import pytest
 from forked import program
-from tiny import TinyMatting
 
 from ptq4vm import cli
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.phases.retraining import rvm, stage
-from ptq4vm.pipeline import QuantizeSettings
-from ptq4vm.pipeline import quantize as quantize_network
-from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.pipeline.run.settings import decide_run
 from ptq4vm.quantizers import observers
 
 JOB = import_module("ptq4vm.pipeline.quantize")  # the package has a function of this name
@@ -55,32 +48,6 @@ def stress(*values):
 def make_data(cache, **settings):
     """Return small data with a cache."""
     return VideoMattingDataModule(**{**SMALL, **PLAIN, "cache_dir": cache, **settings})
-
-
-def quantize(data, output, network="rvm_mobilenetv3", weights="official", trainer=None, **settings):
-    """Call `ptq4vm.quantize`, by default with QDrop and plain GAC on single sequences.
-
-    ``block_reconstruction`` and ``gac`` are dictionaries.
-    """
-    blocks = {"rounding": "adaround", **settings.get("block_reconstruction", {})}
-    settings["block_reconstruction"] = BlockReconstructionSettings(**blocks)
-    settings["gac"] = GACSettings(**PLAIN_GAC | settings.get("gac", {}))
-    settings = {"block_steps": 100, "block_global_batch_size": None, **settings}
-    with pytest.MonkeyPatch.context() as patch:
-        skip_export(patch.setattr)
-        return quantize_network(
-            network, data, QuantizeSettings(**settings), output, weights, trainer=trainer
-        )
-
-
-def decided(recipe, network=None, **changes):
-    """Return a recipe on built-in clips as it runs, by default on a network like RVM."""
-    job = replace(open_recipe(recipe, "builtin"), **{"output": Path("no run"), **changes})
-    return decide_run(job, network or TinyMatting())
-
-
-def open_settings(recipe):
-    return decided(recipe).settings
 
 
 def use_small_samples(replace=setattr):

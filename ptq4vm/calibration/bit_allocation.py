@@ -6,8 +6,8 @@ import numpy as np
 from scipy.optimize import Bounds, LinearConstraint, milp
 
 from ptq4vm.calibration.sensitivity import BASE_BITS, Sensitivity, combined_errors
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers import canonical_bits, parse_bits
-from ptq4vm.settings.quantize import require_budget
 
 CANDIDATE_BITS = ("W3A4", "W4A8", "W8A8")
 
@@ -44,7 +44,8 @@ def choose_bits(
     for bits in map(canonical_bits, candidates):
         if bits != base:
             options.append(bits)
-    require_budget(budget)
+    if not budget >= 0:
+        raise PTQ4VMError(f"Expected a budget of at least 0, got {budget}.")
     free_layers = [layer for layer in sensitivity.layers if layer.fixed is None]
     if not free_layers or len(options) == 1:
         return {}

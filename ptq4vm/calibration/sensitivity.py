@@ -39,10 +39,11 @@ from ptq4vm.quantizers import (
     disable_quantization,
     observing,
 )
-from ptq4vm.settings.quantize import BASE_BITS
 from ptq4vm.types import CalibrationClip, RecurrentState
 from ptq4vm.utils.files import read_json, write_json
 
+BASE_BITS = "W4A4"
+"""Bits from which ``--bits [auto]`` starts."""
 SEQUENCES = 4
 """Default number of calibration sequences to measure on."""
 

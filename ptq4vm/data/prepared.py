@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 from ptq4vm.data import evaluation as scored
 from ptq4vm.data.calibration import dataset
@@ -27,7 +28,7 @@ from ptq4vm.types import FlowEstimator, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.progress import print_notes
-from ptq4vm.utils.user_code import can_recur, digest_classes, is_custom
+from ptq4vm.utils.user_code import digest_classes, is_custom, is_of_module
 from ptq4vm.video.archives import refuse_archive
 from ptq4vm.video.frames import require_size
 
@@ -254,8 +255,10 @@ class PreparedData:
                 "devices."
             )
         key = self.calibration_key() | {"size": settings.size, "settle": settle}
-        if code := digest_classes(map(type, self.sources)):
-            key["code"] = code = distributed.gather(code)[0]  # the ranks share a folder
+        code = digest_classes(map(type, self.sources))
+        is_reusable = all(map(is_of_module, code.values()))
+        if code:  # the ranks share a folder
+            key["code"] = distributed.gather(code if is_reusable else uuid4().hex)[0]
         self.calibration_set = dataset.build_sequences(
             self.positions,
             settings,
@@ -266,7 +269,7 @@ class PreparedData:
             progress=progress,
             files=self.files,
         )
-        if distributed.is_main_process() and not all(map(can_recur, code.values())):
+        if distributed.is_main_process() and not is_reusable:
             # No later job can use this set, so it must not fill the cache.
             remove = partial(shutil.rmtree, self.calibration_set.folder, ignore_errors=True)
             weakref.finalize(self.calibration_set, remove)

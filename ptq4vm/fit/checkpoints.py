@@ -82,7 +82,7 @@ def find_result(fit: Path, given: Namespace) -> Path | None:
     if isinstance(start, Path) and start != Path(str(saved.get("checkpoint"))):
         return None
     places = [fit / FINAL_CHECKPOINT, fit / SLIM_CHECKPOINT]
-    places.append(fit.resolve().with_suffix(".safetensors"))  # where `quantize` saves a row
+    places.append(fit.resolve().with_suffix(".safetensors"))  # a row of a run of version 0.10
     places.append(Path(read_record(fit).get("model", "")))
     return next((path for path in places if path.is_file()), None)
 

@@ -4,8 +4,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import lightning.pytorch as L
+from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
 
 from ptq4vm.errors import PTQ4VMError
+
+
+def runs_command_in_each_rank(trainer: L.Trainer) -> bool:
+    """Return True if each rank reruns the command; False for one process, spawn or fork."""
+    return isinstance(trainer.strategy.launcher, _SubprocessScriptLauncher)
 
 
 def start_other_ranks(trainer: L.Trainer) -> None:

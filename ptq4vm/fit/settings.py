@@ -1,10 +1,8 @@
-"""What the command adds to the settings of a fit: its network, its start, and a stopped fit's."""
+"""What the command adds to the settings of a fit: its network, its start and its seeds."""
 
-import json
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +14,13 @@ from ptq4vm.fit.checkpoints import choose_start, describe_start
 from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.models.custom_network import is_path, open_network
 from ptq4vm.models.registry import origin_of
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
+from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, AtomicCheckpointIO
 from ptq4vm.phases.fitting.initial_model import Seed, latest_slim
-from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
 from ptq4vm.phases.fitting.seeds import SEEDS
-from ptq4vm.settings.choices import require_known_classes
-from ptq4vm.settings.defaults import AUTO, PLAIN_DATA
+from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.network import merge_network
-from ptq4vm.settings.sources import Source, read_sources
+from ptq4vm.settings.sources import Source
 
 
 def open_given_network(given: Namespace, sources: Sequence[Source]) -> str | None:
@@ -46,70 +42,6 @@ def read_stopped(resumed: str | None, *, is_fit: bool) -> dict[str, Any]:
     if is_fit:
         require_resumable(stopped, resumed)
     return stopped
-
-
-def with_stored_settings(
-    argv: Sequence[str], given: Namespace, stopped: Mapping[str, Any], path: str | None
-) -> list[str]:
-    """Let the settings in a checkpoint take the place of the shipped files and of the defaults.
-
-    The user's own files and options override them.
-
-    Raises:
-        PTQ4VMError: The checkpoint names a class that the command doesn't.
-    """
-    fingerprint = stopped.get(FINGERPRINT) or {}
-    class_path = given.get("model.class_path", "")
-    if fingerprint.get("phase") != class_path.rpartition(".")[2]:  # the phase reports a mismatch
-        return list(argv)
-    stored = _stored_settings(stopped)
-    require_known_classes(stored, to_jsonable(given.as_dict()), path)
-    place = 1
-    for number, arg in enumerate(argv, 1):
-        for source in read_sources([arg]) if arg.startswith("--config=") else ():
-            if source.is_shipped:
-                place = number
-            else:
-                _remove_settings_(stored, source)
-    stored["model"] = {"class_path": class_path, "init_args": stored["model"]}
-    return [*argv[:place], f"--config={json.dumps(stored)}", *argv[place:]]
-
-
-def _remove_settings_(stored: dict[str, Any], source: Source) -> None:
-    # A batch size for each process also replaces the one of all processes together.
-    implied = ["data.global_batch_size"] if "data.batch_size" in source.paths else []
-    for path in (*source.paths, *implied):
-        *groups, name = path.split(".")
-        values: Any = stored
-        for group in groups:
-            values = values.get(group) if isinstance(values, dict) else None
-        if isinstance(values, dict):
-            values.pop(name, None)
-
-
-def _stored_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings in a checkpoint that a shipped file or a default can set."""
-    fingerprint = checkpoint[FINGERPRINT]
-    kinds = (BlockReconstructionSettings, GACSettings, SlimSettings)
-    names = {field.name for kind in kinds for field in fields(kind)} - {"flow", "flow_weights"}
-    model = {name: value for name, value in fingerprint.items() if name in names}
-    trainer = {"max_epochs": fingerprint.get("max_epochs")}
-    if "granularity" in fingerprint:  # block reconstruction sets its own epochs
-        model["qconfig"], trainer = fingerprint["qconfig"], {}
-        model["target"] = checkpoint.get("hyper_parameters", {}).get("target")
-    if fingerprint.get("flow") == "dis":  # of RAFT's weights, the checkpoint has only a digest
-        model |= {"flow": "dis", "flow_weights": None}
-    early_stopping = fingerprint.get("callbacks", {}).get("EarlyStopping", {})
-    for name in early_stopping.keys() & {"check_val_every_n_epoch", "val_check_interval"}:
-        trainer[name] = early_stopping[name]
-    data = checkpoint.get(VideoMattingDataModule.CHECKPOINT_HYPER_PARAMS_KEY, {})
-    names = {*PLAIN_DATA, "augment", "labels", "public_people"} - {
-        "seed",
-        "val_clips",
-        "val_frames",
-    }
-    data = {name: value for name, value in data.items() if name in names}
-    return to_jsonable({"model": model, "data": data, "trainer": trainer})  # type: ignore[no-any-return]
 
 
 def choose_models_(
@@ -170,7 +102,7 @@ def join_seeds(settings: Namespace, given: Namespace) -> None:
         raise PTQ4VMError(f"Expected seed_everything from 0 to {SEEDS - 1}, got {seed}.")
     if "seed_everything" not in given:
         settings.seed_everything = given.get("data.seed", 0) % SEEDS
-    elif "data.seed" not in given and not isinstance(settings.seed_everything, bool):
+    if "data.seed" not in given and not isinstance(settings.seed_everything, bool):
         settings.data.seed = settings.seed_everything
 
 

@@ -8,7 +8,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations import exports, models, runs
 from ptq4vm.utils.files import read_json, validate
 
-Kind = Literal["checkpoint", "fit", "graph", "results", "run", "scores", "sensitivity", "verdict"]
+Kind = Literal[
+    "checkpoint", "fit", "fits", "graph", "results", "run", "scores", "sensitivity", "verdict"
+]
 NUMBER = "format_version"
 """Key of the number of a file's format; files without it are of format 1."""
 
@@ -21,6 +23,7 @@ _MIGRATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
         models.without_target,
     ),
     "fit": (dict, dict),  # format 3 has several epochs for a retrained part
+    "fits": (),
     "graph": (exports.add_layout, exports.add_states, exports.without_mask),
     "results": (runs.results,),
     "run": (runs.run_settings,),

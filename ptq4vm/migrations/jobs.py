@@ -20,10 +20,3 @@ def require_resumable(checkpoint: Mapping[str, Any], path: str | Path | None) ->
             f"{path} belongs to another fit: {_REASON}. Finish it with its version, or start again "
             "without a checkpoint."
         )
-
-
-def why_not_resumable(record: Mapping[str, Any]) -> str:
-    """Return why the run with this ``run.json`` can't be resumed; empty if it can."""
-    *_, last_start = record.get("starts") or [{}]
-    major, _, rest = last_start.get("versions", {}).get("ptq4vm", "").partition(".")
-    return _REASON if major == "0" and int(rest.partition(".")[0]) < 9 else ""

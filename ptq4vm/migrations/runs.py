@@ -3,8 +3,7 @@
 Those of the second have its names already, and pass as they are.
 """
 
-from collections.abc import Mapping, Sequence
-from graphlib import TopologicalSorter
+from collections.abc import Mapping
 from typing import Any
 
 from ptq4vm.migrations.configs import BESIDE_SOURCE, SOURCES, current_qconfig
@@ -66,29 +65,6 @@ def _data(data: Content) -> dict[str, Any]:
         sources.append({"source": kind, **extra, **{key: data[key] for key in keys}})
     others = {key: value for key, value in data.items() if key not in BESIDE_SOURCE}
     return {**others, "sources": sources, "settle": 0, "score_held_out": False}
-
-
-def row_order(rows: Content, table: Content, default: Sequence[str]) -> list[str]:
-    """Return the names of a run's rows in the order in which they run.
-
-    Versions up to 0.1 stored the rows alphabetically.
-
-    Args:
-        rows: the rows in the settings of the run.
-        table: its upgraded table of results; empty if the run isn't finished.
-        default: names of the default rows.
-    """
-    names = list(rows)
-    if names != sorted(names):
-        return names
-    scored = dict.fromkeys(row.get("method") for row in table.get("rows", ()))
-    for order in ([name for name in scored if name in rows], list(default)):
-        if sorted(order) == names:
-            return order
-    starts = {name: [row["start"]] if row["start"] else [] for name, row in rows.items()}
-    if all(start < name for name in names for start in starts[name]):
-        return names
-    return list(TopologicalSorter(starts).static_order())
 
 
 def results(table: Content, *, settings: Content | None = None) -> dict[str, Any]:

@@ -6,13 +6,7 @@ import torch
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
-from ptq4vm.models.registry import (
-    create_model,
-    float_network,
-    list_models,
-    origin_of,
-    register_trained,
-)
+from ptq4vm.models.registry import list_models, register_trained
 from ptq4vm.models.tracing.export import describe_error
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import Choice, find_callable
@@ -55,14 +49,3 @@ def open_network(choice: Choice) -> str:
         )
     register_trained(network, choice)
     return network.name
-
-
-def with_any_weights(name: str, downsample_ratio: float) -> MattingModel:
-    """Build a network to inspect its size and blocks. Uses one thread, to keep forking safe."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
-        create = float_network if origin_of(name) else create_model
-        return create(name, downsample_ratio=downsample_ratio)
-    finally:
-        torch.set_num_threads(threads)

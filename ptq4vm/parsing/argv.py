@@ -2,24 +2,19 @@
 
 import glob
 import os
+import shlex
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.recipes import (
-    find_shipped,
-    is_empty,
-    read_settings,
-    recipes_folder,
-    with_bases,
-    with_decoded_files,
-)
+from ptq4vm.recipes import find_shipped, is_empty, read_settings, with_bases, with_decoded_files
 from ptq4vm.settings.batches import with_one_batch_size
-from ptq4vm.settings.file_kinds import FIT, QUANTIZE, require_command
 
 LIGHTNING_COMMANDS = ("fit", "validate", "test", "predict")
-_MAPPINGS = ("rows", "layer_bits", "dict_kwargs")
+_OTHER_KINDS = {"rows": "ptq4vm quantize --recipe", "parameters": "wandb sweep"}
+"""A key that only the files of another command have, with that command."""
+_MAPPINGS = ("layer_bits", "dict_kwargs")
 """Settings with user-defined keys. Dashes in these keys must be preserved."""
 
 
@@ -39,7 +34,7 @@ def normalize_arguments(command: str, argv: Sequence[str]) -> tuple[list[str], l
     configurations = list_configurations(words)
     if command in LIGHTNING_COMMANDS:
         words = with_one_batch_size(with_base_configurations(words))
-    if command != "quantize":  # quantize orders its files together with its recipe
+    if command != "quantize":  # quantize does this for each of its fits
         words = with_decoded_files(configurations_first(words))
     return words, configurations
 
@@ -113,16 +108,19 @@ def with_base_configurations(argv: Sequence[str]) -> list[str]:
     for option in options:
         for file in list_configurations([option]):
             bases = with_bases(file)[:-1]
-            if bases and bases[-1].parent.resolve() == recipes_folder().resolve():
-                raise PTQ4VMError(
-                    f"The base of {file} is a recipe. Run `{QUANTIZE} {file}`. For a fit, name a "
-                    "base such as fit/biq_w8a8.yaml."
-                )
-            require_command(FIT, [*bases, file])
+            _refuse_other_kinds(file)
             _refuse_null_sections([*bases, file])
             expanded += [f"--config={base}" for base in bases]
         expanded.append(option)
     return list(argv) if expanded == options else [*expanded, *others]
+
+
+def _refuse_other_kinds(file: Path) -> None:
+    for key in _OTHER_KINDS.keys() & read_settings(file).keys():
+        raise PTQ4VMError(
+            f"This configuration sets `{key}`, so it is meant for another command. Run "
+            f"`{_OTHER_KINDS[key]} {shlex.quote(str(file))}`."
+        )
 
 
 def _refuse_null_sections(files: Iterable[Path]) -> None:

@@ -14,7 +14,6 @@ from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
 from ptq4vm.parsing.argv import configurations_first
 from ptq4vm.parsing.errors import ArgumentParser
-from ptq4vm.parsing.sweeps import go_online_
 from ptq4vm.recipes import parse_config
 from ptq4vm.settings.frames import WORKING_SIDE
 from ptq4vm.settings.sizes import parse_size as parse_size
@@ -83,8 +82,6 @@ def parse_settings(parser: ArgumentParser, args: list[str]) -> Namespace:
     try:
         config = parser.parse_args(configurations_first(args))
         _require_values(parser, config)
-        if "trainer" in config:
-            go_online_(config, args)
         return parser.instantiate(config)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         if isinstance(error.__cause__, PTQ4VMError):
@@ -110,7 +107,7 @@ def _require_values(parser: ArgumentParser, config: Namespace) -> None:
     kinds = {action.dest: getattr(action, "_typehint", None) for action in parser._actions}
     for key, default in defaults.items():
         # A key may be absent, since each data source class has different keys.
-        is_set = key in config and not key.startswith("trainer.")
+        is_set = key in config
         is_optional = default is None or NoneType in get_args(kinds.get(key))
         if is_set and not is_optional and config[key] is None:
             raise PTQ4VMError(f"{key} has no value. Give one, or leave it out.")

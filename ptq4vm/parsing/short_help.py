@@ -1,7 +1,5 @@
 """Static help texts for the commands whose full help needs slow imports."""
 
-GROUPS = ("data", "qconfig", "slim", "block_reconstruction", "gac", "trainer")
-"""Groups of settings that `quantize --help=GROUP` lists."""
 _LIGHTNING = """\
 usage: ptq4vm {command} --config FILE [--SETTING VALUE ...]
 

@@ -116,8 +116,6 @@ class PTQPhase(MattingModule):
     """The configuration's ``optimizer`` and ``lr_scheduler``, which override the defaults."""
     requeue_folder: Path | None = None
     """Folder for SLURM requeue checkpoints; by default, where Lightning looks for them."""
-    log_prefix = ""
-    """Prefix of logged names in a run with several fits, such as ``w4a4/gac/``."""
 
     def __init__(
         self,
@@ -241,7 +239,7 @@ class PTQPhase(MattingModule):
         self._limit_threads_of_fork()  # this is the first hook that runs in a forked process
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # must run before the callbacks' setup
-        if self._has_trainer and not self.log_prefix:  # a run of `quantize` records its own rows
+        if self._has_trainer:
             record = add_recording_(self.trainer)
             if (
                 self.is_fitting
@@ -357,6 +355,8 @@ class PTQPhase(MattingModule):
         self.free_memory()
         if self._is_finished and not self._unfolded:  # a test has loaded a checkpoint
             self._finish()
+        if stage == "fit":
+            distributed.gather(None)  # each rank of a script may look for this fit's record next
         if stage != "predict":
             distributed.end_joint_work()
 

@@ -3,7 +3,7 @@
 import signal
 import threading
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -11,10 +11,7 @@ from typing import Any
 import lightning.pytorch as L
 import numpy as np
 import torch
-import yaml
-from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
-from PIL import Image
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.masks import frames_for
@@ -29,7 +26,6 @@ from ptq4vm.phases.fitting.pictures import (
     side_by_side,
 )
 from ptq4vm.phases.fitting.saved_mattes import require_matte_folders, save_matte
-from ptq4vm.phases.loggers import wants_pictures
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
@@ -134,12 +130,7 @@ class AlphaStrips(_PictureCallback):
         self._seen, self._strips = 0, {}
 
     def on_validation_batch_end(  # noqa: D102
-        self,
-        trainer: L.Trainer,
-        pl_module: Any,
-        outputs: Any,
-        batch: MattingClip,
-        *_: Any,
+        self, trainer: L.Trainer, pl_module: Any, outputs: Any, batch: MattingClip, *_: Any
     ) -> None:
         # A rank without clips has no outputs, and the tensors of a plain DataLoader have no names.
         is_clip = outputs is not None and hasattr(batch, "start")
@@ -208,8 +199,7 @@ class CalibrationHistograms(L.Callback):
             if layer.affine is not None:
                 values["calibration/gamma"].append(layer.affine.log_scale.exp())
                 values["calibration/beta"].append(layer.affine.shift)
-        prefix = pl_module.log_prefix
-        joined = {f"{prefix}{name}": torch.cat(parts).tolist() for name, parts in values.items()}
+        joined = {name: torch.cat(parts).tolist() for name, parts in values.items()}
         step = last_step(trainer)
         for logger in trainer.loggers:
             if isinstance(logger, TensorBoardLogger):
@@ -223,52 +213,13 @@ class CalibrationHistograms(L.Callback):
 
 
 class ResultLog(L.Callback):
-    """Logs quantized models as artifacts, and the table of `quantize`, to Weights & Biases."""
+    """Logs quantized models as artifacts to Weights & Biases."""
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Log the quantized model that a fit has written."""
         output = getattr(pl_module, "output", None)
         if stage == "fit" and trainer.is_global_zero and output and Path(output).is_file():
             _log_model(trainer.loggers, Path(output), pl_module.model_bits)
-
-    def on_run_end(
-        self,
-        loggers: Sequence[Logger],
-        cells: Sequence[Sequence[Any]],
-        pictures: dict[str, Path],
-        models: list[Path],
-    ) -> None:
-        """Log the results; called by `quantize` at the end of a run.
-
-        Args:
-            loggers: the run's loggers.
-            cells: table cells, numbers as float, with the column names in the first row.
-            pictures: images and .html files by name, for :func:`log_run_pictures`.
-            models: quantized checkpoints, in folders named for their bits.
-        """
-        log_run_pictures(loggers, pictures)
-        for logger in loggers:
-            if isinstance(logger, WandbLogger):
-                import wandb  # optional dependency
-
-                rows = [list(row) for row in cells[1:]]
-                logger.experiment.log({"table": wandb.Table(columns=list(cells[0]), data=rows)})
-        for path in models:
-            _log_model(loggers, path, path.parent.name)
-
-
-def log_run_pictures(loggers: Sequence[Logger], pictures: Mapping[str, Path]) -> None:
-    """Log images and .html files by name, to the trackers that ask for pictures."""
-    for logger in filter(wants_pictures, loggers):
-        for name, path in pictures.items():
-            if path.suffix != ".html":
-                with Image.open(path) as image:
-                    log_picture([logger], name, np.array(image.convert("RGB")), 0, name)
-            elif isinstance(logger, WandbLogger):
-                import wandb  # optional dependency
-
-                logger.experiment.log({name: wandb.Html(path.read_text(encoding="utf-8"))})
-        logger.save()
 
 
 def _log_model(loggers: Sequence[Logger], path: Path, bits: str) -> None:
@@ -281,34 +232,3 @@ def _log_model(loggers: Sequence[Logger], path: Path, bits: str) -> None:
             artifact = wandb.Artifact(f"{bits.lower()}-{Path(name).stem}", type="model")
             artifact.add_file(str(path), name=name)
             logger.experiment.log_artifact(artifact)
-
-
-class LoggedConfig(SaveConfigCallback):
-    """Saves the configuration of a run as config.yaml and logs it as hyperparameters.
-
-    The saved configuration of a fit omits ``ckpt_path``, so rerunning it starts a new fit.
-    """
-
-    folder: Path | None = None
-    """Output folder. The default is Lightning's log folder, which all W&B runs share."""
-
-    @property
-    def path(self) -> Path:
-        """Path of the saved configuration."""
-        return (self.folder or Path()) / self.config_filename
-
-    def save_config(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:
-        """Save and log the configuration; Lightning calls this once, on rank 0."""
-        config = self.config.clone()
-        config.pop("base", None)  # its values are already merged into the config
-        if stage == "fit":
-            config.pop("ckpt_path", None)
-            if config.data.seed == config.seed_everything:
-                # Omit the data seed, so a rerun with another --seed_everything samples new clips.
-                config.data.pop("seed")
-        if self.folder is not None:
-            self.folder.mkdir(parents=True, exist_ok=True)
-            self.parser.save(config, self.path, skip_unset=False, overwrite=True)
-        settings = yaml.safe_load(self.parser.dump(self.config, skip_unset=False))
-        for logger in trainer.loggers:
-            logger.log_hyperparams(settings)

@@ -2,7 +2,6 @@
 
 import glob
 import math
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,40 +9,18 @@ from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.calibration.sampling import ClipsTooShort
 from ptq4vm.data.sources.videos import working_size
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.graph import find_checkpoint, load_quantized
-from ptq4vm.graph.float_model import find_weights
-from ptq4vm.phases import GACSettings
-from ptq4vm.pipeline.quantize import quantize
-from ptq4vm.pipeline.run.result import QuantizeResult
-from ptq4vm.quantizers import QConfig
-from ptq4vm.settings.method import Method
-from ptq4vm.settings.quantize import QuantizeSettings
+from ptq4vm.pipeline.quantize import QuantizeResult, run_rows
+from ptq4vm.pipeline.row_loader import RowLoader
+from ptq4vm.pipeline.rows import Row
+from ptq4vm.recipes import recipes_folder
 
 DEFAULT_STEPS = 90
 _MAX_STEPS = 10**7
 _SEQUENCES, _FRAMES = 15, 6
 _SCORED = 48
 """Number of frames to score, from the start of the clip."""
-_GAC = GACSettings(
-    lr=2e-3,
-    weight_lr=1e-3,
-    window=2,
-    average=0.9,
-    feature_weight=1.0,
-    truth_weight=0.0,
-    teacher_weight=1.0,
-    l1_weight=1.0,
-    mse_weight=5.0,
-    log_weight=None,
-    flow_weight=0.05,
-    flow_of=None,
-    scale_bias=False,
-    max_grad_norm=1.0,
-    vary=None,  # the model is meant for this clip alone
-    fixed_blocks=None,
-    scale_lr=None,
-    warmup_steps=None,
-)
 
 
 def adapt(
@@ -70,7 +47,7 @@ def adapt(
         trainer: options of Lightning's Trainer.
 
     Returns:
-        The adapted checkpoint and three rows of scores: float, before and after adaptation.
+        The run. Its model is the original one, if adaptation hasn't lowered the error.
 
     Raises:
         PTQ4VMError: The model isn't a quantized checkpoint, the clip is unreadable or lacks six
@@ -84,39 +61,26 @@ def adapt(
     """
     if not steps <= _MAX_STEPS:
         raise PTQ4VMError(f"Expected at most {_MAX_STEPS} steps, got {steps}. Give fewer.")
+    if steps < 1:
+        raise PTQ4VMError(f"{steps} steps are too few to learn from the clip. Give at least 1.")
     checkpoint = find_checkpoint(Path(model))
-    network, qconfig = load_quantized(checkpoint)
-    settings = _settings(checkpoint, qconfig, steps)
+    _, qconfig = load_quantized(checkpoint)
+    options = {
+        "model.checkpoint": checkpoint,
+        "model.weights": weights,
+        "trainer.max_epochs": math.ceil(steps / _SEQUENCES),
+        **{f"trainer.{name}": value for name, value in (trainer or {}).items()},
+    }
+    given = PythonOptions(options)
+    rows = {"adapted": Row(str(recipes_folder().with_name("adapt.yaml")))}
     try:
-        return quantize(
-            network.name,
-            _data(Path(clip)),
-            settings,
-            output=Path("runs/adapt") if output is None else Path(output),
-            weights=find_weights(network.name, network.float_model, weights),
-            downsample_ratio=network.downsample_ratio,
-            trainer=trainer,
-            numbered=output is None,
-        )
+        loader = RowLoader(rows, given.argv, given, _data(Path(clip)))
+        return run_rows(loader, [qconfig.bits], output, Path("runs/adapt"))
     except ClipsTooShort as error:
         raise PTQ4VMError(
             f"{clip} is too short to adapt to: it needs {_FRAMES} frames without a cut, and has at "
             f"most {error.longest}. Give a longer clip."
         ) from error
-
-
-def _settings(checkpoint: Path, qconfig: QConfig, steps: int) -> QuantizeSettings:
-    if steps < 1:
-        raise PTQ4VMError(f"{steps} steps are too few to learn from the clip. Give at least 1.")
-    rows = {
-        "before": Method("before", checkpoint=checkpoint),
-        "adapted": Method("adapted to this clip", start="before"),
-    }
-    epochs = math.ceil(steps / _SEQUENCES)
-    quantizers = replace(qconfig, bits=QConfig().bits)
-    return QuantizeSettings(
-        (qconfig.bits,), rows=rows, qconfig=quantizers, gac=_GAC, gac_epochs=epochs
-    )
 
 
 def _data(clip: Path) -> VideoMattingDataModule:
@@ -141,4 +105,7 @@ def _data(clip: Path) -> VideoMattingDataModule:
         augment=False,
         framing="center",  # close-ups of all parts of the clip, not only of heads
         eval_frames=_SCORED,
+        batch_size=1,
+        steps_per_epoch=None,
+        val_clips=None,
     )

@@ -5,7 +5,6 @@ from pathlib import Path
 
 from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT, START_CHECKPOINT
 from ptq4vm.recipes import read_settings
-from ptq4vm.reporting.best_row import has_no_gain
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.utils.terminal import format_command
@@ -42,19 +41,27 @@ def network_option(run: RunFolder) -> list[str]:
     """Return the option that names a user's network; nothing if the model opens without."""
     if run.record.get("exported") and not any(better_start(run, row) for row in run.final.values()):
         return []
-    for path in sorted(run.folder.glob("config.yaml" if run.is_fit else "*/*/config.yaml")):
+    fit = run.fit_of(run.rows[-1]) if run.fits else run
+    for path in sorted(fit.folder.glob("config.yaml" if fit.is_fit else "*/*/config.yaml")):
         if read_settings(path).get("network") not in (None, run.settings["network"]):
             return ["--config", str(path)]
     return []
 
 
 def better_start(run: RunFolder, row: ResultRow) -> ResultRow | None:
-    """Return the row of the user's checkpoint that a row started from, unless it is worse."""
+    """In a run up to 0.10: return the user's model that a row started from, unless it is worse."""
     name = run.settings.get("rows", {}).get(row.method, {}).get("start")
     start = next((each for each in run.rows if (each.plan, each.method) == (row.plan, name)), None)
     if start is None or checkpoint_of(run, start) is None:
         return None
-    return start if has_no_gain(row, start) else None
+    return start if _has_no_gain(row, start) else None
+
+
+def _has_no_gain(row: ResultRow, start: ResultRow) -> bool:
+    if start.noise_ratio is not None and row.noise_ratio is not None:
+        return start.noise_ratio <= row.noise_ratio
+    before, after = (each.fidelity and each.fidelity.mad for each in (start, row))
+    return before is not None and after is not None and before <= after
 
 
 def checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:

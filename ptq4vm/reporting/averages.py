@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from ptq4vm.reporting.cells import escape_csv, escape_latex, one_line
 from ptq4vm.reporting.private_paths import PathShortener
-from ptq4vm.reporting.repetitions import Group, label_clips, telling_settings
+from ptq4vm.reporting.repetitions import Group, differing_settings, label_clips
 from ptq4vm.reporting.results import FLOAT, flat_rows
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.tables import HEADINGS, NOTHING, Cells
@@ -63,7 +63,7 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
     """Return the rows of each group of runs. Identical float model rows are merged."""
     rows = []
     float_means = []
-    settings, clips = telling_settings(groups), label_clips(groups)
+    settings, clips = differing_settings(groups), label_clips(groups)
     names = _name_groups(groups)
     for group, name, telling, label in zip(groups, names, settings, clips, strict=True):
         tables = [_numbers_of(run) for run in group]
@@ -109,7 +109,7 @@ def _name_groups(groups: Sequence[Group]) -> list[str]:
             common = re.sub(r"[\W_]*((seed|version)[\W_\d]*)?$", "", common)
         names.append(common or group[0].folder.resolve().parent.name)
     bits = [group[0].bits for group in groups]
-    described = list(zip(names, bits, telling_settings(groups), label_clips(groups), strict=True))
+    described = list(zip(names, bits, differing_settings(groups), label_clips(groups), strict=True))
     return [
         name if described.count(description) == 1 else str(group[0].folder)
         for name, description, group in zip(names, described, groups, strict=True)
@@ -119,7 +119,7 @@ def _name_groups(groups: Sequence[Group]) -> list[str]:
 def describe_groups(groups: Sequence[Group]) -> list[str]:
     """Return the name of each group, with its settings if another group has that name too."""
     names = _name_groups(groups)
-    cells, _ = settings_cells(telling_settings(groups))
+    cells, _ = settings_cells(differing_settings(groups))
     return [
         name if names.count(name) == 1 else f"{name} {cell}"
         for name, cell in zip(names, cells, strict=True)

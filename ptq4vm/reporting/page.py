@@ -29,7 +29,7 @@ from ptq4vm.reporting.pictures import ERROR_MAX, Strip
 from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_losses, read_timings, row_files, values_by_frame
-from ptq4vm.reporting.run_folder import NOISE, SHEET, RunFolder
+from ptq4vm.reporting.run_folder import SHEET, RunFolder
 from ptq4vm.reporting.summary import next_command, summarise_run
 from ptq4vm.reporting.tables import format_number, ratio, speed_cells, table_cells
 from ptq4vm.reporting.verdict import read_verdict
@@ -150,7 +150,7 @@ def write_page(
         timings=timings,
         clips=shorten([_pictures(clip) for clip in clips]),
         videos=[_encode_video(clip) for clip in clips],
-        sheet=_encode_file(run.folder / SHEET),
+        sheet=_encode_file(run.fit_of(run.rows[-1]).folder / SHEET),
         verdicts={bits: read_verdict(run.folder / bits.lower()) for bits in run.bits},
         video_rate=_VIDEO_RATE,
         problem=problem,
@@ -177,7 +177,7 @@ def write_page(
 def _compare_with_noise(run: RunFolder, row: ResultRow) -> str:
     """Say in which frames quantization changes alpha more than camera noise does, and how."""
     clips = values_by_frame(run.row_path(row))
-    noise_clips = values_by_frame(run.folder / NOISE)
+    noise_clips = values_by_frame(run.noise_path(row))
     parts = []
     for name, (metric, frames) in _PARTS.items():
         times = noise_ratio(clips, noise_clips, metric, frames)

@@ -6,7 +6,6 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import combinations
 from pathlib import Path
 from typing import Any
 
@@ -24,46 +23,23 @@ _DRAWN = "content.calibration"
 _STARTS = {"fit.start", "fit.slim"}
 """Checksums of the model from which a fit starts."""
 _CODE = re.compile(r"(start\.)*(fit\.)?code\.")
-"""Start of the keys of digests of custom classes, which end with a hash of their variables."""
+"""Start of the keys of digests of custom classes."""
 _DERIVED = ("content", "bits", "qconfig.bits", "fit.flow_method", "file", "format_version")
 """Settings that follow from others, or that each table has anyway."""
 
 
 def group_by_settings(runs: Iterable[RunFolder]) -> list[list[RunFolder]]:
-    """Return groups of runs with the same settings, data and scored clips, and other seeds.
-
-    Variables of custom classes often hold the seed or the time. They count as a setting only in
-    an experiment that has two runs of one seed with different variables.
-    """
-    runs = list(runs)
-    varied = []
-    for run, other in combinations(runs, 2):
-        is_twin = _draws(run) == _draws(other) and _differing_variables([run, other])
-        if is_twin and is_same_experiment(run, other):
-            varied.append(run)
+    """Return groups of runs with the same settings, data and scored clips, and other seeds."""
     groups: list[list[RunFolder]] = []
     for run in runs:
-        do_variables_count = any(is_same_experiment(run, other) for other in varied)
         for group in groups:
-            if do_variables_count and _differing_variables([run, *group]):
-                continue
-            is_new_draw = all(_draws(run) != _draws(other) for other in group)
+            is_new_draw = all(_seed_key(run) != _seed_key(other) for other in group)
             if is_new_draw and is_same_experiment(run, group[0]):
                 group.append(run)
                 break
         else:
             groups.append([run])
     return groups
-
-
-def _differing_variables(runs: Group) -> list[str]:
-    """Return the classes whose digests differ between runs of one experiment, or their starts."""
-    digests = defaultdict(set)
-    for run in runs:
-        settings = _without_draws(run) | _start_settings(run.record.get("start"))
-        for key in filter(_CODE.match, settings):
-            digests[key].add(settings[key])
-    return sorted({_CODE.sub("", key) for key, values in digests.items() if len(values) > 1})
 
 
 def _start_settings(start: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -77,16 +53,16 @@ def _start_settings(start: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def _are_same(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Compare settings, but not the variables of custom classes."""
+    """Compare settings. Digests of 0.10 end with a hash of variables, which doesn't count."""
     first, second = dict(first), dict(second)
     for key in filter(_CODE.match, first.keys() | second.keys()):
         is_known = key in first and key in second
         for settings in (first, second):
-            settings[key] = settings[key].rpartition(":")[0] if is_known else None
+            settings[key] = settings[key].split(":")[:2] if is_known else None
     return not differences(first, second)
 
 
-def _draws(run: RunFolder) -> tuple[object, object]:
+def _seed_key(run: RunFolder) -> tuple[object, object]:
     """Return the seed of a run's steps, and its sequences, which ``data.seed`` alone may change."""
     content = run.settings.get("content") or {}
     return run.settings["data"].get("seed"), content.get("calibration")
@@ -110,7 +86,7 @@ def _without_draws(run: RunFolder) -> dict[str, Any]:
 
 
 def is_same_experiment(run: RunFolder, other: RunFolder) -> bool:
-    """Return whether two runs differ at most in their seeds and in variables of their code."""
+    """Return whether two runs differ at most in their seeds."""
     first, second = without_seed(run), without_seed(other)
     if (_FILES in first) != (_FILES in second):  # one of them records only the folder
         for settings, each in ((first, run), (second, other)):
@@ -180,7 +156,7 @@ def label_clips(groups: Sequence[Group]) -> list[str]:
     return labels if len(examples) > 1 else [""] * len(groups)
 
 
-def telling_settings(groups: Sequence[Group]) -> list[dict[str, Any]]:
+def differing_settings(groups: Sequence[Group]) -> list[dict[str, Any]]:
     """Return the settings of each group that tell it from others of its phase, by option name.
 
     Fits of different classes also get the setting ``class``.
@@ -266,14 +242,8 @@ def list_caveats(groups: Sequence[Group]) -> list[str]:
         )
     for number, group in enumerate(groups):
         caveats += _shared_starts(group)
-        if classes := _differing_variables(group):
-            caveats.append(
-                f"The seeds {', '.join(run.name for run in group)} are averaged, although the "
-                f"variables of {', '.join(classes)} differ. Check that these hold no setting."
-            )
         for earlier in groups[:number]:
-            twins = [run for run in earlier if _draws(run) == _draws(group[0])]
-            twins = [run for run in twins if not _differing_variables([run, group[0]])]
+            twins = [run for run in earlier if _seed_key(run) == _seed_key(group[0])]
             if twins and is_same_experiment(group[0], twins[0]):
                 caveats.append(
                     f"{group[0].name} has the settings and the seed of {twins[0].name}, so they "

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import read_stored, upgrade
 from ptq4vm.reporting.results import FLOAT, is_timing, read_speeds
-from ptq4vm.reporting.run_folder import METRICS, SPEED, USAGE, RunFolder, _read
+from ptq4vm.reporting.run_folder import METRICS, SPEED, RunFolder
 from ptq4vm.reporting.run_folder import values_by_frame as values_by_frame
 from ptq4vm.utils.files import parse_number, read_json, write_json
 
@@ -64,11 +64,6 @@ def row_files(run: RunFolder) -> list[RowFiles]:
 def write_sorted_json(path: Path, value: Any) -> None:
     """Write a JSON file with sorted keys; values that JSON lacks are converted."""
     write_json(path, value, default=str, sort_keys=True)
-
-
-def read_usage(path: Path) -> dict[str, float]:
-    """Read minutes and memory of a row's fit; empty if unknown. ``path`` is any of its files."""
-    return _read(path.with_suffix(USAGE), dict[str, float], "minutes and memory")  # type: ignore[no-any-return]
 
 
 def read_losses(row: RowFiles) -> Losses | None:

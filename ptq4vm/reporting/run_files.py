@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-from ptq4vm.model_files import RECORD
+from ptq4vm.model_files import FITS, RECORD
 
 _PATTERNS = (
     "*.safetensors", "*.ckpt", "config.yaml", "hparams.yaml", "run.json", "settings.json",
     "metrics.json", "metrics.csv", "data.csv", "float.json", "noise.json", "verdict.json",
     "speed.json", "probe.json", "quantized.json", "slim.json", ".*.json", "*.frames.json",
-    "calibration.jpg", "log.txt", "model.onnx",
+    "calibration.jpg", "fits.json", "log.txt", "model.onnx",
 )  # fmt: skip
 
 
@@ -17,7 +17,8 @@ def run_files(place: str | Path) -> Iterator[Path]:
     """Yield a path, and the models and records of the runs below it or around it."""
     path = Path(place)
     yield path
-    around = [folder for folder in path.absolute().parents[:2] if (folder / RECORD).is_file()]
+    parents = path.absolute().parents[:2]
+    around = [folder for folder in parents for name in (RECORD, FITS) if (folder / name).is_file()]
     for folder in [path, *around] if path.is_dir() else around:
         for file in folder.rglob("*"):
             if any(map(file.match, _PATTERNS)):

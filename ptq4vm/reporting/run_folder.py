@@ -1,21 +1,17 @@
-"""Run folders of ``ptq4vm quantize`` and of fits: the content of their files, written and read.
+"""Folders of fits, and of runs of ``ptq4vm quantize`` up to 0.10: their files, written and read.
 
-* ``settings.json``: settings that determine the result; a run with the same ones is resumed
-* ``run.json``: provenance: versions, code, seed, weights, times; of a Lightning fit, which has a
-  ``config.yaml`` instead of ``settings.json``, also its settings
-* ``metrics.json``: the result table, written once the run is finished
-* ``float.json``, ``BITS/ROW.json``: scores of a network
+* ``run.json``: provenance (versions, code, seed, weights, times), and the settings of a fit
+* ``metrics.json``: the result table, written once the fit is finished
 * ``noise.json``: scores of the float network on frames with camera noise
-* ``BITS/ROW.frames.json``: its MAD and dtSSD by frame, ``{clip: {metric: [...]}}``
-* ``BITS/ROW.held_out.frames.json``: the same for held-out people on held-out backgrounds
-* ``BITS/ROW.usage.json``: minutes and memory of its fit
-* ``BITS/ROW/config.yaml``, ``BITS/ROW/run.json``: configuration and record of its fit
-* ``BITS/ROW/version_N/metrics.csv``: Lightning's log of the N-th start of its fit
-* ``BITS/verdict.json``: scores of the exported model, by clip
+* ``ROW.frames.json``: a row's MAD and dtSSD by frame, ``{clip: {metric: [...]}}``
+* ``ROW.held_out.frames.json``: the same for held-out people
 * ``data.csv``: the role of each file of the data
 * ``calibration.jpg``: first frames of the calibration set
 * ``sensitivity.json``, ``auto/sensitivity.json``: errors of layers quantized alone
 * any other ``.json`` with timings by ``ptq4vm benchmark --json``
+
+An old run has its settings in ``settings.json``, and the files of its rows in a folder for each of
+its bits. For today's runs, see :mod:`ptq4vm.reporting.run_index`.
 """
 
 from __future__ import annotations
@@ -54,10 +50,8 @@ if TYPE_CHECKING:  # run folders are read without torch
 
 SETTINGS = "settings.json"
 METRICS = "metrics.json"
-LOG = "log.txt"
 NOISE = "noise.json"
 FRAMES = ".frames.json"
-USAGE = ".usage.json"
 HELD_OUT_FRAMES = ".held_out.frames.json"
 ROLES = "data.csv"
 SHEET = "calibration.jpg"
@@ -70,8 +64,6 @@ EVALUATION = "evaluate"
 """Name of the phase in the settings of a result that `ptq4vm evaluate` has written."""
 CODE_ORIGIN = "code_origin"
 """Key in ``settings.json`` for the files of custom classes, and the last job that ran them."""
-UNWANTED = "rerun the command with --export true to measure it"
-"""Why a run has no exported model if the user wanted none."""
 _LISTED_FILES = 20_000
 """With more files, a folder whose files share a role gets a single row in ``data.csv``."""
 _PACKAGES = "torch torchvision lightning torchmetrics numpy opencv-python-headless scikit-image"
@@ -147,14 +139,14 @@ class Record(TypedDict, total=False):
     changes: dict[str, dict[str, Any]]
     """Fields of ``ClipChange`` for each set of clips, if a fit started from a quantized model."""
     slurm_job: str | None
-    experiment: str | None
-    """Hash of the settings that the user has given to a fit, by which it finds its checkpoints."""
     options: dict[str, Any] | None
-    """Those settings by path, with the names of the shipped configurations."""
+    """The user's settings and the shipped files, by which a command finds its checkpoints."""
     sweep_trial: str | None
     """ID of the trial of a W&B sweep, which the fits of that trial share."""
     calibration_files: str
     """Fingerprint of the files that calibration draws from, wherever they are."""
+    files: str
+    """Fingerprint of all files that are calibrated on or scored."""
     scored_clips: str
     """Fingerprint of the evaluation clips, as they were scored."""
     held_out_clips: str
@@ -184,6 +176,8 @@ class RunFolder:
     """How far camera noise moves the float network's alpha; None if it wasn't measured."""
     coverage: Mapping[str, Coverage] = field(default_factory=dict)
     """What the scores cover, by the keys of :mod:`ptq4vm.reporting.coverage`."""
+    fits: Mapping[tuple[str, str], RunFolder] = field(default_factory=dict)
+    """The fit of each row by bits and name, in a run that consists of fit folders."""
 
     @property
     def name(self) -> str:
@@ -260,8 +254,18 @@ class RunFolder:
         usual = self.folder / (SLIM_CHECKPOINT if bits == "W32A32" else FINAL_CHECKPOINT)
         return usual if usual.is_file() else Path(self.record.get("model", usual))
 
+    def fit_of(self, row: ResultRow) -> RunFolder:
+        """Return the folder that has the scores and the record of a row."""
+        return self.fits.get((row.plan, row.method), self)
+
+    def noise_path(self, row: ResultRow) -> Path:
+        """Return the file of the camera noise against which a row was scored."""
+        return self.fit_of(row).folder / NOISE
+
     def row_path(self, row: ResultRow) -> Path:
-        """Return the path of a row's files without suffix, which is also the folder of its fit."""
+        """Return the path of a row's files without suffix."""
+        if (fit := self.fit_of(row)) is not self:
+            return fit.row_path(fit.final[fit.bits[0]])
         return self.folder / ("" if self.is_fit else row.plan.lower()) / row.method
 
 
@@ -274,7 +278,7 @@ def read_run(folder: str | Path) -> RunFolder:
     folder = Path(folder)
     if not is_run(folder):
         raise PTQ4VMError(
-            f"{folder} is not a run folder: it has no {SETTINGS}. Name a folder that "
+            f"{folder} is not a run folder: it has no {RECORD}. Name a folder that "
             "`ptq4vm quantize` or `ptq4vm fit` wrote."
         )
     settings = read_run_settings(folder)
@@ -397,8 +401,8 @@ def require_finished(run: RunFolder) -> None:
         )
     if not run.rows:
         raise PTQ4VMError(
-            f"The run in {run.folder} is not finished: it has no {METRICS}. Rerun its "
-            "`ptq4vm quantize` command to resume it."
+            f"The run in {run.folder} is not finished: it has no {METRICS}. Finish it with the "
+            "version of ptq4vm that started it, or quantize again."
         )
 
 
@@ -448,35 +452,6 @@ def describe_start(time: str) -> dict[str, Any]:
     if Path(sys.argv[0]).stem in ("ptq4vm", "__main__"):  # and not a script, or a notebook
         start["command"] = format_command("ptq4vm", *sys.argv[1:])
     return start
-
-
-def record_end(
-    folder: Path,
-    exported: Mapping[str, Path] | None = None,
-    size: tuple[int, int] | None = None,
-    failure: Exception | None = None,
-) -> None:
-    """Add the time when the run was first finished to its record, and its exported models.
-
-    Args:
-        folder: run folder.
-        exported: exported quantized models by bits; None if the user wanted none.
-        size: height and width of the frames for which their speed was measured.
-        failure: why there is no exported model.
-    """
-    record = read_record(folder)
-    record["finished"] = record.get("finished") or now()
-    if failure is not None:
-        record["not_exported"] = str(failure).partition("\n")[0]
-    elif exported is not None and size is not None:
-        record["exported"] = {
-            bits: str(path.relative_to(folder)) for bits, path in exported.items()
-        }
-        record["size"] = list(size)
-        record.pop("not_exported", None)
-    elif "exported" not in record:
-        record["not_exported"] = UNWANTED
-    write_json(folder / RECORD, record)
 
 
 def record_facts(folder: Path, facts: Mapping[str, Any]) -> None:

@@ -17,7 +17,7 @@ from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio, worst_
 from ptq4vm.reporting.clip_change import SETS, ClipChange
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, values_by_frame
-from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, NOISE, RunFolder
+from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
 from ptq4vm.reporting.verdict import describe_verdict, read_verdict
 from ptq4vm.video.folders import is_video
@@ -52,8 +52,8 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
             _file_size(run, row, quantized, float_model),
             _difference(run, row),
             *_fog(run, row),
-            *_changes(run),
-            *_no_gain(run, row),
+            *_changes(run.fit_of(row)),
+            *_no_gain(run.fit_of(row), row),
         ]
     return summary
 
@@ -92,7 +92,7 @@ def _no_faster(run: RunFolder, quantized: Speed | None, float_model: Speed | Non
 
 
 def _why_not_measured(run: RunFolder) -> str:
-    target = run.settings.get("target")
+    target = run.target
     if "not_exported" in run.record:
         return str(run.record["not_exported"])
     if "exported" not in run.record:
@@ -137,7 +137,7 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
         scored = f"exported model, {_count(frames, len(clips))}"
     else:
         times = row.noise_ratio
-        if run.is_fit and row.held_out is not None:
+        if _judged_by(run, row) == HELD_OUT_FRAMES:
             times, mad = row.held_out_noise_ratio, row.held_out.mad
         scored = f"checkpoint at its working size, {count_scored(run, row, _judged_by(run, row))}"
     ratios = rank_clips(run, row)
@@ -159,7 +159,7 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
 
 def _judged_by(run: RunFolder, row: ResultRow) -> str:
     """Return the suffix of the values by which a checkpoint is judged."""
-    return HELD_OUT_FRAMES if run.is_fit and row.held_out is not None else FRAMES
+    return HELD_OUT_FRAMES if run.fit_of(row).is_fit and row.held_out is not None else FRAMES
 
 
 def rank_clips(run: RunFolder, row: ResultRow) -> dict[str, float]:
@@ -170,7 +170,7 @@ def rank_clips(run: RunFolder, row: ResultRow) -> dict[str, float]:
         return {clip.name: clip.difference or 0.0 for clip in verdict}
     suffix = _judged_by(run, row)
     errors = values_by_frame(run.row_path(row), suffix)
-    return worst_first(errors, values_by_frame(run.folder / NOISE, suffix))
+    return worst_first(errors, values_by_frame(run.noise_path(row), suffix))
 
 
 def _fog(run: RunFolder, row: ResultRow) -> list[Fact]:
@@ -179,7 +179,7 @@ def _fog(run: RunFolder, row: ResultRow) -> list[Fact]:
     fog = {clip.name: clip.fog for clip in clips if clip.fog is not None}
     if not clips:
         fog = fog_without_people(
-            values_by_frame(run.row_path(row)), values_by_frame(run.folder / NOISE)
+            values_by_frame(run.row_path(row)), values_by_frame(run.noise_path(row))
         )
     if not fog:
         return []

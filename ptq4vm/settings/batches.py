@@ -5,26 +5,18 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
-"""Datamodule arguments that only a fit accepts. `quantize` sets them per phase instead."""
-GLOBAL_BATCHES = ("block_global_batch_size", "gac_global_batch_size")
-"""Global batch size settings of `quantize`. A run stores them only if they are set."""
-_KINDS = {
-    "--data.batch_size": "--data.global_batch_size",
-    "--block_batch_size": "--block_global_batch_size",
-    "--gac_batch_size": "--gac_global_batch_size",
-}
+"""Datamodule arguments that only a fit accepts."""
+_LOCAL, _TOTAL = "--data.batch_size", "--data.global_batch_size"
 
 
 def with_one_batch_size(argv: Sequence[str]) -> list[str]:
     """Let the option for one kind of batch size reset the other kind, which a file may state."""
     given = {arg.partition("=")[0] for arg in argv}
-    resets = []
-    for local, total in _KINDS.items():
-        if local in given and total not in given:
-            resets.append(f"{total}=null")
-        elif total in given and local not in given and not _is_null(argv, total):
-            resets.append(f"{local}=1")
-    return [*argv, *resets]
+    if _LOCAL in given and _TOTAL not in given:
+        return [*argv, f"{_TOTAL}=null"]
+    if _TOTAL in given and _LOCAL not in given and not _is_null(argv, _TOTAL):
+        return [*argv, f"{_LOCAL}=1"]
+    return list(argv)
 
 
 def _is_null(argv: Sequence[str], option: str) -> bool:
@@ -34,7 +26,7 @@ def _is_null(argv: Sequence[str], option: str) -> bool:
 def choose_global_batch(batch_size: int, global_batch_size: int | None) -> int | None:
     """Return the global batch size, or None if the per-process batch size applies.
 
-    A ``batch_size`` other than 1 takes precedence, so that a script can override any recipe.
+    A ``batch_size`` other than 1 takes precedence, so that a script can override any file.
     """
     if batch_size == 1 or global_batch_size is None:
         return global_batch_size

@@ -22,7 +22,7 @@ from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import open_model
 from ptq4vm.matting.model import ExportedModel
-from ptq4vm.model_files import find_fitted
+from ptq4vm.model_files import find_fitted, original_model
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, at_scoring_ratio, scoring_ratio
 from ptq4vm.parsing.devices import print_device, trainer_device
@@ -228,7 +228,7 @@ class _Model:
         facts = {"weights_checksum": _checksum(self.described), "runtime": self.config.runtime}
         if self.run is None:
             return facts
-        model = self.file.relative_to(self.run.folder).as_posix()
+        model = original_model(self.file).relative_to(self.run.folder).as_posix()
         experiment = short_hash({"model": model, **without_seed(self.run)})
         origin = {"seed": self.run.record.get("seed"), "experiment": experiment}
         return facts | {"origin": origin}
@@ -294,7 +294,7 @@ class _InRuntime(MattingModule):
 
 def _find_run(model: Path) -> RunFolder | None:
     """Return the fit or the run that has written a model file, if it is still around it."""
-    for folder in model.parents[:2] if model.is_file() else ():
+    for folder in original_model(model).parents[:2] if model.is_file() else ():
         with suppress(PTQ4VMError):  # no run folder
             return read_run(folder)
     return None

@@ -4,12 +4,14 @@ from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 
+from ptq4vm.model_files import FITS
 from ptq4vm.parsing.options import command, console
 from ptq4vm.reporting import compare_runs, list_runs, read_run
 from ptq4vm.reporting.evaluations import read_evaluations
 from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_files import run_files
-from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run, require_finished
+from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run
+from ptq4vm.reporting.run_index import read_finished_run
 from ptq4vm.utils.overwrite import require_not_inputs
 
 # PyTorch takes seconds to import, so it is imported inside the functions that need it.
@@ -28,8 +30,8 @@ def run_adapt(
     """Fine-tune a quantized model on the clip you want to matte, without labels.
 
     The result suits this clip and other clips of the same scene. Run the same command to resume
-    after an interruption. The last line of output is the command to matte with the result, or with
-    the original model if that is just as good.
+    after an interruption. If fine-tuning doesn't lower the error, the result is the original model.
+    The last line of output is the command to matte with the result.
 
     Args:
         model: quantized checkpoint, or a run folder that contains one
@@ -40,13 +42,10 @@ def run_adapt(
             model was made from
         accelerator: Lightning's accelerator, e.g. cpu or gpu
     """
-    from ptq4vm.cli.commands.quantize_job import print_result
-    from ptq4vm.parsing.devices import print_device, trainer_device
     from ptq4vm.pipeline import adapt
 
-    print_device(trainer_device(accelerator))
-    trainer = {"accelerator": accelerator}
-    print_result(adapt(model, clip, output, steps, weights, trainer), verbose=True)
+    result = adapt(model, clip, output, steps, weights, {"accelerator": accelerator})
+    console.print(str(result), soft_wrap=True)
 
 
 @command
@@ -57,11 +56,12 @@ def run_report(run: Path, *, out: Path | None = None) -> None:
         run: folder of a run or fit; if it contains several, the last to finish is used
         out: HTML file; by default RUN/report.html
     """
-    latest = max(_read_runs([run])[0], key=lambda found: found.record.get("finished") or "")
-    require_finished(latest)  # fail before the slow PyTorch import
+    if not (run / FITS).is_file():
+        run = max(_read_runs([run])[0], key=lambda found: found.record.get("finished") or "").folder
+    read_finished_run(run)  # fail before the slow PyTorch import
     from ptq4vm.pipeline import report_run
 
-    path, problem = report_run(latest.folder, out)
+    path, problem = report_run(run, out)
     if problem is not None:
         console.print(f"no frames   {problem}", style="yellow", soft_wrap=True)
     console.print(f"report      {path}", soft_wrap=True)

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from ptq4vm.fit.command import run_command
 from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.phases.fitting.seeds import isolated_seed
 
@@ -14,5 +15,6 @@ def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:
         args: subcommand and options.
         configurations: the user's config files. ``args`` may hold their content, not their paths.
     """
+    command, *argv = args
     with isolated_seed():
-        PhaseCLI(args, configurations)
+        run_command(PhaseCLI(command, argv, configurations))

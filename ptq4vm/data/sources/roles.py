@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -120,13 +120,13 @@ def _layer(file: Path, data_set: Path) -> Path:
     return data_set.joinpath(*file.parent.relative_to(data_set).parts[:1])
 
 
-def fingerprint_calibration(roles: Roles, root: Path) -> str:
-    """Hash names and sizes of the files available for calibration, regardless of seed and root."""
+def fingerprint_files(roles: Roles, root: Path, kinds: Collection[str]) -> str:
+    """Hash names and sizes of the files with these roles, regardless of seed and root."""
     sizes = {}
     for folder, files in roles.by_folder.items():
         prefix = f"{folder.relative_to(root).as_posix()}/" if root in folder.parents else ""
         for name, (role, _) in files.items():
-            if role in ("calibration", "background"):
+            if role in kinds:
                 sizes[prefix + name] = os.stat(f"{folder}/{name}").st_size  # noqa: PTH116  # faster
     return short_hash(sizes)
 

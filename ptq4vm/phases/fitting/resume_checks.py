@@ -13,12 +13,11 @@ from ptq4vm.migrations.checkpoints import upgrade_layer_bits_
 from ptq4vm.migrations.formats import NUMBER, upgrade
 from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.migrations.models import upgrade_state
-from ptq4vm.model_files import record_of
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, INTERRUPTED, RETRAINING, TEACHER
 from ptq4vm.phases.fitting.resume_position import resume_position
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
-from ptq4vm.utils.user_code import describe_edits
+from ptq4vm.utils.user_code import list_edited
 
 
 def require_same_fit(
@@ -84,31 +83,31 @@ def require_fingerprint(
             f"{path} was made with other settings, data or weights ({changed}). Use the same ones, "
             "or start again without a checkpoint."
         )
-    _check_edits(before, now, path, fitting)
+    _check_edits(before, now, path)
 
 
 def _without_code(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out the digests: they can't tell a repaired typo from a change of the method."""
+    """Leave out the digests of custom classes, which have their own check."""
     settings = flat_settings(fingerprint)
     return {key: x for key, x in settings.items() if not key.startswith(("code.", "data.code."))}
 
 
 def _check_edits(
-    before: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None, fitting: bool
+    before: Mapping[str, Any], now: Mapping[str, Any], path: str | Path | None
 ) -> None:
-    """Warn if custom code has changed. Refuse to pass a finished fit off as the new code's."""
-    edits = describe_edits(before.get("code"), now.get("code"))
-    if not edits:
-        return
-    if fitting and path is not None and record_of(Path(path)).get("finished"):
+    """Refuse to resume after an edit of a custom class: the model would mix old and new code."""
+    edited, unknown = list_edited(before.get("code", {}), now.get("code", {}))
+    if edited:
         raise PTQ4VMError(
-            f"{path} is from a finished fit. Since then, {edits}. Start again without a checkpoint."
+            f"The code of {', '.join(edited)} has changed since {path} was saved. Restore it, or "
+            "start again without a checkpoint."
         )
-    warnings.warn(
-        f"Since {path} was saved, {edits}. If that affects the model, start again without a "
-        "checkpoint.",
-        stacklevel=1,
-    )
+    if unknown:
+        warnings.warn(
+            f"{path} can't tell whether the code of {', '.join(unknown)} has changed. If it has, "
+            "start again without a checkpoint.",
+            stacklevel=1,
+        )
 
 
 def require_shapes(

@@ -26,7 +26,9 @@ def add_recording_(trainer: L.Trainer, summary: FitSummary | None = None) -> Fit
         if not any(isinstance(listed, type(callback)) for listed in callbacks):
             callbacks.append(callback)
     _add_last_checkpoint_(trainer)
-    return next(callback for callback in callbacks if isinstance(callback, FitRecord))
+    # The record goes first, so that other callbacks find the final model in their teardown.
+    callbacks.sort(key=lambda callback: not isinstance(callback, FitRecord))
+    return callbacks[0]  # type: ignore[return-value]
 
 
 def _add_last_checkpoint_(trainer: L.Trainer) -> None:

@@ -12,7 +12,7 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import START_CHECKPOINT
-from ptq4vm.reporting.run_folder import METRICS, NOISE, RECORD, ROLES, Record, read_record
+from ptq4vm.reporting.run_folder import METRICS, NOISE, RECORD, ROLES, SHEET, Record, read_record
 from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
 
@@ -39,7 +39,7 @@ def avoid_finished(folder: Path) -> Path:
     """
     record = read_if_intact(folder)
     if "settings" not in record:
-        files = [folder / name for name in (RECORD, METRICS, NOISE, ROLES, START_CHECKPOINT)]
+        files = [folder / name for name in (RECORD, METRICS, NOISE, ROLES, SHEET, START_CHECKPOINT)]
         require_replaceable(files, lambda _: False)
     if not record.get("finished") or not Path(record.get("model", "")).is_file():
         return folder

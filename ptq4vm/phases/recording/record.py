@@ -1,4 +1,4 @@
-"""Record a fit, so that `ptq4vm runs` and `compare` can read it like a `quantize` run."""
+"""Record a fit: its settings and scores, which `ptq4vm runs`, `compare` and `report` read."""
 
 from __future__ import annotations
 
@@ -10,20 +10,21 @@ from typing import TYPE_CHECKING, Any
 
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint
+from PIL import Image
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.coverage import cost_on
-from ptq4vm.data.sources.roles import fingerprint_calibration
+from ptq4vm.data.sources.roles import fingerprint_files
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import bits_label, read_header
-from ptq4vm.model_files import START_CHECKPOINT
+from ptq4vm.model_files import START_CHECKPOINT, original_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.folding import ReportingCallback
 from ptq4vm.phases.fitting.initial_model import copy_initial_model, sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
-from ptq4vm.phases.loggers import name_wandb_run, wandb_run_id
-from ptq4vm.phases.recording.folder import avoid_finished, claim_folder
+from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
+from ptq4vm.phases.recording.folder import avoid_finished, claim_folder, read_if_intact
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.recording.scoring import describe_scoring, score_fit
 from ptq4vm.recipes import CODE_FOLDERS
@@ -37,6 +38,7 @@ from ptq4vm.reporting.run_folder import (
     HELD_OUT_FRAMES,
     METRICS,
     NOISE,
+    SHEET,
     now,
     read_record,
     read_run,
@@ -49,7 +51,7 @@ from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
-from ptq4vm.utils.files import parsed
+from ptq4vm.utils.files import atomic_write, parsed
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
@@ -117,6 +119,10 @@ class FitRecord(ReportingCallback):
             self._claimed = avoid_finished(Path(self.folder or claim_folder(trainer)))
             title, kind = _title(phase, trainer), type(phase).__name__
             name_wandb_run(trainer.loggers, f"{title}/{self._claimed.name}", title, kind)
+            resumed = (
+                read_if_intact(Path(trainer.ckpt_path).parent.parent) if trainer.ckpt_path else {}
+            )
+            continue_wandb_run(trainer.loggers, resumed.get("wandb_run"))
         return self._claimed
 
     def setup(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
@@ -190,6 +196,15 @@ def describe_fit(
     return as_json(settings)  # type: ignore[no-any-return]
 
 
+def describe_files(data: VideoMattingDataModule) -> dict[str, str]:
+    """Return fingerprints of the files that calibration draws from, and of all files in use."""
+    roles, calibration = data.roles(), ("calibration", "background")
+    return {
+        "calibration_files": fingerprint_files(roles, data.root, calibration),
+        "files": fingerprint_files(roles, data.root, (*calibration, "held out", "true alpha")),
+    }
+
+
 def _begin_record(
     folder: Path, phase: PTQPhase, trainer: L.Trainer, began: str, of_command: Mapping[str, Any]
 ) -> None:
@@ -215,7 +230,9 @@ def _begin_record(
         "finished": None,
     }
     if data is not None:
-        facts["calibration_files"] = fingerprint_calibration(data.roles(), data.root)
+        facts |= describe_files(data)
+        with atomic_write(folder / SHEET) as part:
+            Image.fromarray(data.calibration_set.sheet()).save(part, "JPEG", quality=85)
         write_roles(folder, data.root, data.roles())
     record_start(folder, as_json(facts), began)
     if start is not None and trainer.enable_autolog_hparams:  # type: ignore[attr-defined]
@@ -230,7 +247,7 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
         return None
     start: dict[str, Any] = {"model": str(model.resolve()), "seed": None, "settings": None}
     # Search the row's folder, then the model's two parent folders, which may be a fit or a run.
-    for folder in (model.with_suffix(""), *model.resolve().parents[:2]):
+    for folder in (model.with_suffix(""), *original_model(model).resolve().parents[:2]):
         with suppress(PTQ4VMError):  # not a run folder; try the next one
             run = read_run(folder)
             settings = {"file": model.name, **without_seed(run)}

@@ -7,8 +7,8 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+from ptq4vm.model_files import CONFIG
 from ptq4vm.models.registry import callers_models, origin_of
-from ptq4vm.phases.callbacks import LoggedConfig
 from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.recording.record import FitRecord
@@ -56,8 +56,8 @@ class FitSummary(L.Callback):
                 run = read_run(callback.folder)
                 scores = [f"bits             {row.bits}" for row in run.final.values()]
                 scores += [] if callback.scores is None else callback.scores.lines()
-            if isinstance(callback, LoggedConfig):
-                files.append(f"configuration    {callback.path}")
+        if (run.folder / CONFIG).is_file():
+            files.append(f"configuration    {run.folder / CONFIG}")
         name = pl_module.network.name
         # No command can open a network that only this process knows.
         needs_python = self.in_python and name in callers_models() and origin_of(name) is None

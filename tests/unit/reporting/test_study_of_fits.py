@@ -8,7 +8,7 @@ from scipy.stats import ttest_rel
 from ptq4vm.errors import flat_settings
 from ptq4vm.reporting import Fidelity, ResultRow, read_run, write_metrics
 from ptq4vm.reporting.paired import paired_fits
-from ptq4vm.reporting.repetitions import group_by_settings, telling_settings
+from ptq4vm.reporting.repetitions import differing_settings, group_by_settings
 
 BIQ, GAC = "BlockReconstructionModule", "GACModule"
 LAYERS = {f"layer.{number}": "W8A8" for number in range(60)}
@@ -82,8 +82,8 @@ def test_rows_name_their_class_if_classes_differ(tmp_path):
     faster = write_fit(tmp_path / "faster", lr=2)
     mine = write_fit(tmp_path / "mine", phase="Mine", lr=3)
     tuned = write_fit(tmp_path / "tuned", start=plain, lr=4)
-    assert telling_settings(grouped(plain, faster)) == [{"lr": 1}, {"lr": 2}]
-    assert telling_settings(grouped(plain, mine, tuned)) == [
+    assert differing_settings(grouped(plain, faster)) == [{"lr": 1}, {"lr": 2}]
+    assert differing_settings(grouped(plain, mine, tuned)) == [
         {"class": BIQ, "lr": 1},
         {"class": "Mine", "lr": 3},
         {"class": GAC},
@@ -94,7 +94,7 @@ def test_a_mapping_is_one_short_setting(tmp_path, capsys):
     mappings = [{}, {"head": "W8A8"}, LAYERS, LAYERS | {"layer.7": "W4A8"}]
     fits = [write_fit(tmp_path / f"fit{n}", layers=layers) for n, layers in enumerate(mappings)]
     none, one, many, others = (
-        row["qconfig.layer_bits"] for row in telling_settings(grouped(*fits))
+        row["qconfig.layer_bits"] for row in differing_settings(grouped(*fits))
     )
     assert (none, one) == ({}, {"head": "W8A8"})
     assert many != others
@@ -111,9 +111,9 @@ def test_settings_that_the_bits_chose_are_left_out(tmp_path):
         return write_fit(tmp_path / name, bits=bits, lr=lr, record={"chosen": chosen})
 
     eight, four = fit("eight", "W8A8", 1), fit("four", "W4A4", 2)
-    assert telling_settings(grouped(eight, four)) == [{}, {}]
-    assert telling_settings(grouped(eight, fit("stated", "W4A4", 3, False))) == [
+    assert differing_settings(grouped(eight, four)) == [{}, {}]
+    assert differing_settings(grouped(eight, fit("stated", "W4A4", 3, False))) == [
         {"lr": 1},
         {"lr": 3},
     ]
-    assert telling_settings(grouped(four, fit("newer", "W4A4", 4))) == [{"lr": 2}, {"lr": 4}]
+    assert differing_settings(grouped(four, fit("newer", "W4A4", 4))) == [{"lr": 2}, {"lr": 4}]

@@ -23,8 +23,6 @@ from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.registry import origin_of
-from ptq4vm.pipeline.run.result import QuantizeResult
-from ptq4vm.reporting import draw_strips
 from ptq4vm.reporting.layers import describe_layers, learned_blocks, measure_signal
 from ptq4vm.reporting.page import (
     PLAYED_CLIPS,
@@ -35,24 +33,28 @@ from ptq4vm.reporting.page import (
     write_page,
 )
 from ptq4vm.reporting.run_files import run_files
-from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
+from ptq4vm.reporting.run_folder import RunFolder
+from ptq4vm.reporting.run_index import read_finished_run
 from ptq4vm.reporting.summary import rank_clips
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import FrameModel, MattingClip
-from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
-from ptq4vm.video.folders import media_files
+from ptq4vm.utils.overwrite import check_output, require_not_inputs
+from ptq4vm.video.listing import media_files
 
 _MEASURED = 4
 """Number of frames on which per-layer quantization noise is measured."""
 
 
-def report_run(folder: str | Path, out: str | Path | None = None) -> tuple[Path, str | None]:
+def report_run(
+    folder: str | Path, out: str | Path | None = None, overwrite: bool = False
+) -> tuple[Path, str | None]:
     """Write the report of a finished run from its folder and some frames of its evaluation clips.
 
     Args:
         folder: folder of a run or of a fit.
         out: HTML file; by default ``report.html`` in the run folder.
+        overwrite: also replace a file that isn't a report of ptq4vm.
 
     Returns:
         The HTML file, and the reason why it has no frames (None if it has frames).
@@ -60,13 +62,11 @@ def report_run(folder: str | Path, out: str | Path | None = None) -> tuple[Path,
     Raises:
         PTQ4VMError: The run is unfinished or damaged, or the file can't be written.
     """
-    run = read_run(Path(folder))
-    require_finished(run)
+    run = read_finished_run(Path(folder))
     path = Path(out or run.folder / REPORT)
     clip_files = media_files(Path(run.settings["data"]["root"]))
     require_not_inputs([path], chain(run_files(run.folder), [run.settings["weights"]], clip_files))
-    if out is None:
-        require_replaceable([path], _is_report)
+    check_output(path, overwrite, _is_report)
     networks = load_networks(run)
     clips: list[PlayedClip] = []
     teacher = problem = None
@@ -79,10 +79,12 @@ def report_run(folder: str | Path, out: str | Path | None = None) -> tuple[Path,
         teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
         data = _evaluation_data(run)
         data.attach(make_teacher(teacher))
-        clips = play_clips(data, run.folder, teacher, networks)
+        clips = play_clips(data, run, teacher, networks)
     except PTQ4VMError as error:  # data or float weights were moved; report the rest
         problem = str(error)
-    write_page(run, clips, analyze_layers(networks, teacher, clips), path, problem)
+    inside = analyze_layers(networks, teacher, clips)
+    check_output(path, overwrite, _is_report)
+    write_page(run, clips, inside, path, problem)
     return path, problem
 
 
@@ -92,16 +94,16 @@ def _is_report(path: Path) -> bool:
 
 
 def write_report(
-    result: QuantizeResult,
+    run: RunFolder,
     data: VideoMattingDataModule,
     teacher: MattingModel,
     networks: dict[str, MattingModel],
     clips: Sequence[PlayedClip] = (),
 ) -> None:
-    """Write the report and pictures of a run, from clips and models that are already loaded.
+    """Write the report of a run, from clips and models that are already loaded.
 
     Args:
-        result: result of the run.
+        run: the finished run.
         data: datamodule with the evaluation clips.
         teacher: float model.
         networks: final quantized models by bits.
@@ -110,12 +112,10 @@ def write_report(
     Raises:
         PTQ4VMError: A file in the run folder is damaged, or the report can't be written.
     """
-    clips = clips or play_clips(data, result.folder, teacher, networks)
-    *_, last_bits = networks
-    strips = [clip.strip(clip.shown_frames[0], last_bits) for clip in clips]
-    draw_strips(strips, result.pictures)
+    clips = clips or play_clips(data, run, teacher, networks)
     inside = analyze_layers(networks, teacher, clips)
-    write_page(read_run(result.folder), clips, inside, result.report)
+    check_output(run.folder / REPORT, is_ours=_is_report)
+    write_page(run, clips, inside, run.folder / REPORT)
 
 
 def load_networks(run: RunFolder) -> dict[str, MattingModel]:
@@ -199,7 +199,7 @@ def _find_runtimes(network: MattingModel) -> dict[str, str | None]:
 @torch.inference_mode()
 def play_clips(
     data: VideoMattingDataModule,
-    folder: Path,
+    run: RunFolder,
     teacher: MattingModel,
     networks: Mapping[str, MattingModel],
     count: int = PLAYED_CLIPS,
@@ -208,14 +208,13 @@ def play_clips(
 
     Args:
         data: datamodule with evaluation clips.
-        folder: run folder, whose exported models are used.
+        run: the run, whose exported models are used.
         teacher: float model, for clips without a cached float matte.
         networks: quantized models by bits.
         count: maximum number of clips.
     """
-    float_model = _open_exported(folder, "W32A32", teacher)
-    models = {bits: _open_exported(folder, bits, network) for bits, network in networks.items()}
-    run = read_run(folder)
+    float_model = _open_exported(run.folder, "W32A32", teacher)
+    models = {bits: _open_exported(run.folder, bits, network) for bits, network in networks.items()}
     differences = rank_clips(run, run.final[run.rows[-1].plan])
     chunks = data.evaluation_set
     if differences.keys() - set(chunks.source.names):  # the scored clips aren't all in this set

@@ -16,6 +16,7 @@ from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
+from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.devices import usable_gpus
@@ -25,12 +26,20 @@ from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.digests import digest_file
+from ptq4vm.utils.overwrite import recorded_write
 
 _HD = (720, 1280)
 _ROUNDS = 10
 """Timed frames per model."""
 _WARM_UP = 5
 """Untimed warm-up frames, during which the GPU selects its kernels."""
+
+
+def require_target_runtime(target: TargetName | None, size: tuple[int, int] | None) -> None:
+    """Check that the runtime which verifies the exported models is installed."""
+    # Files for other targets have one frame size, and are checked in ONNX Runtime.
+    if target in RUNTIMES or (target is not None and size is not None):
+        require_runtime(target)
 
 
 def choose_size(model: MattingModel, calibrated: tuple[int, int]) -> tuple[int, int]:
@@ -49,7 +58,6 @@ def export_and_benchmark(
     float_model: MattingModel,
     target: TargetName | None,
     size: tuple[int, int],
-    tolerance: float,
     progress: Callable[[int, int, str], None],
     for_other_programs: bool = False,
 ) -> dict[str, Path]:
@@ -61,7 +69,6 @@ def export_and_benchmark(
         float_model: float model.
         target: runtime; None for the fastest.
         size: height and width of the frames for which speed is measured.
-        tolerance: largest mean difference of alpha between PyTorch and the exported model.
         progress: callback, called with work done, total work and a description.
         for_other_programs: also write files for this frame size, as ``ptq4vm export`` does, such as
             ``w8a8/openvino_720x1280.onnx``.
@@ -76,18 +83,18 @@ def export_and_benchmark(
     progress(0, count, "exporting float")
     float_file = folder / "w32a32" / MODEL_FILE
     float_file.parent.mkdir(exist_ok=True)
-    export_any_size(float_model, float_file, target, tolerance=tolerance)
+    export_any_size(float_model, float_file, target)
 
     files = {}
     for done, (bits, model) in enumerate(quantized.items(), 1):
         progress(done, count, f"exporting {bits}")
         checkpoint = folder / bits.lower() / FINAL_CHECKPOINT
         files[bits] = checkpoint.with_name(MODEL_FILE)
-        export_any_size(model, files[bits], target, digest_file(checkpoint), tolerance)
+        export_any_size(model, files[bits], target, digest_file(checkpoint))
 
     if target is not None and (for_other_programs or find_target(target).always_exported):
         for bits, model in {"W32A32": float_model, **quantized}.items():
-            _export_for_size(model, folder / bits.lower(), target, size, tolerance, progress)
+            _export_for_size(model, folder / bits.lower(), target, size, progress)
 
     timed = _files_in_runtime([float_file, *files.values()], target, size)
     if timed:
@@ -99,7 +106,8 @@ def export_and_benchmark(
             bfloat16=True,
         )
         speeds += time_on_gpu(float_model, folder / GPU / "float", size)
-        write_speeds(folder / SPEED, speeds, {"size": f"{size[0]}x{size[1]}", "rounds": _ROUNDS})
+        with recorded_write(folder / SPEED) as part:
+            write_speeds(part, speeds, {"size": f"{size[0]}x{size[1]}", "rounds": _ROUNDS})
     return files
 
 
@@ -176,7 +184,6 @@ def _export_for_size(
     folder: Path,
     target: TargetName,
     size: tuple[int, int],
-    tolerance: float,
     progress: Callable[[int, int, str], None],
 ) -> None:
     """Export a model for a fixed frame size, if the target runtime supports the model."""
@@ -186,4 +193,4 @@ def _export_for_size(
     resized = copy(model)
     resized.downsample_ratio = auto_downsample_ratio(*size)
     path = folder / _name_for_size(target, size)
-    export(resized, *size, path, ExportOptions(target), tolerance=tolerance, progress=progress)
+    export(resized, *size, path, ExportOptions(target), progress=progress)

@@ -1,0 +1,143 @@
+"""Load the fit of a row, with the options that the user has given to all rows."""
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from jsonargparse import ArgumentParser
+
+from ptq4vm import phases
+from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fit.phase_cli import PhaseCLI
+from ptq4vm.fit.python_options import PythonOptions
+from ptq4vm.model_files import SLIM_CHECKPOINT
+from ptq4vm.parsing.argv import normalize_arguments, split_options
+from ptq4vm.pipeline.rows import Row
+from ptq4vm.recipes import find_classes_beside
+from ptq4vm.settings.choices import import_class
+from ptq4vm.settings.sources import read_sources
+
+_SET_BY_QUANTIZE = {
+    "trainer.default_root_dir": "Give --output instead",
+    "model.output": "Give --output instead",
+    "ckpt_path": "The same command resumes by itself",
+}
+
+
+class RowLoader:
+    """Loads the rows of a recipe as `ptq4vm fit` would.
+
+    The user's files and options override those of a row. ``--model.NAME`` goes to the rows whose
+    class has that argument, and every other option to all rows.
+
+    Args:
+        rows: the recipe.
+        argv: the user's files and options.
+        objects: those of the options that are Python objects.
+        data: a datamodule that replaces the data settings of every row.
+    """
+
+    def __init__(
+        self,
+        rows: Mapping[str, Row],
+        argv: Sequence[str],
+        objects: PythonOptions,
+        data: VideoMattingDataModule | None = None,
+    ) -> None:
+        self.rows, self._objects, self._data = rows, objects, data
+        self._of_models, self._of_all = split_options(argv, "--model")
+        self._given = _read_settings(argv)
+        typed = {arg.partition("=")[0].removeprefix("--") for arg in argv}
+        for name in typed & _SET_BY_QUANTIZE.keys():
+            raise PTQ4VMError(f"quantize sets --{name} for each fit. {_SET_BY_QUANTIZE[name]}.")
+        if data is not None and any(key.startswith("data.") for key in self._given):
+            raise PTQ4VMError(
+                "The datamodule has all settings of the data. Leave their options out."
+            )
+        self._classes = {name: self._find_class(row) for name, row in rows.items()}
+
+    def is_slim(self, name: str) -> bool:
+        """Return whether a row learns a float model, which all bits share."""
+        return issubclass(self._classes[name], phases.SlimModule)
+
+    def takes_bits(self, name: str) -> bool:
+        """Return whether a row quantizes a float model, and so chooses the bits."""
+        return issubclass(self._classes[name], phases.BlockReconstructionModule)
+
+    def default_bits(self) -> str:
+        """Return the bits that the files and options give the first row which quantizes."""
+        name = next(filter(self.takes_bits, self.rows), None)
+        if name is None:
+            raise PTQ4VMError("No row of this recipe chooses the bits. Give those of its start.")
+        settings = _read_settings(
+            [*self._own_argv(self.rows[name]), *self._of_all, *self._of_models]
+        )
+        return str(settings.get("model.qconfig.bits", "W8A8"))
+
+    def load(
+        self, name: str, root: Path, start: Path | None, options: Mapping[str, Any] = {}
+    ) -> PhaseCLI:
+        """Create the phase, the datamodule and the trainer of a row.
+
+        Args:
+            name: the row.
+            root: the folder of its fits.
+            start: the model of its ``start``.
+            options: options that override all others.
+        """
+        last = {**options, "trainer.default_root_dir": root, "model.output": None}
+        if start is not None:
+            last["model.slim" if start.name == SLIM_CHECKPOINT else "model.checkpoint"] = start
+        argv = [*self._own_argv(self.rows[name]), *self._of_all, *self._model_argv(name)]
+        argv, configurations = normalize_arguments("fit", [*argv, *PythonOptions(last).argv])
+        cli = PhaseCLI("fit", argv, configurations, self._objects)
+        if self._data is not None:
+            cli.datamodule = self._data
+            cli.model.choose_data(self._data, cli.trainer.check_val_every_n_epoch)
+        return cli
+
+    def _own_argv(self, row: Row) -> list[str]:
+        # A row's options must yield to the user's files too, which come before all options.
+        options = {key: value for key, value in row.options.items() if key not in self._given}
+        return [*(f"--config={file}" for file in row.files), *PythonOptions(options).argv]
+
+    def _model_argv(self, name: str) -> list[str]:
+        """Return the row's share of the ``--model`` options. Its parser refuses unknown ones."""
+        if len(self.rows) == 1 or not self._of_models:
+            return self._of_models
+        arguments = {row: _list_arguments(kind) for row, kind in self._classes.items()}
+        argv = []
+        for option in self._of_models:
+            key = option.partition("=")[0].replace(".init_args.", ".").removesuffix("+")
+            argument = key.removeprefix("--model.").partition(".")[0]
+            takers = [row for row in self.rows if argument in arguments[row]]
+            if name in takers or not takers:
+                argv.append(option)
+        return argv
+
+    def _find_class(self, row: Row) -> type:
+        argv, _ = normalize_arguments(
+            "fit", [*self._own_argv(row), *self._of_all, *self._of_models]
+        )
+        sources = read_sources(argv)
+        find_classes_beside([*row.files, *(source.file for source in sources if source.file)])
+        path = None
+        for source in sources:
+            model = source.settings.get("model", source.settings.get("model.class_path"))
+            path = (model.get("class_path") if isinstance(model, dict) else model) or path
+        if not isinstance(path, str):
+            raise PTQ4VMError(f"{json.dumps(row.config)} names no phase. Give model a class_path.")
+        return import_class(path if "." in path else f"{phases.__name__}.{path}")  # type: ignore[no-any-return]
+
+
+def _read_settings(argv: Sequence[str]) -> dict[str, Any]:
+    """Return the values that files and options give, by dotted key."""
+    sources = read_sources(normalize_arguments("fit", argv)[0])
+    return {key: value for source in sources for key, value in source.paths.items()}
+
+
+def _list_arguments(kind: type) -> set[str]:
+    names = ArgumentParser().add_class_arguments(kind, fail_untyped=False)
+    return {name.partition(".")[0] for name in names}

@@ -1,0 +1,68 @@
+"""A recipe is a list of fits, its rows. Each has its files, its start, and options of `fit`."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.recipes import find_shipped
+from ptq4vm.utils.files import parsed
+from ptq4vm.utils.yaml_files import read_yaml
+
+
+@dataclass(frozen=True)
+class Row:
+    """One fit of a recipe."""
+
+    config: str | list[str]
+    """Files of the fit, as for ``--config``."""
+    start: str | None = None
+    """Name of the earlier row whose model this fit starts from."""
+    options: dict[str, Any] = field(default_factory=dict)
+    """Options of `fit`, without the dashes."""
+
+    @property
+    def files(self) -> list[str]:
+        """The files of ``config``."""
+        return [self.config] if isinstance(self.config, str) else self.config
+
+
+def read_recipe(path: Path) -> dict[str, Row]:
+    """Return the rows of a recipe by name, in the order in which they run.
+
+    Raises:
+        PTQ4VMError: The file has other content, or names a missing file or start.
+    """
+    recipe = read_yaml(path)
+    _require_keys(recipe, ("rows",), str(path))
+    if not isinstance(recipe.get("rows"), dict) or not recipe["rows"]:
+        raise PTQ4VMError(f"{path} has no rows. List its fits below the key rows.")
+    rows: dict[str, Row] = {}
+    for name, values in recipe["rows"].items():
+        place = f"the row {name} of {path}"
+        if not str(name).isidentifier():
+            raise PTQ4VMError(f"Name {place} with letters, digits and _ alone: it names a folder.")
+        _require_keys(values, ("config", "start", "options"), place)
+        row = parsed(values, Row, "a row", path, f"Correct the row {name}.")
+        if row.start is not None and row.start not in rows:
+            raise PTQ4VMError(f"The start of {place} is {row.start}, which is no earlier row.")
+        files = [_find_file(file, path.parent) for file in row.files]
+        rows[name] = Row(files, row.start, row.options)
+    return rows
+
+
+def _require_keys(values: object, known: tuple[str, ...], place: str) -> None:
+    if not isinstance(values, Mapping):
+        raise PTQ4VMError(f"Expected the keys {', '.join(known)} in {place}, got {values!r}.")
+    for key in values:
+        if key not in known:
+            raise PTQ4VMError(f"Unknown key {key} in {place}. Its keys are {', '.join(known)}.")
+
+
+def _find_file(name: str, folder: Path) -> str:
+    """Return the path of a fit file: next to the recipe, or else a shipped one."""
+    path = find_shipped(name, folder) or folder / Path(name).expanduser()
+    if not path.is_file():
+        raise PTQ4VMError(f"There is no fit file {path}. Name one such as fit/biq_w8a8.yaml.")
+    return str(path)

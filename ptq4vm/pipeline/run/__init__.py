@@ -1,1 +1,0 @@
-"""The steps of a `quantize` run, which resume from the run folder."""

@@ -1,0 +1,84 @@
+"""The folder of a run of `quantize`: its fits, and the results that are made from them.
+
+* ``fits.json``: the index, a :class:`RunIndex`
+* ``BITS/ROW/``: the fits of a row, as ``ptq4vm fit`` writes them
+* ``BITS/quantized.safetensors``: a copy of the last row's model
+* ``BITS/model.onnx``, ``BITS/verdict.json``, ``speed.json``: its export, scores and speed
+"""
+
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.migrations.formats import NUMBER, latest, read_stored
+from ptq4vm.model_files import FITS
+from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
+from ptq4vm.utils.files import parsed, write_json
+
+
+@dataclass(frozen=True)
+class RunIndex:
+    """What a run consists of. All paths are relative to its folder."""
+
+    rows: dict[str, list[str]]
+    """Names of the rows, by bits."""
+    fits: dict[str, dict[str, str]] = field(default_factory=dict)
+    """Folder of each row's fit, by bits and name; empty until all have finished."""
+    exported: dict[str, str] = field(default_factory=dict)
+    """Exported model by bits; empty until the export has succeeded."""
+    size: tuple[int, int] | None = None
+    """Height and width of the frames for which speed was measured."""
+
+
+def write_index(folder: Path, index: RunIndex) -> None:
+    """Write the index of a run."""
+    write_json(folder / FITS, {NUMBER: latest("fits"), **asdict(index)})
+
+
+def read_index(folder: Path) -> RunIndex:
+    """Read the index of a run.
+
+    Raises:
+        PTQ4VMError: The file is damaged.
+    """
+    path, expected, remedy = folder / FITS, "the fits of a run", "Remove it, and quantize again."
+    content = read_stored("fits", path, dict[str, object], expected, remedy)
+    content.pop(NUMBER)
+    index: RunIndex = parsed(content, RunIndex, expected, path, remedy)
+    if not all(name.isidentifier() for name in (*index.rows, *index.fits)):  # they name folders
+        raise PTQ4VMError(f"{path} is damaged: it has invalid bits. {remedy}")
+    return index
+
+
+def read_finished_run(folder: Path) -> RunFolder:
+    """Read a run of `quantize` or a fit, with one table of all its rows.
+
+    Raises:
+        PTQ4VMError: It is unfinished or damaged.
+    """
+    if not (folder / FITS).is_file():
+        run = read_run(folder)
+        require_finished(run)
+        return run
+    index = read_index(folder)
+    if not index.fits:
+        raise PTQ4VMError(
+            f"The run in {folder} is not finished. To resume it, rerun its `ptq4vm quantize`."
+        )
+    fits, rows = {}, []
+    for bits, places in index.fits.items():
+        for name, place in places.items():
+            last = fits[bits, name] = read_finished_run(folder / place)
+            (row,) = last.final.values()
+            rows.append(row._replace(name=name, method=name, plan=bits))
+    settings = {key: value for key, value in last.settings.items() if key != "fit"}
+    settings |= {
+        "bits": list(index.fits),
+        "rows": {row.method: {"title": row.name} for row in rows},
+    }
+    record = {**last.record, "exported": index.exported, "size": index.size}
+    if not index.exported:
+        record["not_exported"] = "rerun the command with --export true to measure it"
+    return RunFolder(
+        folder, settings, record, (last.rows[0], *rows), last.noise, last.coverage, fits
+    )
