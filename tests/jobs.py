@@ -1,4 +1,4 @@
-"""Commands, and small settings for fits."""
+"""Commands, and small settings for fits and recipes."""
 
 from importlib import import_module
 from pathlib import Path
@@ -6,6 +6,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 import pytest
+import yaml
 from forked import program
 
 from ptq4vm import cli
@@ -38,6 +39,11 @@ QUIET = {
 """Settings of a trainer that only trains."""
 NEAREST = Path(__file__).parent / "data" / "trials" / "nearest.yaml"
 """Configuration of a fit that rounds to nearest, in runs/nearest."""
+ROWS = {
+    "biq": {"config": "fit/biq_w8a8.yaml", "options": {"trainer.check_val_every_n_epoch": 1000}},
+    "gac": {"config": "fit/gac_w8a8.yaml", "start": "biq", "options": {"trainer.max_epochs": 1}},
+}
+"""Rows of a short recipe."""
 
 
 def stress(*values):
@@ -48,6 +54,27 @@ def stress(*values):
 def make_data(cache, **settings):
     """Return small data with a cache."""
     return VideoMattingDataModule(**{**SMALL, **PLAIN, "cache_dir": cache, **settings})
+
+
+def write_recipe(path, rows=ROWS):
+    """Write a recipe with these rows, and return its path."""
+    path.write_text(yaml.safe_dump({"rows": rows}, sort_keys=False))
+    return path
+
+
+def quantize(data, output, network, weights=None, rows=None, options=None, **arguments):
+    """Call `ptq4vm.quantize` on a CPU, by default with the row ``biq`` and without an export.
+
+    ``rows`` are written as a recipe next to ``output``. A network object needs no ``weights``.
+    """
+    if rows is not None:
+        arguments["recipe"] = write_recipe(Path(f"{output}.yaml"), rows)
+    options = {"trainer.accelerator": "cpu", **(options or {})}
+    if weights is not None:
+        options["model.weights"] = weights
+    return JOB.quantize(
+        network, data, output=output, options=options, **{"export": False, **arguments}
+    )
 
 
 def use_small_samples(replace=setattr):
