@@ -1,20 +1,14 @@
 """Options, output and tables that the benchmarks share."""
 
-import os
-import subprocess
 import sys
 from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
-import yaml
 from rich.console import Console
 
-from ptq4vm.recipes import read_settings, with_bases
-from ptq4vm.settings.resolve import with_fits
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.machine import available_cores
 from ptq4vm.video.frames import Frame
@@ -29,43 +23,6 @@ QUANTIZE = ("-m", "ptq4vm", "quantize")
 def make_parser(description: str | None) -> ArgumentParser:
     """Return a parser whose help is a script's docstring, line by line."""
     return ArgumentParser(description=description, formatter_class=RawDescriptionHelpFormatter)
-
-
-def write_config(path: Path, config: dict[str, Any]) -> Path:
-    """Write a configuration of `ptq4vm quantize`; return its path."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with atomic_write(path) as part:
-        part.write_text(yaml.safe_dump(config, sort_keys=False))
-    return path
-
-
-def quantize(config: dict[str, Any], output: Path, jobs: int = 1) -> Path:
-    """Run `ptq4vm quantize` in a process of its own, with its log beside the run's folder.
-
-    Args:
-        config: Configuration.
-        output: The run's folder.
-        jobs: Processes that share the cores.
-
-    Returns:
-        ``output``.
-
-    Raises:
-        SystemExit: It failed; the message ends with that of the process.
-    """
-    file, log = write_config(output.with_suffix(".yaml"), config), output.with_suffix(".log")
-    CONSOLE.print(f"{output}: see {log}", soft_wrap=True)
-    command = [sys.executable, *QUANTIZE, "--config", str(file)]
-    environment = {**os.environ, "OMP_NUM_THREADS": str(max(1, CORES // jobs))}
-    with log.open("w") as out:
-        done = subprocess.run(
-            [*command, "--output", str(output)],
-            stdout=out, stderr=subprocess.STDOUT, env=environment, check=False,
-        )  # fmt: skip
-    if done.returncode:
-        *_, last = log.read_text().strip().splitlines() or [""]
-        raise SystemExit(f"{output} failed with status {done.returncode}; see {log}: {last}")
-    return output
 
 
 def to_and_fro(frames: Sequence[Frame], count: int) -> list[Frame]:
@@ -120,16 +77,3 @@ def measured(ratio: float | None) -> float:
     if ratio is None:
         raise SystemExit("No clip shows a person whose alpha noise changes. Choose other clips.")
     return ratio
-
-
-def read_recipe(path: Path) -> dict[str, Any]:
-    """Return what a recipe states, merged group by group into its bases and fits."""
-    merged: dict[str, Any] = {}
-    for layer in with_fits(with_bases(path)):
-        for key, value in (read_settings(layer) if isinstance(layer, Path) else layer).items():
-            group = merged.get(key)
-            if isinstance(group, dict) and isinstance(value, dict) and key != "rows":
-                merged[key] = group | value
-            else:
-                merged[key] = value
-    return {key: value for key, value in merged.items() if key not in ("base", "fits")}

@@ -24,8 +24,6 @@ import torch
 from benchmarks.common import CONSOLE, make_parser, markdown, print_table
 from benchmarks.gpu.parts import ROWS, Part, list_parts, run_process
 from benchmarks.gpu.speed import write_clip
-from ptq4vm.reporting.results import read_rows
-from ptq4vm.reporting.run_folder import METRICS
 from ptq4vm.utils.files import read_json, write_json
 
 SIZES = ("720x1280", "1080x1920", "2160x3840")
@@ -121,7 +119,7 @@ def run_part(part: Part, folder: Path, seconds: float) -> dict[str, Any] | None:
         used = time.monotonic() - begin
         status = run_process(command, log, min(seconds, part.limit) - used)
         if status is None and seconds < part.limit:
-            rows = read_figures(folder, is_whole=False)
+            rows = read_figures(folder)
             return {"seconds": seconds, "error": "time was up", "rows": rows} if rows else None
         if status is None:
             error = f"no end within {part.limit} seconds"
@@ -130,23 +128,15 @@ def run_part(part: Part, folder: Path, seconds: float) -> dict[str, Any] | None:
         error = f"status {status}: {last}" if status else None
         if status not in (0, -signal.SIGKILL):
             break
-    rows = read_figures(folder, is_whole=error is None)
+    rows = read_figures(folder)
     for row in rows:
         CONSOLE.print(make_line(row), markup=False, soft_wrap=True)
     return {"seconds": time.monotonic() - begin, "error": error, "rows": rows}
 
 
-def read_figures(folder: Path, is_whole: bool) -> list[dict[str, Any]]:
-    """Return the rows of the table that a part has left: its own, or the time of a whole run."""
-    if (folder / ROWS).is_file():
-        return read_json(folder / ROWS)["rows"]
-    if not folder.name.startswith("whole-") or not is_whole:
-        return []
-    costs = [row.cost for row in read_rows(folder / METRICS)]
-    minutes = sum(cost.minutes or 0 for cost in costs)
-    peak = max(cost.peak_gb or 0 for cost in costs)
-    name = f"calibration, `{folder.name.removeprefix('whole-')}`"
-    return [{"name": name, "minutes": minutes, "peak GB": peak}]
+def read_figures(folder: Path) -> list[dict[str, Any]]:
+    """Return the rows of the table that a part has left."""
+    return read_json(folder / ROWS)["rows"] if (folder / ROWS).is_file() else []
 
 
 def make_line(row: Mapping[str, Any]) -> str:

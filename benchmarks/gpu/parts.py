@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,12 +16,21 @@ import torch
 
 from benchmarks.common import QUANTIZE
 from ptq4vm.models import weights_checksum
+from ptq4vm.recipes import list_recipes
 from ptq4vm.utils import distributed
+from ptq4vm.utils.files import write_json
+from ptq4vm.utils.progress import measured
 
 CONFIGS = Path(__file__).parents[2] / "lightning_configs"
 PTQ4VM = ("-m", "ptq4vm")
-SHORT = ("--scale=1/20000", "--data.num_sequences=2", "--data.eval_clips=1", "--data.eval_frames=4")
-"""Settings of a run in which each phase takes a step."""
+SHORT = (
+    "--data.num_sequences=2",
+    "--data.steps_per_epoch=1",
+    "--data.batch_size=1",
+    "--data.eval_clips=1",
+    "--data.eval_frames=4",
+)
+"""Settings of a run in which each epoch takes one step."""
 
 
 ROWS = "rows.json"
@@ -58,6 +67,21 @@ class FullCard(L.Callback):
         free, total = torch.cuda.mem_get_info(device)
         if free > total // 2:
             self.ballast = torch.empty(free - total // 2, dtype=torch.uint8, device=device)
+
+
+class Usage(L.Callback):
+    """Callback that writes the minutes and the peak memory of a run's one fit, as a row."""
+
+    def setup(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:  # noqa: D102
+        self.measuring = ExitStack()
+        self.usage = self.measuring.enter_context(measured(trainer.strategy.root_device))
+
+    def teardown(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:  # noqa: D102
+        self.measuring.close()
+        run = Path(trainer.default_root_dir).parents[1]
+        name = f"calibration, `{run.name.removeprefix('whole-')}`"
+        row = {"name": name, "minutes": self.usage["minutes"], "peak GB": self.usage["peak_gb"]}
+        write_json(run / ROWS, {"rows": [row]})
 
 
 class Failing(L.Callback):
@@ -98,12 +122,11 @@ def list_parts(output: Path, sizes: Sequence[str], network: str, weights: str) -
         )
 
     def quantize(recipe: str, folder: str, *options: str) -> tuple[str, ...]:
-        config = f"--config={CONFIGS / 'quantize' / recipe}.yaml"
-        data = ("--data.source=Builtin", "--data.evaluation=null")
+        model = (network, f"--model.weights={weights}", f"--recipe={recipe}")
         device = ("--trainer.accelerator=gpu", "--trainer.devices=1")
-        return (*QUANTIZE, config, f"--output={output / folder}", *named, *data, *device, *options)
+        return (*QUANTIZE, *model, f"--output={output / folder}", *device, *options)
 
-    recipes = sorted(path.stem for path in (CONFIGS / "quantize").glob("*.yaml"))
+    recipes = sorted(list_recipes().keys() - {"paper"})  # which takes 55 epochs for each GAC
     short = {recipe: Part([quantize(recipe, recipe, *SHORT)]) for recipe in recipes}
     killed = quantize("w8a8", "resume", *SHORT, callbacks(KilledOnce))
     ranks = ("--trainer.devices=2", callbacks(EqualRanks))
@@ -114,7 +137,9 @@ def list_parts(output: Path, sizes: Sequence[str], network: str, weights: str) -
     sums = ("-m", "benchmarks.gpu.sums", str(output / "w8a8"), f"--output={output / 'w8a8' / ROWS}")
     adapt = ("adapt", str(output / "adapt/run"), str(output / "clip.mp4"), "--steps=1")
     options = ("--accelerator=gpu", f"--weights={weights}", f"--output={output / 'adapt/clip'}")
-    whole = {name: Part([quantize(name, f"whole-{name}")], limit=inf) for name in ("quick", "w8a8")}
+    whole = {}
+    for name in ("quick", "w8a8"):
+        whole[name] = Part([quantize(name, f"whole-{name}", callbacks(Usage))], limit=inf)
     return {
         **{f"speed-{size}": speed(size) for size in sizes},
         "w8a8": Part([*short.pop("w8a8").commands, sums]),

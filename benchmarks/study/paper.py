@@ -1,6 +1,6 @@
 """The comparison of arXiv 2506.10840: its figures beside what is measured here.
 
-For each width, runs of `ptq4vm quantize` have the paper's rows, from lightning_configs/paper/; the
+For each width, runs of `ptq4vm quantize` have the paper's rows, from the recipe `paper`; the
 same rows on the grids that our recipes have; and our method. All have the paper's calibration set,
 steps, epochs and batches, times `--scale`. Several run side by side, each with its log in the run's
 folder. A killed run continues with the same command. The table of all finished runs is printed, and
@@ -10,9 +10,13 @@ written to `table.md` in the folder of this scale and seed.
 """
 
 import math
+import os
+import subprocess
+import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import suppress
 from fractions import Fraction
 from itertools import product
 from pathlib import Path
@@ -20,26 +24,35 @@ from statistics import harmonic_mean
 from typing import Any
 
 import torch
+import yaml
 from rich.progress import track
 
-from benchmarks.common import CONSOLE, CORES, make_parser, markdown, quantize, read_recipe
-from ptq4vm.phases import BlockReconstructionSettings
-from ptq4vm.recipes import recipes_folder
-from ptq4vm.reporting.coverage import caption, read_coverage
-from ptq4vm.reporting.results import ResultRow, read_rows
+from benchmarks.common import CONSOLE, CORES, QUANTIZE, make_parser, markdown
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.recipes import find_recipe, read_settings, recipes_folder
+from ptq4vm.reporting.coverage import caption
+from ptq4vm.reporting.results import ResultRow
+from ptq4vm.reporting.run_index import read_finished_run
 from ptq4vm.reporting.tables import format_number
+from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.defaults import biq_defaults
 from ptq4vm.settings.qconfig import parse_bits
-from ptq4vm.utils.files import atomic_write, read_json
+from ptq4vm.utils.files import atomic_write
 
-PAPER = recipes_folder().parent / "paper"
+BIQ, GAC = (read_settings(recipes_folder().parent / f"published/{x}.yaml") for x in ("biq", "gac"))
 WIDTHS = ("W8A8", "W4A8", "W4A4")
 FAMILIES = ("brecq", "qdrop")
 """Rows that follow from one block reconstruction, on the published grids and on ours.
 
 Our method's rows run with the last."""
-STEPS = ("", "_gac", "_gac_ofa")
-"""Configurations of a family in lightning_configs/paper/, whose last row is the method."""
+TITLES = {
+    "brecq": "BRECQ",
+    "qdrop": "QDrop",
+    "gac": "+ GAC",
+    "ofa": "+ OFA",
+    "grids": "on our grids",
+}
+"""Words of the table for the parts of a row's name."""
 SMALL_BELOW = Fraction(1, 50)
 """Below this scale, calibration and evaluation are smaller than published, by default."""
 SMALL = {
@@ -73,7 +86,7 @@ METRICS = {"mad": "MAD", "mse": "MSE", "grad": "Grad", "conn": "Conn", "dtssd": 
 def main() -> None:
     """Run the widths and print their table."""
     args = arguments()
-    data: dict[str, Any] = read_recipe(PAPER / "base.yaml")["data"]
+    data = {name: value for name, value in BIQ["data"].items() if name not in BATCH_ARGUMENTS}
     if args.scale < SMALL_BELOW:
         data |= SMALL
     if args.size is not None:
@@ -82,9 +95,9 @@ def main() -> None:
         if getattr(args, name) is not None:
             data[name] = getattr(args, name)
     data |= {"root": str(args.root), "seed": args.seed}
-    data["evaluation"] = args.evaluation or data["evaluation"]
+    data["evaluation"] = args.evaluation or "evaluation"
     named = {name: getattr(args, name) for name in FOLDERS if getattr(args, name)}
-    data["source"] = {"class_path": data["source"], "init_args": named}
+    data["source"] = {"class_path": "ptq4vm.data.Composites", "init_args": named}
     folder = args.output / f"{str(args.scale).replace('/', '-')}-{args.seed}"
     jobs = product(FAMILIES[::-1], args.bits)  # the longest runs first
     with ThreadPoolExecutor(args.jobs) as pool:
@@ -94,11 +107,10 @@ def main() -> None:
     table: list[ResultRow] = []
     scored = ""
     for bits, family in product(WIDTHS, FAMILIES):
-        metrics = run_folder(folder, bits, family) / "metrics.json"
-        if metrics.is_file():
-            rows = read_rows(metrics)
-            table += rows[1:] if table else rows
-            scored = caption(read_coverage(read_json(metrics)["meta"], metrics))
+        with suppress(PTQ4VMError):  # these bits haven't been run
+            finished = read_finished_run(run_folder(folder, bits, family))
+            table += finished.rows[1:] if table else finished.rows
+            scored = caption(finished.coverage)
     conditions = (
         f"Scale {args.scale}, {data['num_sequences']} calibration sequences of "
         f"{data['seq_length']} frames of {data['width']}×{data['height']} pixels. {scored}"
@@ -144,9 +156,28 @@ def run_folder(folder: Path, bits: str, family: str) -> Path:
 
 
 def run(bits: str, family: str, data: dict[str, Any], args: Namespace, folder: Path) -> Path:
-    """Run a family of rows; return the run's folder."""
-    config = {**configuration(bits, family), "data": data, "scale": str(args.scale)}
-    return quantize(config, run_folder(folder, bits, family), args.jobs)
+    """Run a family of rows in a process of its own, with a log; return the run's folder.
+
+    Raises:
+        SystemExit: It failed; the message ends with that of the process.
+    """
+    output = run_folder(folder, bits, family)
+    recipe, log = output.with_suffix(".yaml"), output.with_suffix(".log")
+    rows = list_rows(bits, family, args.scale)
+    for row in rows.values():
+        row["options"] |= {f"data.{name}": value for name, value in data.items()}
+    with atomic_write(recipe) as part:
+        part.write_text(yaml.safe_dump({"rows": rows}, sort_keys=False))
+    CONSOLE.print(f"{output}: see {log}", soft_wrap=True)
+    options = [f"--recipe={recipe}", f"--bits={bits}", f"--output={output}", "--export=false"]
+    environment = {**os.environ, "OMP_NUM_THREADS": str(max(1, CORES // args.jobs))}
+    with log.open("w") as out:
+        command = [sys.executable, *QUANTIZE, *options]
+        done = subprocess.run(command, stdout=out, stderr=out, env=environment, check=False)
+    if done.returncode:
+        *_, last = log.read_text().strip().splitlines() or [""]
+        raise SystemExit(f"{output} failed with status {done.returncode}; see {log}: {last}")
+    return output
 
 
 def size(text: str) -> tuple[int, int]:
@@ -155,36 +186,48 @@ def size(text: str) -> tuple[int, int]:
     return height, width
 
 
-def configuration(bits: str, family: str) -> dict[str, Any]:
-    """Return the paper's settings with the rows of a family.
+def list_rows(bits: str, family: str, scale: Fraction) -> dict[str, dict[str, Any]]:
+    """Return the rows of a family, with the published steps, epochs and batches times ``scale``.
 
     Args:
         bits: one width.
-        family: ``brecq`` or ``qdrop``, as published and on our grids; our method's follow the
-            latter.
+        family: ``brecq`` or ``qdrop``, as published and on our grids; our method follows the latter.
+        scale: share of the published lengths.
     """
-    config = read_recipe(PAPER / "base.yaml")
-    grids: dict[str, Any] = {
-        "placement": "deploy",
-        "activation_grid": "affine",
-        "range_method": "mse",
-        "depthwise_granularity": "per_channel",
-        "weight_grid": biq_defaults(bits, solves=True)["weight_grid"],
+
+    def scaled(published: dict[str, Any], *keys: str) -> dict[str, Any]:
+        counts: dict[str, Any] = {"trainer.check_val_every_n_epoch": 1000}
+        for key in keys:
+            section, name = key.split(".")
+            counts[key] = max(1, round(published[section][name] * scale))
+        return counts
+
+    of_biq = scaled(BIQ, "data.batch_size", "data.steps_per_epoch")
+    of_gac = scaled(GAC, "data.batch_size", "trainer.max_epochs")
+    grids = {
+        "model.qconfig.placement": "deploy",
+        "model.qconfig.activation_grid": "affine",
+        "model.qconfig.range_method": "mse",
+        "model.qconfig.depthwise_granularity": "per_channel",
+        "model.qconfig.weight_grid": biq_defaults(bits, solves=True)["weight_grid"],
     }
-    rows: dict[str, Any] = {}
-    for method in (f"{family}{step}" for step in STEPS):
-        *_, row = read_recipe(PAPER / f"{method}.yaml")["rows"].values()
-        rows[method] = row
-        on_our_grids = {**row, "title": f"{row['title']}, our grids"}
-        if start := row.get("start"):
-            on_our_grids["start"] = f"{start}_grids"
+    rows = {}
+    for name, row in read_settings(find_recipe("paper"))["rows"].items():
+        if not name.startswith(family):
+            continue
+        options = row.get("options", {}) | (of_gac if "start" in row else of_biq)
+        rows[name] = {**row, "options": options}
+        if "start" in row:
+            rows[f"{name}_grids"] = {
+                **row,
+                "start": f"{row['start']}_grids",
+                "options": {**options},
+            }
         else:
-            on_our_grids["qconfig"] = grids
-        rows[f"{method}_grids"] = on_our_grids
+            rows[f"{name}_grids"] = {**row, "options": options | grids}
     if family == FAMILIES[-1]:
-        blocks = vars(BlockReconstructionSettings().chosen(bits))
-        rows["ours_biq"] = {"title": "our BIQ", "qconfig": grids, "options": blocks}
-    return {**config, "bits": [bits], "rows": rows}
+        rows["our_BIQ"] = {"config": "fit/biq_w8a8.yaml", "options": of_biq | grids}
+    return rows
 
 
 def paper_table(rows: Sequence[ResultRow]) -> str:
@@ -205,7 +248,8 @@ def paper_table(rows: Sequence[ResultRow]) -> str:
         to_float = None if row.fidelity is None else row.fidelity.mad
         published = PUBLISHED.get((row.method, row.bits), (None,) * len(PUBLISHED_METRICS))
         numbers = [flops, size * share, *measured, to_float, *published]
-        body.append([row.name, row.bits, row.placement, *map(format_number, numbers)])
+        title = " ".join(TITLES.get(word, word) for word in row.method.split("_"))
+        body.append([title, row.bits, row.placement, *map(format_number, numbers)])
     return markdown(headings, body, names=3)
 
 

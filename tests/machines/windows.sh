@@ -121,7 +121,7 @@ short='--data.seq_length 2 --data.eval_clips 1 --data.eval_frames 2'
 small="$short --data.num_sequences 2 --data.height 64 --data.width 96"
 # With fewer and smaller frames, the exported model fails its comparison with PyTorch.
 enough="$short --data.num_sequences 4 --data.height 128 --data.width 192"
-quantize='ptq4vm quantize rvm_mobilenetv3 --data "my clips" --recipe quick --block_steps 1'
+quantize='ptq4vm quantize rvm_mobilenetv3 --data "my clips" --recipe quick --data.steps_per_epoch 1'
 
 cmd "$quantize $enough --output \"runs\\one process\" --trainer.devices 1" | tee quantize.txt
 grep -q 'as fast as float' quantize.txt

@@ -1,28 +1,17 @@
 """Tests of the scripts in benchmarks/ that compare methods, without their runs."""
 
 import subprocess
-from pathlib import Path
+from fractions import Fraction
+from types import SimpleNamespace
 
+import layouts
 import pytest
-import yaml
+from jobs import execute
 
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings
-from ptq4vm.pipeline import Method, QuantizeSettings
-from ptq4vm.quantizers import QConfig
-from ptq4vm.reporting.results import Cost, Fidelity, ResultRow, write_metrics
+from ptq4vm.reporting.results import Cost, Fidelity, ResultRow
+from ptq4vm.reporting.run_index import read_finished_run
 
 METRICS = {"mad": 1.0, "mse": 2.0, "grad": 3.0, "conn": 4.0, "dtssd": 5.0}
-
-
-def settings_of(config):
-    return QuantizeSettings(
-        bits=tuple(config["bits"]),
-        rows={name: Method(**row) for name, row in config["rows"].items()},
-        target=config.get("target"),
-        qconfig=QConfig(**config.get("qconfig", {})),
-        block_reconstruction=BlockReconstructionSettings(**config.get("block_reconstruction", {})),
-        gac=GACSettings(**config.get("gac", {})),
-    )
 
 
 def test_publish_replaces_marked_tables_and_only_prints_others(script, document, capsys):
@@ -42,37 +31,20 @@ def paper(script):
     return script("study.paper")
 
 
-@pytest.mark.parametrize("bits", ["W8A8", "W4A8", "W4A4"])
-def test_rows_of_the_comparison(paper, bits):
+def test_rows_of_the_comparison_have_a_share_of_the_published_lengths(paper):
     rows = {}
     for family in paper.FAMILIES:
-        config = paper.configuration(bits, family)
-        rows |= settings_of(config).methods
-        assert config["data"]["num_sequences"] * config["data"]["seq_length"] == 256
+        rows |= paper.list_rows("W4A4", family, Fraction(1, 4))
     published = ["brecq", "brecq_gac", "brecq_gac_ofa", "qdrop", "qdrop_gac", "qdrop_gac_ofa"]
-    expected = []
-    for name in published:
-        expected += [name, f"{name}_grids"]
-    assert list(rows) == [*expected, "ours_biq"]
-    assert not rows["qdrop"].qconfig
-    assert rows["qdrop_grids"].qconfig["placement"] == "deploy"
-    assert rows["qdrop_gac_ofa_grids"].start == "qdrop_grids"
-    assert rows["qdrop_gac_ofa_grids"].options == {"flow_weight": 0.05}
-
-
-@pytest.mark.parametrize(("bits", "grid"), [("W8A8", "symmetric"), ("W4A4", "affine")])
-def test_our_rows_have_our_method_and_the_baselines_keep_theirs(paper, bits, grid):
-    settings = settings_of(paper.configuration(bits, "qdrop"))
-    ours, baseline = settings.methods["ours_biq"], settings.methods["qdrop_grids"]
-    assert ours.qconfig["weight_grid"] == baseline.qconfig["weight_grid"] == grid
-    ours, baseline = settings.options(ours), settings.options(baseline)
-    assert (ours.rounding, ours.scale_inputs, ours.drop_prob) == ("solved", True, 0)
-    assert ours.retrain_factor == (31 if bits == "W4A4" else None)
-    assert (baseline.rounding, baseline.scale_inputs, baseline.drop_prob) == (
-        "adaround",
-        False,
-        0.5,
-    )
+    assert list(rows) == [*(x + end for x in published for end in ("", "_grids")), "our_BIQ"]
+    assert "model.qconfig.placement" not in rows["qdrop"]["options"]
+    assert rows["qdrop_gac_ofa_grids"]["start"] == "qdrop_grids"
+    for name in ("qdrop_grids", "our_BIQ"):
+        options = rows[name]["options"]
+        assert (options["data.steps_per_epoch"], options["data.batch_size"]) == (5000, 2)
+        assert options["model.qconfig.weight_grid"] == "affine"
+    options = rows["qdrop_gac"]["options"]
+    assert (options["trainer.max_epochs"], options["data.batch_size"]) == (14, 1)
 
 
 def test_table_has_the_papers_figures_beside_the_measured(paper):
@@ -89,29 +61,27 @@ def test_table_has_the_papers_figures_beside_the_measured(paper):
     assert table.strip().endswith("| 5.00 | 0.50 | 24.36 | 18.02 | 4.70 |")
 
 
-def test_families_run_with_the_given_data_and_stand_in_one_table(script, tmp_path, monkeypatch):
-    configs = []
+@pytest.mark.usefixtures("_tiny_for_rvm", "_coarse_ranges", "_no_report")
+def test_a_family_runs_on_the_given_data_and_stands_in_the_table(script, tmp_path, monkeypatch):
+    def run(command, **_):
+        return subprocess.CompletedProcess(command, execute("", *command[3:]))
 
-    def run(command, stdout, **_):
-        config_path = Path(command[command.index("--config") + 1])
-        output = Path(command[command.index("--output") + 1])
-        config = yaml.safe_load(config_path.read_text())
-        configs.append(config)
-        rows = [ResultRow("float", "W32A32", "", METRICS, Cost(16.0, 0.0, 4e9), method="float")]
-        for name, row in config["rows"].items():
-            rows.append(ResultRow(row["title"], "W8A8", "paper", METRICS, Cost(), method=name))
-        write_metrics(output / "metrics.json", rows, {})
-        return subprocess.CompletedProcess(command, 0)
-
-    line = f"--root data --scale 1/100 --bits W8A8 --size 64x96 --output {tmp_path}"
-    paper = script("study.paper", line)
-    monkeypatch.setattr("benchmarks.common.subprocess.run", run)
+    layouts.write_foregrounds(tmp_path / "data/people")
+    layouts.write_backgrounds(tmp_path / "data/backgrounds")
+    layouts.write_evaluation(tmp_path / "data/evaluation")
+    line = f"--root {tmp_path}/data --scale 1/20000 --bits W8A8 --size 32x48 --num_sequences 2"
+    paper = script("study.paper", f"{line} --output {tmp_path}")
+    list_rows = paper.list_rows
+    kept = ("qdrop", "qdrop_gac_ofa")
+    monkeypatch.setattr(paper, "list_rows", lambda *x: {name: list_rows(*x)[name] for name in kept})
+    monkeypatch.setattr(paper, "FAMILIES", ("qdrop",))
+    monkeypatch.setattr(paper, "subprocess", SimpleNamespace(run=run))
     paper.main()
-    assert len(configs) == 2
-    for config in configs:
-        assert config["data"]["height"] == 64
-        assert config["data"]["root"] == "data"
-    table = (tmp_path / "1-100-0" / "table.md").read_text()
-    assert table.startswith("Scale 1/100, 8 calibration sequences of 2 frames of 96×64 pixels.")
+    table = (tmp_path / "1-20000-0" / "table.md").read_text()
+    assert table.startswith("Scale 1/20000, 2 calibration sequences of 2 frames of 48×32 pixels.")
     assert table.count("| float |") == 1
     assert "| QDrop + GAC + OFA | W8A8 | paper |" in table
+    biq, gac = read_finished_run(tmp_path / "1-20000-0/w8a8-qdrop").fits.values()
+    assert (biq.settings["fit"]["rounding"], biq.settings["fit"]["drop_prob"]) == ("adaround", 0.5)
+    assert gac.settings["fit"]["authors_code"]
+    assert gac.settings["content"] == biq.settings["content"]
