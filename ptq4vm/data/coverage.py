@@ -4,7 +4,7 @@ import posixpath
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from ptq4vm.data.evaluation import EvaluationChunks, HeldOutClips
+from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.sources.base import ClipSource
 from ptq4vm.data.sources.builtin import Builtin
 from ptq4vm.data.sources.composites import PeopleSource
@@ -49,14 +49,6 @@ def describe_clips(
         calibrated=calibrated,
         has_one_size=len(sizes) == 1,
     )
-
-
-def describe_scenes(scenes: HeldOutClips, network: FrameModel) -> Coverage:
-    """Return what a score on held-out people over held-out backgrounds covers."""
-    height, width = scenes[0].src.shape[-2:]
-    ratio = scoring_ratio(network, scenes.downsample_ratio)
-    name = "held-out people on held-out backgrounds"
-    return Coverage(name, len(scenes), scenes.num_frames, size=(height, width), ratios=(ratio,))
 
 
 def cost_on(clips: EvaluationChunks, network: MattingModel) -> NetworkCost:

@@ -72,7 +72,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
             `Auto`, `Builtin`, `Composites`, `Videos`, `CutOuts`, `EvaluationTree`. By default
             `Auto` with a root, and `Builtin` without. BIQ and GAC then add the built-in people.
         held_out: Name patterns of foregrounds, backgrounds and videos to exclude from calibration.
-            Held-out people on held-out backgrounds are also scored against the float model.
+            A fit scores the named videos against the float model.
         labels: Use true alpha and foreground in calibration where the source has them.
         evaluation: Folder to evaluate on. It holds `<set>/<clip>/{com,pha,fgr}/<frame>`, one
             subfolder with that layout, or people and their alpha. By default the built-in test
@@ -206,12 +206,6 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self._use(values)
         return {name: value for name, value in values.items() if name not in self._stated}
 
-    def with_defaults(self, defaults: Values, network: MattingModel) -> Self:
-        """Return a copy that has made its choice, and keeps it for every phase."""
-        other = self._copy()
-        other._stated = {**other.choose(defaults, network), **other._stated}
-        return other
-
     def _use(self, values: Values) -> None:
         """Set all settings that can be left out."""
         sources = self.sources
@@ -282,23 +276,16 @@ class VideoMattingDataModule(pl.LightningDataModule):
         check_numbers(batches)
         return self._with_settings(**batches)
 
-    def _copy(self) -> Self:
-        view = copy.copy(self)
+    def _with_settings(self, **settings: Any) -> Self:
+        """Return a copy with new values for settings that can be left out."""
+        view = copy.copy(self)  # without __init__, which subclasses may change
         view.trainer = None
         for name, value in vars(self).items():  # the copy must not share its hyperparameters
             if value is self.hparams:
                 setattr(view, name, copy.copy(value))
+        view._stated = {**self._stated, **settings}
+        view._use({**self._values, **settings})
         return view
-
-    def _with_settings(self, **settings: Any) -> Self:
-        """Return a copy with new values for settings that can be left out.
-
-        It skips ``__init__``, which subclasses may change.
-        """
-        other = self._copy()
-        other._stated = {**self._stated, **settings}
-        other._use({**self._values, **settings})
-        return other
 
     @classmethod
     def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:  # type: ignore[override]
@@ -392,19 +379,17 @@ class VideoMattingDataModule(pl.LightningDataModule):
             distributed.run_on_all_ranks(lambda: prepared.build(teacher, flow, folder, progress))
             distributed.run_on_main(self.calibration_set.require_people)
 
-    def add_references(
-        self, teacher: Teacher, flow: FlowEstimator, progress: Progress | None = None
-    ) -> None:
-        """Add float model mattes to the evaluation clips, and build any held-out clips.
+    def add_references(self, teacher: Teacher, *, progress: Progress | None = None) -> None:
+        """Add float model mattes to the evaluation clips, for scoring outside of a phase.
 
         The mattes are computed once and cached. Call :meth:`attach` first.
 
         Raises:
-            PTQ4VMError: Files can't be read or written, ``held_out`` matches no videos or no
-                backgrounds, or the float network finds nobody in the videos that are scored.
+            PTQ4VMError: Files can't be read or written, or the float network finds nobody in the
+                videos that are scored.
         """
         teacher = with_cache_key(teacher, self.cache_dir)
-        self._prepared.add_references(teacher, flow, self.cache_dir, progress or self.progress)
+        self._prepared.add_references(teacher, self.cache_dir, progress or self.progress)
 
     def _fit_clips(self, teacher: Teacher, stage: str, limit: int | float) -> FitClips | None:
         """Return the clips that a phase scores; None if a subclass overrides `val_dataloader`."""
@@ -417,18 +402,6 @@ class VideoMattingDataModule(pl.LightningDataModule):
         return self._prepared.fit_clips(
             teacher, self.cache_dir, self.progress, limit, with_held_out
         )
-
-    def content(self, progress: Progress | None = None) -> dict[str, Any]:
-        """Return fingerprints of the frames in use, keyed by purpose. File locations don't matter.
-
-        ``calibration`` lists one fingerprint per source, and is present after :meth:`setup` for a
-        fit. ``held_out`` is present if there are held-out people. ``format`` is the version of the
-        conversion from files to frames. The ``progress`` callback is called after each step.
-
-        Raises:
-            PTQ4VMError: A file can't be read, or ``held_out`` matches no videos or no backgrounds.
-        """
-        return self._prepared.content(progress or self.progress)
 
     def fingerprint(self) -> dict[str, Any]:
         """Return the resume fingerprint: the data settings and hashes that affect a fit."""
@@ -498,18 +471,6 @@ class VideoMattingDataModule(pl.LightningDataModule):
         self._prepared.unscaled.source.prepare()
         return self._prepared.unscaled
 
-    def _loader(self, clips: Any) -> DataLoader[MattingClip]:
-        return scored.evaluation_loader(clips, clips.by_clip(), self.num_workers)
-
-    def held_out_dataloader(self) -> DataLoader[MattingClip] | None:
-        """Return a loader of held-out people, (1, T, C, H, W); None if there are none."""
-        return None if self._prepared.held_out is None else self._loader(self._prepared.held_out)
-
-    @property
-    def held_out_frames(self) -> int:
-        """Total number of frames of all held-out clips."""
-        return 0 if self._prepared.held_out is None else self._prepared.held_out.num_frames
-
     def val_dataloader(self) -> DataLoader[MattingClip]:
         """Return a loader like :meth:`test_dataloader`, limited to ``val_clips`` in a phase."""
         clips = self._clips_of_phase()
@@ -526,7 +487,8 @@ class VideoMattingDataModule(pl.LightningDataModule):
     def test_dataloader(self) -> DataLoader[MattingClip]:
         """Return a loader of evaluation chunks in order, (1, T, C, H, W), clip by clip."""
         clips = self._clips_of_phase()
-        return self._loader(self.evaluation_set if clips is None else clips.unlimited)
+        chunks = self.evaluation_set if clips is None else clips.unlimited
+        return scored.evaluation_loader(chunks, chunks.by_clip(), self.num_workers)
 
     predict_dataloader = test_dataloader
 

@@ -49,9 +49,6 @@ class PreparedData:
     calibration_set: dataset.CalibrationSet | None = None
     evaluation_set: scored.EvaluationChunks | None = None
     """Evaluation clips with the float network's mattes."""
-    scenes: Any = None
-    """Source, locations and length of the sequences of held-out people."""
-    held_out: scored.HeldOutClips | None = None
     files: CheckedFiles = field(default_factory=CheckedFiles)
     skipped: dict[int, int] | None = None
     """Number of leading frames without people, per evaluation clip; None before the search."""
@@ -212,28 +209,10 @@ class PreparedData:
         return self.evaluation_source.fingerprint(self._chunks_with(0).clips())
 
     @cached_property
-    def held_out_content(self) -> str:
-        """Fingerprint of the frames of held-out people."""
-        return fingerprint_sequences(*self.scenes)
-
-    @cached_property
     def calibration_content(self) -> list[str]:
         """Fingerprint of the calibration frames, for each source."""
         length = self.settings.seq_length
         return [fingerprint_sequences(source, self.positions, length) for source in self.sources]
-
-    def content(self, progress: Progress | None) -> dict[str, Any]:
-        """Return the fingerprints of all frames in use, by purpose."""
-        hashes: dict[str, Any] = {"evaluation": self.evaluation_content, "format": FORMAT_VERSION}
-        if self.settings.has_people:
-            if self.scenes is None:
-                self.scenes = scored.draw_held_out_scenes(
-                    self.settings, self.evaluation_source, progress
-                )
-            hashes["held_out"] = self.held_out_content
-        if self.positions:
-            hashes["calibration"] = self.calibration_content
-        return hashes
 
     def calibration_key(self) -> dict[str, Any]:
         """Return the cache key of the calibration set. Frames count by content, not by path."""
@@ -274,30 +253,14 @@ class PreparedData:
             remove = partial(shutil.rmtree, self.calibration_set.folder, ignore_errors=True)
             weakref.finalize(self.calibration_set, remove)
 
-    def add_references(
-        self, teacher: Teacher, flow: FlowEstimator, cache: Path, progress: Progress | None
-    ) -> None:
-        """Build the float network's mattes of the evaluation clips and of held-out people."""
-        if self.calibration_set is not None:  # a run scores what it has calibrated
+    def add_references(self, teacher: Teacher, cache: Path, progress: Progress | None) -> None:
+        """Build the float network's mattes of the evaluation clips."""
+        if self.calibration_set is not None:  # score the state that was calibrated for
             self._extra_frames = self._scored_warmup
-        content = self.content(progress)
-        chunks = self._with_mattes(self.chunks(), content["evaluation"], teacher, cache, progress)
+        chunks = self._with_mattes(self.chunks(), self.evaluation_content, teacher, cache, progress)
         if not chunks.has_true_alpha:
             chunks.require_people()
         self.evaluation_set = chunks
-        if self.scenes is not None:
-            build_held_out = partial(
-                scored.build_held_out,
-                self.scenes,
-                self.settings,
-                content=content["held_out"],
-                teacher=teacher,
-                flow=flow,
-                folder=cache / "held_out",
-                progress=progress,
-                files=self.files,
-            )
-            self.held_out = distributed.run_on_all_ranks(build_held_out)
 
     def fit_clips(
         self,

@@ -15,7 +15,6 @@ from ptq4vm.data.inputs import scored_part
 from ptq4vm.data.sources.image_folders import advise_on_cutouts, find_suite
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model, network_facts
 from ptq4vm.graph.float_model import find_weights
 from ptq4vm.graph.probe import require_alpha, take_probe
@@ -161,7 +160,6 @@ def _summarize(
         "protocol": coverage.protocol or data.evaluation_set.protocol,
         "downsample_ratio": min(coverage.ratios, default=None),
         "settings": data.settings(),
-        "content": data.content(),
         "scored_clips": data.evaluation_set.fingerprint(),
     }
     row = row._replace(metrics=means.metrics, fidelity=means.fidelity)
@@ -247,7 +245,7 @@ class _Model:
             with WorkBar(console=console) as bar:
                 data.attach(teacher, progress=bar)
                 mattes = make_teacher(scoring_copy(reference), teacher.key)
-                data.add_references(mattes, create_flow("dis"), bar)
+                data.add_references(mattes, progress=bar)
 
         clips = data.evaluation_set
         module = _InRuntime(self, data)

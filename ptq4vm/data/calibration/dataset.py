@@ -122,7 +122,6 @@ def build_sequences(
     folder: Path,
     progress: Progress | None = None,
     files: CheckedFiles | None = None,
-    what: str = "calibration sequences",
 ) -> "CalibrationSet":
     """Write the missing or damaged sequences to the cache, and return the calibration set.
 
@@ -141,7 +140,6 @@ def build_sequences(
         folder: Parent folder of all sets. Each set has a subfolder named by its cache key.
         progress: Called after each sequence.
         files: Files that this process has verified before.
-        what: Description of the sequences for ``progress``.
 
     Raises:
         PTQ4VMError: A source can't be read or the folder can't be written.
@@ -154,7 +152,7 @@ def build_sequences(
     missing = []
     for done, number in enumerate(shard):
         if progress is not None:
-            progress(done, len(shard), f"looking for {what}")
+            progress(done, len(shard), "looking for calibration sequences")
         if not sequences.files.is_whole(sequences.folder / file_name(number), _REQUIRED_TENSORS):
             missing.append(number)
     drawn = prefetch_sequences(positions, settings, missing, on_gpu=bool(teacher.cache_folder))
@@ -168,7 +166,7 @@ def build_sequences(
             tensors = _with_targets(next(drawn), teacher, flow, settle)
             sequences.files.write(sequences.folder / file_name(number), tensors)
         if progress is not None:
-            progress(done + 1, len(shard), what)
+            progress(done + 1, len(shard), "calibration sequences")
     return sequences
 
 

@@ -21,8 +21,6 @@ from ptq4vm.video.frames import require_size
 
 Progress = Callable[[int, int, str], None]
 """progress(done, total, description): called after each step of a long operation."""
-_SEARCHED = 32
-"""Number of frames to scan for cuts at a time."""
 FOLDERS = ("foregrounds", "backgrounds", "videos", "composites")
 """Names of the source settings that hold a folder, relative to the data root."""
 HELD_OUT_FOLDER = "held_out"
@@ -110,11 +108,6 @@ class DataSettings:
         return [folder for folder in named if folder is not None]
 
     @property
-    def has_people(self) -> bool:
-        """True if held-out people on held-out backgrounds are scored."""
-        return bool(self.held_out) and not self.score_held_out
-
-    @property
     def drawn_size(self) -> tuple[int, int] | None:
         """Height and width of the source clips: ``enlarge`` times the sequence size."""
         if self.size is None:
@@ -200,16 +193,6 @@ def check_numbers(values: Mapping[str, Any]) -> None:
         require_size(*(round(values[side] * values["enlarge"]) for side in ("height", "width")))
 
 
-def without_folders(plain: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of :meth:`DataSettings.plain` without paths, to compare two runs."""
-    kept = {name: value for name, value in plain.items() if name not in ("root", "evaluation")}
-    kept["sources"] = [
-        {name: value for name, value in source.items() if name not in FOLDERS}
-        for source in plain["sources"]
-    ]
-    return kept
-
-
 class ClipSource(SourceSettings):
     """Base class of sources whose clips are read a few frames at a time, in bounded memory.
 
@@ -291,27 +274,6 @@ class ClipSource(SourceSettings):
     def cuts(self, index: int, start: int, stop: int) -> Sequence[int]:
         """Return the frames in (start, stop) that begin a shot; empty without cut detection."""
         return ()
-
-    def longest_shot(self, index: int, enough: int | None = None) -> int:
-        """Return the length in frames of a clip's longest shot.
-
-        Args:
-            index: The clip.
-            enough: Length at which the search ends, so that the rest of a long clip isn't read.
-        """
-        count = self.num_frames(index)
-        enough = min(count, enough or count)
-        longest = 0
-        shot_start = 0
-        for start in range(0, count, _SEARCHED):
-            stop = min(start + _SEARCHED, count)
-            for cut in self.cuts(index, max(0, start - 1), stop):
-                longest = max(longest, cut - shot_start)
-                shot_start = cut
-            longest = max(longest, stop - shot_start)
-            if longest >= enough:
-                return min(longest, enough)
-        return longest
 
     @abstractmethod
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:

@@ -349,15 +349,10 @@ def test_held_out_clips_are_seen_by_scoring_alone(make, tmp_path):
     for position in module._prepared.positions:
         name = position.source.names[position.clip]
         assert not any(held_out in name for held_out in ("b.avi", "room", "0001"))
-    assert module.held_out_dataloader() is None
-    module.add_references(make_teacher()[0], make_flow()[0])
-    clips = list(module.held_out_dataloader())
-    assert {clip.name for clip in clips} == {"vid/b.avi+room"}
+    clips = module._fit_clips(make_teacher()[0], "fit", 1.0).held_out
+    assert {clip.name for clip in clips} == {"vid/b.avi"}
     assert clips[0].pha is None
-    assert clips[0].float_pha.shape == (1, 8, 1, HEIGHT, WIDTH)
-    unscored = make(held_out=["0001", "room"])
-    with pytest.raises(PTQ4VMError, match=r"videos.*Composites"):
-        unscored.content()
+    assert clips[0].float_pha is not None
     for layer, source, names in (
         ("videos", VIDEOS, ["*"]),
         ("foregrounds", COMPOSITES, ["000*"]),
@@ -381,7 +376,7 @@ def test_references_are_the_float_network_over_whole_clips(make, tmp_path):
     teacher = Teacher(counting, "counting")
     for _ in range(2):
         module = make(eval_chunk=2)
-        module.add_references(teacher, make_flow()[0])
+        module.add_references(teacher)
         chunks = [module.evaluation_set[i] for i in range(len(module.evaluation_set))]
         ends = [round(float(clip.float_pha[-1].mean()), 3) for clip in chunks]
         assert ends == [0.2, 0.4, 0.5] * 3

@@ -6,17 +6,9 @@ from itertools import accumulate
 import pytest
 import torch
 from counting import count_reading
-from layouts import (
-    shot,
-    sign,
-    write_all,
-    write_backgrounds,
-    write_evaluation,
-    write_shots,
-    write_video,
-)
+from layouts import shot, sign, write_all, write_shots, write_video
 
-from ptq4vm.data import Auto, CutOuts, DataSettings, VideoMattingDataModule, Videos
+from ptq4vm.data import Auto, DataSettings, VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.types import MattingOutput, Teacher
 from ptq4vm.video.reader import VideoReader
@@ -51,7 +43,6 @@ def test_cuts_are_found_from_a_few_frames_before(film):
     for start in (0, 17, 24, 790, 1000, 1570):
         within = [cut for cut in CUTS if start < cut < start + 30]
         assert source.cuts(0, start, start + 30) == within
-    assert source.longest_shot(0, 24) == 24
 
 
 def write_copies(folder, count):
@@ -66,7 +57,7 @@ def test_only_clips_that_are_drawn_or_scored_are_opened(tmp_path, monkeypatch):
     settings = {"num_sequences": 6, "seq_length": 3, "cache_dir": tmp_path / "cache"}
     data = VideoMattingDataModule(tmp_path / "clips", Auto(), **settings)
     data.fingerprint()
-    data.content()
+    data.evaluation_set.fingerprint()
     scored = {chunk.clip for chunk in data.evaluation_set.chunks}
     assert len(scored) == data.settings()["eval_clips"] == 8
     assert len(opened) <= 6 + 8 + 1
@@ -82,20 +73,6 @@ def test_all_held_out_videos_of_few_are_scored(tmp_path):
     for clips in (None, 3, 20):
         data = VideoMattingDataModule(tmp_path, Auto(), eval_clips=clips)
         assert data.settings()["eval_clips"] == clips
-
-
-def test_as_many_held_out_people_are_looked_at_as_are_drawn(tmp_path, monkeypatch):
-    write_copies(tmp_path / "vid", 30)
-    write_backgrounds(tmp_path / "bg")
-    write_evaluation(tmp_path / "ev")
-    _, opened = count_reading(monkeypatch)
-    data = VideoMattingDataModule(
-        tmp_path, CutOuts("vid", "bg"), held_out=["0*", "room"], evaluation="ev",
-        height=32, width=48, cache_dir=tmp_path / "cache",
-    )  # fmt: skip
-    data.content()
-    assert len(data._prepared.scenes[1]) == 8
-    assert len(opened) == 8
 
 
 @pytest.mark.parametrize("frames", [3, 8])

@@ -66,16 +66,16 @@ def test_rvm_settles_quickly():
 def test_a_slow_state_is_warmed_up_and_scored(tmp_path):
     data = make_data(tmp_path, settle=3, eval_frames=8)
     data.setup("fit")
-    before = data.fingerprint(), data.content()
+    before = data.fingerprint()
     teaching = make_teacher(RunningMean()), make_flow()[0]
     data.attach(*teaching)
     assert data.evaluation_set.num_frames == 8  # as stated, until a job scores
-    data.add_references(*teaching)
+    data.add_references(teaching[0])
     sequences = [data.calibration_set[number] for number in range(2)]
     grown = sorted(float(x.first_state[0].mean() / x.src[:, 0].mean()) for x in sequences)
     assert grown == pytest.approx([0, 1], abs=0.03)
     assert 1 - 0.97**data.evaluation_set.num_frames > 0.97
-    assert (data.fingerprint(), data.content()) == before
+    assert data.fingerprint() == before
 
 
 def test_a_fit_scores_a_slow_state(tmp_path):

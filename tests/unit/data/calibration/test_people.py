@@ -37,10 +37,10 @@ def make(tmp_path):
 def test_clips_without_people_are_named(make):
     data, teacher = make(["street"])
     with pytest.warns(UserWarning, match=r"no person in vid/beach\.avi"):
-        data.add_references(teacher, make_flow()[0])
+        data.add_references(teacher)
 
 
 def test_clips_that_all_lack_people_are_not_scored(make):
     data, teacher = make([])
     with pytest.raises(PTQ4VMError, match=r"no person in .*beach\.avi, .*street\.avi, "):
-        data.add_references(teacher, make_flow()[0])
+        data.add_references(teacher)

@@ -63,7 +63,7 @@ def prepared(root, cache):
     data = module(root, cache)
     teacher, flow = make_teacher()[0], make_flow()[0]
     data.attach(teacher, flow)
-    data.add_references(teacher, flow)
+    data.add_references(teacher)
     return data
 
 

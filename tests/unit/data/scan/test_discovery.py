@@ -11,7 +11,9 @@ from layouts import (
     make_flow,
     make_teacher,
     picture,
+    shot,
     write,
+    write_all,
     write_backgrounds,
     write_evaluation,
     write_foregrounds,
@@ -78,7 +80,7 @@ def test_auto_scores_videos_that_calibration_never_sees(tmp_path, monkeypatch):
     )  # fmt: skip
     teacher, flow = make_teacher()[0], make_flow()[0]
     data.attach(teacher, flow)
-    data.add_references(teacher, flow)
+    data.add_references(teacher)
     assert data.settings()["sources"] == [
         {"source": "CutOuts", "videos": ".", "backgrounds": None, "photographs": True},
         {"source": "Videos", "names": None, "videos": "."},
@@ -224,3 +226,26 @@ def test_a_pattern_that_holds_nothing_out_is_refused(tmp_path):
     data = VideoMattingDataModule(tmp_path, sources, held_out=["anna", "bop", "room"], **settings)
     with pytest.raises(PTQ4VMError, match=r"bop.* anna.avi, bob.avi, zoe.avi, .*room"):
         data.setup("fit")
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("change", ["linked file", "below a link", "added below a link"])
+def test_the_fingerprint_sees_changes_behind_links(tmp_path, change):
+    store, root = tmp_path / "store", tmp_path / "clips"
+    write_video(store / "monday/a.avi")
+    write_video(root / "held_out/eve.avi")
+    (root / "people").symlink_to(store)
+    (root / "b.avi").symlink_to(write_video(tmp_path / "b.avi"))
+
+    def fingerprint():
+        return VideoMattingDataModule(root, num_sequences=8, seq_length=2).fingerprint()
+
+    before = fingerprint()
+    assert fingerprint() == before
+    changed = {
+        "linked file": tmp_path / "b.avi",
+        "below a link": store / "monday/a.avi",
+        "added below a link": store / "monday/c.avi",
+    }
+    write_all(changed[change], shot(3, 8))
+    assert fingerprint() != before

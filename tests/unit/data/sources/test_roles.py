@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from layouts import alpha, make_flow, make_teacher, picture, shot, write, write_all, write_video
+from layouts import alpha, make_teacher, picture, shot, write, write_all, write_video
 from PIL import Image
 
 from ptq4vm.cli.commands.evaluate_job import open_clips
@@ -228,14 +228,14 @@ def test_what_is_transparent_has_no_effect(tmp_path):
 def test_a_title_is_skipped(root):
     write_video(root / "anna.avi")
     write_all(root / "held_out/eve.avi", [*0 * shot(0, 20), *shot(1, 10)])
-    teacher, flow = make_teacher()[0], make_flow()[0]
+    teacher = make_teacher()[0]
 
     def bright_is_a_person(src, state=None):
         return teacher.forward(src, state)._replace(pha=(src[:, :, :1] > 0.1).float())
 
     data = make_data(root, eval_frames=6, eval_chunk=3)
     data.attach(teacher._replace(forward=bright_is_a_person))
-    data.add_references(teacher._replace(forward=bright_is_a_person), flow)
+    data.add_references(teacher._replace(forward=bright_is_a_person))
     assert [clip.start for clip in data.evaluation_set] == [0, 3]
     assert all(clip.float_pha.mean((1, 2, 3)).min() > 0.5 for clip in data.evaluation_set)
 

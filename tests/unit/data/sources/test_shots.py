@@ -38,7 +38,6 @@ def test_sequences_lie_within_shots(tmp_path, name):
     assert source.num_frames(0) == 24
     assert source.cuts(0, 0, 24) == [9, 17]
     assert source.cuts(0, 9, 17) == []
-    assert source.longest_shot(0) == 9
     within = {0, 1, 2, 3, 4, 9, 10, 11, 12, 17, 18, 19}
     assert {place.start for place in draw_sequences(source, 200, 5, seed=0)} == within
     people = CutOuts(tmp_path / "v", write_backgrounds(tmp_path / "bg")).open(SMALL)
@@ -155,14 +154,13 @@ def test_built_in_clips_have_no_cuts():
             chunks[index]
 
 
-def test_held_out_people_are_drawn_within_shots(tmp_path):
-    write_shots(tmp_path / "vid" / "held.avi", 9, 5)
+def test_each_long_step_reports_its_progress(tmp_path):
     write_video(tmp_path / "vid" / "a.avi")
     write_backgrounds(tmp_path / "bg")
     write_evaluation(tmp_path / "ev")
     module = VideoMattingDataModule(
         tmp_path, CutOuts("vid", "bg"), evaluation="ev",
-        held_out=["held", "room"], height=32, width=48, cache_dir=tmp_path / "cache",
+        height=32, width=48, cache_dir=tmp_path / "cache",
         num_sequences=2,
     )  # fmt: skip
     tasks = {}
@@ -171,12 +169,10 @@ def test_held_out_people_are_drawn_within_shots(tmp_path):
         tasks.setdefault(task)
 
     module.attach(make_teacher()[0], make_flow()[0], progress)
-    module.add_references(make_teacher()[0], make_flow()[0], progress)
-    assert [clip.src.shape[1] for clip in module.held_out_dataloader()] == [9] * 8
+    module.add_references(make_teacher()[0], progress=progress)
     assert list(tasks) == [
         "drawing sequences", "looking for calibration sequences", "calibration sequences",
-        "reading held-out clips", "matting evaluation clips with the float model",
-        "looking for held-out people", "held-out people",
+        "matting evaluation clips with the float model",
     ]  # fmt: skip
 
 
