@@ -161,8 +161,8 @@ def create_model(
                 raise
             # That error offers the weights of other networks, which this one can't load.
             raise PTQ4VMError(
-                f"{name!r} has no published weights. Name the file of its weights: with --weights "
-                "in `quantize`, with --model.weights in a fit, or as the model in `matte` and "
+                f"{name!r} has no published weights. Name the file of its weights: with "
+                "--model.weights in a fit and in `quantize`, or as the model in `matte` and "
                 "`export`. In Python, pass `weights` or the network itself."
             ) from None
     if weights is not None:

@@ -10,7 +10,6 @@ from ptq4vm.video.images import natural_key
 from ptq4vm.video.listing import NO_FOOTAGE, PREVIEWS, Folder, is_system_name
 from ptq4vm.video.listing import is_image as is_image
 from ptq4vm.video.listing import is_video as is_video
-from ptq4vm.video.listing import media_files as media_files
 
 _NAMED = 10
 """Number of kinds that are named of what is left out."""
@@ -154,9 +153,3 @@ def _skipped_kinds(folder: Folder) -> Iterator[str]:
 
 def _kind(file: Path) -> str:
     return file.suffix.lower() or file.name
-
-
-def walk_files(folder: Path) -> Iterator[Path]:
-    """Yield the files at any depth of a folder."""
-    yield from folder.rglob("*")
-    yield from media_files(folder) if folder.is_dir() else ()

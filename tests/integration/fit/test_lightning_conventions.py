@@ -28,7 +28,6 @@ from torch.utils.data import DataLoader, TensorDataset
 from ptq4vm import QConfig, VideoMattingDataModule
 from ptq4vm.calibration import make_teacher
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.flow import create_flow
 from ptq4vm.graph import load_model
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
@@ -139,7 +138,7 @@ def test_scores_are_those_of_the_written_model(cache):
     gac = GACModule(biq.output, average=0.5, lr=0.01)
     _, second = fit(gac, data, "gac", max_epochs=1)
     teacher = create_model("tiny", "tiny.pth")
-    data.add_references(make_teacher(teacher), create_flow("dis"))
+    data.add_references(make_teacher(teacher))
     noise = read_scores(cache_noise(teacher, data, "float", "cpu")).fidelity.mad
     for phase, record in ((biq, first), (gac, second)):
         expected = evaluate(load_model(phase.output), data, accelerator="cpu")["mad_to_float"]
