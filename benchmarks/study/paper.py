@@ -191,7 +191,7 @@ def list_rows(bits: str, family: str, scale: Fraction) -> dict[str, dict[str, An
 
     Args:
         bits: one width.
-        family: ``brecq`` or ``qdrop``, as published and on our grids; our method follows the latter.
+        family: ``brecq`` or ``qdrop``, as published and on our grids. Our BIQ follows QDrop.
         scale: share of the published lengths.
     """
 
