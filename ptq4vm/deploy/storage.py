@@ -53,12 +53,15 @@ def float_layers(written: MattingModel, target: str) -> tuple[str, ...]:
     layers = quantized_layers(written)
     if not layers:
         return ()
-    needs_output_grid = "deploy" not in find_target(target).placements
+    needs_output_grids = find_target(target).output_grids
     integer = set()
     for name, layer in layers.items():
-        if layer.input_grid is None or (needs_output_grid and layer.output_quantizer is None):
+        is_linear = not isinstance(layer, QuantizedConv2d)
+        if layer.input_grid is None or (is_linear and target == "litert"):
             continue
-        if target != "litert" or isinstance(layer, QuantizedConv2d):
+        # ONNX Runtime has an integer product with a float result, but no such convolution.
+        may_return_floats = not needs_output_grids or (is_linear and target == "onnxruntime")
+        if may_return_floats or layer.output_quantizer is not None:
             integer.add(name)
     executed = [layer.name for layer in trace(written, example_frame(written))]
     return tuple(name for name in dict.fromkeys(executed) if name not in integer)
