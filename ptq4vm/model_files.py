@@ -19,11 +19,16 @@ MODEL_FILE = "model.onnx"
 SLIM_CHECKPOINT = "slim.safetensors"
 """Name of the float model with a slim decoder."""
 START_CHECKPOINT = "start.safetensors"
-"""Name of the copy of its start that a fit keeps if it made the model worse."""
+"""In fits up to 0.10: name of the copy of the start, if the fit made the model worse."""
 RECORD = "run.json"
 """Name of the record of a fit or run."""
 FITS = "fits.json"
 """Name of the index of a run of `quantize`, which lists its fits."""
+
+
+def megabytes(path: Path) -> float:
+    """Return the size of a file in 10⁶ bytes."""
+    return path.stat().st_size / 1e6
 
 
 def record_of(path: Path) -> dict[str, Any]:
@@ -69,8 +74,7 @@ def _recorded_time(record: dict[str, Any]) -> float | None:
 def find_checkpoint(path: str | Path) -> Path:
     """Return the model to use from a folder; any other path unchanged.
 
-    This is the result of :func:`find_fitted`, unless its fit made the model worse. Then it is the
-    model that the fit started from, and a warning says so.
+    This is the result of :func:`find_fitted`, or of :func:`choose_better` for an old fit.
 
     Raises:
         ModelError: the folder has no model or several, or the better model is gone.
@@ -80,7 +84,9 @@ def find_checkpoint(path: str | Path) -> Path:
 
 
 def choose_better(fitted: Path) -> Path:
-    """Return a fit's model, or the fit's start if the record calls the model worse.
+    """Return a fit's model; with a warning, its start if the record has a ``better_start``.
+
+    Only fits up to 0.10 have that key. Later ones write the better model into their one file.
 
     Raises:
         ModelError: The start is better, but it is gone or has changed.

@@ -32,7 +32,7 @@ class Fit(NamedTuple):
 NNCF = "nncf"
 W4A8 = "--config=fit/biq_w4a8.yaml"
 QDROP = "--config=fit/qdrop_w4a4.yaml"
-GAC_OFA = "--config=fit/gac_ofa_w4a4.yaml"
+GAC_OFA = "--config=fit/gac_ofa_w4a4.yaml --model.keep_better_start=false"
 # The grids of published/biq.yaml, except that its min-max ranges need far more than 40 steps.
 PUBLISHED_GRIDS = (
     "--model.target=null --model.qconfig.placement=paper --model.qconfig.weight_grid=symmetric "

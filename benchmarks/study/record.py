@@ -21,6 +21,8 @@ from benchmarks.study.scores import (
 )
 from ptq4vm import load_model
 from ptq4vm.graph.convert import network_facts
+from ptq4vm.model_files import megabytes
+from ptq4vm.models import fetch_weights
 from ptq4vm.utils.files import read_json, write_json
 
 METRICS = {"MAD": "mad", "MSE": "mse", "Grad": "grad", "Conn": "conn", "dtSSD": "dtssd"}
@@ -35,6 +37,7 @@ class Record(NamedTuple):
     gflops: float | None
     """Effective GFLOPs for a frame of the benchmark."""
     size_mb: float
+    """Size of the model's file."""
     cpu_minutes: float | None
     """Time of the fit, without the fit that it starts from."""
     scores: dict[str, dict[str, SceneScores]]
@@ -55,7 +58,8 @@ def measure_float(scorers: Scorers) -> Record:
         for name, scorer in scorers.to_truth.items()
     }
     facts = network_facts(load_model(NETWORK), *true_alpha.SIZE)
-    return Record(facts.bits, facts.effective_flops, facts.size_mb, None, scores)
+    size = megabytes(fetch_weights(NETWORK))
+    return Record(facts.bits, facts.effective_flops, size, None, scores)
 
 
 def measure(run: Run, model: Path, scorers: Scorers, output: Path) -> Record:
@@ -68,7 +72,7 @@ def measure(run: Run, model: Path, scorers: Scorers, output: Path) -> Record:
             scores[name] = {key: noise.score(str(run), model, key) for key in (DIFFERENCE, FLICKER)}
     facts = network_facts(open_network(model), *true_alpha.SIZE)
     minutes = cpu_minutes(run, output)
-    return Record(facts.bits, facts.effective_flops, facts.size_mb, minutes, scores)
+    return Record(facts.bits, facts.effective_flops, megabytes(model), minutes, scores)
 
 
 def read_records(folder: Path) -> dict[str, Record]:

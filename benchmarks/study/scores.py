@@ -14,7 +14,6 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork
-from ptq4vm.flow import create_flow
 from ptq4vm.phases.fitting.matting_module import MattingModule, NoisyFrames
 from ptq4vm.phases.fitting.pictures import worst_frame
 from ptq4vm.reporting.camera_noise import PerFrameScores, shows_person, worst_first
@@ -22,7 +21,7 @@ from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash
-from ptq4vm.video.folders import is_image
+from ptq4vm.video.listing import is_image
 
 NETWORK = "rvm_mobilenetv3"
 WORST_CLIPS = 3
@@ -53,7 +52,8 @@ class ScoreFolder:
         self.data = data
         self.pictures = output / "worst"
         # Scores are stored by clip name, which begins with the folder name.
-        key = {**data.content(), "folder": clips.resolve().name, "frames": frames}
+        key = {"folder": clips.resolve().name, "frames": frames}
+        key["clips"] = data.evaluation_set.fingerprint()
         self.cache = output / short_hash(key)
 
     def read(self, key: str) -> PerFrameScores:
@@ -83,7 +83,7 @@ class NoiseScorer:
         teacher = make_teacher(network)
         data = open_clips(clips, {"eval_frames": frames})
         data.attach(teacher)
-        data.add_references(teacher, create_flow("dis"))
+        data.add_references(teacher)
         self.folder = ScoreFolder(data, clips, output, frames)
         self.noise = self.folder.read("noise") or self.folder.test("noise", NoisyFrames(network))
 

@@ -15,6 +15,7 @@ from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.masks import frames_for
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models.base import at_scoring_ratio
@@ -67,6 +68,11 @@ class AlphaWriter(L.Callback):
     ) -> None:
         if outputs is None:
             return
+        if not hasattr(batch, "name"):
+            raise PTQ4VMError(
+                "AlphaWriter needs named clips, but this batch is a plain tensor. Pass a "
+                "VideoMattingDataModule, or save the mattes that Trainer.predict returns."
+            )
         for name, alpha in zip(frame_names(batch), outputs.pha[0, :, 0], strict=True):
             save_matte(self.folder / batch.name / "pha" / f"{name}.png", alpha, pl_module.scoring)
 

@@ -13,6 +13,8 @@ from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
 
 _RUNS_OF_JOBS: set[str] = set()
 """IDs of the W&B runs that jobs of this process have started."""
+_FINISHED_RUNS: set[str] = set()
+"""Those among them that a later job has finished."""
 
 
 class WandbPictureLogger(WandbLogger):
@@ -73,6 +75,16 @@ def wandb_run_id(loggers: Sequence[Logger]) -> str | None:
     return None
 
 
+def reopen_wandb_run(loggers: Sequence[Logger]) -> None:
+    """Continue the run of a logger that is used again, after a later fit has finished its run."""
+    for logger in loggers:
+        if isinstance(logger, WandbLogger) and logger.version in _FINISHED_RUNS:
+            run_id = logger.version
+            _FINISHED_RUNS.remove(run_id)
+            logger._experiment = None  # the logger has no public way to start a run again
+            continue_wandb_run([logger], run_id)
+
+
 def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
     """Start the W&B run of a job, unless the user has named or started one.
 
@@ -87,6 +99,7 @@ def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
         import wandb  # optional dependency
 
         if wandb.run is not None and wandb.run.id in _RUNS_OF_JOBS:
+            _FINISHED_RUNS.add(wandb.run.id)
             wandb.finish()  # otherwise Lightning would log this job to the previous run
         if wandb.run is not None or "WANDB_RUN_ID" in os.environ:
             continue

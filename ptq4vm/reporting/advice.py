@@ -30,7 +30,7 @@ def export_command(run: RunFolder) -> str:
 
 
 def fit_model(run: RunFolder) -> Path:
-    """Return the model to use after a fit: its own, or its start if the fit made it worse."""
+    """Return the model to use after a fit: its own, or the better start of a fit up to 0.10."""
     if not run.record.get("better_start"):
         return run.checkpoint(run.bits[0])
     start = run.folder / START_CHECKPOINT

@@ -10,17 +10,14 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from statistics import mean, stdev
 from typing import NamedTuple
 
 from ptq4vm.reporting.cells import escape_csv, escape_latex, one_line
 from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.repetitions import Group, differing_settings, label_clips
-from ptq4vm.reporting.results import FLOAT, flat_rows
-from ptq4vm.reporting.run_folder import RunFolder
+from ptq4vm.reporting.results import FLOAT, ResultRow
 from ptq4vm.reporting.tables import HEADINGS, NOTHING, Cells
-from ptq4vm.utils.files import atomic_write
 
 _HEADINGS = {
     **HEADINGS,
@@ -30,10 +27,11 @@ _HEADINGS = {
     "held_out_dtssd": "held-out dtSSD to float ×10²",
     "noise_ratio": "×noise",
     "held_out_noise_ratio": "held-out ×noise",
+    "worst_clip": "worst clip ×noise",
     "size_mb": "MB",
 }
 """Headings of the columns that LaTeX shows."""
-MAIN_COLUMNS = ("mad", "dtssd", "mad_to_float", "held_out_mad", "held_out_noise_ratio", "size_mb")
+MAIN_COLUMNS = ("held_out_noise_ratio", "worst_clip", "mad_to_float", "mad", "dtssd", "size_mb")
 """Columns that fit into a terminal."""
 _WIDEST_SETTING = 16
 """Characters that those columns leave for a setting."""
@@ -48,7 +46,7 @@ class AverageRow(NamedTuple):
     bits: str
     seeds: int
     means: Mapping[str, float]
-    """Mean of each number of :func:`~ptq4vm.reporting.results.flat_rows`."""
+    """Mean of each number of :meth:`~ptq4vm.reporting.results.ResultRow.numbers`."""
     deviations: Mapping[str, float]
     """Standard deviation of each, with n - 1 in the denominator; empty for one seed."""
     settings: Mapping[str, object] = {}
@@ -66,15 +64,14 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
     settings, clips = differing_settings(groups), label_clips(groups)
     names = _name_groups(groups)
     for group, name, telling, label in zip(groups, names, settings, clips, strict=True):
-        tables = [_numbers_of(run) for run in group]
         coverage = tuple(map(str, group[0].coverage.values()))
-        for index, row in enumerate(group[0].rows):
-            same_row = [table[index] for table in tables]
-            numbers = {
-                key: [float(values[key]) for values in same_row]  # type: ignore[arg-type]
-                for key in same_row[0]
-                if all(isinstance(values.get(key), int | float) for values in same_row)
-            }
+        # Tables compare methods, so a fit shows its last step, even if it has kept its start.
+        tables = [[row for row in run.rows if row is not run.start] for run in group]
+        for seeds in zip(*tables, strict=True):
+            row = seeds[0]
+            by_seed = [_numbers_of(each) for each in seeds]
+            shared = [key for key in by_seed[0] if all(key in values for values in by_seed)]
+            numbers = {key: [float(values[key]) for values in by_seed] for key in shared}
             means = {key: mean(values) for key, values in numbers.items()}
             if row.method == FLOAT:
                 if (label, means) in float_means:
@@ -83,7 +80,7 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
             several = {key: values for key, values in numbers.items() if len(values) > 1}
             deviations = {key: stdev(values) for key, values in several.items()}
             # With `auto`, each seed has its own mixture of bits.
-            is_same = all(run.rows[index].bits == row.bits for run in group)
+            is_same = all(each.bits == row.bits for each in seeds)
             bits = row.bits if is_same else row.bits.partition(" (")[0]
             title = name if group[0].is_fit and row.method != FLOAT else row.name
             own = {} if row.method == FLOAT else telling
@@ -92,12 +89,13 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
     return rows
 
 
-def _numbers_of(run: RunFolder) -> list[dict[str, str | float | None]]:
-    """Return the flat rows of a run, with their differences in multiples of camera noise."""
-    table = flat_rows(run.rows)
-    for values, row in zip(table, run.rows, strict=True):
-        values |= {"noise_ratio": row.noise_ratio, "held_out_noise_ratio": row.held_out_noise_ratio}
-    return table
+def _numbers_of(row: ResultRow) -> dict[str, float]:
+    """Return a row's numbers, with one worst clip: a held-out one, if there are any."""
+    numbers = row.numbers()
+    scored = numbers.pop("worst_noise_ratio", None)
+    if worst := numbers.pop("held_out_worst_noise_ratio", scored):
+        numbers["worst_clip"] = worst
+    return numbers
 
 
 def _name_groups(groups: Sequence[Group]) -> list[str]:
@@ -232,12 +230,8 @@ def _format(row: AverageRow, key: str, decimals: int, sign: str) -> str:
     return f"{text} {sign}{deviation:.{decimals}f}" if deviation else text
 
 
-def write_csv(path: Path, rows: Sequence[AverageRow]) -> None:
-    """Write all numbers without rounding, each with a column ``NAME_std`` if there are seeds.
-
-    Raises:
-        PTQ4VMError: the file can't be written.
-    """
+def csv_table(rows: Sequence[AverageRow]) -> str:
+    """Return all numbers without rounding, each with a column ``NAME_std`` if there are seeds."""
     rows = _without_paths(rows)
     lines = []
     for row in rows:
@@ -262,15 +256,11 @@ def write_csv(path: Path, rows: Sequence[AverageRow]) -> None:
     writer.writerow(map(_csv_cell, names))
     for line in lines:
         writer.writerow(_csv_cell(line.get(name)) for name in names)
-    _write(path, text.getvalue())
+    return text.getvalue()
 
 
-def write_latex(path: Path, rows: Sequence[AverageRow]) -> None:
-    r"""Write a ``tabular`` environment, which needs the package booktabs; to be read by ``\input``.
-
-    Raises:
-        PTQ4VMError: the file can't be written.
-    """
+def latex_table(rows: Sequence[AverageRow]) -> str:
+    """Return a ``tabular`` environment, which needs the package booktabs."""
     rows = _without_paths(rows)
     headings, body = average_cells(rows, sign=r"\pm ")
     names = headings[: headings.index("bits") + 1]
@@ -294,7 +284,7 @@ def write_latex(path: Path, rows: Sequence[AverageRow]) -> None:
         note = rf"\footnotesize {escape_latex(caption)}"
         lines.append(rf"\multicolumn{{{len(headings)}}}{{l}}{{{note}}} \\")
     lines += [r"\end{tabular}", ""]
-    _write(path, "\n".join(lines))
+    return "\n".join(lines)
 
 
 def _csv_cell(value: object) -> object:
@@ -304,8 +294,3 @@ def _csv_cell(value: object) -> object:
 def _without_paths(rows: Sequence[AverageRow]) -> list[AverageRow]:
     shorten = PathShortener(rows)
     return [AverageRow(*map(shorten, row)) for row in rows]
-
-
-def _write(path: Path, text: str) -> None:
-    with atomic_write(path) as part:
-        part.write_text(text, encoding="utf-8", errors="backslashreplace")

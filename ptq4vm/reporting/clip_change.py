@@ -1,6 +1,5 @@
 """How a fit changed the difference to float on a set of clips, and how sure that is."""
 
-from collections.abc import Sequence
 from statistics import geometric_mean
 from typing import NamedTuple
 
@@ -49,14 +48,6 @@ class ClipChange(NamedTuple):
             "" if self.low is None else f" (95% interval {self.low:+.1%} to {self.high:+.1%})"
         )
         return f"{self.mean:+.1%}{interval}, {self.improved} of {self.clips} clips improved"
-
-
-def is_worse(changes: Sequence[ClipChange | None]) -> bool:
-    """Return the verdict on several sets of clips: the last clear change decides."""
-    for change in reversed(changes):
-        if change is not None and (change.is_better or change.is_worse):
-            return change.is_worse
-    return False
 
 
 def compare_clips(

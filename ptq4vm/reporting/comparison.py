@@ -18,20 +18,21 @@ from ptq4vm.reporting.averages import (
     average_cells,
     average_runs,
     captions,
+    csv_table,
+    describe_groups,
+    latex_table,
     settings_cells,
-    write_csv,
-    write_latex,
 )
 from ptq4vm.reporting.coverage import coverage_values
-from ptq4vm.reporting.paired import paired_cells, paired_fits
-from ptq4vm.reporting.repetitions import group_by_settings, is_same_phase, list_caveats
+from ptq4vm.reporting.paired import pair_fits, pair_rows, paired_tables
+from ptq4vm.reporting.private_paths import PathShortener
+from ptq4vm.reporting.repetitions import Group, group_by_settings, is_same_phase, list_caveats
 from ptq4vm.reporting.results import ResultRow, row_values
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, find_runs, read_run, require_finished
 from ptq4vm.reporting.short_settings import join_mappings
 from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, render_cells, table_cells
-from ptq4vm.utils.files import write_json
-from ptq4vm.utils.overwrite import require_not_inputs
+from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
 from ptq4vm.utils.terminal import plain_console
 
 _SIDE_BY_SIDE = 3
@@ -103,6 +104,7 @@ def compare_runs(
     path: str | Path | None = None,
     csv: str | Path | None = None,
     latex: str | Path | None = None,
+    overwrite: bool = False,
 ) -> None:
     """Print the results of runs, and the settings in which they differ.
 
@@ -116,12 +118,15 @@ def compare_runs(
         path: JSON file with all results, settings and records; None for no file.
         csv: CSV file with all means and deviations; None for no file.
         latex: LaTeX file with the table of the scores; None for no file.
+        overwrite: replace these files even if ptq4vm didn't write them.
 
     Raises:
         PTQ4VMError: a run isn't finished, or a file can't be written.
     """
     sources = [f"{run.folder}.json" if run.is_evaluation else run.folder for run in runs]
     require_not_inputs([path, csv, latex], chain.from_iterable(map(run_files, sources)))
+    for output in filter(None, [path, csv, latex]):
+        check_output(Path(output), overwrite)
     for run in runs:
         require_finished(run)
     console = console or plain_console()
@@ -138,9 +143,7 @@ def compare_runs(
         _, notes = settings_cells([row.settings for row in averages])
         for note in notes:
             console.print(note, highlight=False, markup=False, soft_wrap=True)
-        for paired in filter(None, [*map(paired_cells, groups), paired_fits(groups)]):
-            title = "Change in %, paired by seed, with its 95 % confidence interval"
-            render_cells(paired, console, title, names=3)
+    _print_pairs(groups, console)
     for line in captions(averages):
         console.print(line, highlight=False, markup=False, soft_wrap=True)
     for caveat in list_caveats(groups):
@@ -148,11 +151,30 @@ def compare_runs(
 
     if path is not None:
         differing, _ = _compare_settings([group[0] for group in groups])
-        write_json(Path(path), {"runs": [_run_values(run) for run in runs], "differing": differing})
+        content = {"runs": [_run_values(run) for run in runs], "differing": differing}
+        _write(path, json.dumps(PathShortener(content)(content), indent=2) + "\n", overwrite)
     if csv is not None:
-        write_csv(Path(csv), averages)
+        _write(csv, csv_table(averages), overwrite)
     if latex is not None:
-        write_latex(Path(latex), averages)
+        _write(latex, latex_table(averages), overwrite)
+
+
+def _write(path: str | Path, text: str, overwrite: bool) -> None:
+    with recorded_write(Path(path), overwrite) as part:
+        part.write_text(text, encoding="utf-8", errors="backslashreplace")
+
+
+def _print_pairs(groups: Sequence[Group], console: Console) -> None:
+    """Print how each method changes the scores of its baselines, and what has no partner."""
+    pairings, unpaired = pair_fits(groups)
+    for name, group in zip(describe_groups(groups), groups, strict=True):
+        pairings += pair_rows(group, prefix=f"{name}: " if len(groups) > 1 else "")
+    for clips, cells in paired_tables(pairings).items():
+        title = f"Change in % on {clips}, paired by seed (with 95 % interval)"
+        console.print(title, highlight=False, soft_wrap=True)
+        render_cells(cells, console)
+    for line in unpaired:
+        console.print(line, style="yellow", highlight=False, markup=False, soft_wrap=True)
 
 
 def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
@@ -160,7 +182,8 @@ def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
     names = _run_names(runs)
     final_rows = []
     for name, run in zip(names, runs, strict=True):
-        final_rows += [row._replace(name=f"{name}: {row.name}") for row in run.final.values()]
+        rows = run.rows[-1:] if run.is_fit else run.final.values()
+        final_rows += [row._replace(name=f"{name}: {row.name}") for row in rows]
     headings, body = table_cells(final_rows)
     _print_across("Results", headings, body, console)
     differing, settings = _compare_settings(runs)

@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from statistics import mean, stdev
 from typing import Any, NamedTuple
 
 from ptq4vm.reporting.averages import describe_groups
 from ptq4vm.reporting.repetitions import Group, have_same_scoring, is_start_of
-from ptq4vm.reporting.results import ResultRow, scores_of
+from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.tables import NOTHING, Cells
 
 _COLUMNS = {
-    "mad": "MAD",
-    "dtssd": "dtSSD",
-    "mad_to_float": "MAD to float",
-    "dtssd_to_float": "dtSSD to float",
+    "held-out people": {
+        "held_out_noise_ratio": "×noise",
+        "held_out_worst_noise_ratio": "worst clip",
+        "held_out_mad": "MAD to float",
+        "held_out_dtssd": "dtSSD to float",
+    },
+    "evaluation clips": {
+        "noise_ratio": "×noise",
+        "worst_noise_ratio": "worst clip",
+        "mad_to_float": "MAD to float",
+        "dtssd_to_float": "dtSSD to float",
+        "mad": "MAD",
+        "dtssd": "dtSSD",
+    },
 }
+"""Headings by score, for each set of clips. Evaluation clips may show calibration's people."""
 
 
 class Change(NamedTuple):
@@ -31,6 +42,14 @@ class Change(NamedTuple):
     def __str__(self) -> str:
         center, low, high = (f"{100 * share:+z.0f}" for share in self)
         return f"{center} ({low} to {high})"
+
+
+class Pairing(NamedTuple):
+    """A method and its baseline, with a pair of results for each seed that both have."""
+
+    name: str
+    baseline: str
+    pairs: list[tuple[ResultRow, ResultRow]]
 
 
 def paired_change(scores: Sequence[float], baselines: Sequence[float]) -> Change:
@@ -47,20 +66,17 @@ def paired_change(scores: Sequence[float], baselines: Sequence[float]) -> Change
     return Change(math.expm1(center), math.expm1(center - margin), math.expm1(center + margin))
 
 
-def paired_cells(group: Sequence[RunFolder]) -> Cells | None:
-    """Return a table of each method against its baselines; None if there is nothing to pair.
-
-    Args:
-        group: runs that differ only in their seed.
-    """
+def pair_rows(group: Group, prefix: str = "") -> list[Pairing]:
+    """Pair each row with its baselines, in the seeds of a run of `quantize` up to 0.10."""
+    if group[0].is_fit:
+        return []
     rows = group[0].rows
-    body = []
-    for index, row in enumerate(rows if len(group) > 1 else ()):
+    pairings = []
+    for index, row in enumerate(rows):
         for other in _baselines(rows, index, group[0].settings["rows"]):
             pairs = [(run.rows[index], run.rows[other]) for run in group]
-            changes = [_format(pairs, key) for key in _COLUMNS]
-            body.append([row.name, rows[other].name, row.plan, *changes])
-    return (["method", "against", "bits", *_COLUMNS.values()], body) if body else None
+            pairings.append(Pairing(prefix + row.name, rows[other].name, pairs))
+    return pairings
 
 
 def _baselines(
@@ -76,52 +92,90 @@ def _baselines(
     return ([earlier[start]] if start in earlier else []) + siblings[-1:]
 
 
-def paired_fits(groups: Sequence[Group]) -> Cells | None:
-    """Return a table of each fit against its start and the first fit; None without such pairs.
+def pair_fits(groups: Sequence[Group]) -> tuple[list[Pairing], list[str]]:
+    """Pair each fit with its start, and with the first fit.
 
     Args:
         groups: rows of the comparison, each with runs that differ only in their seed.
+
+    Returns:
+        The pairings, and a sentence on each fit that lacks a partner.
     """
     names = describe_groups(groups)
     fits = [(name, group) for name, group in zip(names, groups, strict=True) if group[0].is_fit]
-    body = []
+    pairings, unpaired = [], []
     for name, group in fits:
-        for other_name, other in fits:
-            if other is group or not have_same_scoring(group[0], other[0]):
-                continue
-            pairs = _pair(group, other, lambda run, start: is_start_of(start, run))
-            if not pairs and other is fits[0][1]:
-                pairs = _pair(group, other, _have_same_seed)
-            if len(pairs) > 1:
-                changes = [_format(pairs, key) for key in _COLUMNS]
-                bits = _with_bits(group[0].bits[0], other[0].bits[0])
-                body.append([name, other_name, bits, str(len(pairs)), *changes])
-    return (["fit", "against", "bits", "seeds", *_COLUMNS.values()], body) if body else None
+        start_name, start_group = _find_start(group, fits)
+        first_name, first_group = fits[0]
+        baselines = []
+        if group is not first_group and start_group is not first_group:
+            partners = [_same_seed(fit, first_group) for fit in group]
+            baselines.append((first_name, partners))
+        if start_group or group[0].start:
+            partners = [fit.start or _start_among(fit, start_group) for fit in group]
+            baselines.append((start_name, partners))
+
+        for baseline, partners in baselines:
+            pairs = []
+            for fit, partner in zip(group, partners, strict=True):
+                if partner is None:
+                    reason = "which has no fit of that seed scored on the same clips"
+                    unpaired.append(f"Not paired: {fit.name} against {baseline}, {reason}.")
+                else:
+                    pairs.append((fit.rows[-1], partner))
+            if pairs:
+                pairings.append(Pairing(name, baseline, pairs))
+    return pairings, unpaired
 
 
-def _with_bits(bits: str, baseline: str) -> str:
-    return bits if bits == baseline else f"{bits} against {baseline}"
+def _find_start(group: Group, fits: Sequence[tuple[str, Group]]) -> tuple[str, Group]:
+    """Return the name and the fits of a group's start; no fits if they aren't compared."""
+    for name, others in fits:
+        if any(is_start_of(other, fit) for other in others for fit in group):
+            return name, others
+    return "its start", []
 
 
-def _have_same_seed(run: RunFolder, other: RunFolder) -> bool:
-    seed = run.settings["data"].get("seed")
-    return seed is not None and seed == other.settings["data"].get("seed")
+def _start_among(fit: RunFolder, others: Group) -> ResultRow | None:
+    """Return the result of a fit's start, for a fit that hasn't stored it."""
+    for other in others:
+        if is_start_of(other, fit) and have_same_scoring(fit, other):
+            return other.rows[-1]
+    return None
 
 
-def _pair(
-    fits: Group, baselines: Group, belong: Callable[[RunFolder, RunFolder], bool]
-) -> list[tuple[ResultRow, ResultRow]]:
-    """Return the result of each fit that has a baseline, with the result of that baseline."""
-    pairs = []
-    for fit in fits:
-        if baseline := next((other for other in baselines if belong(fit, other)), None):
-            pairs.append((fit.rows[-1], baseline.rows[-1]))
-    return pairs
+def _same_seed(fit: RunFolder, others: Group) -> ResultRow | None:
+    seed = fit.settings["data"].get("seed")
+    for other in others:
+        if seed == other.settings["data"].get("seed") and have_same_scoring(fit, other):
+            return other.rows[-1]
+    return None
+
+
+def paired_tables(pairings: Sequence[Pairing]) -> dict[str, Cells]:
+    """Return a table of the changes in % for each scored set of clips, held-out people first."""
+    tables = {}
+    for clips, scores in _COLUMNS.items():
+        columns = {}
+        for key, heading in scores.items():
+            changes = [_format(pairing.pairs, key) for pairing in pairings]
+            if any(change != NOTHING for change in changes):
+                columns[heading] = changes
+        body = []
+        for pairing, *changes in zip(pairings, *columns.values(), strict=True):
+            row, baseline = pairing.pairs[0]
+            bits = " against ".join(dict.fromkeys([row.plan, baseline.plan]))
+            body.append([pairing.name, pairing.baseline, bits, str(len(pairing.pairs)), *changes])
+        if columns:
+            tables[clips] = (["method", "against", "bits", "seeds", *columns], body)
+    return tables
 
 
 def _format(pairs: Sequence[tuple[ResultRow, ResultRow]], key: str) -> str:
-    scores = [dict(scores_of(row).logged()).get(key, 0.0) for row, _ in pairs]
-    baselines = [dict(scores_of(row).logged()).get(key, 0.0) for _, row in pairs]
+    scores = [row.numbers().get(key, 0.0) for row, _ in pairs]
+    baselines = [row.numbers().get(key, 0.0) for _, row in pairs]
     if min(*scores, *baselines) <= 0:  # not measured
         return NOTHING
+    if len(pairs) == 1:
+        return f"{100 * (scores[0] / baselines[0] - 1):+z.0f}"
     return str(paired_change(scores, baselines))

@@ -242,6 +242,11 @@ def list_caveats(groups: Sequence[Group]) -> list[str]:
         )
     for number, group in enumerate(groups):
         caveats += _shared_starts(group)
+        if kept := [run.name for run in group if run.record.get("kept_start")]:
+            caveats.append(
+                f"The tables show the last step of {', '.join(kept)}. The model file holds the "
+                "start, which is closer to float."
+            )
         for earlier in groups[:number]:
             twins = [run for run in earlier if _seed_key(run) == _seed_key(group[0])]
             if twins and is_same_experiment(group[0], twins[0]):

@@ -6,7 +6,6 @@ import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
@@ -14,6 +13,7 @@ from typing_extensions import TypedDict
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, read_stored
+from ptq4vm.model_files import megabytes
 from ptq4vm.utils.files import parsed, write_json
 
 if TYPE_CHECKING:  # results are read without torch
@@ -24,6 +24,8 @@ FORMAT_VERSION = 2
 """Format of tables and of scores."""
 FLOAT = "float"
 """Method of the reference row."""
+START = "start"
+"""Method of the row of the model that a fit started from."""
 _ORDER = ("mad", "mse", "grad", "conn", "dtssd")
 """Metrics against the true alpha, in the order of tables."""
 
@@ -41,7 +43,7 @@ class Cost(NamedTuple):
     """Cost of a network and of its quantization; None where unknown."""
 
     size_mb: float | None = None
-    """Size of the weights in 10⁶ bytes."""
+    """Size of the model's file in 10⁶ bytes. A float model without one counts 4 bytes a weight."""
     bit_operations: float | None = None
     """Σ MACs × weight bits × activation bits for one frame."""
     effective_flops: float | None = None
@@ -52,11 +54,13 @@ class Cost(NamedTuple):
     """Time of the fit."""
 
     @classmethod
-    def of(cls, network: NetworkCost | NetworkFacts, **usage: float | None) -> Self:
-        """Return the cost of a network, whose operations are in 10⁹, and of its fit."""
+    def of(
+        cls, network: NetworkCost | NetworkFacts, file: Path | None = None, **usage: float | None
+    ) -> Self:
+        """Return the cost of a network, whose operations are in 10⁹, of its file and of its fit."""
         flops = network.effective_flops
         return cls(
-            size_mb=network.size_mb,
+            size_mb=network.size_mb if file is None else megabytes(file),
             bit_operations=network.bit_operations * 1e9,
             effective_flops=None if flops is None else flops * 1e9,
             **usage,
@@ -90,6 +94,16 @@ class ResultRow(NamedTuple):
     """Difference in multiples of camera noise. Not stored: it follows from the values by frame."""
     held_out_noise_ratio: float | None = None
     """The same on held-out people."""
+    worst_noise_ratio: float | None = None
+    """Largest such difference of an evaluation clip."""
+    held_out_worst_noise_ratio: float | None = None
+    """The same among the held-out people."""
+
+    def numbers(self) -> dict[str, float]:
+        """Return the known scores by their logged names, the costs and the multiples of noise."""
+        ratios = {name: x for name, x in self._asdict().items() if name.endswith("noise_ratio")}
+        numbers = {**dict(scores_of(self).logged()), **self.cost._asdict(), **ratios}
+        return {name: value for name, value in numbers.items() if value is not None}
 
 
 def fidelity_of(metrics: Mapping[str, float]) -> Fidelity | None:
@@ -227,25 +241,6 @@ class Scores(NamedTuple):
 def scores_of(row: ResultRow) -> Scores:
     """Return the scores of a row."""
     return Scores(row.metrics, row.fidelity, row.held_out)
-
-
-def flat_rows(rows: Sequence[ResultRow]) -> list[dict[str, str | float | None]]:
-    """Return rows as flat dictionaries of the same keys, for tables that are sorted or plotted.
-
-    Scores have the names of :meth:`Scores.logged`, costs those of :class:`Cost`. Numbers that no
-    row has are left out.
-    """
-    numbers = [{**dict(scores_of(row).logged()), **row.cost._asdict()} for row in rows]
-    names = [name for name in dict.fromkeys(chain(*numbers)) if _is_known(name, numbers)]
-    flat = []
-    for row, values in zip(rows, numbers, strict=True):
-        about = {"name": row.name, "bits": row.bits, "placement": row.placement}
-        flat.append({**about, **{name: values.get(name) for name in names}})
-    return flat
-
-
-def _is_known(name: str, rows: Sequence[Mapping[str, float | None]]) -> bool:
-    return any(row.get(name) is not None for row in rows)
 
 
 def write_scores(path: Path, scores: Scores, network: str) -> None:

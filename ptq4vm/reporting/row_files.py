@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import read_stored, upgrade
-from ptq4vm.reporting.results import FLOAT, is_timing, read_speeds
+from ptq4vm.reporting.results import FLOAT, START, is_timing, read_speeds
 from ptq4vm.reporting.run_folder import METRICS, SPEED, RunFolder
 from ptq4vm.reporting.run_folder import values_by_frame as values_by_frame
 from ptq4vm.utils.files import parse_number, read_json, write_json
@@ -51,7 +51,7 @@ def row_files(run: RunFolder) -> list[RowFiles]:
     """
     files = []
     for row in run.rows:
-        is_listed = row.plan in run.bits and row.method in run.methods
+        is_listed = row.plan in run.bits and (row.method in run.methods or row is run.start)
         if not is_listed and row.method != FLOAT:
             raise PTQ4VMError(
                 f"{run.folder / METRICS} is damaged: the run has no row {row.name!r}. Remove the "
@@ -75,8 +75,9 @@ def read_losses(row: RowFiles) -> Losses | None:
     from ptq4vm.video.images import natural_key
 
     losses = Losses(row, {}, {}, [], {})
-    # The log of a row of `quantize`, or of a fit.
-    logs = [*row.stem.glob("version_*/metrics.csv"), *row.stem.parent.glob("metrics.csv")]
+    logs = list(row.stem.glob("version_*/metrics.csv"))  # of a row of `quantize`
+    if row.stem.name != START:
+        logs += row.stem.parent.glob("metrics.csv")  # of a fit
     for path in sorted(logs, key=lambda log: natural_key(log.parent)):
         try:
             with path.open(newline="") as file:

@@ -34,11 +34,11 @@ from typing_extensions import TypedDict
 from ptq4vm import __version__
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import read_stored, upgrade
-from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT
-from ptq4vm.reporting.camera_noise import noise_ratio
+from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT, megabytes
+from ptq4vm.reporting.camera_noise import noise_ratio, worst_first
 from ptq4vm.reporting.cells import escape_csv, unescape_csv
 from ptq4vm.reporting.coverage import SCORED, read_coverage
-from ptq4vm.reporting.results import ResultRow, Scores, read_rows, read_scores
+from ptq4vm.reporting.results import START, ResultRow, Scores, read_rows, read_scores
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.files import atomic_write, read_json, validate, write_json
@@ -133,7 +133,9 @@ class Record(TypedDict, total=False):
     chosen: dict[str, Any]
     """Values that a fit has chosen for the settings that were left out."""
     better_start: str
-    """Model that a fit started from, if that is clearly closer to float."""
+    """In fits up to 0.10: the model that a fit started from, if that is clearly closer to float."""
+    kept_start: bool
+    """Whether a fit's model file holds its start, which was closer to float than the last step."""
     result_rows: dict[str, str]
     """Key of the row whose model is a run's result, by bits. Without it, that is the last row."""
     changes: dict[str, dict[str, Any]]
@@ -229,8 +231,15 @@ class RunFolder:
         return list(self.settings["rows"])
 
     @property
+    def start(self) -> ResultRow | None:
+        """Row of the model that a fit started from; None if the fit hasn't stored one."""
+        return next((row for row in self.rows if self.is_fit and row.method == START), None)
+
+    @property
     def final(self) -> dict[str, ResultRow]:
         """Row of the resulting model for each of the bits: the last, unless its start is better."""
+        if self.record.get("kept_start") and self.start is not None:
+            return {self.start.plan: self.start}
         chosen = self.record.get("result_rows", {})
         rows = [row for row in self.rows if row.plan]
         return {row.plan: row for row in rows if chosen.get(row.plan, row.method) == row.method}
@@ -292,7 +301,16 @@ def read_run(folder: str | Path) -> RunFolder:
     noise = read_scores(folder / NOISE) if (folder / NOISE).is_file() else None
     run = RunFolder(folder, settings, read_record(folder), table, noise)
     rows = [with_noise_ratios(row, run.row_path(row), folder / NOISE) for row in table]
+    rows = [_with_file_size(row, run) for row in rows]
     return replace(run, rows=tuple(rows), coverage=_find_coverage(run) if rows else {})
+
+
+def _with_file_size(row: ResultRow, run: RunFolder) -> ResultRow:
+    """Return a row with the size of its model file. Versions up to 0.10 stored bits × weights."""
+    file = run.checkpoint(row.plan) if run.is_fit else Path(f"{run.row_path(row)}.safetensors")
+    if not row.plan or not file.is_file():
+        return row
+    return row._replace(cost=row.cost._replace(size_mb=megabytes(file)))
 
 
 def _find_coverage(run: RunFolder) -> dict[str, Coverage]:
@@ -311,11 +329,13 @@ def with_noise_ratios(row: ResultRow, path: Path, noise: Path) -> ResultRow:
     """Return a row with its difference in multiples of camera noise, from the files of both."""
     if not row.plan.isidentifier() or not row.method.isidentifier():  # the float model
         return row
-    scored, held_out = (
-        noise_ratio(values_by_frame(path, suffix), values_by_frame(noise, suffix))
-        for suffix in (FRAMES, HELD_OUT_FRAMES)
-    )
-    return row._replace(noise_ratio=scored, held_out_noise_ratio=held_out)
+    ratios: dict[str, Any] = {}
+    for prefix, suffix in (("", FRAMES), ("held_out_", HELD_OUT_FRAMES)):
+        errors, by_noise = values_by_frame(path, suffix), values_by_frame(noise, suffix)
+        worst = max(worst_first(errors, by_noise).values(), default=0.0)
+        ratios[f"{prefix}noise_ratio"] = noise_ratio(errors, by_noise)
+        ratios[f"{prefix}worst_noise_ratio"] = worst or None
+    return row._replace(**ratios)
 
 
 def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, list[float]]]:
@@ -330,7 +350,10 @@ def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, lis
 
 
 def write_roles(folder: Path, root: Path, roles: Roles) -> None:
-    """Write the role of each file below the data's root; nothing for data without files."""
+    """Write the role of each file, without absolute paths; nothing for data without files.
+
+    The settings must be in the folder already.
+    """
     if not roles:
         return
     is_large = len(roles) > _LISTED_FILES
@@ -340,6 +363,7 @@ def write_roles(folder: Path, root: Path, roles: Roles) -> None:
             rows[place] = next(iter(files.values()))
         else:
             rows |= {place / name: role for name, role in files.items()}
+    bases = [root, *_other_bases(folder)]
     with (
         atomic_write(folder / ROLES) as part,
         part.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file,
@@ -347,7 +371,8 @@ def write_roles(folder: Path, root: Path, roles: Roles) -> None:
         table = csv.writer(file)
         table.writerow(["file", "role", "reason"])
         for path, role in sorted(rows.items()):
-            name = path.relative_to(root) if root in path.parents else path
+            base = next((base for base in bases if base in path.parents), path.parent)
+            name = path.relative_to(base)
             table.writerow(map(escape_csv, [name.as_posix(), *role]))
 
 
@@ -358,7 +383,21 @@ def read_calibration_files(folder: Path) -> set[Path]:
     root = Path(read_run_settings(folder)["data"]["root"])
     with (folder / ROLES).open(encoding="utf-8", newline="") as file:
         names = [row["file"] for row in csv.DictReader(file) if row["role"] == "calibration"]
-    return {root / unescape_csv(name) for name in names} if root.is_dir() else {root}
+    if not root.is_dir():
+        return {root}
+    bases = [root, *_other_bases(folder)]
+    return {base / unescape_csv(name) for base in bases for name in names}
+
+
+def _other_bases(folder: Path) -> list[Path]:
+    """Return the parents of the folders that a run's data settings name outside of its root."""
+    data: Mapping[str, Any] = read_run_settings(folder)["data"]
+    values = [data["evaluation"]]
+    for source in data.get("sources", ()):
+        values += source.values() if isinstance(source, dict) else ()
+    root = Path(data["root"])
+    paths = [root / value for value in values if isinstance(value, str)]
+    return [path.parent for path in paths if not path.is_relative_to(root)]
 
 
 def is_run(folder: Path) -> bool:

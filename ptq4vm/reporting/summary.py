@@ -20,7 +20,7 @@ from ptq4vm.reporting.row_files import read_latencies, values_by_frame
 from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
 from ptq4vm.reporting.verdict import describe_verdict, read_verdict
-from ptq4vm.video.folders import is_video
+from ptq4vm.video.listing import is_video
 
 if TYPE_CHECKING:  # run folders are read without torch
     from ptq4vm.types import Speed
@@ -143,7 +143,7 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
     ratios = rank_clips(run, row)
     if any(name.startswith("builtin_") for name in ratios):
         scored += ", made from one built-in photograph"
-        if sum(other.plan == row.plan for other in run.rows) > 1:
+        if not run.is_fit and sum(other.plan == row.plan for other in run.rows) > 1:
             scored += ", which is too little to rank the methods"
     if times is None:
         figure = "not measured" if mad is None else f"{format_number(mad / 10)} % of alpha"
@@ -200,6 +200,8 @@ def _changes(run: RunFolder) -> list[Fact]:
 
 def _no_gain(run: RunFolder, row: ResultRow) -> list[Fact]:
     """Say so if fine-tuning hasn't improved the model that it started from."""
+    if run.record.get("kept_start"):
+        return [Fact("no gain", "the model is the start of this fit", "it is closer to float")]
     if run.record.get("better_start"):
         detail = f"this fit made it worse; its own model is {run.checkpoint(row.plan).name}"
         return [Fact("no gain", "keep the original model", detail)]
@@ -241,7 +243,7 @@ def summary_lines(run: RunFolder) -> list[str]:
             lines.append(f"model       {run.folder / bits.lower()}")
         for fact in facts:
             detail = f" ({fact.detail})" if fact.detail else ""
-            lines.append(f"{fact.name:12}{fact.figure}{detail}")
+            lines.append(f"{fact.name:11} {fact.figure}{detail}")
     lines += [f"scored      {coverage}" for coverage in run.coverage.values()]
     if verdict := read_verdict(run.folder / run.bits[0].lower()):
         lines.append(f"            the exported model on {describe_verdict(verdict)}")

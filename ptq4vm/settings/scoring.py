@@ -21,6 +21,7 @@ FLOAT_ALPHA = "float_alpha"
 """Key of the float model's mean alpha in the per-frame scores."""
 LEAST_ALPHA = 2e-4
 """Minimum mean alpha of a frame that shows a person: about 20 x 20 pixels in 1920 x 1080."""
+_RESOLUTIONS = {"lr": "low", "hr": "high"}
 _HR_ABOVE = 1024
 """Longer side of a frame in pixels above which the protocol is ``hr``, unless another is given."""
 
@@ -79,7 +80,7 @@ class Coverage(NamedTuple):
             ends = dict.fromkeys(f"{ratio:.3g}" for ratio in (self.ratios[0], self.ratios[-1]))
             parts.append(f"downsample ratio {' to '.join(ends)}")
         if self.protocol is not None:
-            parts.append(f"protocol {self.protocol}")
+            parts.append(f"{_RESOLUTIONS[self.protocol]}-resolution protocol")
         line = f"{self.name}: {', '.join(parts)}"
         if self.calibrated:
             line += f"; includes {_count(self.calibrated, None, 'calibration clip')}"

@@ -79,13 +79,17 @@ def run_runs(folder: Path) -> None:
 
 @command
 def run_compare(
-    *runs: Path, json: Path | None = None, csv: Path | None = None, latex: Path | None = None
+    *runs: Path,
+    json: Path | None = None,
+    csv: Path | None = None,
+    latex: Path | None = None,
+    overwrite: bool = False,
 ) -> None:
     """Compare finished runs, or results of `evaluate`, in one table.
 
     Runs that differ only in their seed count as one, with mean and standard deviation. The table
     shows the settings that differ between rows, and says if they were scored on different clips.
-    Fits are paired by seed with the fit that they started from, and with the first fit.
+    Fits are paired by seed with their start and with the first fit, on held-out people first.
 
     Args:
         runs: run folders, folders of fits, folders with several of them, or JSON files of
@@ -93,12 +97,13 @@ def run_compare(
         json: write all results and settings to this file
         csv: write the means and deviations to this file
         latex: write the table to this file, for \\input in a paper
+        overwrite: replace these files even if ptq4vm didn't write them
     """
     require_not_inputs([json, csv, latex], chain.from_iterable(map(run_files, runs)))
     finished, others = _read_runs([path for path in runs if not path.is_file()])
     files = dict.fromkeys(path for path in runs if path.is_file())
     evaluations = [result for path in files for result in read_evaluations(path)]
-    compare_runs([*finished, *evaluations], console, json, csv, latex)
+    compare_runs([*finished, *evaluations], console, json, csv, latex, overwrite)
     for run in others:
         if not any(_has_resumed(other, run) for other in finished):
             state = "has no scores" if run.record.get("finished") else "is unfinished"

@@ -27,7 +27,7 @@ from ptq4vm.quantizers import QConfig
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.progress import print_notes
 
-Places = str | Path | Sequence[str | Path]
+SearchPaths = str | Path | Sequence[str | Path]
 """A quantized checkpoint or a folder of fits, or several of them."""
 
 
@@ -82,7 +82,7 @@ def describe_newer(start: Path, newest: Path) -> str:
     return f"{text}. To start from that model, give its path."
 
 
-def latest_checkpoint(path: Places | None, seed: Seed | None = None) -> Path:
+def latest_checkpoint(path: SearchPaths | None, seed: Seed | None = None) -> Path:
     """Return the best-matching quantized checkpoint in fit folders; a file is returned as is.
 
     Raises:
@@ -129,13 +129,6 @@ def copy_initial_model(path: Path, target: Path) -> None:
         shutil.copyfile(path, part)
 
 
-def initial_bits(path: Path) -> str:
-    """Return the bit widths of an initial model, such as ``W8A8``."""
-    if path.suffix == ".ckpt":
-        return load_initial_model(path)[1].bits
-    return str(read_header(path)["qconfig"]["bits"])
-
-
 def is_solved(path: Path) -> bool:
     """Return whether the weights of an initial model come from the GPTQ solver."""
     if path.suffix != ".ckpt":
@@ -180,7 +173,7 @@ def with_start(fit: Any, start: str | Path | None) -> Any:
     return in_memory(content)
 
 
-def find_start(folder: Places, resumed: Mapping[str, Any]) -> Path | None:
+def find_start(folder: SearchPaths, resumed: Mapping[str, Any]) -> Path | None:
     """Search fit folders for the model that an interrupted fit started from.
 
     That model is no longer the newest if block reconstruction has run again since.
@@ -240,7 +233,7 @@ def load_slim_of(teacher: MattingModel, path: Path) -> MattingModel:
     return slim
 
 
-def list_checkpoints(places: Places) -> list[Path]:
+def list_checkpoints(places: SearchPaths) -> list[Path]:
     """Return the quantized checkpoints under these paths, newest first."""
     checkpoints = []
     for place in _as_paths(places):
@@ -251,5 +244,5 @@ def list_checkpoints(places: Places) -> list[Path]:
     return newest_first(checkpoints)
 
 
-def _as_paths(places: Places) -> list[Path]:
+def _as_paths(places: SearchPaths) -> list[Path]:
     return [Path(places)] if isinstance(places, str | Path) else [Path(place) for place in places]

@@ -1,13 +1,19 @@
-"""Progress bars of a fit: Lightning's TQDM bar, with the name of the block."""
+"""What the terminal shows during a fit: the block, the time left, and no needless warnings."""
 
+import sys
+import time
+from contextlib import ExitStack
 from typing import Any
 
 import lightning.pytorch as L
+import torch
 from lightning.pytorch.callbacks import RichProgressBar, TQDMProgressBar
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.phases.fitting.trainer_checks import max_epochs
-from ptq4vm.utils.progress import Bar, WorkBar
+from ptq4vm.utils.progress import LINE_SECONDS, Bar, WorkBar
+from ptq4vm.utils.quiet import ignore_expected_warnings
+from ptq4vm.utils.terminal import plain_console
 
 
 class FitProgressBar(TQDMProgressBar):
@@ -22,13 +28,7 @@ class FitProgressBar(TQDMProgressBar):
     def on_train_epoch_start(self, trainer: L.Trainer, *_: Any) -> None:
         """Label the bar, such as ``block 3/24 backbone.features.2``."""
         super().on_train_epoch_start(trainer)
-        phase, epochs = trainer.lightning_module, max_epochs(trainer)
-        label = f"{getattr(phase, 'epoch_is', 'epoch')} {trainer.current_epoch + 1}"
-        if epochs > 0:
-            label += f"/{epochs}"
-        if name := getattr(getattr(phase, "block", None), "name", None):
-            label += f" {name}"
-        self.train_progress_bar.set_description(label)
+        self.train_progress_bar.set_description(_label(trainer))
 
     def get_metrics(self, trainer: L.Trainer, pl_module: L.LightningModule) -> dict[str, Any]:
         """Leave out the logger's version, to make room for the label."""
@@ -37,18 +37,58 @@ class FitProgressBar(TQDMProgressBar):
         return metrics
 
 
+class FitProgress(L.Callback):
+    """Adds the time left for all steps to any bar, and hides warnings that don't apply."""
+
+    def __init__(self) -> None:
+        self._quiet = ExitStack()
+
+    def setup(self, *_: Any, **__: Any) -> None:  # noqa: D102
+        self._quiet.enter_context(ignore_expected_warnings())
+
+    def teardown(self, *_: Any, **__: Any) -> None:  # noqa: D102
+        self._quiet.close()
+
+    on_exception = teardown
+
+    def on_train_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
+        self._began = self._printed = time.monotonic()
+        self._first_step = trainer.global_step  # not 0 in a resumed fit
+
+    def on_train_batch_end(self, trainer: L.Trainer, pl_module: Any, *_: Any) -> None:
+        """Estimate the time left from the mean time of a step, with its share of validation."""
+        bar, steps = trainer.progress_bar_callback, trainer.global_step - self._first_step
+        if bar is None or steps == 0:
+            return
+        steps_left = trainer.estimated_stepping_batches - trainer.global_step
+        if steps_left < 0:  # the loader has no length
+            return
+        now = time.monotonic()
+        minutes = steps_left * (now - self._began) / steps / 60
+        pl_module.log("minutes left", torch.tensor(minutes), prog_bar=True, logger=False)
+        # Without a terminal, Rich's bar prints nothing until the fit ends.
+        is_silent = isinstance(bar, RichProgressBar) and bar.is_enabled and not sys.stdout.isatty()
+        if is_silent and now - self._printed >= LINE_SECONDS:
+            self._printed = now
+            plain_console().print(f"{_label(trainer)}: about {minutes:.1f} minutes left")
+
+
+def _label(trainer: L.Trainer) -> str:
+    phase, epochs = trainer.lightning_module, max_epochs(trainer)
+    label = f"{getattr(phase, 'epoch_is', 'epoch')} {trainer.current_epoch + 1}"
+    if epochs > 0:
+        label += f"/{epochs}"
+    if name := getattr(getattr(phase, "block", None), "name", None):
+        label += f" {name}"
+    return label
+
+
 class _DataBar(WorkBar):
     """The bar that a Trainer lends to its datamodule, unlike a callback of the user."""
 
 
 def show_progress_(trainer: L.Trainer, data: VideoMattingDataModule | None) -> None:
-    """Replace Lightning's default bar, and give the datamodule a bar if the trainer has one.
-
-    The default, Rich's bar, prints nothing into a log until the fit ends.
-    """
+    """Give the datamodule a bar if the trainer has one."""
     bar = trainer.progress_bar_callback
-    if type(bar) is RichProgressBar and vars(bar) == vars(RichProgressBar()):
-        callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-        callbacks[callbacks.index(bar)] = FitProgressBar()
     if data is not None and (data.progress is None or isinstance(data.progress, _DataBar)):
         data.progress = None if bar is None else _DataBar(transient=True)

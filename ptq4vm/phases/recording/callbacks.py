@@ -1,58 +1,63 @@
-"""Gives a Trainer the callbacks that record a fit, where it has none of their kind."""
+"""Gives a Trainer the callbacks that record a fit, and leaves the user's own in place."""
+
+from collections.abc import Mapping
+from typing import Any
 
 import lightning.pytorch as L
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import Checkpoint, ProgressBar, RichModelSummary
 
 from ptq4vm.phases.callbacks import CalibrationHistograms, default_picture_callbacks
+from ptq4vm.phases.fitting.progress import FitProgress, FitProgressBar, show_progress_
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
+from ptq4vm.phases.loggers import drop_anonymous, reopen_wandb_run
+from ptq4vm.phases.recording.last_checkpoint import LastCheckpoint, add_last_checkpoint_
 from ptq4vm.phases.recording.record import FitRecord
 from ptq4vm.phases.recording.summary import FitSummary
-
-_LAST = {"filename": "last", "enable_version_counter": False, "save_on_train_epoch_end": True}
-
-
-class LastCheckpoint(ModelCheckpoint):
-    """Writes ``last.ckpt`` next to the user's own checkpoints, which need another state key."""
+from ptq4vm.utils import distributed
 
 
-def add_recording_(trainer: L.Trainer, summary: FitSummary | None = None) -> FitRecord:
+def command_callbacks(options: Mapping[str, Any]) -> list[L.Callback]:
+    """Return a command's checkpoint and bar, so that a Trainer with these options adds none.
+
+    Once a Trainer exists, nothing tells Lightning's default callbacks from the user's.
+    """
+    given = options.get("callbacks") or []
+    given = given if isinstance(given, list) else [given]
+    kinds = (
+        ("enable_checkpointing", Checkpoint, LastCheckpoint),
+        ("enable_progress_bar", ProgressBar, FitProgressBar),
+    )
+    callbacks: list[L.Callback] = []
+    for option, kind, ours in kinds:
+        is_off = options.get(option) is False or options.get("barebones")
+        if not is_off and not any(isinstance(callback, kind) for callback in given):
+            callbacks.append(ours())
+    return callbacks
+
+
+def begin_recording_(trainer: L.Trainer, phase: Any) -> None:
+    """Add the missing callbacks, and claim the folder of a fit; for ``configure_callbacks``."""
+    record = add_recording_(trainer)
+    drop_anonymous(trainer.loggers)
+    reopen_wandb_run(trainer.loggers)
+    if phase.is_fitting and not is_fast_dev_run(trainer) and distributed.is_main_process():
+        record.claim(trainer, phase)
+    show_progress_(trainer, phase.matting_data)
+
+
+def add_recording_(trainer: L.Trainer) -> FitRecord:
     """Add the missing callbacks to a trainer, and return its record.
 
     Callbacks that ``configure_callbacks`` returns would replace the user's, so this edits the list.
     """
     callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
     callbacks += default_picture_callbacks(trainer)
-    for callback in (CalibrationHistograms(), FitRecord(), summary or FitSummary()):
+    for callback in (CalibrationHistograms(), FitProgress(), FitRecord(), FitSummary()):
         if not any(isinstance(listed, type(callback)) for listed in callbacks):
             callbacks.append(callback)
-    _add_last_checkpoint_(trainer)
+    add_last_checkpoint_(trainer)
+    # At its default depth, Lightning's table has one row, which counts the roundings as weights.
+    callbacks[:] = [x for x in callbacks if type(x) is not RichModelSummary or x._max_depth != 1]
     # The record goes first, so that other callbacks find the final model in their teardown.
     callbacks.sort(key=lambda callback: not isinstance(callback, FitRecord))
     return callbacks[0]  # type: ignore[return-value]
-
-
-def _add_last_checkpoint_(trainer: L.Trainer) -> None:
-    """Write ``last.ckpt`` after each epoch, unless checkpoints are turned off."""
-    callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-    savers = [callback for callback in callbacks if isinstance(callback, ModelCheckpoint)]
-    has_last = any(saver.filename == "last" or saver.save_last for saver in savers)
-    if has_last or not trainer.checkpoint_callbacks or is_fast_dev_run(trainer):
-        return
-    if len(savers) == 1 and _is_default(savers[0]):
-        callbacks[callbacks.index(savers[0])] = ModelCheckpoint(**_LAST)  # type: ignore[arg-type]
-    else:
-        callbacks.append(LastCheckpoint(**_LAST))  # type: ignore[arg-type]
-
-
-def _is_default(saver: ModelCheckpoint) -> bool:
-    """Return whether this is the callback that Lightning adds, which keeps only the last epoch."""
-    default = ModelCheckpoint()
-    names = (
-        "state_key",
-        "dirpath",
-        "filename",
-        "save_top_k",
-        "save_weights_only",
-        "save_on_exception",
-    )
-    return all(getattr(saver, name) == getattr(default, name) for name in names)

@@ -1,5 +1,6 @@
 """Claims the folder of a new fit, so that fits that start together never share one."""
 
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from copy import copy
@@ -11,10 +12,18 @@ from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.model_files import START_CHECKPOINT
 from ptq4vm.reporting.run_folder import METRICS, NOISE, RECORD, ROLES, SHEET, Record, read_record
 from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
+
+
+def require_local(path: str | Path | None, option: str) -> None:
+    """Refuse a URL, which would silently become a local folder such as ``s3:``."""
+    if re.match(r"[A-Za-z][\w+]+:[/\\]", str(path)):
+        raise PTQ4VMError(
+            f"{option} is the URL {path}, but a fit writes only to local or mounted folders. Name "
+            "such a folder, and upload it afterwards."
+        )
 
 
 def claim_folder(trainer: L.Trainer) -> Path:
@@ -24,6 +33,7 @@ def claim_folder(trainer: L.Trainer) -> Path:
     folder. Other loggers, such as W&B, have no such folder, so the fit gets the next free version
     number. The folder is created immediately, so that a concurrent fit takes the next number.
     """
+    require_local(trainer.default_root_dir, "default_root_dir")
     _claim_version(trainer)
     logger = _folder_logger(trainer)
     folder = _new_version(trainer.default_root_dir) if logger is None else Path(logger.log_dir)
@@ -39,7 +49,7 @@ def avoid_finished(folder: Path) -> Path:
     """
     record = read_if_intact(folder)
     if "settings" not in record:
-        files = [folder / name for name in (RECORD, METRICS, NOISE, ROLES, SHEET, START_CHECKPOINT)]
+        files = [folder / name for name in (RECORD, METRICS, NOISE, ROLES, SHEET)]
         require_replaceable(files, lambda _: False)
     if not record.get("finished") or not Path(record.get("model", "")).is_file():
         return folder

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import lightning.pytorch as L
-from lightning.pytorch.callbacks import ModelCheckpoint
 from PIL import Image
 
 from ptq4vm.data import VideoMattingDataModule
@@ -17,21 +16,27 @@ from ptq4vm.data.coverage import cost_on
 from ptq4vm.data.sources.roles import fingerprint_files
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import bits_label, read_header
-from ptq4vm.model_files import START_CHECKPOINT, original_model
+from ptq4vm.model_files import original_model
 from ptq4vm.models import weights_checksum
-from ptq4vm.phases.fitting.folding import ReportingCallback
-from ptq4vm.phases.fitting.initial_model import copy_initial_model, sweep_trial
+from ptq4vm.phases.fitting.initial_model import sweep_trial
 from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
+from ptq4vm.phases.fitting.workers import ReportingCallback
 from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
-from ptq4vm.phases.recording.folder import avoid_finished, claim_folder, read_if_intact
+from ptq4vm.phases.recording.folder import (
+    avoid_finished,
+    claim_folder,
+    read_if_intact,
+    require_local,
+)
+from ptq4vm.phases.recording.last_checkpoint import direct_checkpoints_
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.recording.scoring import describe_scoring, score_fit
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.coverage import coverage_values
 from ptq4vm.reporting.repetitions import without_seed
-from ptq4vm.reporting.results import FLOAT, Scores, row_values, write_scores
+from ptq4vm.reporting.results import FLOAT, START, Scores, row_values, write_scores
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import (
     FRAMES,
@@ -58,6 +63,7 @@ if TYPE_CHECKING:
 
 _ROW = "fit"
 """Method name of a fit's row in the results table."""
+_DEFAULT_LOG_INTERVAL = 50
 _CUSTOM_LOADER_SETTINGS = {
     "root": "",
     "size": (0, 0),
@@ -111,18 +117,20 @@ class FitRecord(ReportingCallback):
         self.scores = parsed(scores, FitScores | None, expected, "A process", "Fit again.")
 
     def claim(self, trainer: L.Trainer, phase: PTQPhase) -> Path:
-        """Create the folder of the next fit, and name its W&B run; in the main process only.
+        """Create the folder of the next fit, and start its W&B run; in the main process only.
 
         This must happen before Lightning's setup, in which the loggers take their folders.
         """
         if self._claimed is None:
+            require_local(trainer.default_root_dir, "default_root_dir")
+            require_local(phase.output, "output")
+            require_local(self.folder, "The folder of FitRecord")
             self._claimed = avoid_finished(Path(self.folder or claim_folder(trainer)))
             title, kind = _title(phase, trainer), type(phase).__name__
             name_wandb_run(trainer.loggers, f"{title}/{self._claimed.name}", title, kind)
-            resumed = (
-                read_if_intact(Path(trainer.ckpt_path).parent.parent) if trainer.ckpt_path else {}
-            )
-            continue_wandb_run(trainer.loggers, resumed.get("wandb_run"))
+            resumed = Path(trainer.ckpt_path).parent.parent if trainer.ckpt_path else None
+            earlier = {} if resumed is None else read_if_intact(resumed)
+            continue_wandb_run(trainer.loggers, earlier.get("wandb_run"))
         return self._claimed
 
     def setup(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
@@ -132,14 +140,17 @@ class FitRecord(ReportingCallback):
         folder = distributed.broadcast_from_main(self.claim, trainer, pl_module)
         self.folder, self.scores, self._claimed = folder, None, None
         pl_module.use_folder(folder)
-        for callback in trainer.checkpoint_callbacks:
-            if isinstance(callback, ModelCheckpoint) and callback.dirpath is None:
-                callback.dirpath = str(folder / "checkpoints")
+        direct_checkpoints_(trainer, folder)
 
     def on_fit_start(self, trainer: L.Trainer, pl_module: Any) -> None:
         """Write the settings."""
         if self.folder is not None and trainer.is_global_zero and not is_fast_dev_run(trainer):
             _begin_record(Path(self.folder), pl_module, trainer, self._began, self.facts)
+
+    def on_train_start(self, trainer: L.Trainer, pl_module: Any) -> None:
+        """Log every step if Lightning's default interval would skip whole epochs."""
+        if trainer.num_training_batches < trainer.log_every_n_steps == _DEFAULT_LOG_INTERVAL:
+            trainer.log_every_n_steps = 1
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Score the model that was written, and mark the fit as finished."""
@@ -151,16 +162,23 @@ class FitRecord(ReportingCallback):
         if stage != "fit" or self.folder is None or is_fast_dev_run(trainer):
             return
         folder = Path(self.folder)
+        if trainer.is_global_zero and pl_module.qconfig is not None:
+            # Read it now: scoring may put the start into this file.
+            record_facts(folder, {"made": read_header(pl_module.output)["made"]})
         if trainer.limit_val_batches and pl_module.matting_data is not None:
             self.scores = score_fit(trainer, pl_module)
         if not trainer.is_global_zero:
             return
         if self.scores is not None:
+            values = self.scores.logged()
+            # Fits may share a logger, and the next one logs `result/...` too.
+            results = [name for name in values if name.startswith("result/")]
+            values |= {f"{pl_module.log_name}/{name}": values[name] for name in results}
             for logger in trainer.loggers:
-                logger.log_metrics(self.scores.logged(), step=trainer.global_step)
+                logger.log_metrics(values, step=trainer.global_step)
                 logger.save()  # Lightning has flushed it for the last time
             _write_scores(folder, pl_module, trainer, self.scores, self._coverage)
-        _record_model(folder, pl_module, trainer, self.scores)
+        _record_end(folder, pl_module, self.scores)
 
 
 def describe_fit(
@@ -178,6 +196,8 @@ def describe_fit(
     # These are stored only if they aren't the defaults.
     if phase.scoring != "float":
         fingerprint["scoring"] = phase.scoring
+    if phase.checkpoint is not None and not phase.keep_better_start:
+        fingerprint["keep_better_start"] = False
     if not isinstance(trainer.limit_val_batches, float) or trainer.limit_val_batches != 1:
         fingerprint["limit_val_batches"] = trainer.limit_val_batches
     clips = _CUSTOM_LOADER_SETTINGS if data is None else data.settings()
@@ -199,9 +219,10 @@ def describe_fit(
 def describe_files(data: VideoMattingDataModule) -> dict[str, str]:
     """Return fingerprints of the files that calibration draws from, and of all files in use."""
     roles, calibration = data.roles(), ("calibration", "background")
+    sizes = fingerprint_files(roles, data.root, (*calibration, "held out", "true alpha"))
     return {
         "calibration_files": fingerprint_files(roles, data.root, calibration),
-        "files": fingerprint_files(roles, data.root, (*calibration, "held out", "true alpha")),
+        "files": short_hash({"sizes": sizes, "scored": data._prepared.evaluation_content}),
     }
 
 
@@ -233,8 +254,9 @@ def _begin_record(
         facts |= describe_files(data)
         with atomic_write(folder / SHEET) as part:
             Image.fromarray(data.calibration_set.sheet()).save(part, "JPEG", quality=85)
-        write_roles(folder, data.root, data.roles())
     record_start(folder, as_json(facts), began)
+    if data is not None:
+        write_roles(folder, data.root, data.roles())
     if start is not None and trainer.enable_autolog_hparams:  # type: ignore[attr-defined]
         for logger in trainer.loggers:
             logger.log_hyperparams({"start": {name: start[name] for name in ("model", "seed")}})
@@ -264,12 +286,14 @@ def _write_scores(
     scores: FitScores,
     coverage: Mapping[str, Coverage],
 ) -> None:
-    """Write per-frame scores, and ``metrics.json`` with rows for the float model and the fit."""
+    """Write per-frame scores, and ``metrics.json`` with rows for float, the start and the fit."""
     write_scores(folder / NOISE, scores.noise, weights_checksum(phase.teacher))
+    models = {_ROW: "result"} if scores.start is None else {START: "start", _ROW: scores.trained}
     for suffix, per_frame in ((FRAMES, scores.per_frame), (HELD_OUT_FRAMES, scores.held_out)):
         if per_frame:
             write_sorted_json((folder / NOISE).with_suffix(suffix), per_frame["noise"])
-            write_sorted_json(folder / f"{_ROW}{suffix}", per_frame["result"])
+            for method, model in models.items():
+                write_sorted_json(folder / f"{method}{suffix}", per_frame[model])
     clips = phase.calibration.evaluation_set
     float_row = ResultRow(
         name=FLOAT,
@@ -282,40 +306,37 @@ def _write_scores(
     )
     cost = cost_on(clips, phase.network)
     qconfig = phase.qconfig
-    row = ResultRow(
-        name=_title(phase, trainer),
-        bits=phase.model_bits if qconfig is None else bits_label(qconfig, cost),
-        placement="" if qconfig is None else qconfig.placement,
-        metrics=scores.result.metrics,
-        cost=Cost.of(cost),
-        fidelity=scores.result.fidelity,
-        held_out=scores.result.held_out,
-        method=_ROW,
-        plan=phase.model_bits,
-    )
+    rows = [float_row]
+    for method, model in models.items():
+        metrics, fidelity, held_out = getattr(scores, model)
+        row = ResultRow(
+            name=_title(phase, trainer) if method == _ROW else "its start",
+            bits=phase.model_bits if qconfig is None else bits_label(qconfig, cost),
+            placement="" if qconfig is None else qconfig.placement,
+            metrics=metrics,
+            cost=Cost.of(cost, phase.output),
+            fidelity=fidelity,
+            held_out=held_out,
+            method=method,
+            plan=phase.model_bits,
+        )
+        rows.append(row)
     meta = {"scoring": phase.scoring, **coverage_values(coverage)}
-    write_metrics(folder / METRICS, [float_row, row], meta)
+    write_metrics(folder / METRICS, rows, meta)
 
 
-def _record_model(
-    folder: Path, phase: PTQPhase, trainer: L.Trainer, scores: FitScores | None
-) -> None:
-    """Mark the fit as finished, and record the provenance of its model."""
-    provenance = None
-    if phase.writes(trainer) and phase.output and phase.qconfig is not None:
-        provenance = read_header(phase.output)["made"]
-    facts: dict[str, Any] = {"made": provenance, "model": str(Path(phase.output or "").resolve())}
+def _record_end(folder: Path, phase: PTQPhase, scores: FitScores | None) -> None:
+    """Mark the fit as finished, and record its model and what was scored."""
+    facts: dict[str, Any] = {"model": str(Path(phase.output or "").resolve())}
     if scores is not None and phase.fit_clips is not None:
         facts["scored_clips"] = phase.fit_clips.evaluation.fingerprint()
         if phase.fit_clips.held_out is not None:
             facts["held_out_clips"] = phase.fit_clips.held_out.fingerprint()
     if scores is not None and (changes := scores.clip_changes()):
         facts["changes"] = {name: change._asdict() for name, change in changes.items()}
-    if scores is not None and scores.got_worse:
-        # The copy moves with the folder, and outlives the original.
-        copy_initial_model(Path(phase.hparams["checkpoint"]), folder / START_CHECKPOINT)
-        facts["better_start"] = phase.hparams["checkpoint"]
-    elif "better_start" in read_record(folder):  # the verdict of an earlier fit in this folder
+    if phase.checkpoint is not None:
+        facts["kept_start"] = phase.kept_start
+    if "better_start" in read_record(folder):  # the verdict of an old fit in this folder
         facts["better_start"] = ""
     record_facts(folder, {**facts, "finished": now()})
 

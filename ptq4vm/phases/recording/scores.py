@@ -1,7 +1,8 @@
 """Compare the scores of a fit's result with its initial model and with the noise floor."""
 
+import math
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from ptq4vm.reporting.camera_noise import (
     PerFrameScores,
@@ -9,7 +10,7 @@ from ptq4vm.reporting.camera_noise import (
     noise_ratio,
     worst_first,
 )
-from ptq4vm.reporting.clip_change import SETS, ClipChange, compare_clips, is_worse
+from ptq4vm.reporting.clip_change import SETS, ClipChange, compare_clips
 from ptq4vm.reporting.results import Scores
 from ptq4vm.reporting.tables import format_number, ratio
 
@@ -21,12 +22,31 @@ class FitScores(NamedTuple):
     noise: Scores
     """Scores of the float model on frames with camera noise."""
     result: Scores
+    """Scores of the model that the fit has written."""
     start: Scores | None = None
     """Scores of the quantized model that the fit started from, if there is one."""
     per_frame: Mapping[str, PerFrameScores] = {}
     """Scores per clip and frame, keyed by the field names above."""
     held_out: Mapping[str, PerFrameScores] = {}
     """Per-frame scores on the held-out videos; empty if they are the evaluation clips."""
+    last: Scores | None = None
+    """Scores of the fit's last step, if the result is the start instead."""
+
+    @property
+    def trained(self) -> str:
+        """Field name of the model after the fit's last step."""
+        return "result" if self.last is None else "last"
+
+    def with_start_as_result(self) -> Self:
+        """Return the scores of a fit that keeps its start."""
+        per_frame, held_out = (
+            {**models, "last": models["result"], "result": models["start"]} if models else {}
+            for models in (self.per_frame, self.held_out)
+        )
+        result = self.start or self.result
+        return self._replace(
+            result=result, last=self.result, per_frame=per_frame, held_out=held_out
+        )
 
     def noise_ratio(self, model: str = "result") -> float | None:
         """Return the error of ``result`` or ``start`` as a multiple of the noise floor."""
@@ -38,53 +58,57 @@ class FitScores(NamedTuple):
         return per_frame.get(model, {}), per_frame.get("noise", {})
 
     def worst_first(self) -> list[str]:
-        """Return the held-out clip names, sorted by the result's error, largest first."""
-        return list(worst_first(*self._held_out_scores("result")))
+        """Return the held-out clip names, sorted by the last step's error, largest first."""
+        return list(worst_first(*self._held_out_scores(self.trained)))
 
     def change(self) -> float | None:
-        """Return the result's error divided by the initial model's error; None if unknown."""
+        """Return the last step's error divided by the initial model's error; None if unknown."""
         after, before = (
-            noise_ratio(*self._held_out_scores(model)) for model in ("result", "start")
+            noise_ratio(*self._held_out_scores(model)) for model in (self.trained, "start")
         )
         return ratio(after, before) or self._mad_change()  # use MAD if noise has no effect
 
     def _mad_change(self) -> float | None:
         if self.start is None:
             return None
-        if self.result.held_out and self.start.held_out:
-            return ratio(self.result.held_out.mad, self.start.held_out.mad)
-        return ratio(_mad(self.result), _mad(self.start))
+        trained = self.last or self.result
+        if trained.held_out and self.start.held_out:
+            return ratio(trained.held_out.mad, self.start.held_out.mad)
+        return ratio(_mad(trained), _mad(self.start))
 
     def clip_changes(self) -> dict[str, ClipChange]:
         """Return the change from the initial model on ``evaluation`` and ``held_out`` clips."""
         changes = {}
         for name, scores in (("evaluation", self.per_frame), ("held_out", self.held_out)):
-            result, start, noise = (scores.get(model, {}) for model in ("result", "start", "noise"))
+            result, start, noise = (scores.get(x, {}) for x in (self.trained, "start", "noise"))
             if (change := compare_clips(result, start, noise)) is not None:
                 changes[name] = change
         return changes
 
     @property
     def got_worse(self) -> bool:
-        """Whether an interval shows that the initial model is better; held-out people go first."""
-        return is_worse(list(self.clip_changes().values()))
+        """Whether the initial model is closer to float on the held-out clips."""
+        has_diverged = self.start is not None and not math.isfinite(_mad(self.result) or 0.0)
+        return has_diverged or (self.change() or 1.0) > 1
 
     def times_noise(self, scores: Scores) -> float | None:
         """Divide a model's mean error by the mean noise floor. Hard clips dominate this ratio."""
         return ratio(_mad(scores), _mad(self.noise))
 
     def logged(self) -> dict[str, float]:
-        """Return the metrics to log for the result and the initial model."""
+        """Return the metrics to log. ``result`` is the written model, ``last`` the last step."""
+        models = {"result": "result"}
+        if self.start is not None:
+            models |= {"start": "start", "last": self.trained}
         values: dict[str, float] = {}
-        for group, scores in (("start", self.start), ("result", self.result)):
-            if scores is None:
-                continue
+        for group, model in models.items():
+            scores = getattr(self, model)
             values |= {f"{group}/{name}": value for name, value in scores.logged()}
             if (times := self.times_noise(scores)) is not None:
                 values[f"{group}/times_noise"] = times
-            if (times := self.noise_ratio(group)) is not None:
+            if (times := self.noise_ratio(model)) is not None:
                 values[f"{group}/noise_ratio"] = times
-            if self.held_out and (times := noise_ratio(*self._held_out_scores(group))) is not None:
+            if self.held_out and (times := noise_ratio(*self._held_out_scores(model))) is not None:
                 values[f"{group}/held_out_noise_ratio"] = times
         for clips, change in self.clip_changes().items():
             for name, value in change._asdict().items():
@@ -99,14 +123,21 @@ class FitScores(NamedTuple):
         if sum(times > 0 for times in ratios.values()) > 1:
             name, times = next(iter(ratios.items()))
             lines.append(f"worst clip       {format_number(times)} times camera noise, in {name}")
-        fog = fog_without_people(self.per_frame.get("result", {}), self.per_frame.get("noise", {}))
-        for name, alpha in fog.items():
-            lines.append(f"fog              {alpha:.2f} ×10⁻³ in {name}, which shows no person")
+        if any(ratios.values()):
+            lines.append(f"{'':17}Below 1 is good: invisible noise then changes alpha more.")
+        errors = self.per_frame.get("result", {})
+        for name, alpha in fog_without_people(errors, self.per_frame.get("noise", {})).items():
+            lines.append(f"fog              MAD {alpha:.2f} in {name}, which shows no person")
         if self.start is None:
             return lines
-        lines.append(f"before this fit  {self._difference('start')}")
+
+        if self.last is not None:
+            lines.append("no gain          the model is the start, which is closer to float")
+            lines.append(f"last step        {self._difference('last')}")
+        else:
+            lines.append(f"before this fit  {self._difference('start')}")
         changes = self.clip_changes()
-        for clips, found in changes.items():
+        for clips, found in reversed(changes.items()):
             lines.append(f"{SETS[clips]:17}{found.evidence}: {found.conclusion}")
         if not changes:
             return [*lines, "No clip can tell whether the model improved."]
@@ -120,7 +151,7 @@ class FitScores(NamedTuple):
         compared = "" if times is None else f", {format_number(times)} times camera noise"
         if self.held_out and (times := noise_ratio(*self._held_out_scores(model))) is not None:
             compared += f"; on held-out people {format_number(times)} times"
-        return f"{_mad(scores):.2f} ×10⁻³{compared}"
+        return f"{_mad(scores):.2f} (×10³){compared}"
 
 
 def _mad(scores: Scores) -> float | None:

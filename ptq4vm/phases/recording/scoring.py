@@ -18,7 +18,7 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
-from ptq4vm.phases.fitting.initial_model import load_initial_model
+from ptq4vm.phases.fitting.initial_model import copy_initial_model, load_initial_model
 from ptq4vm.phases.fitting.matting_module import FloatMattes, MattingModule, NoisyFrames
 from ptq4vm.phases.fitting.pictures import (
     PANELS,
@@ -56,7 +56,10 @@ _TITLES = {
 
 
 def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
-    """Score the model that a fit has saved, and log pictures. All ranks must call this."""
+    """Score the model that a fit has saved, and log pictures. All ranks must call this.
+
+    If the phase's initial model is better, it replaces the saved one, unless the phase forbids it.
+    """
     is_shown = trainer.is_global_zero and trainer.progress_bar_callback is not None
     with WorkBar(console=plain_console(), disable=not is_shown, transient=True) as bar:
         scorer = _Scorer(trainer, phase, bar)
@@ -70,7 +73,11 @@ def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
     phase.network.to(phase.device)
     means = {name: mean_scores(per_frame[name], held_out.get(name, {})) for name in per_frame}
     scores = FitScores(**means, per_frame=per_frame, held_out=held_out)
-    _log_pictures(trainer, scores.worst_first(), scorer.modules["result"].pictures or {})
+    if phase.keep_better_start and scores.got_worse:
+        distributed.run_on_main(copy_initial_model, phase.checkpoint, phase.output)
+        phase.restore_start()
+        scores = scores.with_start_as_result()
+    _log_pictures(trainer, scores, scorer.modules["result"].pictures or {})
     return scores
 
 
@@ -100,13 +107,15 @@ def describe_scoring(trainer: L.Trainer, phase: PTQPhase, stage: str) -> dict[st
     }
 
 
-def _log_pictures(trainer: L.Trainer, ranked: list[str], pictures: dict[str, bytes]) -> None:
+def _log_pictures(trainer: L.Trainer, scores: FitScores, pictures: dict[str, bytes]) -> None:
+    """Log the worst, the median and the best clip of the fit's last step."""
+    ranked = scores.worst_first()
     if not ranked:
         return
     shown = {ranked[-1]: "best", ranked[len(ranked) // 2]: "median", ranked[0]: "worst"}
     pictures = distributed.merge({name: pictures[name] for name in shown.keys() & pictures.keys()})
     for name, jpeg in pictures.items() if trainer.is_global_zero else ():
-        key = f"result/alpha/{shown[name]}"
+        key = f"{scores.trained}/alpha/{shown[name]}"
         picture, caption = decode_picture(jpeg), f"{name}: {PANELS}"
         log_picture(picture_loggers(trainer), key, picture, last_step(trainer), caption)
 

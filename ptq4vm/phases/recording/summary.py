@@ -7,7 +7,7 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from ptq4vm.model_files import CONFIG
+from ptq4vm.model_files import CONFIG, megabytes
 from ptq4vm.models.registry import callers_models, origin_of
 from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
@@ -15,6 +15,7 @@ from ptq4vm.phases.recording.record import FitRecord
 from ptq4vm.reporting.advice import export_command, fit_model, matte_command, network_option
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
 from ptq4vm.reporting.run_folder import read_run
+from ptq4vm.reporting.tables import format_number
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.terminal import format_command, plain_console
 
@@ -50,11 +51,13 @@ class FitSummary(L.Callback):
             return
         kind = "slim" if pl_module.qconfig is None else "quantized"
         scores, files = [], [f"{kind + ' model':17}{pl_module.output}"]
+        files.append(f"file size        {format_number(megabytes(pl_module.output))} MB")
         files += [f"checkpoint       {path}" for path in saved_checkpoints(trainer)]
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, FitRecord) and callback.folder is not None:
                 run = read_run(callback.folder)
-                scores = [f"bits             {row.bits}" for row in run.final.values()]
+                target = f", for {run.target}" if run.target else ""
+                scores = [f"bits             {row.bits}{target}" for row in run.final.values()]
                 scores += [] if callback.scores is None else callback.scores.lines()
         if (run.folder / CONFIG).is_file():
             files.append(f"configuration    {run.folder / CONFIG}")
@@ -62,17 +65,18 @@ class FitSummary(L.Callback):
         # No command can open a network that only this process knows.
         needs_python = self.in_python and name in callers_models() and origin_of(name) is None
         usage = matte_command("VIDEO", fit_model(run), pl_module.network.mask, network_option(run))
-        got_worse = bool(run.record.get("better_start"))
+        if pl_module.keep_better_start and not scores:
+            scores = ["not compared     with the start, since this fit has no clips to score"]
         if needs_python:
-            model = fit_model(run) if got_worse else pl_module.output
-            usage = f"ptq4vm.load_model({str(model)!r})"
+            model = f"ptq4vm.load_model({str(pl_module.output)!r})"
+            files.append(f"for an app       ptq4vm.export({model}, HEIGHT, WIDTH, 'model.onnx')")
+            usage = model
         else:
             if scores:
                 report = format_command("ptq4vm", "report", run.folder, *network_option(run))
                 files.append(f"for a report     {report}")
             files.append(f"for an app       {export_command(run)}")
-        advice = "Use the model that this fit started from" if got_worse else "To use the model"
-        lines = [*scores, *files, f"{advice}: {usage}"]
+        lines = [*scores, *files, f"To use the model: {usage}"]
         plain_console().print("\n".join(lines), soft_wrap=True)
 
     def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: Any) -> None:

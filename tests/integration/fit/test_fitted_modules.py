@@ -64,8 +64,9 @@ def make_phase(name, data):
         return make_biq(rounding="codes", affine_lr=0.01)
     if name == "slim":
         return SlimModule(crop=32)
-    average = 0.5 if name == "averaged" else 0.0
-    return GACModule(write_start(data), lr=0.02, weight_lr=0.02, average=average)
+    average = 0.0 if name == "gac" else 0.5
+    settings = {"lr": 0.02, "weight_lr": 0.02, "average": average}
+    return GACModule(write_start(data), keep_better_start=name == "worse", **settings)
 
 
 def fit(phase, data, **options):
@@ -126,12 +127,14 @@ def fit_in_two_processes(name, strategy, cache):
     data = make_data(cache, steps_per_epoch=2, **clips)
     phase = make_phase(name, data)
     _, record = fit(phase, data, devices=2, strategy=strategy)
+    assert phase.kept_start == (name == "worse")
     assert weights_checksum(phase.network) == weights_checksum(load_model(phase.output))
     assert score(phase, data) == pytest.approx(record.scores.result.fidelity.mad, rel=1e-4)
 
 
 @pytest.mark.parametrize(("name", "strategy"), [
-    ("biq", "ddp_notebook"), ("averaged", "ddp_notebook"), stress("slim", "ddp_notebook"),
+    ("biq", "ddp_notebook"), ("averaged", "ddp_notebook"), ("worse", "ddp_notebook"),
+    stress("slim", "ddp_notebook"),
     stress("biq", "ddp_spawn"),
 ])  # fmt: skip
 def test_the_module_of_a_notebook_becomes_the_written_model(name, strategy, cache, tmp_path):
@@ -208,7 +211,7 @@ def test_a_network_that_cannot_be_copied_is_written_before_the_error(start, data
 
 
 def test_gac_warns_of_raft_without_a_flow_term(start, monkeypatch):
-    monkeypatch.setattr("ptq4vm.phases.fitting.phase_state.create_flow", lambda *_: None)
+    monkeypatch.setattr("ptq4vm.phases.base.create_flow", lambda *_: None)
     with pytest.warns(UserWarning, match="flow_weight 0"):
         GACModule(start, flow="raft", flow_weights=Path("raft.pth"), flow_weight=0.0)
 

@@ -161,27 +161,6 @@ def test_scores_and_pictures_are_of_the_written_model_on_held_out_people(process
     assert list(folder.glob("val/alpha/held_out/*.png"))
 
 
-def test_a_fit_that_got_worse_names_its_start_also_in_its_report(capsys):
-    assert execute(BIQ, *DATA) == 0
-    assert execute(GAC, *DATA, "--model.lr=1", "--model.output=elsewhere.safetensors") == 0
-    start = str(folder_of("gac_ofa_w4a4") / "start.safetensors")
-    assert (
-        Path(start).read_bytes() == (folder_of("biq_w4a4") / "quantized.safetensors").read_bytes()
-    )
-    said = capsys.readouterr().out
-    assert start in said.splitlines()[-1]
-    evidence = re.search("held-out people  (.* clips improved): worse", said)[1]
-    (low,) = curve("gac_ofa_w4a4", "change/held_out/low")
-    assert f"interval {low:+.1%}" in evidence
-    assert execute("report runs/gac_ofa_w4a4") == 0
-    assert "no frames" not in capsys.readouterr().out
-    page = (folder_of("gac_ofa_w4a4") / "report.html").read_text()
-    assert f"{start} --alpha" in page
-    assert evidence in page
-    assert "held_out/clip" in page
-    assert re.search("<title>[^<]*gac_ofa_w4a4/version_0", page)
-
-
 class FirstFrames(VideoMattingDataModule):
     def val_dataloader(self):
         return torch.utils.data.DataLoader(

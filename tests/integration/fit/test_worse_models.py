@@ -1,22 +1,23 @@
-"""A folder gives GAC's start if GAC made the model worse."""
+"""The model of a GAC fit is its start if GAC made it worse."""
 
+import csv
 import json
 import shutil
 from pathlib import Path
 
 import cv2
+import lightning.pytorch as L
 import numpy as np
 import pytest
 import tiny
-from jobs import execute, flags, make_data, quantize
+from jobs import execute, flags, make_data
 
 from ptq4vm import load_model
 from ptq4vm.data import Auto
 from ptq4vm.errors import ModelError
-from ptq4vm.model_files import find_checkpoint, find_fitted
+from ptq4vm.model_files import find_checkpoint
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import GACModule
-from ptq4vm.pipeline import Method
 from ptq4vm.reporting import read_run
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -59,49 +60,54 @@ def edit_record(folder, **facts):
     path.write_text(json.dumps(json.loads(path.read_text()) | facts))
 
 
-def test_a_moved_folder_gives_its_start_although_the_original_is_gone(fits, moved):
-    edit_record(moved, better_start=str(moved / "gone.safetensors"))
+def test_the_one_model_file_holds_the_start_and_the_record_both_scores(fits, moved):
+    (model,) = moved.rglob("*.safetensors")
+    assert model.read_bytes() == (fits / START).read_bytes()
+    run = read_run(moved / FIT)
+    _, start, last = run.rows
+    assert run.record["made"]["phase"] == "gac"
+    assert run.final == {"W8A8": start}
+    assert start.fidelity == read_run((fits / START).parent).rows[-1].fidelity
+    assert last.fidelity.mad > 2 * start.fidelity.mad
+    assert start.cost.size_mb == model.stat().st_size / 1e6
+
+
+def test_compare_shows_what_gac_did_and_the_report_what_the_file_holds(moved, capsys):
+    _, start, last = read_run(moved / FIT).rows
+    assert execute("compare", moved, "--csv", moved / "table.csv") == 0
+    said = capsys.readouterr().out
+    assert f"{100 * (last.noise_ratio / start.noise_ratio - 1):+.0f}" in said
+    assert "holds the start" in said
+    with (moved / "table.csv").open() as file:
+        assert [float(row["mad_to_float"]) for row in csv.DictReader(file)] == [
+            0,
+            last.fidelity.mad,
+        ]
+    assert execute("report", moved) == 0
+    assert "no frames" not in capsys.readouterr().out
+    page = (moved / FIT / "report.html").read_text()
+    assert "the model is the start of this fit" in page
+    assert f"{start.noise_ratio:.2f} times its effect" in page
+
+
+@pytest.mark.parametrize("keep_better_start", [True, False])
+def test_a_script_gets_the_start_even_on_one_clip(fits, tmp_path, capsys, keep_better_start):
+    data = make_data(fits / "cache", root=fits / "data", source=Auto(), steps_per_epoch=2)
+    gac = GACModule(fits / START, lr=1.0, keep_better_start=keep_better_start)
+    L.Trainer(accelerator="cpu", max_epochs=1, default_root_dir=tmp_path).fit(gac, data)
+    assert (checksum(gac.output) == checksum(fits / START)) == keep_better_start
+    assert ("the model is the start" in capsys.readouterr().out) == keep_better_start
+    assert weights_checksum(gac.network) == checksum(gac.output) == checksum(tmp_path)
+
+
+def test_a_folder_of_an_old_fit_gives_its_better_start(fits, moved):
+    copy = Path(shutil.copy(fits / START, moved / FIT / "start.safetensors"))
+    edit_record(moved, kept_start=False, better_start=str(fits / START))
     with pytest.warns(UserWarning, match="worse"):
-        assert checksum(moved) == checksum(fits / START)
-    own = moved / FIT / "quantized.safetensors"
-    assert checksum(own) != checksum(fits / START)
-    assert find_fitted(moved) == own
-    assert GACModule(moved).checkpoint.read_bytes() == (fits / START).read_bytes()
-    assert GACModule(own).checkpoint == own
-
-
-def test_a_folder_without_a_copy_needs_its_unchanged_start(fits, moved):
-    copy = (moved / FIT / "start.safetensors").rename(moved.with_name("later.safetensors"))
+        assert find_checkpoint(moved) == GACModule(moved).checkpoint == copy
+    copy = copy.rename(moved.with_name("later.safetensors"))
     assert find_checkpoint(moved) == fits / START
     for start in (copy, moved / "gone.safetensors"):
         edit_record(moved, better_start=str(start))
         with pytest.raises(ModelError, match=start.name):
             find_checkpoint(moved)
-
-
-def test_evaluate_scores_the_fit_itself(fits, moved):
-    scores = []
-    for model in (moved, moved / FIT / "quantized.safetensors"):
-        out = moved.with_name(f"{len(scores)}.json")
-        assert execute("evaluate", model, "--data", fits / "data/held_out/c", "--json", out) == 0
-        scores.append(out.read_text())
-    assert all(checksum(moved / FIT / "quantized.safetensors") in text for text in scores)
-
-
-@pytest.mark.usefixtures("_no_report", "_coarse_ranges")
-@pytest.mark.parametrize(("clips", "is_given"), [(6, False), (1, True)])
-def test_a_run_ends_with_the_start_of_a_worse_row(fits, tmp_path, clips, is_given):
-    first = Method("First", checkpoint=fits / START) if is_given else Method("First")
-    rows = {"first": first, "gac": Method("GAC", start="first")}
-    gac = {"lr": 1.0, "truth_weight": 0.0, "teacher_weight": 1.0}
-    sizes = SIZES | {"eval_clips": clips}
-    data = make_data(fits / "cache", root=fits / "data", source=Auto(), **sizes)
-    settings = {"qconfig": load_model(fits / START).qconfig, "block_steps": 1, "gac_epochs": 1}
-    weights = str(fits / "tiny.pth")
-    result = quantize(data, tmp_path, "tiny", weights, rows=rows, gac=gac, **settings)
-    _, start, worse = result.rows
-    assert worse.fidelity.mad > 2 * start.fidelity.mad
-    assert checksum(tmp_path) == checksum(tmp_path / "w8a8/first.safetensors")
-    assert checksum(tmp_path) != checksum(tmp_path / "w8a8/gac.safetensors")
-    assert read_run(tmp_path).final["W8A8"].name == "First"
-    assert "GAC made it worse" in str(result)

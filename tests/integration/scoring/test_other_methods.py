@@ -38,7 +38,7 @@ def test_mattes_are_scored_as_they_are(level, value, scoring):
     scores = evaluated("mattes", "data", f"--scoring {scoring}")
     expected = np.mean([np.abs(alpha(t) / 255 - value) for t in range(3)])
     assert scores["rows"][0]["metrics"]["mad"] == pytest.approx(1e3 * expected, rel=1e-5)
-    assert scores["meta"]["scored"]["text"].endswith("6 frames, 48×32, protocol lr")
+    assert scores["meta"]["scored"]["text"].endswith("6 frames, 48×32, low-resolution protocol")
 
 
 @pytest.mark.parametrize("written", ["", "--suite rvm_lr"])

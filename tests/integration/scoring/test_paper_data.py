@@ -49,7 +49,8 @@ def test_our_fits_say_that_they_score_eight_frames(capsys):
     write_training_data()
     write_test_set("data/evaluation/videomatte_512x288", frames=10)
     assert execute(f"{FIT} --data.root data --data.source.photographs false", *SMALL) == 0
-    line = "videomatte_512x288: 2 clips, 16 of 20 frames, 48×32, downsample ratio 1, protocol lr"
+    line = "videomatte_512x288: 2 clips, 16 of 20 frames, 48×32, downsample ratio 1"
+    line += ", low-resolution protocol"
     assert line in capsys.readouterr().out
     assert execute("compare runs --latex table.tex --csv table.csv") == 0
     assert f"Scored on {line}." in capsys.readouterr().out

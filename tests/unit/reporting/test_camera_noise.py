@@ -27,9 +27,9 @@ def test_each_clip_with_a_person_counts_alike():
 def test_a_fit_prints_the_score_and_the_fog_and_logs_both_ratios():
     result, noise = (Scores({}, Fidelity(mad, 0.0), None) for mad in (1.0, 4.0))
     scores = FitScores(noise, noise, result, per_frame={"result": ERRORS, "noise": NOISE})
-    difference, worst, fog = scores.lines()
+    difference, worst, _, fog = scores.lines()
     assert "8.00 times" in worst
     assert "2.00 times camera noise" in difference
-    assert "0.25 ×10⁻³ in room" in fog
+    assert "0.25 in room" in fog
     assert scores.logged()["result/noise_ratio"] == pytest.approx(2)
     assert scores.logged()["result/times_noise"] == 0.25

@@ -5,7 +5,7 @@ import pytest
 from scipy.stats import ttest_rel
 
 from ptq4vm.reporting import Fidelity, ResultRow
-from ptq4vm.reporting.paired import paired_cells, paired_change
+from ptq4vm.reporting.paired import pair_rows, paired_change, paired_tables
 from ptq4vm.reporting.run_folder import RunFolder
 
 
@@ -27,11 +27,12 @@ def make_run(difficulty):
 
 
 def test_a_method_is_compared_with_its_start_and_its_sibling():
-    headings, body = paired_cells([make_run(1.0), make_run(5.0)])
+    headings, body = paired_tables(pair_rows([make_run(1.0), make_run(5.0)]))["evaluation clips"]
     column = headings.index("MAD to float")
     assert [(cells[0], cells[1], cells[column]) for cells in body] == [
         ("gac", "biq", "-20 (-20 to -20)"),
         ("ofa", "biq", "-60 (-60 to -60)"),
         ("ofa", "gac", "-50 (-50 to -50)"),
     ]
-    assert paired_cells([make_run(1.0)]) is None
+    _, body = paired_tables(pair_rows([make_run(1.0)]))["evaluation clips"]
+    assert [cells[column] for cells in body] == ["-20", "-60", "-50"]

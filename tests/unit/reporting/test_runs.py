@@ -71,7 +71,7 @@ def test_comparison_as_a_user_calls_it(tmp_path, capsys):
     runs = [str(write_run(tmp_path / where / "run")) for where in ("a", "b")]
     assert cli.main(["compare", *runs, "--json", str(tmp_path / "both.json")]) == 0
     content = json.loads((tmp_path / "both.json").read_text())
-    assert [run["folder"] for run in content["runs"]] == runs
+    assert [run["folder"] for run in content["runs"]] == ["a/run", "b/run"]
     assert content["runs"][0]["final"]["W4A8"]["metrics"]["mad"] == 9.0
     assert content["differing"] == []
     assert cli.main(["runs", str(tmp_path)]) == 0

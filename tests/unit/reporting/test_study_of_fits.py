@@ -1,14 +1,19 @@
 """`compare` on fits with several seeds, classes and starts."""
 
+import csv
+
 import numpy as np
+import pytest
 from folders import write
 from jobs import execute
 from scipy.stats import ttest_rel
 
+from ptq4vm.data.sources.roles import Roles
 from ptq4vm.errors import flat_settings
-from ptq4vm.reporting import Fidelity, ResultRow, read_run, write_metrics
-from ptq4vm.reporting.paired import paired_fits
+from ptq4vm.reporting import Cost, Fidelity, ResultRow, read_run, write_metrics
+from ptq4vm.reporting.paired import pair_fits, paired_tables
 from ptq4vm.reporting.repetitions import differing_settings, group_by_settings
+from ptq4vm.reporting.run_folder import read_calibration_files, read_record, write_roles
 
 BIQ, GAC = "BlockReconstructionModule", "GACModule"
 LAYERS = {f"layer.{number}": "W8A8" for number in range(60)}
@@ -59,7 +64,9 @@ def test_fits_are_paired_with_their_start_and_the_first_row(tmp_path, capsys):
     other = [write_fit(tmp_path / "other", n, mad, lr=2) for n, mad in enumerate(mads["other"])]
     tuned = [write_fit(tmp_path / "tuned", n, mad, other[n]) for n, mad in enumerate(mads["tuned"])]
     lone = write_fit(tmp_path / "other", 7, 100.0, lr=2)
-    headings, body = paired_fits(grouped(*first, lone, *other[::-1], *tuned))
+    pairings, (unpaired,) = pair_fits(grouped(*first, lone, *other[::-1], *tuned))
+    assert "other/version_7" in unpaired
+    headings, body = paired_tables(pairings)["evaluation clips"]
     column = headings.index("MAD to float")
     pairs = [("other", "first"), ("tuned", "first"), ("tuned", "other")]
     expected = [(fit, base, "3", t_test(mads[fit], mads[base])) for fit, base in pairs]
@@ -70,11 +77,72 @@ def test_fits_are_paired_with_their_start_and_the_first_row(tmp_path, capsys):
     assert f"class={BIQ}, lr=2" in text
 
 
-def test_fits_of_other_clips_or_seeds_are_not_paired(tmp_path):
+def test_every_fit_without_a_partner_is_named(tmp_path):
     first = [write_fit(tmp_path / "first", seed) for seed in (0, 1)]
     later = [write_fit(tmp_path / "later", seed, lr=2) for seed in (1, 2)]
     moved = [write_fit(tmp_path / "moved", seed, record={"scored_clips": "b"}) for seed in (0, 1)]
-    assert paired_fits(grouped(*first, *later, *moved)) is None
+    (pairing,), unpaired = pair_fits(grouped(*first, *later, *moved))
+    assert (pairing.name, len(pairing.pairs)) == ("later", 1)
+    names = [line.split()[2] for line in unpaired]
+    assert names == ["later/version_2", "moved/version_0", "moved/version_1"]
+
+
+def write_errors(folder, name, evaluation, held_out):
+    for suffix, errors in ((".frames.json", evaluation), (".held_out.frames.json", held_out)):
+        clips = {f"clip{n}": {"mad_to_float": [error]} for n, error in enumerate(errors)}
+        write(folder / f"{name}{suffix}", clips)
+
+
+def test_held_out_people_come_first_with_their_worst_clip(tmp_path, capsys):
+    biq = write_fit(tmp_path / "biq")
+    gac = write_fit(tmp_path / "gac", start=biq)
+    for folder in (biq, gac):
+        write_errors(folder, "noise", [1, 1], [2, 1])
+    write_errors(biq, "fit", [2, 2], [2, 4])
+    write_errors(gac, "fit", [1, 1], [1, 18])
+    pairings, _ = pair_fits(grouped(biq, gac))
+    changes = {clips: body[0][4:6] for clips, (_, body) in paired_tables(pairings).items()}
+    assert changes == {"held-out people": ["+50", "+350"], "evaluation clips": ["-50", "-50"]}
+    assert execute("compare", biq, gac, "--csv", tmp_path / "table.csv") == 0
+    said = capsys.readouterr().out
+    assert said.index("on held-out people") < said.index("on evaluation clips")
+    with (tmp_path / "table.csv").open() as file:
+        worst = [float(row["worst_clip"]) for row in csv.DictReader(file)]
+    assert worst == pytest.approx([4, 18])
+
+
+def test_the_size_is_that_of_the_file_whatever_an_old_fit_stored(tmp_path):
+    fit = write_fit(tmp_path)
+    row = read_run(fit).rows[0]._replace(cost=Cost(size_mb=0.001))
+    write_metrics(fit / "metrics.json", [row], {})
+    (fit / "quantized.safetensors").write_bytes(bytes(5000))
+    assert read_run(fit).rows[0].cost.size_mb == 0.005
+
+
+@pytest.mark.parametrize("option", ["--json", "--csv", "--latex"])
+def test_a_table_has_no_absolute_path_and_replaces_only_itself(tmp_path, option):
+    fit, table = write_fit(tmp_path / "Big Client"), tmp_path / "paper"
+    table.write_text("mine")
+    assert execute("compare", fit, option, table) == 2
+    assert table.read_text() == "mine"
+    assert execute("compare", fit, option, table, "--overwrite") == 0
+    assert execute("compare", fit, option, table) == 0
+    for path in (str(tmp_path), "/before/moving", "/clips"):
+        assert path not in table.read_text()
+
+
+def test_the_list_of_files_has_no_absolute_path(tmp_path):
+    fit, root, other = write_fit(tmp_path), tmp_path / "clips", tmp_path / "ann/more"
+    root.mkdir()
+    record = read_record(fit)
+    record["settings"]["data"] |= {"root": str(root), "sources": [{"videos": str(other)}]}
+    write(fit / "run.json", record)
+    files, roles = [root / "a/one.mp4", other / "b/two.mp4"], Roles()
+    roles.assign(files, "calibration")
+    write_roles(fit, root, roles)
+    with (fit / "data.csv").open() as file:
+        assert {row["file"] for row in csv.DictReader(file)} == {"a/one.mp4", "more/b/two.mp4"}
+    assert set(files) <= read_calibration_files(fit)
 
 
 def test_rows_name_their_class_if_classes_differ(tmp_path):

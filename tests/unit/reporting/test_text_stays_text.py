@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
-from ptq4vm.reporting.averages import AverageRow, write_csv, write_latex
+from ptq4vm.reporting.averages import AverageRow, csv_table, latex_table
 from ptq4vm.reporting.cells import escape_csv, unescape_csv
 from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.tables import markdown_cells
@@ -24,9 +24,8 @@ def test_names_in_csv_are_no_formulas_and_are_read_back(name):
     assert unescape_csv(cell) == name
 
 
-def test_a_csv_table_escapes_text_but_not_numbers(tmp_path):
-    write_csv(tmp_path / "t.csv", [row("=A1", shift=-2, note="@x\r=1")])
-    (line,) = csv.DictReader((tmp_path / "t.csv").read_text().splitlines())
+def test_a_csv_table_escapes_text_but_not_numbers():
+    (line,) = csv.DictReader(csv_table([row("=A1", shift=-2, note="@x\r=1")]).splitlines())
     cells = [line[key] for key in ("method", "shift", "note", "mad")]
     assert cells == ["'=A1", "-2", "'@x =1", "-1.5"]
 
@@ -40,17 +39,15 @@ def test_markdown_shows_names_as_they_are(name):
     assert shown == [[("text", text)] for text in (name, "b", name, "two lines")]
 
 
-def test_latex_runs_no_command_of_a_name(tmp_path):
-    write_latex(tmp_path / "t.tex", [row(r"a \pm \input{x}"), row("[b]\n\nc")])
-    text = (tmp_path / "t.tex").read_text()
+def test_latex_runs_no_command_of_a_name():
+    text = latex_table([row(r"a \pm \input{x}"), row("[b]\n\nc")])
     assert r"a \textbackslash{}pm \textbackslash{}input\{x\} &" in text
     assert "\n{[}b]  c &" in text
 
 
-@pytest.mark.parametrize("write", [write_csv, write_latex])
-def test_tables_tell_folders_apart_without_their_paths(tmp_path, write):
-    write(tmp_path / "t", [row("x", root=f"/home/ann/Big Client/{day}/clips") for day in "ab"])
-    text = (tmp_path / "t").read_text()
+@pytest.mark.parametrize("table", [csv_table, latex_table])
+def test_tables_tell_folders_apart_without_their_paths(table):
+    text = table([row("x", root=f"/home/ann/Big Client/{day}/clips") for day in "ab"])
     assert "a/clips" in text
     assert "b/clips" in text
     assert "Client" not in text

@@ -45,13 +45,20 @@ def test_the_interval_is_that_of_a_paired_t_test():
 def test_only_an_interval_above_zero_is_called_worse(result, said):
     scores = scores_of(result)
     assert said in scores.lines()[-1]
-    assert scores.got_worse == (said == "worse")
 
 
-def test_held_out_people_decide_if_their_change_is_clear():
+def test_the_mean_on_held_out_people_decides_which_model_is_better():
     assert scores_of(BETTER, held_out=WORSE).got_worse
+    assert scores_of(BETTER, held_out=MIXED).got_worse
     assert not scores_of(WORSE, held_out=BETTER).got_worse
-    assert scores_of(WORSE, held_out=MIXED).got_worse
+    assert scores_of(WORSE[:1]).got_worse
+    assert scores_of([np.nan]).got_worse
+
+
+def test_the_logged_result_is_the_model_that_was_kept():
+    logged = scores_of(WORSE).with_start_as_result().logged()
+    assert logged["result/mad_to_float"] == logged["start/mad_to_float"] == np.mean(START)
+    assert logged["last/mad_to_float"] == np.mean(WORSE)
 
 
 def test_a_clip_without_a_person_does_not_count():

@@ -1,0 +1,73 @@
+"""Keeps ``last.ckpt`` in the folder of a fit, next to the user's own checkpoints."""
+
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as L
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+from ptq4vm.model_files import newest_first, record_of
+from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
+
+_LAST = "last.ckpt"
+
+
+class LastCheckpoint(ModelCheckpoint):
+    """Writes ``last.ckpt`` after each epoch, and finds it for ``ckpt_path="last"``."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            filename="last", enable_version_counter=False, save_on_train_epoch_end=True
+        )
+
+    def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
+        """Save, also for callbacks with ``save_last``, which skip an epoch that isn't the best."""
+        super().on_train_epoch_end(trainer, pl_module)
+        for saver in _savers(trainer):
+            is_stale = saver._last_global_step_saved != self._last_global_step_saved
+            if is_stale and saver.save_last is True and saver.last_model_path != self.path:
+                saver._save_last_checkpoint(trainer, saver._monitor_candidates(trainer))
+
+    @property
+    def path(self) -> str:
+        """Path of the checkpoint."""
+        return self.format_checkpoint_name({})
+
+    def _save_checkpoint(self, trainer: L.Trainer, filepath: str) -> None:
+        if trainer.is_global_zero and Path(filepath).is_symlink():
+            Path(filepath).unlink()  # save_last="link" made it, and it leads to the best checkpoint
+        super()._save_checkpoint(trainer, filepath)
+
+    def _find_last_checkpoints(self, trainer: L.Trainer) -> set[str]:
+        """Find the newest fit with these settings. Lightning would search only the next folder."""
+        phase: Any = trainer.lightning_module
+        if self.best_model_path or not hasattr(phase, "fingerprint"):
+            return super()._find_last_checkpoints(trainer)
+        settings = phase.fingerprint(None, None, "test") | {"seed": fit_seed(phase.matting_data)}
+        for path in newest_first(Path(trainer.default_root_dir).rglob(f"checkpoints/{_LAST}")):
+            record = record_of(path)
+            stored = {**record, **record.get("settings", {}).get("fit", {})}
+            if all(stored.get(name) == value for name, value in settings.items()):
+                return {str(path)}
+        return set()
+
+
+def add_last_checkpoint_(trainer: L.Trainer) -> None:
+    """Add a :class:`LastCheckpoint`, unless the trainer has one or has turned checkpoints off."""
+    savers = trainer.checkpoint_callbacks
+    if savers and not any(isinstance(saver, LastCheckpoint) for saver in savers):
+        trainer.callbacks.append(LastCheckpoint())  # type: ignore[attr-defined]
+
+
+def direct_checkpoints_(trainer: L.Trainer, folder: Path) -> None:
+    """Send the checkpoints that have no ``dirpath`` of the user's to the folder of a fit."""
+    for saver in _savers(trainer):
+        if saver.dirpath is None or isinstance(saver, LastCheckpoint):
+            saver.dirpath = str(folder / "checkpoints")
+            if saver.save_last is True and not saver.save_weights_only:
+                # Share the file. Otherwise Lightning would name this one last-v1.ckpt.
+                saver.last_model_path = str(folder / "checkpoints" / _LAST)
+
+
+def _savers(trainer: L.Trainer) -> list[ModelCheckpoint]:
+    return [saver for saver in trainer.checkpoint_callbacks if isinstance(saver, ModelCheckpoint)]
