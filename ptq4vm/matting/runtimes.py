@@ -22,6 +22,7 @@ from ptq4vm.matting import openvino_graph
 from ptq4vm.matting.cache import remove_oldest_models
 from ptq4vm.matting.cpu import cpu_features, integer_instructions, is_arm
 from ptq4vm.matting.description import REMEDY
+from ptq4vm.matting.onnx_graph import keep_outputs
 from ptq4vm.matting.session import Array, ModelSettings, Port, Session, require_process
 from ptq4vm.utils.digests import digest_file, short_hash
 from ptq4vm.utils.files import atomic_write, cache_folder
@@ -232,7 +233,10 @@ class ONNXRuntimeSession:
             # Without VNNI, the default kernels add pairs of products in int16, which may saturate.
             options.add_session_config_entry("session.x64quantprecision", "1")
         options.log_severity_level = 3  # hides warnings of initializers left by its own optimizer
-        self._path, self._options, self._package = path, options, package
+        self._model: str | bytes = str(path)
+        if settings.outputs:
+            self._model = keep_outputs(path.read_bytes(), settings.outputs)
+        self._options, self._package = options, package
         try:
             self._session = self._load()
         except Exception:  # ONNX Runtime's errors have no common class
@@ -241,27 +245,23 @@ class ONNXRuntimeSession:
             # Its exact integer kernels refuse weights that share a zero point. Float is exact too.
             options.add_session_config_entry("session.disable_quant_qdq", "1")
             self._session = self._load()
-        self._run_options = package.RunOptions()
-        # Without it, outputs that nobody asks for are computed too.
-        self._run_options.only_execute_path_to_fetches = True
         self._constants = dict(settings.constants)
         ports = [_onnx_runtime_port(node) for node in self._session.get_inputs()]
         self.inputs: Sequence[Port] = [port for port in ports if port.name not in self._constants]
         ports = [_onnx_runtime_port(node) for node in self._session.get_outputs()]
-        chosen_outputs = settings.outputs or [port.name for port in ports]
-        self.outputs: Sequence[Port] = [port for port in ports if port.name in chosen_outputs]
+        self.outputs: Sequence[Port] = ports
         self._names = [port.name for port in self.outputs]
 
     def _load(self) -> Any:
         return self._package.InferenceSession(
-            str(self._path), self._options, providers=["CPUExecutionProvider"]
+            self._model, self._options, providers=["CPUExecutionProvider"]
         )
 
     def run(self, feed: Mapping[str, Array]) -> list[Array]:
         """Return the outputs in order for the inputs by name."""
         if self._threads > 1:
             require_process(self._process)
-        outputs = self._session.run(self._names, {**feed, **self._constants}, self._run_options)
+        outputs = self._session.run(self._names, {**feed, **self._constants})
         return list(outputs)
 
     def count_layers(self) -> dict[str, int]:
