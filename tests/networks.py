@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
+from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.graph import quantize_network, quantized_layers
 from ptq4vm.models import RobustVideoMatting
@@ -79,9 +80,11 @@ def observe(network, src):
 def calibrated(network, qconfig, size):
     """Quantize any network, observed on noise."""
     network = quantize_network(network.eval().requires_grad_(False), qconfig)
-    observe(network, torch.rand(1, 2, 3, *size))
+    src = torch.rand(1, 2, 3, *size)
+    observe(network, src)
     for layer in quantized_layers(network).values():
         layer.fix_()
+    network.output_ranges = measure_outputs(network, src)
     return network
 
 

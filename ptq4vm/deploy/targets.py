@@ -26,13 +26,8 @@ def gets_output_grids(network: MattingModel, target: Target) -> bool:
 
 def target_violations(network: MattingModel, target: Target) -> Iterator[str]:
     """Yield why a target doesn't execute a network as integers, with remedies."""
-    if gets_output_grids(network, target):  # only models with 8-bit activations have ranges
-        return
     layers = quantized_layers(network)
     remedy = f"Calibrate again with {target_options(target.name)}."
-    if layers and network.qconfig.placement not in target.placements:
-        missing = "outputs" if network.qconfig.placement == "deploy" else "inputs"
-        yield f"it has no grids for the layers' {missing}. {remedy}"
     for name, layer in layers.items():
         for quantizer in layer.activation_quantizers:
             spec = quantizer.spec
@@ -47,3 +42,8 @@ def target_violations(network: MattingModel, target: Target) -> Iterator[str]:
                 yield f"{name} has a grid for each input channel. {remedy}"
             if spec.grid != "symmetric" and not target.zero_points:
                 yield f"{name} has an {spec.grid} grid. {remedy}"
+    placement = network.qconfig.placement if layers else None
+    if layers and placement not in target.placements:
+        yield f"its placement is {placement}, which leaves the layers' inputs in float. {remedy}"
+    if placement == "deploy" and target.output_grids and network.output_ranges is None:
+        yield f"it doesn't store the ranges of its layers' outputs. {remedy}"

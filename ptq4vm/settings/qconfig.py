@@ -54,8 +54,8 @@ class QConfig:
     Args:
         bits: ``W<weight bits>A<activation bits>``, e.g. W8A8, W4A8, W4A4.
         placement: Positions of the activation quantizers. ``deploy`` quantizes inputs and weights
-            of convolutions and linear layers, as OpenVINO and TensorRT need. ``full`` also
-            quantizes the output of each layer, after its ReLU if it has one, as ONNX Runtime needs.
+            of convolutions and linear layers, and suits every runtime: exports add the output
+            grids that some need. ``full`` calibrates them too, with one scale for all channels.
             ``paper`` quantizes weights and the output of each layer's activation function, much
             like the published code; docs/method.md lists the differences.
         first_last_bits: Bits of weights and activations of the first and the last executed layer.
@@ -66,14 +66,13 @@ class QConfig:
         weight_granularity: One weight scale for each output channel, or one for all.
         weight_range: Integer kernels add two products in 16 bits on CPUs without VNNI. ``safe``
             widens the scales of 8-bit weights so that these sums fit; with ``full``, they may
-            saturate. ``auto`` is ``safe`` for export targets with such kernels, else ``full``.
+            saturate. ``auto`` is ``safe`` for the CPU runtimes, else ``full``.
         activation_grid: Grid of the activations. ``affine`` fits every tensor, and becomes unsigned
             for non-negative data. ``unsigned`` is refused if any activation is negative.
         depthwise_granularity: Quantize the input of depthwise convolutions per tensor or per
-            channel. Channels don't mix, so per-channel scales fold into the weight scales. OpenVINO
-            supports this. ONNX Runtime's integer kernels need one scale; ``scale_inputs`` of block
-            reconstruction then equalizes the channel ranges. ``auto`` is per channel if the target
-            supports it.
+            channel. Channels don't mix, so per-channel scales fold into the weight scales. With
+            one scale, ``scale_inputs`` of block reconstruction equalizes the channel ranges.
+            ``auto`` is per channel if the target supports it, as the CPU runtimes do.
         range_method: Range calibration method: minmax, percentile, mse, or the path of a custom
             class; see :class:`RangeFinder`.
         ignored_modules: Dotted names of submodules that stay float in calibration. RVM's refiner

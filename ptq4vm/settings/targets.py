@@ -14,10 +14,10 @@ class Target:
     """Export target and the quantization schemes that it executes as integers."""
 
     title: str
-    placements: tuple[Placement, ...]
+    placements: tuple[Placement, ...] = ("deploy", "full")
     """Supported placements of quantizers; the first is the default for calibration."""
-    channel_grids: bool = False
-    """True if integer depthwise convolutions support per-channel scales of the input."""
+    channel_grids: bool = True
+    """True if depthwise convolutions may be calibrated with a grid for each input channel."""
     output_grids: bool = False
     """True if integer layers need quantized outputs. The export adds them to placement deploy."""
     zero_points: bool = True
@@ -63,7 +63,8 @@ class Target:
         if qconfig.depthwise_granularity == "per_tensor":  # every target runs it
             del scheme["depthwise_granularity"]
         if qconfig.weight_range == default.weight_range:
-            scheme["weight_range"] = "safe" if self.saturates else "full"
+            # XNNPACK doesn't saturate, but shares the calibration of the other CPU runtimes.
+            scheme["weight_range"] = "safe" if self.saturates or self.output_grids else "full"
         for name, value in scheme.items():
             setting = getattr(qconfig, name)
             if setting not in (value, getattr(default, name)):
@@ -73,55 +74,31 @@ class Target:
                 )
         return replace(qconfig, **scheme)
 
-    def require(self, qconfig: QConfig, what: str) -> None:
-        """Check that this target executes a configuration as integers.
-
-        Args:
-            qconfig: the configuration.
-            what: description of the configuration, for the error message.
-
-        Raises:
-            PTQ4VMError: the target can't execute the configuration as integers.
-        """
-        by_channel = qconfig.depthwise_granularity == "per_channel"
-        executable = {
-            "placement": qconfig.placement in self.placements,
-            "depthwise_granularity": self.channel_grids or not by_channel,
-            "activation_grid": self.zero_points or qconfig.activation_grid == "symmetric",
-        }
-        for name, is_executable in executable.items():
-            if not is_executable:
-                raise PTQ4VMError(
-                    f"Expected {what} to be executed by {self.title}, got {name} "
-                    f"{getattr(qconfig, name)}. Change it, or leave the target out."
-                )
-
 
 _ALL_PLACEMENTS: tuple[Placement, ...] = ("deploy", "full", "paper")
 TARGETS: Mapping[str, Target] = {
     # ONNX Runtime fuses integer kernels only if input, weight and output are all quantized.
-    "onnxruntime": Target("ONNX Runtime", ("full",), output_grids=True, saturates=True),
-    "openvino": Target("OpenVINO", ("deploy", "full"), channel_grids=True, saturates=True),
+    "onnxruntime": Target("ONNX Runtime", output_grids=True, saturates=True),
+    "openvino": Target("OpenVINO", saturates=True),
     "tensorrt": Target(
-        "TensorRT", ("deploy", "full"), zero_points=False, refused=REFUSED["tensorrt"]
+        "TensorRT", channel_grids=False, zero_points=False, refused=REFUSED["tensorrt"]
     ),
     # XNNPACK, like ONNX Runtime, multiplies integers only between quantized tensors.
     "litert": Target(
         "LiteRT",
-        ("full",),
         output_grids=True,
         refused=REFUSED["litert"],
         suffix=".tflite",
         always_exported=True,
     ),
     "executorch": Target(
-        "ExecuTorch", ("full",), output_grids=True, refused=REFUSED["executorch"], suffix=".pte"
+        "ExecuTorch", output_grids=True, refused=REFUSED["executorch"], suffix=".pte"
     ),
-    "qonnx": Target(
-        "QONNX", _ALL_PLACEMENTS, channel_grids=True, is_runtime=False, refused=REFUSED["qonnx"]
-    ),
+    "qonnx": Target("QONNX", _ALL_PLACEMENTS, is_runtime=False, refused=REFUSED["qonnx"]),
     # This version of AIMET's encodings has no axis field, so only weights can be per-channel.
-    "aimet": Target("AIMET", _ALL_PLACEMENTS, is_runtime=False, refused=REFUSED["aimet"]),
+    "aimet": Target(
+        "AIMET", _ALL_PLACEMENTS, channel_grids=False, is_runtime=False, refused=REFUSED["aimet"]
+    ),
 }
 
 

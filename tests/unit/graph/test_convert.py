@@ -217,11 +217,12 @@ def test_a_target_sets_what_it_executes():
     by_channel = QConfig("W4A8", depthwise_granularity="per_channel", weight_range="safe")
     assert fitted["openvino"] == TARGETS["openvino"].fit(by_channel) == by_channel
     by_tensor = partial(QConfig, "W4A8", depthwise_granularity="per_tensor")
-    assert fitted["onnxruntime"] == by_tensor(placement="full", weight_range="safe")
+    assert fitted["onnxruntime"] == fitted["litert"] == fitted["executorch"] == by_channel
+    with_outputs = TARGETS["onnxruntime"].fit(QConfig("W4A8", placement="full"))
+    assert with_outputs == by_tensor(placement="full", weight_range="safe")
     assert fitted["tensorrt"] == by_tensor(activation_grid="symmetric", weight_range="full")
-    for name in ("onnxruntime", "tensorrt"):
-        with pytest.raises(PTQ4VMError, match="depthwise_granularity"):
-            TARGETS[name].fit(by_channel)
+    with pytest.raises(PTQ4VMError, match="depthwise_granularity"):
+        TARGETS["tensorrt"].fit(by_channel)
 
 
 class Tokens(MattingModel):

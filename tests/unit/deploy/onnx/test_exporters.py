@@ -56,7 +56,7 @@ def test_same_alpha_of_a_traced_network_with_deformable_convolutions(compare):
 @pytest.mark.parametrize("is_quantized", [False, True])
 @pytest.mark.stress
 def test_same_alpha_and_integer_layers_of_rvm_at_every_size(compare, target, is_quantized):
-    placement = find_target(target).placements[0]
+    placement = "full" if find_target(target).output_grids else "deploy"
     network = calibrated_network(placement=placement) if is_quantized else random_network()
     network.downsample_ratio = 0.7
     compare(lambda path: export_any_size(network, path, target), [(75, 101)])
