@@ -14,7 +14,7 @@ from ptq4vm.models.base import MattingModel, OutputRanges
 from ptq4vm.quantizers import QuantizedLayer, cached_weights
 from ptq4vm.utils import distributed
 
-_SEQUENCES = 48
+_SEQUENCES = 24
 """Number of sequences across all ranks."""
 _FRAMES = 2
 """Frames of each sequence: one without a recurrent state, and one with it."""

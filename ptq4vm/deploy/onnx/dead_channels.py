@@ -13,8 +13,11 @@ from ptq4vm.quantizers.saturation import LARGEST_PAIR
 _VECTOR = 8
 
 
-def drop_dead_channels_(network: nn.Module) -> None:
-    """Remove idle channels from blocks that are all float or all integer; mattes stay the same."""
+def drop_dead_channels_(network: nn.Module, multiple: int = _VECTOR) -> None:
+    """Remove idle channels from blocks that are all float or all integer; mattes stay the same.
+
+    Integer blocks keep a ``multiple`` of channels.
+    """
     backbone = getattr(network, "backbone", None)
     if not isinstance(backbone, MobileNetFeatures):
         return
@@ -25,14 +28,19 @@ def drop_dead_channels_(network: nn.Module) -> None:
         elif not any(isinstance(module, nn.Conv2d) for module in block.modules()):
             expansion, depthwise, *gates, projection = layers
             readers = [*gates[:1], projection]
-            kept = _choose_channels(torch.cat([reader.codes.flatten(1) for reader in readers]))
+            codes = torch.cat([reader.codes.flatten(1) for reader in readers])
+            chosen = _choose_channels(codes, multiple)
+            # If idle channels run out, copies of the first one fill up, and nothing reads them.
+            kept = chosen + [0] * (-len(chosen) % multiple)
             for layer in (expansion, depthwise, *gates[1:]):
                 _keep_outputs_(layer, kept)
             for layer in (depthwise, *readers):
                 _keep_inputs_(layer, kept)
+            for reader in readers:
+                reader.codes[:, len(chosen) :] = 0
 
 
-def _choose_channels(codes: Tensor) -> list[int]:
+def _choose_channels(codes: Tensor, multiple: int = _VECTOR) -> list[int]:
     """Choose the channels to keep from the integer weights that read them, (outputs, channels).
 
     Without VNNI, neighbours are added in 16 bits. So pairs stay together, and a channel whose
@@ -49,7 +57,7 @@ def _choose_channels(codes: Tensor) -> list[int]:
         fitting = (sums <= LARGEST_PAIR).all(0).nonzero()
         kept.append([channel, singles.pop(int(fitting[0])) if len(fitting) else idle.pop()])
     channels = [channel for pair in kept for channel in pair]
-    return channels + idle[: -len(channels) % _VECTOR if channels else _VECTOR]
+    return channels + idle[: -len(channels) % multiple if channels else multiple]
 
 
 def _keep_outputs_(layer: Any, channels: list[int]) -> None:

@@ -8,6 +8,7 @@ from ptq4vm.deploy.onnx.dead_channels import drop_dead_channels_
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.rvm_tail import can_rewrite_tail, rewrite_tail_
 from ptq4vm.deploy.passes import channels_last, simplify
+from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
 from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
 from ptq4vm.deploy.passes.output_grids import add_output_grids_, measured_ranges
 from ptq4vm.deploy.passes.splitting import split_convolutions
@@ -54,7 +55,9 @@ def exportable(
         body.set_submodule(name, integer_layer(layer))
     if not layers:
         fold_batch_norm_(body)
-    if target and find_target(target).is_runtime:
+    if target == "onnxruntime":  # its depthwise kernel takes three times as long for other numbers
+        drop_dead_channels_(body, multiple=16)
+    elif target and find_target(target).is_runtime:
         drop_dead_channels_(body)
     zero_tiny_values_(body)
     return body
@@ -69,8 +72,9 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
     if options.graph_target == "onnxruntime":
         simplify.align_channels(model)
         simplify.repeat_sums(model)
+        store_activations_unsigned(model)  # while each grid's two nodes are neighbours
         simplify.move_codes(model)
-        if simplify.nodes_of(model, "QuantizeLinear"):  # float layers have another layout
+        if channels_last.integer_outputs(model):  # float layers have another layout
             channels_last.transpose_joining_maps(model)
             channels_last.repeat_along_rows(model)
             channels_last.average_by_products(model)

@@ -90,15 +90,16 @@ class HalfSizeOutput(nn.Module):
         )
         # It moves the codes of 2×2 pixels into channels, faster than SpaceToDepth does.
         moving = torch.eye(12).view(12, 2, 2, 3).movedim(3, 1)
-        self.pack = rectified_layer(moving, torch.zeros(12), spec, grid, grid, stride=2)
+        pack = rectified_layer(moving, torch.zeros(12), spec, grid, grid, stride=2)
         self.grid = IntegerGrid(grid)
         self.gain = nn.Buffer(1 / first.input_scale[:-3])
         self.color_gain = nn.Buffer(1 / first.input_scale[-3:])
         if target == "openvino":
             second.read_from_(second.input_quantizer)
+            self.pack = nn.Sequential(self.grid, pack)
         else:  # which needs a grid right before each layer, and a ReLU only with zero point 0
             second.scales_input = False
-            self.pack.activation = None
+            self.pack = pack.to_float()
         self.conv = nn.Sequential(*layers[3:])
 
     def forward(self, x: Tensor, src: Tensor) -> Tensor:
@@ -106,7 +107,7 @@ class HalfSizeOutput(nn.Module):
         batch, _, height, width = src.shape
         rows, columns = (height + 1) // 2, (width + 1) // 2
         colors = F.pad(src, (0, width % 2, 0, height % 2))
-        colors = self.pack(self.grid(colors * self.color_gain))
+        colors = self.pack(colors * self.color_gain)
         x = self.grid(torch.cat([x * self.gain, colors], 1))
         halves = [layer(x).permute(0, 2, 3, 1).reshape(batch, rows, 1, -1) for layer in self.rows]
         x = torch.cat(halves, 2).reshape(batch, 2 * rows, 2 * columns, -1).permute(0, 3, 1, 2)

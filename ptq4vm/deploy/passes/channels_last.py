@@ -32,14 +32,13 @@ _ANY_LAYOUT = {
 }  # fmt: skip
 """Operators through which ONNX Runtime moves a transpose."""
 
-# The reshapes hide the first transpose, which ONNX Runtime would cancel against the second.
+# Flatten copies nothing, and hides the first transpose, which would cancel against the second.
 _TO_LAST = """
-    planes = Reshape (map, planes_shape)
-    rows = Transpose <perm = [0, 2, 1]> (planes)
-    shape = Shape (map)
-    shape_last = Gather (shape, order)
-    pixels = Reshape (rows, shape_last)
-    result = Transpose <perm = [0, 3, 1, 2]> (pixels)
+    pixels = Transpose <perm = [0, 2, 3, 1]> (map)
+    shape = Shape (pixels)
+    flat = Flatten (pixels)
+    same = Reshape (flat, shape)
+    result = Transpose <perm = [0, 3, 1, 2]> (same)
 """
 _AVERAGE = """
     pixels = Transpose <perm = [0, 2, 3, 1]> (x)
@@ -59,31 +58,33 @@ _ROW = """
 """
 
 
+def integer_outputs(model: onnx.ModelProto) -> set[str]:
+    """Return the outputs of the convolutions that run as integers. Their bias is int32."""
+    constants = Links(model).constants
+    codes = {name for name, values in constants.items() if values.dtype == np.int32}
+    biases = {x.output[0] for x in nodes_of(model, "DequantizeLinear") if x.input[0] in codes}
+    return {conv.output[0] for conv in nodes_of(model, "Conv") if conv.input[-1] in biases}
+
+
 def transpose_joining_maps(model: onnx.ModelProto) -> None:
     """Give channels last to the maps that join those of integer layers, such as recurrent states.
 
     Otherwise the result has channels first, and so have all maps up to the next layer. Resizing
     them takes three times as long.
     """
-    links = Links(model)
+    constants = Links(model).constants
     shapes = infer_shapes(model)
-    integer_biases = {name for name, values in links.constants.items() if values.dtype == np.int32}
-    are_last: set[str] = set()
+    are_last = integer_outputs(model)
     transposed: dict[str, str] = {}
     nodes: list[NodeProto] = []
     for node in model.graph.node:
-        if node.op_type == "Conv":
-            bias = links.made_by.get(node.input[-1], NodeProto())
-            if not integer_biases.isdisjoint(bias.input):
-                are_last.update(node.output)
-        elif node.op_type in _ANY_LAYOUT and not are_last.isdisjoint(node.input):
+        if node.op_type in _ANY_LAYOUT and not are_last.isdisjoint(node.input):
             are_last.update(node.output)
             for position, name in enumerate(node.input):
-                if name in are_last or name in links.constants or len(shapes[name]) != 4:
+                if name in are_last or name in constants or len(shapes[name]) != 4:
                     continue
                 if name not in transposed:
-                    sizes = {"planes_shape": [0, 0, -1], "order": [0, 2, 3, 1]}
-                    nodes += _fill(model, _TO_LAST, f"{name}_last", {"map": name}, **sizes)
+                    nodes += _fill(model, _TO_LAST, f"{name}_last", {"map": name})
                     transposed[name] = nodes[-1].output[0]
                 node.input[position] = transposed[name]
         nodes.append(node)

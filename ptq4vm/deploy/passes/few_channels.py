@@ -1,4 +1,4 @@
-"""Faster resizing and averaging of maps with few channels, for OpenVINO.
+"""Faster resizing and averaging of maps with few channels.
 
 OpenVINO's kernels vectorize over channels, but frames, mattes and guided filters have only one to
 four. At full frame size, those kernels took half of the time, and most of it with AVX-512. The
@@ -27,21 +27,22 @@ def faster_functions(options: ExportOptions) -> AbstractContextManager[Any]:
     """Return the context of a trace, which replaces the functions that are slow in its target."""
     if options.graph_target == "openvino":
         return FewChannels(fixed_size=not options.dynamic_size)
-    return ColorProducts() if options.graph_target == "onnxruntime" else nullcontext()
+    return MatrixProducts() if options.graph_target == "onnxruntime" else nullcontext()
 
 
-class ColorProducts(TorchFunctionMode):
-    """Context that averages colors by a matrix product, ten times as fast in ONNX Runtime."""
+class MatrixProducts(TorchFunctionMode):
+    """Context that averages colors and enlarges mattes by matrix products, for ONNX Runtime."""
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        is_mean = func is Tensor.mean and args[1:] == (1,) and kwargs == {"keepdim": True}
-        if not is_mean or args[0].shape[1] != _COLORS:
-            return func(*args, **(kwargs or {}))
-        batch, _, *sides = args[0].shape
-        shares = torch.full((1, _COLORS), 1 / _COLORS)
-        return (shares @ args[0].reshape(batch, _COLORS, -1)).reshape(batch, 1, *sides)
+        options = kwargs or {}
+        result = None
+        if func is F.interpolate and options["size"] is not None and args[0].shape[1] == 1:
+            result = _interpolate(args[0], options)
+        elif func is Tensor.mean and args[1:] == (1,) and options == {"keepdim": True}:
+            result = _mix_colors(args[0])
+        return func(*args, **options) if result is None else result
 
 
 class FewChannels(TorchFunctionMode):
@@ -116,6 +117,15 @@ def _average_colors(x: Tensor) -> Tensor | None:
         return None
     red, green, blue = x.split(1, 1)
     return (red + green + blue) / _COLORS
+
+
+def _mix_colors(x: Tensor) -> Tensor | None:
+    """Replace the mean over channels by a product, which reads the frame only once."""
+    if x.shape[1] != _COLORS:
+        return None
+    batch, _, *sides = x.shape
+    shares = torch.full((1, _COLORS), 1 / _COLORS)
+    return (shares @ x.reshape(batch, _COLORS, -1)).reshape(batch, 1, *sides)
 
 
 def _average_pixels(x: Tensor, options: Mapping[str, Any], fixed_size: bool) -> Tensor | None:

@@ -17,7 +17,7 @@ from ptq4vm.graph.readers import sole_readers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec
 
-HEADROOM = 1.5
+HEADROOM = 1.25
 """Factor on the measured ranges, for scenes that calibration hasn't seen."""
 _LEAST_SHARE = 1e-3
 """Narrowest range of a channel, as a share of the widest in its layer."""

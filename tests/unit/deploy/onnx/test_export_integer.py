@@ -247,7 +247,7 @@ weights () => (float[2, 2] y) <float[2] scale = {1, 1}, int8[2] zero = {0, 0}>
     ("openvino", {"bits": "W4A4"}, "activations of 4 bits.*--simulate"),
     ("tensorrt", {"depthwise_granularity": "per_channel", "activation_grid": "symmetric"},
      "a grid for each input channel"),
-    ("onnxruntime", {}, "ONNX Runtime .*placement is deploy.*--target onnxruntime"),
+    ("onnxruntime", {}, "ONNX Runtime .*ranges.*--model.target onnxruntime"),
     ("tensorrt", {}, "an affine grid.*--target tensorrt"),
     ("openvino", {"placement": "paper"}, "placement is paper.*--target openvino"),
 ])  # fmt: skip
@@ -355,7 +355,7 @@ def test_simplification_changes_nothing(tmp_path, monkeypatch, scaled):
     options = ExportOptions("onnxruntime")
     simple = export_onnx(network, *SIZE, tmp_path / "simple.onnx", options)
     for name in (
-        "drop_whole_slices", "scale_before_concat", "align_channels", "quantize_before_concat",
+        "drop_whole_slices", "scale_before_concat", "align_channels", "move_codes",
         "unshare_constants",
     ):  # fmt: skip
         monkeypatch.setattr(simplify, name, lambda model: None)
@@ -389,7 +389,7 @@ def test_integer_convolutions_read_concatenated_integers_of_aligned_channels(tmp
         while source is not None and source.op_type in ("DequantizeLinear", "QuantizeLinear"):
             source = made_by.get(source.input[0])
         if source is not None and source.op_type == "Concat":
-            assert {made_by[name].op_type for name in source.input} == {"DequantizeLinear"}
+            assert made_by[convolution.input[0]].input[0] == source.output[0], "it joins codes"
             weight = made_by[convolution.input[1]]
             input_channels.append(tensors[weight.input[0]].dims[1])
     assert sorted(input_channels) == [32, 32, 36, 40, 40, 60, 80, 80, 108, 128, 128, 172]
