@@ -26,7 +26,7 @@ import pytest
 
 PROJECT = Path(__file__).parents[1]
 METHOD = (
-    "biq/module", "biq/stages", "gac/module", "gac/method", "solver/*", "retraining/*", "losses",
+    "biq/module", "gac/module", "gac/method", "solver/*", "retraining/*", "losses",
     "optimizers", "biq/method", "slim/module", "slim/channels", "slim/slimming", "edge_crops",
 )  # fmt: skip
 """Modules of `phases`; the others keep records and score."""
