@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ptq4vm.models.devices import default_device
+from ptq4vm.models.devices import default_device, require_usable_gpu
 from ptq4vm.parsing.options import console
 
 if TYPE_CHECKING:  # commands that only matte must not import Lightning
@@ -31,6 +31,7 @@ def print_processes(trainer: "L.Trainer", *_: object) -> None:
         # Asking for the GPU's name would start CUDA, which forked processes then can't use.
         console.print(f"device      cuda, {gpus}", soft_wrap=True)
     elif device.type == "cuda":
+        require_usable_gpu(device.index)  # with an old driver, even its name is an error
         print_device(device, gpus)
     else:
         print_device(device, f"{count} with {'1 thread' if forks else _threads()}")

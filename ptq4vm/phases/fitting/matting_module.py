@@ -202,11 +202,6 @@ class MattingModule(L.LightningModule):
         if self.pictures is not None and clip.float_pha is not None and int(clip.start) == 0:
             self.pictures[clip.name] = worst_frame(clip.src[0], clip.float_pha[0], pha[0])
 
-    test_metrics = None
-
-    def _score_alpha(self, clip: MattingClip, pha: Tensor, *_: Any) -> None:
-        self.score(clip._replace(float_pha=None), pha)
-
     def _compare(
         self,
         loader: int,

@@ -9,7 +9,7 @@ import tiny
 import torch
 import yaml
 from forked import Forked, program, ranks
-from jobs import QUIET, SMALL, decided, execute, flags, make_data, refused, stress, write_clips
+from jobs import QUIET, SMALL, execute, flags, make_data, refused, stress, write_clips
 from pretend_device import pretend_gpus
 from slurm import use_slurm
 from tiny_parts import use_tiny_parts
@@ -116,18 +116,11 @@ def printed(capsys, line):
     return data["batch_size"], data["global_batch_size"]
 
 
-def batch_of(recipe):
-    settings = decided(recipe).settings
-    return settings.block_counts(settings.methods["biq"], "W4A4")[1:]
-
-
 def test_the_batch_size_that_is_given_last_counts(capsys):
     Path("own.yaml").write_text("data: {batch_size: 3}")
     assert printed(capsys, f"{BIQ} --data.batch_size 1") == (1, None)
     assert printed(capsys, f"{BIQ} --config own.yaml") == (3, None)
     assert printed(capsys, f"{BIQ} --config own.yaml --data.global_batch_size 4") == (1, 4)
-    Path("recipe.yaml").write_text("base: w4a4\nblock_batch_size: 1")
-    assert batch_of("recipe.yaml") == (1, None)
     with pytest.warns(UserWarning, match="no effect"):
         assert make_data(None, batch_size=2, global_batch_size=8).local_batch_size == 2
 
@@ -135,8 +128,6 @@ def test_the_batch_size_that_is_given_last_counts(capsys):
 def test_a_learned_rounding_has_the_batch_of_qdrop_not_of_the_solver(capsys):
     assert printed(capsys, f"{BIQ} --model.rounding codes") == (1, 2)
     assert printed(capsys, f"{BIQ} --model.rounding codes --data.global_batch_size 4") == (1, 4)
-    Path("recipe.yaml").write_text("base: w4a4\nblock_reconstruction: {rounding: codes}")
-    assert batch_of("recipe.yaml") == (1, 2)
 
 
 @pytest.mark.usefixtures("_coarse_ranges")

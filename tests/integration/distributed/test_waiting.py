@@ -13,7 +13,7 @@ import torch
 from forked import Forked, program, ranks
 from jobs import SMALL, flags, program_without_report
 
-from ptq4vm.fit.phase_cli import PhaseCLI
+from ptq4vm.fit import command
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.gradients import average_step_, open_cpu_group
 from ptq4vm.utils import distributed
@@ -32,7 +32,7 @@ def run(tmp_path, *call):
 def fit_with_slow_data(*args):
     check = PTQPhase.check
     PTQPhase.check = lambda *arguments: time.sleep(12) or check(*arguments)
-    PhaseCLI._try_export = lambda _: None
+    command._try_export = lambda _: None
     return program(*args)
 
 
@@ -71,13 +71,13 @@ def test_a_rank_that_lightning_launches_gets_the_sequences_of_its_parent(tmp_pat
         "--trainer.strategy.timeout=0:05:00",
         *flags("data.", **SMALL, cache_dir=cache),
     ]
-    command = [sys.executable, "counting.py", *line.split(), *options]
-    subprocess.run(command, cwd=tmp_path, check=True, timeout=200)
+    words = [sys.executable, "counting.py", *line.split(), *options]
+    subprocess.run(words, cwd=tmp_path, check=True, timeout=200)
     assert [path.name for path in tmp_path.glob("drawn by *")] == ["drawn by 0"]
 
 
 def test_quantize_takes_a_timeout(tmp_path, cache):
-    line = "ptq4vm quantize tiny --weights tiny.pth --data builtin --output run"
+    line = "ptq4vm quantize tiny --model.weights tiny.pth --data builtin --output run"
     options = [
         *TWO,
         "--trainer.strategy.timeout=3:00:00",

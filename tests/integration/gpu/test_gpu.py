@@ -10,7 +10,7 @@ import tiny
 import torch
 import torch.nn.functional as F
 from forked import Forked, ranks
-from jobs import QUIET, make_data, quantize, skip_report
+from jobs import QUIET, SMALL, make_data, quantize, skip_report
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, WeightAveraging
 from pretend_device import pretend_gpus
 from safetensors.torch import load_file
@@ -20,25 +20,33 @@ from ptq4vm import evaluate
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportOptions, backends, export
 from ptq4vm.deploy.benchmark import _Plan, _serve
-from ptq4vm.flow import create_flow
 from ptq4vm.graph import SequenceStore, load_model, quantize_network, quantized_layers
 from ptq4vm.matting import matte, open_model
 from ptq4vm.models import from_module, weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.pipeline import Method
 from ptq4vm.pipeline.evaluation import cache_noise
 from ptq4vm.quantizers import QConfig, observers
 from ptq4vm.reporting import measured
+from ptq4vm.reporting.run_index import read_finished_run
 from ptq4vm.types import FlowEstimator
 from ptq4vm.utils import distributed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 LEARNING = {"scale_inputs": True, "rounding": "codes", "affine_lr": 1e-3}  # as the recipes
-JOB = {
-    "bits": ["auto"], "rows": {"biq": Method("BIQ"), "gac": Method("GAC", start="biq")},
-    "block_reconstruction": LEARNING, "block_steps": 1, "gac_epochs": 1,
-    "gac": {"feature_weight": 1.0, "weight_lr": 1e-3, "average": 0.9},
+ROWS = {
+    "biq": {
+        "config": "fit/qdrop_w4a4.yaml",
+        "options": {f"model.{name}": x for name, x in LEARNING.items()} | {"data.steps_per_epoch": 1},
+    },
+    "gac": {
+        "config": "fit/gac_ofa_w4a4.yaml",
+        "start": "biq",
+        "options": {
+            "model.feature_weight": 1.0, "model.weight_lr": 1e-3, "model.average": 0.9,
+            "data.steps_per_epoch": 2, "trainer.max_epochs": 1,
+        },
+    },
 }  # fmt: skip
 
 
@@ -66,8 +74,9 @@ def jobs(tmp_path_factory):
     folder, network = tmp_path_factory.mktemp("gpu"), make_network().train()
 
     def run(name):
-        data = make_data(folder / f"{name}-cache")
-        quantize(data, folder / name, network, trainer={"accelerator": name}, **JOB)
+        settings = {**SMALL, "cache_dir": str(folder / f"{name}-cache")}
+        options = {f"data.{key}": x for key, x in settings.items()} | {"trainer.accelerator": name}
+        quantize("builtin", folder / name, network, rows=ROWS, options=options, bits=["auto"])
 
     run("cpu")
     with pretend_gpus():
@@ -80,8 +89,8 @@ def jobs(tmp_path_factory):
 def test_sensitivity_both_phases_and_metrics_are_those_of_the_cpu(jobs):
     tables = []
     for name in ("cpu", "gpu"):
-        rows = json.loads((jobs / name / "metrics.json").read_text())["rows"]
-        tables.append([(row["name"], row["metrics"], row["fidelity"]) for row in rows])
+        rows = read_finished_run(jobs / name).rows
+        tables.append([(row.name, row.metrics, row.fidelity) for row in rows])
         assert len(rows) == 3
     assert tables[0] == tables[1]
     layers = [(jobs / name / "auto" / "sensitivity.json").read_text() for name in ("cpu", "gpu")]
@@ -161,7 +170,7 @@ def test_a_fit_goes_on_on_another_device(tmp_path):
         with pretend_gpus():
             phase = BlockReconstructionModule(make_network(), qconfig=QConfig("W4A4"), **LEARNING)
             phase.output = tmp_path / f"{number}.safetensors"
-            data = make_data(tmp_path / "cache").batches(1, 1)
+            data = make_data(tmp_path / "cache", batch_size=1, steps_per_epoch=1)
             keep = ModelCheckpoint(tmp_path / str(number), save_top_k=-1, filename="{epoch}")
             settings = {**QUIET, "accelerator": accelerator, "enable_checkpointing": True}
             trainer = L.Trainer(callbacks=[keep], default_root_dir=tmp_path, **settings)
@@ -173,9 +182,9 @@ def test_a_fit_goes_on_on_another_device(tmp_path):
 
 
 def test_the_average_of_the_weights_lies_beside_them(jobs, tmp_path):
-    network, data = make_network(), make_data(tmp_path).batches(1, 1)
+    network, data = make_network(), make_data(tmp_path, batch_size=1, steps_per_epoch=1)
     with pretend_gpus(2):
-        phase = GACModule(jobs / "cpu" / "auto" / "biq.safetensors", network, average=0.9)
+        phase = GACModule(jobs / "cpu" / "auto" / "biq", network, average=0.9)
         trainer = L.Trainer(max_epochs=1, **{**QUIET, "accelerator": "gpu", "devices": [1]})
         trainer.fit(phase, datamodule=data)
         callbacks = trainer.callbacks
@@ -200,7 +209,7 @@ def test_noise_is_cached_for_the_device_that_measures_it(tmp_path):
     network = make_network()
     teacher = make_teacher(network)
     data.attach(teacher)
-    data.add_references(teacher, create_flow("dis"))
+    data.add_references(teacher)
     with pretend_gpus():
         for accelerator in ("gpu", "cpu"):
             cache_noise(network, data, "float", accelerator)
@@ -337,7 +346,7 @@ class Resized(nn.Module):
 def test_a_traced_network_is_calibrated_deterministically(tmp_path):
     torch.manual_seed(0)
     network = from_module(Resized().eval(), (32, 48), name="resized")
-    data = make_data(tmp_path / "cache").batches(1, 1)
+    data = make_data(tmp_path / "cache", batch_size=1, steps_per_epoch=1)
     trainer = {**QUIET, "accelerator": "gpu", "deterministic": True, "default_root_dir": tmp_path}
 
     def calibrate(path):

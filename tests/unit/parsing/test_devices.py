@@ -1,8 +1,5 @@
 """Tests of the devices that commands choose, on pretended GPUs."""
 
-import functools
-import json
-
 import cv2
 import numpy as np
 import pytest
@@ -11,64 +8,21 @@ import torch
 from jobs import refused
 from pretend_device import pretend_gpus
 
-from ptq4vm.cli.commands import quantize_job
-from ptq4vm.pipeline.run.trainers import Trainers
-
-LAUNCHERS = ("LOCAL_RANK", "TORCHELASTIC_RUN_ID", "SLURM_NTASKS", "SLURM_JOB_NAME")
-
-
-@pytest.fixture(autouse=True)
-def _anew(monkeypatch):
-    """Let each test find no launcher."""
-    for name in LAUNCHERS:
-        monkeypatch.delenv(name, raising=False)
-
-
-@pytest.fixture
-def trainer_of(monkeypatch, tmp_path):
-    """Return a function that gives the Lightning trainer with which `quantize` would work."""
-
-    class Reached(Exception):
-        pass
-
-    @functools.wraps(quantize_job.quantize)
-    def stop(*_, trainer, **__):
-        raise Reached(trainer)
-
-    monkeypatch.setattr(quantize_job, "quantize", stop)
-
-    def run(*options):
-        with pytest.raises(Reached) as reached:
-            quantize_job.run_job(["--data.source=Builtin", f"--output={tmp_path}", *options], ())
-        return Trainers(reached.value.args[0]).make(tmp_path, [])
-
-    return run
+from ptq4vm import load_fit
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_quantize_takes_one_gpu_unless_more_are_named(trainer_of, capsys):
+def test_a_fit_takes_one_gpu_unless_more_are_named(tmp_path):
+    options = {"model.network": "tiny", "model.weights": str(tiny.save_weights(tmp_path / "a.pth"))}
     with pretend_gpus(8):
-        assert trainer_of().num_devices == 1
-        assert "1 of 8; --trainer.devices N takes more" in capsys.readouterr().out
-        for named, count in (("8", 8), ("-1", 8), ("auto", 8), ("[3]", 1)):
-            trainer = trainer_of(f"--trainer.devices={named}")
+        for named, count in (
+            ({}, 1),
+            ({"trainer.devices": "auto"}, 8),
+            ({"trainer.devices": [3]}, 1),
+        ):
+            _, _, trainer = load_fit("fit/biq_w8a8.yaml", options | named)
             assert trainer.num_devices == count
-            assert "takes more" not in capsys.readouterr().out
         assert trainer.strategy.root_device.index == 3
-
-
-@pytest.mark.filterwarnings("ignore::UserWarning")
-def test_processes_of_a_launcher_and_runs_begun_before_keep_their_gpus(tmp_path, monkeypatch):
-    assert quantize_job._devices(tmp_path) == 1
-    (tmp_path / "settings.json").write_text("{}")
-    (tmp_path / "run.json").write_text(json.dumps({"trainer": {"devices": "auto"}}))
-    assert quantize_job._devices(tmp_path) == "auto"
-    monkeypatch.setenv("SLURM_NTASKS", "4")
-    monkeypatch.setenv("SLURM_NTASKS_PER_NODE", "4")
-    assert quantize_job._devices(tmp_path) == 4
-    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "1")
-    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
-    assert quantize_job._devices(tmp_path) == 2
 
 
 def old_driver():
@@ -93,7 +47,7 @@ def problem(request, monkeypatch):
 
 
 LINES = (
-    "quantize --data.source=Builtin --trainer.accelerator=gpu",
+    "quantize tiny --model.weights=tiny.safetensors --data=builtin",
     "evaluate tiny.safetensors --network=tiny --data=. --accelerator=gpu",
     "matte frame.png --alpha=alpha.png --model=tiny.safetensors --network=tiny --device=cuda",
     "fit --model=BlockReconstructionModule --model.network=tiny --model.weights=tiny.safetensors "

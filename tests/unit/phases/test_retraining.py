@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from jobs import open_settings
 from torch import nn
 from torch.nn import functional
 
@@ -142,10 +141,9 @@ def test_parts_take_whole_epochs(factor, lengths):
     assert [name for stage in stages for name in stage.blocks] == blocks
 
 
-@pytest.mark.parametrize(("recipe", "speeds"), [("w4a4", [2.5, 2.5, 2]), ("full", [1, 1, 1])])
-def test_the_recipes_retrain_at_the_tuned_rates(recipe, speeds):
-    settings = open_settings(recipe).block_reconstruction.chosen("W4A4")
-    assert [settings.retraining_speed(name) for name in RETRAINING_RATES] == speeds
+def test_the_defaults_retrain_at_the_tuned_rates():
+    settings = BlockReconstructionSettings().chosen("W4A4")
+    assert [settings.retraining_speed(name) for name in RETRAINING_RATES] == [2.5, 2.5, 2]
 
 
 @pytest.mark.parametrize("name", ["retrain_factor", "retrain_scale_lr"])

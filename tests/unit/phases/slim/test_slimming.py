@@ -19,7 +19,6 @@ from ptq4vm.phases.edge_crops import draw_crop
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
 from ptq4vm.phases.slim.channels import choose_channels, input_moments
-from ptq4vm.pipeline import QuantizeSettings
 
 
 @pytest.fixture(scope="module")
@@ -173,8 +172,6 @@ def test_settings_that_make_nothing_slimmer_are_refused(original, tmp_path):
     for widths in ((80, 40, 32, 16), (80, 40, 15, 8), (96, 40, 16, 8)):
         with pytest.raises(PTQ4VMError, match="widths"):
             slimming.require_slimmable(original, SlimSettings(widths=widths))
-    with pytest.raises(PTQ4VMError, match="slim_steps"):
-        QuantizeSettings(slim=SlimSettings(crop=64))
 
 
 def test_a_step_of_muon_follows_the_singular_vectors_of_the_gradient():
