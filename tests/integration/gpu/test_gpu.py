@@ -37,7 +37,7 @@ LEARNING = {"scale_inputs": True, "rounding": "codes", "affine_lr": 1e-3}  # as 
 ROWS = {
     "biq": {
         "config": "fit/qdrop_w4a4.yaml",
-        "options": {f"model.{name}": x for name, x in LEARNING.items()} | {"data.steps_per_epoch": 1},
+        "options": {f"model.{key}": x for key, x in LEARNING.items()} | {"data.steps_per_epoch": 1},
     },
     "gac": {
         "config": "fit/gac_ofa_w4a4.yaml",
