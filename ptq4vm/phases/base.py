@@ -43,7 +43,6 @@ from ptq4vm.phases.fitting.phase_checks import (
     require_new_output,
     set_epochs,
 )
-from ptq4vm.phases.fitting.progress import show_progress_
 from ptq4vm.phases.fitting.requeue import DeferredRequeue, slurm_job
 from ptq4vm.phases.fitting.resume_callback import Resumable
 from ptq4vm.phases.fitting.resume_checks import describe_resumption, require_same_fit
@@ -52,8 +51,8 @@ from ptq4vm.phases.fitting.resume_position import resume_position, set_position_
 from ptq4vm.phases.fitting.snapshot import snapshot, substituted
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, max_epochs, require_unused
 from ptq4vm.phases.fitting.workers import collect_results, deliver_results
-from ptq4vm.phases.loggers import drop_anonymous
-from ptq4vm.phases.recording.callbacks import add_recording_
+from ptq4vm.phases.recording.callbacks import begin_recording_
+from ptq4vm.phases.recording.last_checkpoint import add_last_checkpoint_
 from ptq4vm.quantizers import QConfig, QuantizedLayer
 from ptq4vm.settings.choices import custom_parameters
 from ptq4vm.settings.defaults import Values
@@ -233,6 +232,8 @@ class PTQPhase(MattingModule):
             self.choose_data(self.matting_data, trainer.check_val_every_n_epoch)
         if trainer is not None and self.is_fitting:
             set_epochs(self, trainer)
+        if trainer is not None:
+            add_last_checkpoint_(trainer)  # Lightning resolves ckpt_path="last" before any hook
 
     def configure_callbacks(self) -> list[L.Callback]:
         """Return the callbacks for resuming and the final validation; add record and bar."""
@@ -240,16 +241,7 @@ class PTQPhase(MattingModule):
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # must run before the callbacks' setup
         if self._has_trainer:
-            record = add_recording_(self.trainer)
-            if (
-                self.is_fitting
-                and not is_fast_dev_run(self.trainer)
-                and distributed.is_main_process()
-            ):
-                record.claim(self.trainer, self)
-        if self._has_trainer:
-            drop_anonymous(self.trainer.loggers)
-            show_progress_(self.trainer, self.matting_data)
+            begin_recording_(self.trainer, self)
         callbacks = super().configure_callbacks()
         if slurm_job() is not None:
             callbacks.append(DeferredRequeue())

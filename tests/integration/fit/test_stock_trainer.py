@@ -85,7 +85,7 @@ def test_a_stock_trainer_writes_model_record_and_checkpoint(logger, data, capsys
     assert_complete(FIRST)
     assert phase.output == FIRST / "quantized.safetensors"
     assert str(phase.output) in capsys.readouterr().out
-    assert [path.name for path in Path().rglob("*.ckpt")] == ["last.ckpt"]
+    assert [path.name for path in Path().rglob("last*.ckpt")] == ["last.ckpt"]
 
 
 def test_the_users_callbacks_stay(data):

@@ -1,5 +1,0 @@
-"""Moved."""
-
-from ptq4vm.phases.fitting.workers import ReportingCallback
-
-__all__ = ["ReportingCallback"]
