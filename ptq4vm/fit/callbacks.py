@@ -20,6 +20,7 @@ from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.fitting.workers import ReportingCallback
 from ptq4vm.phases.recording.record import FitRecord
 from ptq4vm.utils.files import locked
+from ptq4vm.utils.user_code import is_custom
 
 
 class LoadedFit(ReportingCallback):
@@ -78,16 +79,22 @@ class SavedConfig(SaveConfigCallback):
 
     folder: Path | None = None
     """Where a command other than ``fit`` saves the file. A fit uses the folder of its record."""
+    data: VideoMattingDataModule | None = None
+    """The datamodule that was created from the settings alone."""
+
+    def setup(self, trainer: L.Trainer, phase: Any, stage: str) -> None:  # noqa: D102
+        if stage == "fit":
+            self.already_saved = False  # a script may have validated the phase before
+        super().setup(trainer, phase, stage)
 
     def save_config(self, trainer: L.Trainer, phase: Any, stage: str) -> None:
-        """Save and log the configuration; Lightning calls this once, on rank 0."""
-        data = phase.matting_data
-        if type(data) is not VideoMattingDataModule:
-            message = f"This fit writes no {CONFIG}, which can't describe its own loader of clips."
+        """Save and log the configuration; Lightning calls this on rank 0."""
+        config = self.config.clone()
+        config.data = self._describe_data(phase.matting_data)
+        if config.data is None:
+            message = f"This fit writes no {CONFIG}, which can't describe your object for its data."
             warnings.warn(message, stacklevel=1)
             return
-        config = self.config.clone()
-        config.data = self._data_settings(data)
         logged = yaml.safe_load(self.parser.dump(config, skip_unset=False))
         for logger in trainer.loggers:
             logger.log_hyperparams(logged)
@@ -102,9 +109,16 @@ class SavedConfig(SaveConfigCallback):
         if folder is not None:
             self.parser.save(config, folder / CONFIG, skip_unset=False, overwrite=True)
 
-    def _data_settings(self, data: VideoMattingDataModule) -> Namespace:
+    def _describe_data(self, data: VideoMattingDataModule | None) -> Namespace | None:
         """Return the settings of the datamodule that runs, which a script may have replaced."""
-        return self.parser.parse_object({"data": dict(data.hparams)}, self.config.clone()).data
+        if type(data) is not VideoMattingDataModule:
+            return None
+        settings = dict(data.hparams)
+        if any(is_custom(type(source)) for source in data.sources):
+            if data is not self.data:
+                return None
+            del settings["source"]  # its attributes needn't be the arguments that the file has
+        return self.parser.parse_object({"data": settings}, self.config.clone()).data  # type: ignore[no-any-return]
 
 
 def _find_folder(trainer: L.Trainer) -> Path:

@@ -116,8 +116,8 @@ def _check(cli: PhaseCLI) -> str | None:
 def _prepare(cli: PhaseCLI) -> None:
     """Check model, data and checkpoint before anything is written; then claim the folder."""
     is_fit = cli.command == "fit"
-    print_processes(cli.trainer, cli.datamodule if is_fit else None)
     message = _check(cli)
+    print_processes(cli.trainer)
     if is_fast_dev_run(cli.trainer):
         return
     message = message or _describe_weights(cli)

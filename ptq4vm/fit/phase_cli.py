@@ -32,12 +32,13 @@ from ptq4vm.fit.settings import (
     require_effect,
     write_choices_,
 )
+from ptq4vm.models.download import cached_only
 from ptq4vm.parsing.errors import ArgumentParser, ShortErrors, why_not_instantiated
 from ptq4vm.parsing.options import TRUST, split_print_config
 from ptq4vm.parsing.sweeps import go_online_
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase, SlimModule
 from ptq4vm.phases.fitting.phase_checks import set_epochs
-from ptq4vm.phases.fitting.trainer_checks import usable_options
+from ptq4vm.phases.fitting.trainer_checks import check_options
 from ptq4vm.phases.recording.callbacks import add_recording_
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import Choice
@@ -140,7 +141,8 @@ class PhaseCLI(LightningCLI):
         scored = None if is_fit else resumed or self.result
         print_notes(choose_models_(settings, self.network, stopped, given_seed(given), scored))
         if printing:
-            with suppress(PTQ4VMError, ValueError):  # without a model, those settings stay `auto`
+            # Without the weights, the settings that the phase chooses stay `auto`.
+            with suppress(PTQ4VMError, ValueError), cached_only():
                 created = parser.instantiate(Namespace(model=settings.model, data=settings.data))
                 write_choices_(settings, created.model, created.data)
             parser.parse_args(printing, settings, defaults=False)
@@ -169,9 +171,8 @@ class PhaseCLI(LightningCLI):
         self.config = plain
 
     def instantiate_trainer(self, **kwargs: Any) -> L.Trainer:
-        """Create the Trainer on usable devices."""
-        options = usable_options(vars(self.config_init.trainer))
-        kwargs |= {name: options[name] for name in ("accelerator", "devices")}
+        """Create the Trainer, with short errors for wrong options."""
+        check_options(vars(self.config_init.trainer))
         with trainer_settings():
             return super().instantiate_trainer(**kwargs)
 
@@ -196,6 +197,7 @@ class PhaseCLI(LightningCLI):
         for callback in callbacks:
             if isinstance(callback, SavedConfig):
                 callback.config = settings
+                callback.data = None if self._objects.has_objects("data") else self.datamodule
         callbacks.insert(0, LoadedFit(trainer, settings.seed_everything, self.options))
         self.record = add_recording_(trainer)
         self.record.facts = {"options": self.options}

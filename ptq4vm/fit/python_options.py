@@ -59,6 +59,10 @@ class PythonOptions:
         weights = f"{_IN_MEMORY}{weights_checksum(network)[:12]}"
         self.argv = [f"--network={network.name}", f"--model.weights={weights}", *self.argv]
 
+    def has_objects(self, group: str) -> bool:
+        """Return whether a setting of a group, such as ``data``, is an object."""
+        return any(name.startswith(f"{group}.") for name in self._objects)
+
     def with_objects(self, settings: Namespace) -> Namespace:
         """Return a copy of a fit's parsed settings that includes the objects.
 

@@ -16,8 +16,7 @@ from ptq4vm.settings.sources import Source
 _GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
 """Pattern below ``default_root_dir`` for each of Lightning's special checkpoint names."""
 _GROUPS = ("model", "data", "network", "seed_everything", "optimizer", "lr_scheduler")
-_TRAINER = {f"trainer.{name}" for name in TRAINER_OPTIONS if name != "max_steps"}
-"""Trainer options that identify a fit. Its length may be raised when it is resumed."""
+_TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
 _NODE_LOCAL = ("data.root", "data.cache_dir", "data.num_workers")
 """Settings that may differ on each node, and so don't identify a fit."""
 
@@ -53,8 +52,8 @@ def find_resumed(
 ) -> str | None:
     """Return the checkpoint that ``--ckpt_path`` names.
 
-    ``last`` is the newest checkpoint of the same command. Without one, it is the newest of all, and
-    the phase then names the settings that differ.
+    ``last`` is the newest checkpoint of the same command, or else of the most similar one. The
+    phase then names the settings that differ, unless only the length of the fit does.
 
     Args:
         root: folder of all fits. Lightning itself would search only the new version's folder.
@@ -71,16 +70,24 @@ def find_resumed(
     if name not in _GLOBS:
         return None if name is None else str(name)
     saved = list_saved(root, str(name))
-    same = _with_options(saved, options, data)
     if saved_fit is not None:
         saved |= list_saved(saved_fit, str(name))  # it may have been moved out of root
-        settings = read_record(saved_fit)["settings"]
-        same += [path for path in saved if saved[path].get("settings") == settings]
     if not saved:
         raise PTQ4VMError(
             f"There is no {name}.ckpt below {root}. To start a new fit, leave --ckpt_path out."
         )
-    return str(next(iter(same or saved)))
+    same = _with_options(saved, options, data)
+    if saved_fit is not None:
+        settings = read_record(saved_fit)["settings"]
+        same += [path for path in saved if saved[path].get("settings") == settings]
+    return str(same[0] if same else min(saved, key=lambda path: _distance(saved[path], options)))
+
+
+def _distance(record: Record, options: Options) -> int:
+    """Return the number of options in which a recorded fit differs, apart from its length."""
+    recorded = record.get("options", {})
+    names = {*recorded, *options} - {"trainer.max_epochs", "trainer.max_steps"}
+    return sum(recorded.get(name) != options.get(name) for name in names)
 
 
 def find_stopped(root: str | Path, options: Options, data: Path | None) -> Path | None:

@@ -1,7 +1,8 @@
 """Digests of custom classes, which tell whether a stored result came from the same code.
 
 A digest has the form ``KIND:HASH``. That of a class in a module hashes the files of the class and
-of its custom bases, but not the files that these import.
+of its custom bases, but not the files that these import. A class without such a file, as in a
+notebook, has a digest of its compiled methods.
 """
 
 import sys
@@ -15,6 +16,8 @@ from ptq4vm.utils.digests import digest_file, short_hash
 
 _LIBRARIES = ("ptq4vm", "torch", "lightning", "builtins", "abc", "typing")
 """These are never custom code, even if they are installed from a clone."""
+_SCRIPT = ("__main__", "__mp_main__")
+"""Names of the running script, in its own process and in one that it has spawned."""
 _STARTED = time.time()
 """A file that was edited after this time may not be the one that Python has read."""
 
@@ -60,9 +63,7 @@ def _digest(kind: type) -> str:
     if None in files:
         members = [member for base in bases for member in vars(base).values()]
         return f"methods:{short_hash({'code': [*map(_describe_member, members)]})}"
-    is_script = any(
-        base.__module__ == "__main__" or "<locals>" in base.__qualname__ for base in bases
-    )
+    is_script = any(base.__module__ in _SCRIPT or "<locals>" in base.__qualname__ for base in bases)
     digests = sorted({digest_file(file) for file in files if file is not None})
     return f"{'script' if is_script else 'module'}:{short_hash({'files': digests})}"
 

@@ -23,13 +23,10 @@ _ODD_SPACE = re.compile(
     r"^[ -]*(?:[\w.]+: *)?([\u00a0\u2000-\u200b\u202f\u205f\u3000])", re.MULTILINE
 )
 """A space of web pages and chats in the indentation or after a key, where YAML takes it as text."""
-SECTIONS = (
-    "model", "model.init_args", "model.init_args.qconfig", "data", "trainer", "qconfig", "slim",
-    "block_reconstruction", "gac",
-)  # fmt: skip
+SECTIONS = ("model", "model.init_args", "model.init_args.qconfig", "data", "trainer")
 """Paths that only group other settings, and have no value of their own."""
 _INNER_SECTION = re.compile(
-    r".*\.(init_args|dict_kwargs|layer_bits|callbacks\+)|rows\.\w+\.(options|qconfig)"
+    r".*\.(init_args|dict_kwargs|layer_bits|callbacks\+)|rows\.\w+\.options"
 )
 
 
@@ -38,7 +35,7 @@ def read_yaml(path: Path) -> Any:
 
     Raises:
         OSError: The file can't be read.
-        PTQ4VMError: It isn't Unicode, is ambiguous, or is too large.
+        PTQ4VMError: It isn't Unicode, has a misplaced tab, is ambiguous, or is too large.
         yaml.YAMLError: It isn't YAML.
     """
     with path.open("rb") as file:
@@ -46,7 +43,14 @@ def read_yaml(path: Path) -> Any:
     if len(data) > _MAX_BYTES:
         raise PTQ4VMError(f"{path} has more than {_MAX_BYTES:,} bytes. Name a configuration.")
     try:
-        return parse_yaml(decode_text(data))
+        text = decode_text(data)
+        return parse_yaml(text)
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line if error.problem_mark else 0
+        if "\t" not in "".join(text.splitlines()[line : line + 1]):
+            raise
+        message = f"{path}: Line {line + 1} has a tab, which YAML forbids there. Use spaces."
+        raise PTQ4VMError(message) from error
     except UnicodeDecodeError as error:
         raise PTQ4VMError(f"{path} is not in UTF-8: {error}. Save it as UTF-8.") from error
     except PTQ4VMError as error:

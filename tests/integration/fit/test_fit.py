@@ -15,6 +15,7 @@ from forked import Forked, program, ranks
 from jobs import PLAIN_GAC, SMALL, contents, end_wandb, execute, flags, make_data, refused
 
 from ptq4vm.graph import load_model
+from ptq4vm.models import download
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -223,10 +224,23 @@ def test_global_calibration_is_resumed_from_its_own_start(folder):
 def test_last_is_the_newest_checkpoint_of_all_versions(folder, capsys):
     (last,) = Path().rglob("*.ckpt")
     other = last.rename(last.with_name("other.ckpt"))
-    assert "last.ckpt" in refused(capsys, "fit --config config.yaml --ckpt_path last")
+    assert "leave --ckpt_path out" in refused(capsys, "fit --config config.yaml --ckpt_path last")
     other.rename(last)
     assert execute("fit --config config.yaml --ckpt_path last") == 0
     assert str(last) in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("flow", ["dis", "raft --model.flow_weights raft_small"])
+def test_the_configuration_is_printed_without_a_download(flow, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("PTQ4VM_CACHE", str(tmp_path))
+    for name in ("from_url", "_from_wheel"):
+        monkeypatch.setattr(download, name, lambda *_, **__: pytest.fail("a download"))
+    line = f"fit --config fit/biq_w8a8.yaml --print_config --model.flow {flow}"
+    if flow != "dis":
+        line += f" --model.network tiny --model.weights {tiny.save_weights(tmp_path / 'tiny.pth')}"
+    with pytest.raises(SystemExit, match="0"):
+        execute(line)
+    assert yaml.safe_load(capsys.readouterr().out)["model"]["init_args"]["target"] == "openvino"
 
 
 def test_weights_and_biases_gets_the_model_and_what_it_is_compared_with(folder, monkeypatch):

@@ -98,12 +98,12 @@ CALLBACKS = {
 }
 BASE_CLASSES = {"BaseFinetuning", "BasePredictionWriter", "Callback", "Checkpoint", "ProgressBar"}
 CLI = {
-    # set by fit.py
+    # set by PhaseCLI
     "model_class", "datamodule_class", "save_config_callback", "save_config_kwargs", "args",
     "trainer_defaults", "seed_everything_default", "parser_class", "subclass_mode_model",
-    "load_from_checkpoint_support",
+    "load_from_checkpoint_support", "parser_kwargs", "run",
     # Lightning's defaults; test_lightning_conventions.py has --optimizer and --lr_scheduler
-    "trainer_class", "parser_kwargs", "subclass_mode_data", "run", "auto_configure_optimizers",
+    "trainer_class", "subclass_mode_data", "auto_configure_optimizers",
 }  # fmt: skip
 
 

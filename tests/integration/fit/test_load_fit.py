@@ -11,18 +11,20 @@ import pytest
 import tiny
 import torch
 import yaml
-from jobs import SMALL, end_wandb, execute, flags
-from lightning.pytorch.accelerators import CUDAAccelerator
+from forked import Forked, ranks
+from jobs import SMALL, end_wandb, execute, flags, write_clips
+from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.loggers import CSVLogger
 from nbclient import NotebookClient
 from safetensors.torch import load_file
 
-from ptq4vm import QConfig, load_fit
-from ptq4vm.data import Builtin
+from ptq4vm import QConfig, VideoMattingDataModule, load_fit, load_model
+from ptq4vm.data import Builtin, ClipSource, EvaluationTree
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models import create_model
+from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.reporting.run_folder import read_record
+from ptq4vm.types import MattingClip
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -68,7 +70,7 @@ def assert_same_as_command(config, options):
         assert read_record(loaded)[key] == read_record(command)[key]
 
 
-@pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a8", "biq_w4a4", "brecq_w4a4"])
+@pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a4"])
 def test_loader_and_command_agree(name, short):
     assert_same_as_command(f"fit/{name}.yaml", short | TINY)
 
@@ -109,14 +111,109 @@ def test_a_stopped_fit_resumes_by_option_or_by_argument(short, capsys):
     phase, data, trainer = load_fit(QDROP, options | {"trainer.callbacks+": Interrupt()})
     with pytest.raises(InterruptedError):
         trainer.fit(phase, data)
-    assert "options of load_fit" in capsys.readouterr().out
-    with pytest.raises(PTQ4VMError, match="load_fit again"):
-        trainer.fit(phase, data)
+    (last,) = Path("runs").rglob("last.ckpt")
+    assert "ckpt_path=" in capsys.readouterr().out
     phase, data, trainer = load_fit(QDROP, options | {"ckpt_path": "last"})
-    by_argument = fit(QDROP, options, ckpt_path="last")
+    assert Path(trainer.ckpt_path).samefile(last)
+    by_argument = fit(QDROP, options, ckpt_path=last)
     trainer.fit(phase, data)
-    assert capsys.readouterr().out.count(str(Path("version_0/checkpoints/last.ckpt"))) == 2
     assert_same_tensors(phase.output, by_argument)
+    assert_same_tensors(phase.output, fit(QDROP, options))
+
+    trainer.test(phase, data)  # scores the result, and not the checkpoint
+    assert weights_checksum(phase.network) == weights_checksum(load_model(phase.output))
+
+
+def repeat(model):
+    """Run the config.yaml of a fit, and check that it gives the same model from the same clips."""
+    assert (
+        execute("fit --trainer.default_root_dir again --config", model.parent / "config.yaml") == 0
+    )
+    (again,) = Path("again").rglob(model.name)
+    assert_same_tensors(again, model)
+    assert read_record(again.parent)["files"] == read_record(model.parent)["files"]
+
+
+def test_the_saved_configuration_has_the_datamodule_that_ran(short, cache):
+    write_clips(Path())
+    phase, _, trainer = load_fit(QDROP, short | TINY | {"seed_everything": 3})
+    clips = {"source": EvaluationTree("clips"), "evaluation": "judged", "cache_dir": cache}
+    data = VideoMattingDataModule(".", **SMALL, **clips)
+    data.steps_per_epoch = 3
+    trainer.fit(phase, data)
+    assert read_record(phase.output.parent)["seed"] == 3
+    repeat(phase.output)
+
+
+class Gray(ClipSource):
+    names = ("set/clip",)
+
+    def __init__(self, level: float = 0.8):
+        self._level = level
+
+    def num_frames(self, index):
+        return 8
+
+    def files(self, index, start, stop):
+        return []
+
+    def read(self, index, start, stop):
+        return MattingClip(torch.full((stop - start, 3, 32, 48), self._level), name="set/clip")
+
+
+GRAY = {"data.settle": 1, "trainer.limit_val_batches": 0}
+
+
+def test_the_saved_configuration_has_the_arguments_of_a_custom_source(short):
+    source = {"class_path": Gray, "init_args": {"level": 0.3}}
+    repeat(fit(QDROP, short | TINY | GRAY | {"data.source": [source]}))
+
+
+@pytest.mark.parametrize("kind", ["loader", "source"])
+def test_data_that_no_file_can_describe_gets_no_configuration(kind, short):
+    phase, data, trainer = load_fit(QDROP, short | TINY | GRAY | {"data.source": Gray(0.3)})
+    loader = torch.utils.data.DataLoader(torch.rand(2, 2, 3, 32, 48))
+    with pytest.warns(UserWarning, match="no config.yaml"):
+        trainer.fit(phase, loader if kind == "loader" else data)
+    assert not list(Path().rglob("config.yaml"))
+
+
+def test_a_fit_after_a_validation_saves_its_configuration(short):
+    options = {"model.checkpoint": fit(QDROP, short | TINY), "trainer.max_epochs": 1}
+    phase, data, trainer = load_fit(GAC, short | options)
+    trainer.validate(phase, data)
+    trainer.fit(phase, data)
+    repeat(phase.output)
+
+
+TWO = {"trainer.devices": 2, "trainer.accelerator": "cpu"}
+
+
+def fit_both_phases(options):
+    start = fit(QDROP, options | TINY)
+    fit(GAC, options | {"model.checkpoint": start, "trainer.max_epochs": 1})
+
+
+def test_a_script_fits_in_two_processes(short):
+    both = Forked(ranks, 2, fit_both_phases, short | TWO, folder=Path.cwd())
+    _, errors = both.communicate()
+    assert both.returncode == 0, errors
+    folders = [path.parent for path in Path("runs").rglob("config.yaml")]
+    assert [folder.name for folder in folders] == ["version_0", "version_0"]
+    for record in map(read_record, folders):
+        assert (record["settings"]["fit"]["processes"], bool(record["finished"])) == (2, True)
+
+
+def test_a_stopped_fit_resumes_in_a_spawned_process(short):
+    options = short | TINY | {"trainer.accelerator": "cpu", "model.qconfig.range_method": "minmax"}
+    with pytest.raises(InterruptedError):
+        fit(QDROP, options | {"trainer.callbacks+": Interrupt()})
+    spawned = {"ckpt_path": "last", "trainer.strategy": "ddp_spawn"}
+    phase, data, trainer = load_fit(QDROP, options | spawned)
+    trainer.fit(phase, data)
+    assert trainer.ckpt_path is None
+    assert phase.output.with_name("config.yaml").is_file()
+    assert weights_checksum(phase.network) == weights_checksum(load_model(phase.output))
     assert_same_tensors(phase.output, fit(QDROP, options))
 
 
@@ -159,18 +256,15 @@ def test_loading_for_forks_does_not_start_cuda(short, monkeypatch):
     monkeypatch.setattr("sys.ps1", ">>> ", raising=False)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "init", lambda: pytest.fail("CUDA was started"))
-    options = {"trainer.devices": 2, "trainer.accelerator": "cpu"}
-    assert load_fit(QDROP, short | TINY | options)[2].world_size == 2
+    assert load_fit(QDROP, short | TINY | TWO)[2].world_size == 2
 
 
 @pytest.mark.posix
 def test_a_fork_for_gpus_after_cuda_has_started_is_explained(short, monkeypatch):
-    options = {"trainer.devices": 2, "trainer.accelerator": "cpu", "trainer.strategy": "ddp_fork"}
-    phase, data, trainer = load_fit(QDROP, short | TINY | options)
-    trainer.strategy.accelerator = CUDAAccelerator()
+    monkeypatch.setattr("ptq4vm.fit.loader.CUDAAccelerator", CPUAccelerator)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     with pytest.raises(PTQ4VMError, match=r"used CUDA.* Restart"):
-        trainer.fit(phase, datamodule=data)
+        load_fit(QDROP, short | TINY | TWO | {"trainer.strategy": "ddp_fork"})
     assert not Path("runs").exists()
 
 

@@ -1,8 +1,6 @@
 """Digests of custom classes: equal for the same code, and never after an edit."""
 
 import importlib
-import os
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -11,118 +9,83 @@ import pytest
 from cells import run_cell
 
 from ptq4vm.phases import Solver
-from ptq4vm.utils.user_code import can_recur, describe_edits, digest_classes
+from ptq4vm.utils import user_code
+from ptq4vm.utils.user_code import digest_classes, is_of_module, list_edited
 
 FILES = {
-    "my_solver.py": """
-import time
-from my_parts.base import Base
-from my_values import GAIN
-
-STARTED = time.time()
-KEPT = {"a", "b", "c", "d"}
-
-class Mine(Base):
-    passes = 2
-    def codes(self):
-        import my_lazy
-        return GAIN * my_lazy.change(101) in KEPT
-""",
-    "my_parts/__init__.py": "",
-    "my_parts/base.py": "from .tools import shrink\nclass Base:\n    step = shrink  # 102",
-    "my_parts/tools.py": "def shrink(x): return x - 103",
-    "my_values.py": "GAIN = 104",
-    "my_lazy.py": "def change(x): return x + 105",
-    "my_unused.py": "OTHER = 901",
+    "my_solver": "from my_base import Base\nclass Mine(Base):\n    def codes(self): return 101",
+    "my_base": "GAIN = 102\nclass Base: pass",
 }
+CELL = """
+class Mine:
+    passes = 101
+    def codes(self): return [x in {"a", "b", "102"} for x in self.names]
+    @staticmethod
+    def gain(): return 103
+    @property
+    def names(self): return self.name_104
+"""
 
 
-def forget():
-    for name in [name for name in sys.modules if name.startswith("my_")]:
-        del sys.modules[name]
-
-
-@pytest.fixture(autouse=True)
-def _folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """Return a function that writes the user's files, and imports the class as a new job would."""
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    Path("my_parts").mkdir()
-    yield
-    forget()
+
+    def load_class(old="", new=""):
+        for name, text in FILES.items():
+            (tmp_path / f"{name}.py").write_text(text.replace(old, new))
+            sys.modules.pop(name, None)
+        monkeypatch.setattr(user_code, "_STARTED", time.time())
+        importlib.invalidate_caches()
+        return importlib.import_module("my_solver").Mine
+
+    yield load_class
+    for name in FILES:
+        sys.modules.pop(name, None)
 
 
-def load(old="", new=""):
-    """Write the user's files, and import the class as a new job would."""
-    for name, text in FILES.items():
-        Path(name).write_text(text.replace(old, new))
-    forget()
-    importlib.invalidate_caches()
-    return importlib.import_module("my_solver").Mine
+@pytest.mark.parametrize("old", ["101", "102"])
+def test_an_edit_of_the_file_of_a_class_or_of_its_base_is_noticed(old, load):
+    before = digest_classes([load()])
+    assert is_of_module(before["Mine"])
+    assert list_edited(before, digest_classes([load()])) == ([], [])
+    assert list_edited(before, digest_classes([load(old, "7")])) == (["Mine"], [])
 
 
-def digest(kind):
-    return digest_classes([kind])
-
-
-@pytest.mark.parametrize("old", ["101", "102", "103", "104", "105"])
-def test_an_edit_of_any_imported_file_is_noticed(old):
-    before = digest(load())
-    assert describe_edits(before, digest(load(old, "7"))) == "the code of Mine changed"
-
-
-def test_other_files_and_a_start_time_keep_the_digest():
-    assert digest(load()) == digest(load("901", "7"))
-    assert "my_lazy" not in sys.modules
-
-
-def test_every_process_and_folder_has_the_same_digest(tmp_path):
-    expected = str(digest(load()))
-    Path("moved").mkdir()
-    for path in tmp_path.glob("my_*"):
-        path.rename(Path("moved", path.name))
-    code = "from ptq4vm.utils.user_code import digest_classes; import my_solver; "
-    code += "print(digest_classes([my_solver.Mine]))"
-    environment = os.environ | {"PYTHONHASHSEED": "1"}
-    line = [sys.executable, "-c", code]
-    assert subprocess.check_output(line, cwd="moved", env=environment).decode().strip() == expected
-
-
-@pytest.mark.parametrize("code", ["GAIN = 0.5", "Mine.passes = 3", "KEPT.add('e')"])
-def test_a_variable_that_a_script_sets_is_noticed(code):
-    kind = load()
-    before = digest(kind)
-    exec(code, vars(sys.modules["my_solver"]))
-    assert describe_edits(before, digest(kind)) == "the variables of Mine changed"
-
-
-def test_a_file_that_is_edited_after_its_import_never_passes_for_the_new_code():
+def test_a_file_that_is_edited_after_its_import_never_passes_for_the_new_code(load):
     kind = load()
     time.sleep(0.02)  # the resolution of file times
-    Path("my_parts/tools.py").write_text("def shrink(x): return x - 7")
-    assert not can_recur(digest(kind)["Mine"])
-    reloaded = importlib.reload(sys.modules["my_solver"]).Mine  # it still has the old shrink
-    assert not can_recur(digest(reloaded)["Mine"])
-    assert can_recur(digest(load("103", "7"))["Mine"])
-    assert not can_recur(digest(kind)["Mine"])
+    Path(sys.modules["my_solver"].__file__).write_text(FILES["my_solver"].replace("101", "7"))
+    stale = digest_classes([kind])
+    assert not is_of_module(stale["Mine"])
+    assert list_edited(stale, digest_classes([load("101", "7")])) == ([], ["Mine"])
 
 
-def test_code_from_a_cell_or_a_function_never_recurs(monkeypatch):
-    class Local(Solver):
-        pass
+@pytest.mark.parametrize("old", ["101", "102", "103", "104"])
+def test_an_edit_of_a_cell_is_noticed(old, monkeypatch):
+    before, again, edited = (
+        digest_classes([run_cell(monkeypatch, code).Mine])
+        for code in (CELL, CELL, CELL.replace(old, "7"))
+    )
+    assert not is_of_module(before["Mine"])
+    assert list_edited(before, again) == ([], [])
+    assert list_edited(before, edited) == (["Mine"], [])
 
-    patched = load()
-    cell = run_cell(monkeypatch, "class Cell: pass\ndef codes(self): return 0")
-    patched.codes = cell.codes
-    for kind in (cell.Cell, Local, patched):
-        assert f"{kind.__name__} may have changed" in describe_edits(digest(kind), digest(kind))
+
+@pytest.mark.parametrize("name", ["__main__", "__mp_main__"])
+def test_a_class_of_a_script_may_read_its_variables(name, load, monkeypatch):
+    kind = load()
+    monkeypatch.setitem(sys.modules, name, sys.modules["my_solver"])
+    kind.__module__ = name
+    assert digest_classes([kind])["Mine"].startswith("script:")
 
 
 def test_built_in_classes_have_no_digest():
-    assert digest(Solver) == {}
-    assert describe_edits(None, {}) == ""
+    assert digest_classes([Solver]) == {}
 
 
-@pytest.mark.parametrize("stored", [None, {"Mine": "cpython-311:0123456789ab:0123456789ab"}])
-def test_what_cannot_be_compared_counts_as_changed(stored):
-    assert describe_edits(stored, digest(load())) == "the code of Mine changed"
+@pytest.mark.parametrize("stored", [{}, {"Mine": "cpython-311:0123456789ab:0123456789ab"}])
+def test_a_digest_of_an_earlier_version_cannot_be_compared(stored, load):
+    assert list_edited(stored, digest_classes([load()])) == ([], ["Mine"])

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from jobs import refused
 
 from ptq4vm import cli
 from ptq4vm.errors import PTQ4VMError
@@ -45,12 +46,13 @@ def test_variables_are_expanded(tmp_path, monkeypatch):
 def test_commands_read_settings_as_they_are_meant(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SCRATCH", "/scratch/me")
     path = tmp_path / "mine.yaml"
-    path.write_text("output: $SCRATCH/büro\ndata:\n  root: $SCRATCH/clips\n", encoding="utf-8")
+    text = "trainer:\n  default_root_dir: $SCRATCH/büro\ndata:\n  root: $SCRATCH/clips\n"
+    path.write_text(text, encoding="utf-8")
     words = ["--config", str(path), "--data.held_out", "[0012, 13, 20250101_120000]"]
     with pytest.raises(SystemExit):
-        cli.main(["quantize", *words, "--print_config"])
+        cli.main(["fit", "--config=fit/gac_w8a8.yaml", *words, "--print_config"])
     settings = yaml.safe_load(capsys.readouterr().out)
-    assert Path(settings["output"]) == Path("/scratch/me/büro")
+    assert Path(settings["trainer"]["default_root_dir"]) == Path("/scratch/me/büro")
     assert Path(settings["data"]["root"]) == Path("/scratch/me/clips")
     assert settings["data"]["held_out"] == ["0012", 13, "20250101_120000"]
 
@@ -62,6 +64,13 @@ def test_a_space_copied_from_a_web_page_is_named_with_its_line(tmp_path, line):
     (tmp_path / "a.yaml").write_text(f"data:\n{line}\n", encoding="utf-8")
     with pytest.raises(PTQ4VMError, match=r"a\.yaml: Line 2 .* space U\+"):
         read_yaml(tmp_path / "a.yaml")
+
+
+@pytest.mark.parametrize("option", ["fit --config", "quantize --config", "quantize --recipe"])
+@pytest.mark.parametrize("text", ["data:\n\troot: clips", "seed_everything: 1\n\tdata: {}"])
+def test_a_tab_is_named_with_its_file_and_line(tmp_path, option, text, capsys):
+    (tmp_path / "a.yaml").write_text(text)
+    assert "a.yaml: Line 2 has a tab" in refused(capsys, option, tmp_path / "a.yaml")
 
 
 def test_special_spaces_in_a_name_are_kept(tmp_path):
