@@ -1,7 +1,6 @@
 """Commands that are stopped by signals at random moments and restarted."""
 
 import contextlib
-import json
 import os
 import random
 import signal
@@ -13,10 +12,10 @@ from fractions import Fraction
 import numpy as np
 import tiny
 import torch
-from jobs import SMALL, flags
+from jobs import SMALL, flags, write_recipe
 
 import ptq4vm.cli.commands.matte
-import ptq4vm.cli.commands.quantize_job  # noqa: F401  (imported before forking)
+import ptq4vm.cli.commands.quantize  # noqa: F401  (imported before forking)
 from ptq4vm import cli
 from ptq4vm.matting import clip
 from ptq4vm.utils import files
@@ -24,17 +23,8 @@ from ptq4vm.video.videos import open_writer
 
 PARTS = ".alpha.mp4.parts"
 STATUS = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGKILL: None}
-ROWS = {
-    "biq": {"title": "BIQ"},
-    "ours": {
-        "title": "ours", "start": "biq", "options": {"weight_lr": 0.01, "window": 2, "average": 0.9}
-    },
-}  # fmt: skip
 RESULTS = {
-    "quantize": (
-        "w4a8/biq.safetensors", "w4a8/ours.safetensors", "w4a8/quantized.safetensors", "float.json",
-        "w4a8/ours.json",
-    ),
+    "quantize": ("w4a8/quantized.safetensors",),
     "matte": ("alpha.mp4", "frames/0000.png", "frames/0119.png"),
 }  # fmt: skip
 
@@ -44,9 +34,9 @@ def arguments(command, folder, workers):
     if command == "matte":
         line = f"matte {root}/clip --model {root}/tiny.safetensors --network tiny --device cpu"
         return f"{line} --alpha {folder}/alpha.mp4 --foreground {folder}/frames".split()
-    job = {"network": "tiny", "weights": root / "tiny.safetensors", "output": folder,
-           "bits": "[W4A8]", "rows": json.dumps(ROWS), "block_steps": 60, "gac_epochs": 25,
-           "gac_batch_size": 2, "trainer.accelerator": "cpu"}  # fmt: skip
+    job = {"network": "tiny", "model.weights": root / "tiny.safetensors", "output": folder,
+           "bits": "W4A8", "recipe": root / "recipe.yaml", "data": "builtin",
+           "data.steps_per_epoch": 50, "trainer.accelerator": "cpu"}  # fmt: skip
     data = {**SMALL, "num_sequences": 3, "seq_length": 3, "eval_frames": 3, "num_workers": workers}
     data["cache_dir"] = folder.with_name(folder.name + "-cache")
     return ["quantize", *flags(**job), *flags("data.", **data)]
@@ -150,6 +140,7 @@ def main(folder, stops, seed):
         root = folder / command
         root.mkdir()
         tiny.save_weights(root / "tiny.safetensors")
+        write_recipe(root / "recipe.yaml")
         if command == "matte":
             frames = np.random.default_rng(0).integers(0, 255, (120, 96, 128, 3), np.uint8)
             with open_writer(root / "clip", (96, 128), Fraction(25)) as writer:

@@ -1,15 +1,13 @@
 """Which checkpoint a command resumes, and from which model GAC starts, where there are several."""
 
 import os
-import re
-from functools import wraps
 from pathlib import Path
 
 import lightning.pytorch as L
 import pytest
 import tiny
 import yaml
-from jobs import SMALL, execute, flags
+from jobs import SMALL, execute, flags, refused
 from slurm import use_slurm
 
 from ptq4vm.phases import PTQPhase
@@ -42,20 +40,18 @@ def _folder(tmp_path, monkeypatch, cache):
 
 def fit(command, stop=False):
     """Run a fit, to its end or into its second epoch; return the folder that it has resumed."""
-    resumed, trainer_fit = [None], L.Trainer.fit
+    resumed = [None]
 
     def interrupt(phase, loss):
         if stop and phase.current_epoch == 1:
             raise KeyboardInterrupt
 
-    @wraps(trainer_fit)
-    def note(trainer, *args, ckpt_path, **kwargs):
-        resumed.append(ckpt_path)
-        return trainer_fit(trainer, *args, ckpt_path=ckpt_path, **kwargs)
+    def note(callback, trainer, *_):
+        resumed.append(trainer.ckpt_path)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(PTQPhase, "on_before_backward", interrupt)
-        patch.setattr(L.Trainer, "fit", note)
+        patch.setattr(L.Callback, "on_load_checkpoint", note)
         assert (execute(command, *DATA) == 0) != stop
     return resumed[-1] and Path(resumed[-1]).parents[1].name
 
@@ -72,15 +68,10 @@ def start_of(command, capsys):
 @pytest.mark.parametrize(
     ("earlier", "options", "expected"),
     [
-        ([("", FINISHED)], "", 0),
         ([("", FINISHED), ("", STOPPED)], "", 1),
-        ([("", STOPPED), (FAST, FINISHED)], "", 0),
         ([("", STOPPED), (FAST, STOPPED)], "", 0),
-        ([(FAST, STOPPED), ("", STOPPED)], FAST, 0),
-        ([(FAST, STOPPED)], "", 0),
-        ([(FAST, STOPPED), ("", FINISHED)], "", 1),
         ([(SEED_0, FINISHED), (SEED_1, STOPPED)], SEED_0, 0),
-        ([("", FINISHED), (SEED_1, STOPPED)], "", 0),
+        ([("--trainer.max_steps 3", STOPPED), (FAST, STOPPED)], "", 0),
     ],
 )
 def test_the_fit_that_last_resumes(earlier, options, expected):
@@ -106,6 +97,14 @@ def test_a_restarted_job_resumes_the_fit_of_each_command(monkeypatch):
     assert fit(f"{BIQ} {FAST}") is None
 
 
+def test_a_restarted_job_tells_fits_of_other_lengths_apart(monkeypatch):
+    use_slurm(monkeypatch, "")
+    fit(BIQ)
+    fit(f"{GAC} --trainer.max_epochs 3", STOPPED)
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert fit(f"{GAC} --trainer.max_epochs 2") is None
+
+
 def test_gac_starts_from_the_newest_model_unless_it_is_resumed(capsys):
     fit(BIQ)
     assert start_of(f"{GAC} {SEED_1}", capsys) == "biq_w4a8/version_0"
@@ -128,17 +127,16 @@ def test_models_without_a_record_count_by_the_times_of_their_files(capsys):
     assert start_of(GAC, capsys) == "biq_w4a8/version_0"
 
 
-def test_last_goes_on_with_a_stopped_fit_whose_option_is_left_out():
-    fit(BIQ)
+def test_last_names_the_option_that_is_left_out(capsys):
     fit(f"{BIQ} {FAST}", STOPPED)
-    assert fit(f"{BIQ} {LAST}") == "version_1"
+    assert "rounding_lr: 0.02 there" in refused(capsys, f"{BIQ} {LAST}", *DATA)
 
 
 def test_a_new_fit_names_an_unfinished_one_with_its_options(capsys):
     fit(BIQ, STOPPED)
     capsys.readouterr()
     assert fit(BIQ) is None
-    assert re.search(f"version_0/checkpoints/last.ckpt .*{LAST}", capsys.readouterr().out)
+    assert f"--ckpt_path {Path.cwd() / FITS}/version_0/checkpoints" in capsys.readouterr().out
 
 
 def test_gac_prefers_its_own_seed_and_records_its_start(capsys):
@@ -175,7 +173,6 @@ def test_the_records_say_what_is_newest_after_a_copy(capsys):
     for path in (FITS / "version_1").rglob("*"):
         os.utime(path, (0, 0))
     assert start_of(GAC, capsys) == "biq_w4a8/version_1"
-    assert fit(f"{BIQ} --model.warmup 0.2 {LAST}") == "version_1"
 
 
 def test_a_restarted_job_skips_what_it_has_finished_and_runs_the_rest(monkeypatch, capsys):

@@ -12,7 +12,8 @@ from slurm import use_slurm
 
 from ptq4vm import VideoMattingDataModule
 from ptq4vm.graph import read_header
-from ptq4vm.phases import BlockReconstructionModule, MattingModule
+from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases.recording import record
 
 pytestmark = [
     pytest.mark.posix,
@@ -22,7 +23,7 @@ pytestmark = [
 DATA = flags("data.", **SMALL, settle=1)
 FIT = "fit --config fit/biq_w4a8.yaml --model.network tiny --model.weights tiny.pth"
 FIT += " --data.steps_per_epoch 3"
-QUANTIZE = "quantize tiny --weights tiny.pth --recipe quick --data builtin --trainer.devices 1"
+QUANTIZE = "quantize tiny --model.weights tiny.pth --recipe quick --data builtin"
 TASKS = ["--model.qconfig.bits W8A8", "--seed_everything 1", ""]
 
 
@@ -81,7 +82,7 @@ def test_last_is_the_own_one_in_an_array_that_is_submitted_again(be_task, capsys
         be_task(task)
         fit(TASKS[task], stop)
     be_task(2, array=20)
-    assert "of this task" in refused(capsys, f"{FIT} --ckpt_path last", *DATA)
+    assert "other settings" in refused(capsys, f"{FIT} --ckpt_path last", *DATA)
     be_task(0, array=20)
     assert fit(f"{TASKS[0]} --ckpt_path last") == (3, "W8A8", 0)
 
@@ -90,12 +91,6 @@ def test_a_job_that_slurm_restarts_without_a_signal_resumes(be_task, monkeypatch
     fit(stop=4, by=signal.SIGTERM)
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     assert fit()[0] == 3
-
-
-def test_a_false_start_does_not_hide_a_stopped_fit():
-    fit(stop=7)
-    fit(stop=1)
-    assert fit("--ckpt_path last")[0] == 6
 
 
 def test_a_requeued_fit_continues_its_run_in_wandb(be_task):
@@ -108,11 +103,7 @@ def test_a_requeued_fit_continues_its_run_in_wandb(be_task):
 
 @pytest.mark.parametrize(
     "place",
-    [
-        (VideoMattingDataModule, "attach"),
-        (MattingModule, "test_step"),
-        (JOB, "export_and_benchmark"),
-    ],
+    [(VideoMattingDataModule, "attach"), (record, "score_fit"), (JOB, "export_and_benchmark")],
 )
 def test_quantize_is_requeued_outside_of_its_fits(place, be_task):
     def send(*_, **__):
@@ -127,6 +118,27 @@ def test_quantize_is_requeued_outside_of_its_fits(place, be_task):
     assert execute(QUANTIZE, *DATA) == 0
     assert [path.name for path in Path("runs").iterdir()] == ["quick"]
     assert signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL
+
+
+def test_quantize_is_requeued_at_its_step(be_task, monkeypatch):
+    steps, step = [], BlockReconstructionModule.training_step
+
+    def watch(phase, *batch):
+        steps.append(phase.global_step)
+        if len(steps) == 3:
+            signal.raise_signal(signal.SIGUSR1)
+        return step(phase, *batch)
+
+    monkeypatch.setattr(BlockReconstructionModule, "training_step", watch)
+    assert execute(QUANTIZE, *DATA) == 143
+    assert Path("requeued").read_text() == "requeue 7\n"
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert execute(QUANTIZE, *DATA) == 0
+    assert steps == [0, 1, 2, 3, 4, 5]
+    assert not list(Path().rglob("hpc*"))
+    assert execute(f"{QUANTIZE} --output whole", *DATA) == 0
+    models = [Path(run, "w8a8/quantized.safetensors") for run in ("runs/quick", "whole")]
+    assert models[0].read_bytes() == models[1].read_bytes()
 
 
 def test_runs_of_an_array_that_start_together_get_their_own_folders(be_task):

@@ -10,18 +10,17 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
+import lightning.pytorch as L
 import pytest
 import stopped_job
 import tiny
 from forked import Forked, ranks
-from jobs import SMALL, flags, make_data, stress
+from jobs import ROWS, SMALL, flags, make_data, stress
 from jobs import program_without_report as program
 from jobs import quantize as quantize_here
 
 from ptq4vm import cli
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.pipeline import Method
-from ptq4vm.pipeline.run.trainers import Trainers
 from ptq4vm.utils import distributed
 from ptq4vm.utils.processes import is_running, this_process
 
@@ -45,16 +44,16 @@ def run_with(tmp_path_factory, cache):
     """Return a function that runs a small job in this process, and returns its files' content."""
     folder = tmp_path_factory.mktemp("killed")
     weights = {"tiny": str(tiny.save_weights(folder / "tiny.safetensors"))}
-    gac = Method("ours", "biq", {"weight_lr": 0.01, "window": 2, "average": 0.9})
-    settings = {"bits": ["W4A8"], "rows": {"biq": Method("BIQ"), "ours": gac}, "block_steps": 2,
-                "gac_epochs": 2, "trainer": {"accelerator": "cpu", "logger": False}}  # fmt: skip
+    options = {"model.weight_lr": 0.01, "model.average": 0.9, "trainer.max_epochs": 2}
+    rows = ROWS | {"gac": ROWS["gac"] | {"options": options}}
 
     def run(network, name):
-        data = make_data(cache, seq_length=3, height=64, width=96)
-        output = folder / network / name
-        quantize_here(data, output, network, weights.get(network, "official"), **settings)
-        files = ("biq.safetensors", "ours.safetensors", "ours.json")
-        return [(output / "w4a8" / file).read_bytes() for file in files]
+        data = make_data(cache, seq_length=3, height=64, width=96, steps_per_epoch=2)
+        result = quantize_here(
+            data, folder / f"{network}-{name}", network, weights.get(network), rows
+        )
+        fits = [fit.folder for fit in result.run.fits.values()]
+        return [(fit / "quantized.safetensors").read_bytes() for fit in fits], result.run.rows
 
     return run
 
@@ -103,12 +102,11 @@ def quantize(tmp_path):
     started = []
     data = {**SMALL, "num_sequences": 4, "eval_clips": 2, "eval_frames": 3}
 
-    def start(ways=program, devices=1, **settings):
-        job = {"network": "tiny", "weights": tmp_path / "tiny.safetensors",
-               "output": tmp_path / "run", "bits": "[W4A8]", "rows": '{"biq": {"title": "BIQ"}}',
-               "block_steps": 100, "trainer.accelerator": "cpu", "trainer.devices": devices,
-               "data.source": "Builtin", "data.cache_dir": tmp_path / "cache",
-               **settings}  # fmt: skip
+    def start(ways=program, devices=1, steps=100, **settings):
+        job = {"network": "tiny", "model.weights": tmp_path / "tiny.safetensors",
+               "output": tmp_path / "run", "data": "builtin", "data.steps_per_epoch": steps,
+               "trainer.accelerator": "cpu", "trainer.devices": devices,
+               "data.cache_dir": tmp_path / "cache", **settings}  # fmt: skip
         arguments = flags(**job) + flags("data.", **data)
         started.append(Forked(ways, tiny.__file__, "quantize", *arguments, folder=tmp_path))
         return started[-1]
@@ -126,7 +124,7 @@ FORKED = partial(ranks, 2, program)
 def until_learning(folder, process):
     """Wait until block reconstruction is running."""
     # Once the record is written, git has ended, and the ranks are the only processes.
-    while not (folder / "w4a8/biq/run.json").is_file():
+    while not any(folder.glob("w8a8/biq/*/*/run.json")):
         assert process.poll() is None, process.read()
         time.sleep(0.05)
     time.sleep(0.1)
@@ -157,7 +155,7 @@ def until_ended(process_id):
 @pytest.mark.stress
 def test_a_lost_rank_is_told_in_a_line_and_the_same_command_goes_on(tmp_path, quantize):
     # Lightning kills a first rank that hasn't ended within 5 s of a rank that it started.
-    start = partial(quantize, FORKED, devices=2, block_steps=40)
+    start = partial(quantize, FORKED, devices=2, steps=40)
     process = start()
     until_learning(tmp_path / "run", process)
     lost = other_rank(process)
@@ -175,10 +173,16 @@ def test_a_lost_rank_is_told_in_a_line_and_the_same_command_goes_on(tmp_path, qu
     assert not list((tmp_path / "run").rglob(".*"))
 
 
+def connect():
+    """Join the group of two ranks, as a fit does."""
+    L.Trainer(accelerator="cpu", devices=2, logger=False).strategy.setup_environment()
+    distributed.register_ranks()
+
+
 def deaf_second_rank(folder, is_lost, jointly=True):
     """Let the second rank hear no signal, as in a call of NCCL, and the first one end."""
     distributed._GRACE = 1.0
-    Trainers({"accelerator": "cpu", "devices": 2}).launch()
+    connect()
     if distributed.rank() > 0:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         if not jointly:
@@ -241,12 +245,12 @@ def test_a_second_run_in_one_folder_is_refused_and_the_first_is_not_disturbed(tm
 
 
 def test_two_runs_make_one_calibration_cache_side_by_side(tmp_path, quantize):
-    both = [quantize(output=tmp_path / name, block_steps=2) for name in ("run", "other")]
+    both = [quantize(output=tmp_path / name, steps=2) for name in ("run", "other")]
     for process in both:
         _, errors = process.communicate()
         assert process.returncode == 0, errors
-    first = tmp_path / "run" / "w4a8" / "quantized.safetensors"
-    second = tmp_path / "other" / "w4a8" / "quantized.safetensors"
+    first = tmp_path / "run" / "w8a8" / "quantized.safetensors"
+    second = tmp_path / "other" / "w8a8" / "quantized.safetensors"
     assert first.read_bytes() == second.read_bytes()
     assert not list((tmp_path / "cache").rglob(".*"))
 
@@ -263,10 +267,10 @@ def failing_rank(folder, failing, is_command):
     """Let one rank fail while the other hears nothing, as in a call of NCCL."""
     distributed._GRACE = 1.0
     atexit._clear()  # what the tests' own process has to do
-    Trainers({"accelerator": "cpu", "devices": 2}).launch()
+    connect()
     atexit.unregister(distributed._end_joint_run)
     atexit.register(wait_at_exit, folder)
-    distributed.introduce()
+    distributed.register_ranks()
 
     def work(_):
         (folder / f"rank{distributed.rank()}").write_text(str(os.getpid()))

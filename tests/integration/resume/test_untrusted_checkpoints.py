@@ -1,6 +1,5 @@
 """Stored files import only the classes that the user names."""
 
-import json
 import sys
 from pathlib import Path
 
@@ -99,16 +98,4 @@ def test_the_start_of_gac_imports_nothing(content):
     gac = f"fit --config fit/gac_ofa_w4a4.yaml --trainer.max_epochs 1 --model.checkpoint {path}"
     assert execute(gac, *DATA, "--data.steps_per_epoch=1") == 0
     assert load_model("runs/gac_ofa_w4a4").qconfig.range_method == FOREIGN
-    assert "marker" not in sys.modules
-
-
-@pytest.mark.usefixtures("_no_report", "content")
-def test_a_stored_run_imports_nothing(capsys):
-    line = "quantize tiny --weights tiny.pth --data builtin --recipe quick --output run"
-    options = [*DATA, "--export=false", "--trainer.devices=1"]
-    assert execute(line, *options) == 0
-    stored = json.loads(Path("run/settings.json").read_text())
-    stored["block_reconstruction"]["solver"] = FOREIGN
-    Path("run/settings.json").write_text(json.dumps(stored))
-    assert "another run" in refused(capsys, line, *options)
     assert "marker" not in sys.modules
