@@ -39,7 +39,7 @@ from ptq4vm.parsing.sweeps import go_online_
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase, SlimModule
 from ptq4vm.phases.fitting.phase_checks import set_epochs
 from ptq4vm.phases.fitting.trainer_checks import check_options
-from ptq4vm.phases.recording.callbacks import add_recording_
+from ptq4vm.phases.recording.callbacks import add_recording_, command_callbacks
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.sources import read_sources
@@ -172,7 +172,9 @@ class PhaseCLI(LightningCLI):
 
     def instantiate_trainer(self, **kwargs: Any) -> L.Trainer:
         """Create the Trainer, with short errors for wrong options."""
-        check_options(vars(self.config_init.trainer))
+        options = vars(self.config_init.trainer)
+        check_options(options)
+        self.trainer_defaults["callbacks"] = command_callbacks(options)
         with trainer_settings():
             return super().instantiate_trainer(**kwargs)
 
