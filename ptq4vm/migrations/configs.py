@@ -64,6 +64,8 @@ def upgrade_config(config: Any) -> Any:
             arguments["qconfig"]["depthwise_granularity"] = "auto"
     if arguments.get("retrain_factor") and "retrain_scale_lr" not in arguments:
         arguments |= _RETRAINING_RATES
+    if arguments.get("authors_code"):  # the published GAC, whose result is its last step
+        arguments.setdefault("keep_better_start", False)
     config["model"]["init_args"] = upgrade_phase(arguments)
     return config
 
