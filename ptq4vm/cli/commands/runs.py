@@ -49,19 +49,20 @@ def run_adapt(
 
 
 @command
-def run_report(run: Path, *, out: Path | None = None) -> None:
+def run_report(run: Path, *, out: Path | None = None, overwrite: bool = False) -> None:
     """Write the report of a finished run or fit, with frames of its evaluation clips.
 
     Args:
         run: folder of a run or fit; if it contains several, the last to finish is used
         out: HTML file; by default RUN/report.html
+        overwrite: replace that file even if ptq4vm didn't write it
     """
     if not (run / FITS).is_file():
         run = max(_read_runs([run])[0], key=lambda found: found.record.get("finished") or "").folder
     read_finished_run(run)  # fail before the slow PyTorch import
     from ptq4vm.pipeline import report_run
 
-    path, problem = report_run(run, out)
+    path, problem = report_run(run, out, overwrite)
     if problem is not None:
         console.print(f"no frames   {problem}", style="yellow", soft_wrap=True)
     console.print(f"report      {path}", soft_wrap=True)
