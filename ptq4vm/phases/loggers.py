@@ -100,6 +100,7 @@ def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
 
         if wandb.run is not None and wandb.run.id in _RUNS_OF_JOBS:
             _FINISHED_RUNS.add(wandb.run.id)
+            wandb.run._settings.quiet = True  # the fit has printed its own summary
             wandb.finish()  # otherwise Lightning would log this job to the previous run
         if wandb.run is not None or "WANDB_RUN_ID" in os.environ:
             continue

@@ -19,7 +19,7 @@ from ptq4vm.reporting.repetitions import Group, differing_settings, label_clips
 from ptq4vm.reporting.results import FLOAT, ResultRow
 from ptq4vm.reporting.tables import HEADINGS, NOTHING, Cells
 
-_HEADINGS = {
+COLUMN_HEADINGS = {
     **HEADINGS,
     "mad_to_float": "MAD to float ×10³",
     "dtssd_to_float": "dtSSD to float ×10²",
@@ -69,7 +69,7 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
         tables = [[row for row in run.rows if row is not run.start] for run in group]
         for seeds in zip(*tables, strict=True):
             row = seeds[0]
-            by_seed = [_numbers_of(each) for each in seeds]
+            by_seed = [compared_numbers(each) for each in seeds]
             shared = [key for key in by_seed[0] if all(key in values for values in by_seed)]
             numbers = {key: [float(values[key]) for values in by_seed] for key in shared}
             means = {key: mean(values) for key, values in numbers.items()}
@@ -89,7 +89,7 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
     return rows
 
 
-def _numbers_of(row: ResultRow) -> dict[str, float]:
+def compared_numbers(row: ResultRow) -> dict[str, float]:
     """Return a row's numbers, with one worst clip: a held-out one, if there are any."""
     numbers = row.numbers()
     scored = numbers.pop("worst_noise_ratio", None)
@@ -129,7 +129,7 @@ def describe_groups(groups: Sequence[Group]) -> list[str]:
 
 def average_cells(
     rows: Sequence[AverageRow],
-    columns_shown: Iterable[str] = tuple(_HEADINGS),
+    columns_shown: Iterable[str] = tuple(COLUMN_HEADINGS),
     sign: str = "±",
     joins_settings: bool = False,
 ) -> Cells:
@@ -160,7 +160,7 @@ def average_cells(
         if not means:
             continue
         decimals = _choose_decimals(means)
-        columns[_HEADINGS[key]] = [_format(row, key, decimals, sign) for row in rows]
+        columns[COLUMN_HEADINGS[key]] = [_format(row, key, decimals, sign) for row in rows]
     return list(columns), [list(cells) for cells in zip(*columns.values(), strict=True)]
 
 

@@ -14,10 +14,12 @@ from rich.text import Text
 
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.reporting.averages import (
+    COLUMN_HEADINGS,
     MAIN_COLUMNS,
     average_cells,
     average_runs,
     captions,
+    compared_numbers,
     csv_table,
     describe_groups,
     latex_table,
@@ -185,6 +187,12 @@ def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
         rows = run.rows[-1:] if run.is_fit else run.final.values()
         final_rows += [row._replace(name=f"{name}: {row.name}") for row in rows]
     headings, body = table_cells(final_rows)
+    for key in ("worst_clip", "held_out_noise_ratio"):
+        ratios = [compared_numbers(row).get(key) for row in final_rows]
+        if any(ratios):
+            headings.insert(3, COLUMN_HEADINGS[key])  # after name, bits and placement
+            for line, times in zip(body, ratios, strict=True):
+                line.insert(3, format_number(times))
     _print_across("Results", headings, body, console)
     differing, settings = _compare_settings(runs)
     if differing:

@@ -1,6 +1,7 @@
 """`compare` on fits with several seeds, classes and starts."""
 
 import csv
+import re
 
 import numpy as np
 import pytest
@@ -105,6 +106,7 @@ def test_held_out_people_come_first_with_their_worst_clip(tmp_path, capsys):
     assert changes == {"held-out people": ["+50", "+350"], "evaluation clips": ["-50", "-50"]}
     assert execute("compare", biq, gac, "--csv", tmp_path / "table.csv") == 0
     said = capsys.readouterr().out
+    assert re.search(r"worst clip ×noise +4.00 +18.00", said)
     assert said.index("on held-out people") < said.index("on evaluation clips")
     with (tmp_path / "table.csv").open() as file:
         worst = [float(row["worst_clip"]) for row in csv.DictReader(file)]
