@@ -8,8 +8,6 @@ from pathlib import Path
 from ptq4vm.errors import SourceError, reason, remedy
 from ptq4vm.video.images import natural_key
 from ptq4vm.video.listing import NO_FOOTAGE, PREVIEWS, Folder, is_system_name
-from ptq4vm.video.listing import is_image as is_image
-from ptq4vm.video.listing import is_video as is_video
 
 _NAMED = 10
 """Number of kinds that are named of what is left out."""

@@ -204,7 +204,7 @@ class _Model:
     def __init__(self, config: Namespace) -> None:
         self.config = config
         device = None if config.accelerator == "auto" else str(trainer_device(config.accelerator))
-        model = find_fitted(config.model)  # also if GAC made it worse than its start
+        model = find_fitted(config.model)  # also if an old fit calls its start better
         # Always score a float model in float32, even if `matte` would use float16 on this GPU.
         self.backend = open_model(str(model), config.network, config.runtime, device, "float32")
         self.described = _describe(model, config.network)
@@ -256,7 +256,7 @@ class _Model:
         calibration = set() if self.run is None else read_calibration_files(self.run.folder)
         coverage = describe_clips(clips, described, calibration, config.protocol)
         with at_scoring_ratio(described, clips.downsample_ratio(*clips.largest_size)):
-            row = _row(name, described, *clips.largest_size)
+            row = _row(name, described, self.file, *clips.largest_size)
         scores = _summarize(row, per_frame, coverage, data)
         if reference is None:
             return scores
@@ -332,7 +332,8 @@ def _float_network(network: FrameModel, config: Namespace) -> MattingModel | Non
     return reference.to(trainer_device(config.accelerator))
 
 
-def _row(name: str, network: FrameModel, height: int, width: int) -> ResultRow:
+def _row(name: str, network: FrameModel, file: Path, height: int, width: int) -> ResultRow:
     facts = network_facts(network, height, width)
     placement = facts.placement if facts.runtime == "torch" else facts.runtime
-    return ResultRow(name, facts.bits, placement, metrics={}, cost=Cost.of(facts))
+    cost = Cost.of(facts, file if file.is_file() else None)
+    return ResultRow(name, facts.bits, placement, metrics={}, cost=cost)

@@ -142,7 +142,8 @@ def test_scores_are_those_of_the_written_model(cache):
     noise = read_scores(cache_noise(teacher, data, "float", "cpu")).fidelity.mad
     for phase, record in ((biq, first), (gac, second)):
         expected = evaluate(load_model(phase.output), data, accelerator="cpu")["mad_to_float"]
-        assert read_run(record.folder).rows[-1].fidelity.mad == pytest.approx(expected, rel=1e-2)
+        written = read_run(record.folder).final[phase.model_bits]
+        assert written.fidelity.mad == pytest.approx(expected, rel=1e-2)
         logged = record.scores.logged()
         assert logged["result/times_noise"] == pytest.approx(expected / noise, rel=5e-2)
     assert second.scores.start == first.scores.result
