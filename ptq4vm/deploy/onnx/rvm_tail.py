@@ -14,6 +14,7 @@ from torch.nn import functional as F
 from ptq4vm.deploy.onnx.new_layers import rectified_layer
 from ptq4vm.deploy.onnx.qdq import IntegerGrid
 from ptq4vm.deploy.onnx.rvm_refiner import quantize_refiner_
+from ptq4vm.deploy.passes.output_grids import rectified_grid
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec
 
@@ -25,9 +26,9 @@ def can_rewrite_tail(network: MattingModel, target: str, adds_grids: bool) -> bo
     """Return whether this is a quantized RVM with a faster form in the target."""
     if not _has_eight_bit_tail(network):
         return False
-    has_output_grids = adds_grids or network.qconfig.placement == "full"
-    # In LiteRT, the float refiner is as fast.
-    return target == "openvino" or (target == "onnxruntime" and has_output_grids)
+    if target == "onnxruntime":
+        return adds_grids or network.qconfig.placement == "full"
+    return target == "openvino" or (target == "litert" and adds_grids)
 
 
 @torch.no_grad()
@@ -35,10 +36,10 @@ def rewrite_tail_(network: Any, target: str) -> None:
     """Give a quantized RVM on the CPU the last layers that are fastest in a target."""
     step = network.decoder.decode0.conv
     is_shifted = step[0].shifts_input or step[3].shifts_input
-    is_deploy = network.qconfig.placement == "deploy"
-    if is_deploy and not is_shifted:
+    if network.qconfig.placement == "deploy" and not is_shifted:
         network.decoder.decode0 = HalfSizeOutput(step, _weight_spec(network), target)
-    quantize_refiner_(network, _weight_spec(network), target)
+    if target != "litert":  # where the float refiner is as fast
+        quantize_refiner_(network, _weight_spec(network), target)
 
 
 def _has_eight_bit_tail(network: MattingModel) -> bool:
@@ -63,12 +64,13 @@ class HalfSizeOutput(nn.Module):
     """Last decoder step without upsampling.
 
     Upsampling and the first convolution become two convolutions at half the size: one for the even
-    rows and one for the odd ones, each with two pixels as channels. OpenVINO stores channels last,
-    so it only has to interleave whole rows. The outermost two pixels see other padding.
+    rows and one for the odd ones, each with two pixels as channels. Runtimes store channels last,
+    so they only have to interleave whole rows. The outermost two pixels see other padding.
 
     Args:
         layers: quantized layers of the step.
         spec: grid of the weights.
+        target: name of the runtime.
     """
 
     def __init__(self, layers: Any, spec: QuantSpec, target: str) -> None:
@@ -82,6 +84,8 @@ class HalfSizeOutput(nn.Module):
         colors = torch.einsum("ocyx,pyas,qxbt->pqostcab", colors, picking, picking)
         weights = torch.cat([features.flatten(1, 2), colors.flatten(1, 2).flatten(2, 4)], 2)
         grid, output_grid = first.input_quantizer, second.input_quantizer
+        if target != "openvino":
+            output_grid = rectified_grid(output_grid)
         output_scale = second.input_scale.repeat(2, 1, 1)
         bias = first.bias.repeat(2) / output_scale.flatten()
         self.rows = nn.ModuleList(
@@ -97,8 +101,8 @@ class HalfSizeOutput(nn.Module):
         if target == "openvino":
             second.read_from_(second.input_quantizer)
             self.pack = nn.Sequential(self.grid, pack)
-        else:  # which needs a grid right before each layer, and a ReLU only with zero point 0
-            second.scales_input = False
+        else:  # the others need a grid right before each layer, and pack floats faster
+            second.input_quantizer, second.scales_input = output_grid, False
             self.pack = pack.to_float()
         self.conv = nn.Sequential(*layers[3:])
 

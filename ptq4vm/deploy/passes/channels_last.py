@@ -15,6 +15,7 @@ from ptq4vm.deploy.passes.simplify import (
     infer_shapes,
     nodes_of,
     parse_nodes,
+    rename,
     replace_nodes,
     set_nodes,
     store,
@@ -75,7 +76,7 @@ def transpose_joining_maps(model: onnx.ModelProto) -> None:
     constants = Links(model).constants
     shapes = infer_shapes(model)
     are_last = integer_outputs(model)
-    transposed: dict[str, str] = {}
+    transposed: set[str] = set()
     nodes: list[NodeProto] = []
     for node in model.graph.node:
         if node.op_type in _ANY_LAYOUT and not are_last.isdisjoint(node.input):
@@ -84,11 +85,16 @@ def transpose_joining_maps(model: onnx.ModelProto) -> None:
                 if name in are_last or name in constants or len(shapes[name]) != 4:
                     continue
                 if name not in transposed:
-                    nodes += _fill(model, _TO_LAST, f"{name}_last", {"map": name})
-                    transposed[name] = nodes[-1].output[0]
-                node.input[position] = transposed[name]
+                    transposed.add(name)
+                    nodes += _fill(model, _TO_LAST, name, {"map": name, "result": f"{name}_last"})
+                node.input[position] = f"{name}_last"
         nodes.append(node)
     set_nodes(model, nodes)
+    # The readers of a new state would share the transpose of that output, and get channels first.
+    for name in [value.name for value in model.graph.output if value.name in are_last]:
+        inner = f"{name}_inner"
+        rename(model, {name: inner})
+        model.graph.node.extend(_fill(model, _TO_LAST, inner, {"map": inner, "result": name}))
 
 
 def average_by_products(model: onnx.ModelProto) -> None:

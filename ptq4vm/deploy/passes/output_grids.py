@@ -15,7 +15,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.readers import sole_readers
 from ptq4vm.models.base import MattingModel
-from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec
+from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer, QuantSpec
 
 HEADROOM = 1.25
 """Factor on the measured ranges, for scenes that calibration hasn't seen."""
@@ -69,19 +69,23 @@ def add_output_grids_(network: MattingModel, ranges: Mapping[QuantizedLayer, Ten
             layer.activation = reader
             network.set_submodule(readers[name], nn.Identity())
             reader = modules[readers.get(readers[name])]
-        if isinstance(reader, QuantizedLayer) and can_write_for(layer, reader):
+        if isinstance(reader, QuantizedLayer) and _can_write_for(layer, reader):
             write_for_(layer, reader)
         elif type(reader) in _FLAT_BEYOND:
-            layer.output_quantizer = fixed_grid(*_fit_grid(low.amin()[None], high.amax()[None]))
+            layer.output_quantizer = _fixed_grid(*_fit_grid(low.amin()[None], high.amax()[None]))
         else:
             steps, zero_point = _fit_grid(low, high)
             layer.scale_output_(1 / steps)
             layer.output_scale = layer.for_outputs(steps)
-            layer.output_quantizer = fixed_grid(torch.ones(1), zero_point)
+            layer.output_quantizer = _fixed_grid(torch.ones(1), zero_point)
+    for name, layer in layers.items():
+        runs_in_float = isinstance(layer, QuantizedConv2d) and layer.output_quantizer is None
+        if runs_in_float and layer.input_quantizer is not None:  # which would only add error
+            network.set_submodule(name, layer.to_float().requires_grad_(False))
     network.qconfig = replace(network.qconfig, placement="full", depthwise_granularity="per_tensor")
 
 
-def can_write_for(layer: QuantizedLayer, reader: QuantizedLayer) -> bool:
+def _can_write_for(layer: QuantizedLayer, reader: QuantizedLayer) -> bool:
     """Return whether a layer can compute the codes of its only reader's input."""
     if reader.input_quantizer is None or type(layer) is not type(reader):
         return False
@@ -97,13 +101,16 @@ def write_for_(layer: QuantizedLayer, reader: Any) -> None:
     if reader.scales_input:
         layer.scale_output_(1 / reader.input_scale.flatten())
     grid = reader.input_quantizer
-    if layer.activation is not None:  # kernels apply a ReLU by clipping at the lowest code
-        grid = fixed_grid(grid.scale, torch.zeros(1))
-    layer.output_quantizer = grid
-    reader.read_from_(grid)
+    layer.output_quantizer = grid if layer.activation is None else rectified_grid(grid)
+    reader.read_from_(layer.output_quantizer)
 
 
-def fixed_grid(scale: Tensor, zero_point: Tensor) -> LearnedScaleFakeQuantize:
+def rectified_grid(grid: LearnedScaleFakeQuantize) -> LearnedScaleFakeQuantize:
+    """Return a grid with the same steps from 0 on. Kernels apply a ReLU by clipping at code 0."""
+    return _fixed_grid(grid.scale, torch.zeros(1))
+
+
+def _fixed_grid(scale: Tensor, zero_point: Tensor) -> LearnedScaleFakeQuantize:
     """Return an 8-bit grid with one scale and one zero point."""
     grid = LearnedScaleFakeQuantize(QuantSpec(8))
     grid.set_qparams(scale, zero_point)
@@ -134,7 +141,7 @@ def _share_input_grid_(layer: Any, is_rectified: bool) -> None:
     codes = torch.tensor([[grid.spec.quant_min], [grid.spec.quant_max]])
     low, high = (codes - grid.zero_point.flatten()) * grid.scale.flatten()
     steps, zero_point = _fit_grid(0 * low if is_rectified else low, high)
-    layer.input_quantizer = fixed_grid(torch.ones(1), zero_point)
+    layer.input_quantizer = _fixed_grid(torch.ones(1), zero_point)
     layer.input_scale = steps.view(-1, 1, 1)
     layer.input_shift = torch.zeros_like(layer.input_scale)
     layer.scales_input = True

@@ -16,6 +16,7 @@ from ptq4vm.deploy.onnx import rvm_refiner, rvm_tail
 from ptq4vm.deploy.onnx.any_size import _moving_portrait, export_any_size
 from ptq4vm.deploy.onnx.dead_channels import _choose_channels
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.onnx.rewrites import exportable
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers, save_quantized
 from ptq4vm.matting import open_model

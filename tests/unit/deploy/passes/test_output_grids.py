@@ -80,13 +80,13 @@ def test_only_modules_that_write_for_one_reader_are_paired(network):
 @pytest.mark.parametrize("target", ["onnxruntime", "litert", "executorch"])
 def test_inner_layers_get_output_grids_and_keep_their_integer_weights(network, target):
     layers = quantized_layers(as_written(network, target))
-    with_grid = [name for name, layer in layers.items() if layer.output_quantizer is not None]
-    assert with_grid == ["expand", "depthwise", "wide", "gate"]
+    assert list(layers) == ["expand", "depthwise", "wide", "gate"]
     assert [name for name, layer in layers.items() if layer.output_scale is not None] == ["wide"]
-    for name, before in quantized_layers(network).items():
+    for name, layer in layers.items():
+        before = network.get_submodule(name)
         assert before.output_quantizer is None
-        assert torch.equal(layers[name].rounded_weight(), before.rounded_weight())
-        assert all(grid.scale.numel() == 1 for grid in layers[name].activation_quantizers)
+        assert layer.input_grid.scale.numel() == layer.output_quantizer.scale.numel() == 1
+        assert torch.equal(layer.rounded_weight(), before.rounded_weight())
 
 
 def test_narrow_channels_are_as_precise_as_wide_ones(network):
