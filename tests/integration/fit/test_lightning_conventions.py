@@ -159,7 +159,7 @@ def test_a_time_limit_leaves_no_model_and_an_unfinished_record(interval, data):
     trainer = L.Trainer(**QUIET, max_epochs=3, callbacks=[record, timer])
     with pytest.raises(PTQ4VMError, match="max_time"):
         trainer.fit(GACModule(biq.output), data)
-    assert [path.name for path in Path("cut").iterdir()] == ["run.json"]
+    assert {path.name for path in Path("cut").iterdir()} == {"run.json", "calibration.jpg"}
     assert read_run(Path("cut")).record["finished"] is None
 
 
@@ -253,7 +253,8 @@ def test_settings_without_effect_are_refused_before_any_work(options, message, c
 
 @pytest.mark.usefixtures("_no_report")
 def test_a_run_with_other_trainer_options_is_not_done_before(cache, capsys):
-    line = "quantize tiny --weights tiny.pth --recipe quick --data builtin --block_steps 2"
+    line = "quantize tiny --model.weights tiny.pth --recipe quick --data builtin --export false"
+    line += " --data.steps_per_epoch 2"
     line += f" --output run --trainer.accelerator cpu {' '.join(flags('data.', **SMALL))}"
     line += f" --data.cache_dir {cache}"
     for _ in range(2):
