@@ -105,13 +105,19 @@ class _PictureCallback(L.Callback):
         return picture_loggers(trainer) if self.is_default else trainer.loggers
 
 
-def default_picture_callbacks(trainer: L.Trainer) -> list[L.Callback]:
-    """Return the picture callbacks that a trainer lacks. They skip plain trackers."""
-    callbacks: list[L.Callback] = []
-    for kind in (AlphaStrips, CalibrationSheet):
+def default_logging_callbacks(trainer: L.Trainer) -> list[L.Callback]:
+    """Return the callbacks for pictures and histograms that a trainer lacks and can log."""
+    kinds: list[type[L.Callback]] = []
+    if picture_loggers(trainer):
+        kinds += [AlphaStrips, CalibrationSheet]
+    if any(isinstance(logger, TensorBoardLogger | WandbLogger) for logger in trainer.loggers):
+        kinds.append(CalibrationHistograms)
+    callbacks = []
+    for kind in kinds:
         if not any(isinstance(listed, kind) for listed in trainer.callbacks):  # type: ignore[attr-defined]
             callback = kind()
-            callback.is_default = True
+            if isinstance(callback, _PictureCallback):
+                callback.is_default = True
             callbacks.append(callback)
     return callbacks
 

@@ -6,13 +6,12 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import Checkpoint, ProgressBar, RichModelSummary
 
-from ptq4vm.phases.callbacks import CalibrationHistograms, default_picture_callbacks
+from ptq4vm.phases.callbacks import default_logging_callbacks
 from ptq4vm.phases.fitting.progress import FitProgress, FitProgressBar, show_progress_
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import drop_anonymous, reopen_wandb_run
 from ptq4vm.phases.recording.last_checkpoint import LastCheckpoint, add_last_checkpoint_
 from ptq4vm.phases.recording.record import FitRecord
-from ptq4vm.phases.recording.summary import FitSummary
 from ptq4vm.utils import distributed
 
 
@@ -51,8 +50,8 @@ def add_recording_(trainer: L.Trainer) -> FitRecord:
     Callbacks that ``configure_callbacks`` returns would replace the user's, so this edits the list.
     """
     callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
-    callbacks += default_picture_callbacks(trainer)
-    for callback in (CalibrationHistograms(), FitProgress(), FitRecord(), FitSummary()):
+    callbacks += default_logging_callbacks(trainer)
+    for callback in (FitProgress(), FitRecord()):
         if not any(isinstance(listed, type(callback)) for listed in callbacks):
             callbacks.append(callback)
     add_last_checkpoint_(trainer)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -32,6 +32,13 @@ from ptq4vm.phases.recording.folder import (
 from ptq4vm.phases.recording.last_checkpoint import direct_checkpoints_
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.recording.scoring import describe_scoring, score_fit
+from ptq4vm.phases.recording.summary import (
+    FitSummary,
+    advise_resuming,
+    print_coverage,
+    print_summary,
+    resume_argument,
+)
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.coverage import coverage_values
@@ -57,6 +64,7 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import atomic_write, parsed
+from ptq4vm.utils.terminal import plain_console
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
@@ -74,8 +82,8 @@ _CUSTOM_LOADER_SETTINGS = {
 """Placeholder data settings for a custom DataLoader, whose real settings are unknown."""
 
 
-class FitRecord(ReportingCallback):
-    """Callback that writes the record of a fit. Each phase adds one, unless the Trainer has one.
+class FitRecord(ReportingCallback, FitSummary):
+    """Writes the record of a fit, and prints its summary. A phase adds one if there is none.
 
     ``run.json`` records versions, code and every setting that affects the model or its score. Its
     ``finished`` key is set when the fit completes. The scores of the saved model then go to
@@ -99,10 +107,13 @@ class FitRecord(ReportingCallback):
         super().__init__()
         self.folder = folder
         self.scores: FitScores | None = None
-        self._coverage: dict[str, Coverage] = {}
         self._began = now()
         self.facts: dict[str, Any] = {}
         """What the command that runs the fit adds to the record."""
+        self.resume_option: Callable[[Path], str] = resume_argument
+        """Returns what the user must add to resume from a checkpoint."""
+        self.in_python = True
+        """False in a command, whose network every other command can open too."""
         self._claimed: Path | None = None
 
     def results(self) -> dict[str, Any]:
@@ -153,32 +164,35 @@ class FitRecord(ReportingCallback):
             trainer.log_every_n_steps = 1
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
-        """Score the model that was written, and mark the fit as finished."""
-        if stage != "predict" and trainer.is_global_zero:
-            self._coverage = describe_scoring(trainer, pl_module, stage)
-            for logger in trainer.loggers if self._coverage else ():
-                logger.log_hyperparams(coverage_values(self._coverage))
-                logger.save()
-        if stage != "fit" or self.folder is None or is_fast_dev_run(trainer):
-            return
-        folder = Path(self.folder)
-        if trainer.is_global_zero and pl_module.qconfig is not None:
+        """Score the model that a fit has written, mark the fit as finished, and print a summary."""
+        is_recorded = stage == "fit" and not is_fast_dev_run(trainer)
+        folder = Path(self.folder or "")
+        if is_recorded and trainer.is_global_zero and pl_module.qconfig is not None:
             # Read it now: scoring may put the start into this file.
             record_facts(folder, {"made": read_header(pl_module.output)["made"]})
-        if trainer.limit_val_batches and pl_module.matting_data is not None:
+        if is_recorded and trainer.limit_val_batches and pl_module.matting_data is not None:
             self.scores = score_fit(trainer, pl_module)
-        if not trainer.is_global_zero:
+        if stage == "predict" or not trainer.is_global_zero:
             return
-        if self.scores is not None:
-            values = self.scores.logged()
-            # Fits may share a logger, and the next one logs `result/...` too.
-            results = [name for name in values if name.startswith("result/")]
-            values |= {f"{pl_module.log_name}/{name}": values[name] for name in results}
-            for logger in trainer.loggers:
-                logger.log_metrics(values, step=trainer.global_step)
-                logger.save()  # Lightning has flushed it for the last time
-            _write_scores(folder, pl_module, trainer, self.scores, self._coverage)
-        _record_end(folder, pl_module, self.scores)
+
+        coverage = describe_scoring(trainer, pl_module, stage)
+        for logger in trainer.loggers if coverage else ():
+            logger.log_hyperparams(coverage_values(coverage))
+            logger.save()
+        print_coverage(coverage, stage)
+        if is_recorded:
+            if self.scores is not None:
+                _log_scores(pl_module, trainer, self.scores)
+                _write_scores(folder, pl_module, trainer, self.scores, coverage)
+            _record_end(folder, pl_module, self.scores)
+            print_summary(trainer, pl_module, folder, self.scores, self.in_python)
+        elif stage == "fit":
+            plain_console().print("fast_dev_run finished, nothing was written")
+
+    def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: BaseException) -> None:
+        """Say how to resume an interrupted fit."""
+        if pl_module.is_fitting and trainer.is_global_zero:
+            advise_resuming(trainer, exception, self.resume_option)
 
 
 def describe_fit(
@@ -277,6 +291,16 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
             start |= {"seed": run.record.get("seed"), "settings": settings, "target": run.target}
             return {**start, "chosen": run.record.get("chosen", {}), **earlier}
     return start
+
+
+def _log_scores(phase: PTQPhase, trainer: L.Trainer, scores: FitScores) -> None:
+    values = scores.logged()
+    # Fits may share a logger, and the next one logs `result/...` too.
+    results = [name for name in values if name.startswith("result/")]
+    values |= {f"{phase.log_name}/{name}": values[name] for name in results}
+    for logger in trainer.loggers:
+        logger.log_metrics(values, step=trainer.global_step)
+        logger.save()  # Lightning has flushed it for the last time
 
 
 def _write_scores(
