@@ -124,9 +124,9 @@ def find_fitted(path: str | Path) -> Path:
     path = Path(path)
     if not path.is_dir():
         return path
-    checkpoints = _list_results(path, FINAL_CHECKPOINT)
+    checkpoints = list_results(path, FINAL_CHECKPOINT)
     if not checkpoints and not (path / "settings.json").exists():  # no unfinished run of `fast`
-        checkpoints = _list_results(path, SLIM_CHECKPOINT)
+        checkpoints = list_results(path, SLIM_CHECKPOINT)
     if len(checkpoints) == 1:
         return checkpoints[0]
     if checkpoints:
@@ -139,7 +139,7 @@ def find_fitted(path: str | Path) -> Path:
     )
 
 
-def _list_results(folder: Path, name: str) -> list[Path]:
+def list_results(folder: Path, name: str) -> list[Path]:
     """Return the models below a folder, but not those of the rows of a run: it has one result."""
     around = folder.absolute().parent  # the run, if the folder is that of its bits
     models = []

@@ -205,7 +205,9 @@ def _no_gain(run: RunFolder, row: ResultRow) -> list[Fact]:
     if run.record.get("better_start"):
         detail = f"this fit made it worse; its own model is {run.checkpoint(row.plan).name}"
         return [Fact("no gain", "keep the original model", detail)]
-    *_, last = (each for each in run.rows if each.plan == row.plan)
+    if run.is_fit:
+        return []
+    *_, last = (each for each in run.rows if each.plan == row.plan)  # of a run up to 0.10
     if run.record.get("result_rows", {}).get(row.plan, last.method) != last.method:
         detail = f"{last.name} made it worse"
         if row.noise_ratio and last.noise_ratio:

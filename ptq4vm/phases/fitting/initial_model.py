@@ -16,6 +16,7 @@ from ptq4vm.model_files import (
     SLIM_CHECKPOINT,
     START_CHECKPOINT,
     choose_better,
+    list_results,
     newest_first,
     record_of,
 )
@@ -240,7 +241,7 @@ def list_checkpoints(places: SearchPaths) -> list[Path]:
         if place.is_file():
             checkpoints.append(place)
         else:
-            checkpoints += place.rglob(FINAL_CHECKPOINT)
+            checkpoints += list_results(place, FINAL_CHECKPOINT)
     return newest_first(checkpoints)
 
 

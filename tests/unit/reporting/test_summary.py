@@ -7,7 +7,7 @@ from folders import write_run
 
 from ptq4vm.deploy import Speed
 from ptq4vm.reporting import read_run, summary, write_speeds
-from ptq4vm.reporting.run_folder import record_end
+from ptq4vm.reporting.run_folder import record_facts
 from ptq4vm.reporting.summary import next_command, summary_lines
 
 
@@ -81,7 +81,7 @@ def test_a_model_that_is_no_faster_gets_the_float_export_named(tmp_path, millise
 
 def test_a_speed_in_another_runtime_than_the_chosen_one_is_not_told(tmp_path):
     run = write_run(tmp_path / "run", ["W8A8"], target="tensorrt")
-    record_end(run, {"W8A8": run / "w8a8" / "model.onnx"}, (64, 96))
+    record_facts(run, {"exported": {"W8A8": "w8a8/model.onnx"}, "size": [64, 96]})
     assert "no models in tensorrt" in summary_lines(read_run(run))[0]
 
 
