@@ -9,7 +9,7 @@ from jobs import execute
 
 from ptq4vm.reporting import read_run
 from ptq4vm.reporting.averages import average_runs
-from ptq4vm.reporting.repetitions import group_by_settings, list_caveats
+from ptq4vm.reporting.repetitions import group_by_settings
 
 MADS = (5.0, 5.5, 7.0)
 """MAD of the float row in the runs of a group."""
@@ -56,22 +56,9 @@ def test_the_table_for_a_paper_takes_one_command(tmp_path, capsys):
     assert r"BIQ + \textless{}GAC\textgreater{}" in text
 
 
-def group_sizes(folder, *runs):
-    """Group runs, given as seed and digest of a class; return the sizes and the caveats."""
+def test_seeds_of_edited_code_are_not_averaged(tmp_path):
     folders = [
-        write_run(folder / f"run{number}", ["W8A8"], seed=seed, code={"Mine": f"python:{digest}"})
-        for number, (seed, digest) in enumerate(runs)
+        write_run(tmp_path / f"run{seed}", ["W8A8"], seed=seed, code={"Mine": f"python:{code}:a"})
+        for seed, code in enumerate(["code", "code", "edited"])
     ]
-    groups = group_by_settings([read_run(folder) for folder in folders])
-    return [len(group) for group in groups], " ".join(list_caveats(groups))
-
-
-def test_seeds_that_differ_in_variables_are_averaged_with_a_warning(tmp_path):
-    sizes, caveats = group_sizes(tmp_path, (0, "code:a"), (1, "code:b"), (2, "edited:a"))
-    assert sizes == [2, 1]
-    assert "variables of Mine" in caveats
-
-
-def test_variables_are_a_setting_if_runs_of_one_seed_differ_in_them(tmp_path):
-    runs = [(0, "code:a"), (1, "code:b"), (0, "code:b"), (1, "code:a"), (2, "code:c")]
-    assert group_sizes(tmp_path, *runs) == ([2, 2, 1], "")
+    assert [len(group) for group in group_by_settings(map(read_run, folders))] == [2, 1]

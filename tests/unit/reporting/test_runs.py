@@ -85,7 +85,7 @@ def test_comparison_as_a_user_calls_it(tmp_path, capsys):
         ("metrics", {"rows": [{"name": "float"}]}, "nothing for 0.bits"),
         ("run", "{", "as JSON"),
         ("run", {"starts": [{"time": "2026-01-02", "versions": []}]}, "for starts.0.versions"),
-        ("settings", None, "no settings.json"),
+        ("settings", None, "not a run folder"),
         ("settings", {"data": {"root": []}}, "for data."),
         ("settings", {"rows": {"biq": {}}}, "nothing for rows.biq.title"),
         (
