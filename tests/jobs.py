@@ -41,7 +41,11 @@ NEAREST = Path(__file__).parent / "data" / "trials" / "nearest.yaml"
 """Configuration of a fit that rounds to nearest, in runs/nearest."""
 ROWS = {
     "biq": {"config": "fit/biq_w8a8.yaml", "options": {"trainer.check_val_every_n_epoch": 1000}},
-    "gac": {"config": "fit/gac_w8a8.yaml", "start": "biq", "options": {"trainer.max_epochs": 1}},
+    "gac": {
+        "config": "fit/gac_w8a8.yaml",
+        "start": "biq",
+        "options": {"trainer.max_epochs": 1, "data.steps_per_epoch": 2},
+    },
 }
 """Rows of a short recipe."""
 

@@ -4,10 +4,12 @@ import re
 
 _DATA = "--data.height and --data.width"
 _OOM_ADVICE = {
-    "quantize": f"Lower --block_batch_size, --gac_batch_size, --data.eval_chunk, or {_DATA}.",
     "adapt": "Choose --accelerator cpu.",
     "sensitivity": f"Lower {_DATA}, or choose --device cpu.",
-    "fit": f"Lower --data.global_batch_size or --data.batch_size, --data.seq_length, or {_DATA}.",
+    **dict.fromkeys(
+        ("fit", "quantize"),
+        f"Lower --data.global_batch_size or --data.batch_size, --data.seq_length, or {_DATA}.",
+    ),
     **dict.fromkeys(("validate", "test", "predict"), "Lower --data.eval_chunk."),
     "matte": "Lower --streams or --downsample_ratio, or choose --device cpu.",
     "evaluate": "Lower --downsample_ratio, or choose --accelerator cpu.",

@@ -13,7 +13,7 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.fitting.matting_module import NoisyFrames
-from ptq4vm.phases.fitting.trainer_checks import usable_options
+from ptq4vm.phases.fitting.trainer_checks import check_options
 from ptq4vm.phases.recording.score_cache import NOISY, cache_path, mean_scores, measure_once
 from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.results import write_scores
@@ -103,8 +103,8 @@ def cache_noise(
 
 
 def _trainer(accelerator: str, callbacks: Sequence[L.Callback] = ()) -> L.Trainer:
-    options = usable_options({"accelerator": accelerator, "devices": 1})
-    return L.Trainer(**options, logger=False, callbacks=list(callbacks))
+    check_options({"devices": 1})
+    return L.Trainer(accelerator=accelerator, devices=1, logger=False, callbacks=list(callbacks))
 
 
 def _test(

@@ -19,7 +19,7 @@ from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, frame_channels
-from ptq4vm.models.devices import usable_gpus
+from ptq4vm.models.devices import find_gpu_problem
 from ptq4vm.reporting import write_speeds
 from ptq4vm.reporting.run_folder import GPU, SPEED
 from ptq4vm.settings.export import TargetName
@@ -141,11 +141,9 @@ def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[
     Returns:
         A list with one result; empty if no GPU is usable or the GPU runs out of memory.
     """
-    gpus = usable_gpus()
-    if not gpus:
+    if not torch.cuda.is_available() or find_gpu_problem():
         return []
-    current = torch.cuda.current_device()
-    device = torch.device("cuda", current if current in gpus else gpus[0])
+    device = torch.device("cuda", torch.cuda.current_device())
     torch.cuda.reset_peak_memory_stats(device)  # discard the peak of the last fit
     frame = np.random.default_rng(0).integers(0, 256, (*size, frame_channels(model)), np.uint8)
     seconds = []

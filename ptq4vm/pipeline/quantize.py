@@ -23,7 +23,7 @@ from ptq4vm.pipeline.export import choose_size, export_and_benchmark
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.row_loader import RowLoader
 from ptq4vm.pipeline.rows import read_recipe
-from ptq4vm.pipeline.run_fits import FolderTaken, run_fits
+from ptq4vm.pipeline.run_fits import FolderTaken, RecipeFits
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
 from ptq4vm.reporting.page import REPORT, PlayedClip
@@ -144,11 +144,11 @@ def run_rows(
 ) -> QuantizeResult:
     """Fit, export and report in ``output``, or else in a numbered folder like ``default``."""
     numbered = chain([default], (default.with_name(f"{default.name}_{n}") for n in count(2)))
-    threads = torch.get_num_threads()
+    fits, threads = RecipeFits(loader, bits, export, size), torch.get_num_threads()
     for folder in numbered if output is None else [Path(output).expanduser()]:
         with ExitStack() as held:
             try:
-                cli = run_fits(loader, bits, folder, held, export, size)
+                cli = fits.run(folder, held)
             except FolderTaken:
                 if output is not None:
                     raise

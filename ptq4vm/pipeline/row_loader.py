@@ -17,6 +17,7 @@ from ptq4vm.parsing.argv import normalize_arguments, split_options
 from ptq4vm.pipeline.rows import Row
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import import_class
+from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.sources import read_sources
 
 _SET_BY_QUANTIZE = {
@@ -48,15 +49,16 @@ class RowLoader:
     ) -> None:
         self.rows, self._objects, self._data = rows, objects, data
         self._of_models, self._of_all = split_options(argv, "--model")
-        self._given = _read_settings(argv)
         typed = {arg.partition("=")[0].removeprefix("--") for arg in argv}
         for name in typed & _SET_BY_QUANTIZE.keys():
             raise PTQ4VMError(f"quantize sets --{name} for each fit. {_SET_BY_QUANTIZE[name]}.")
-        if data is not None and any(key.startswith("data.") for key in self._given):
+        if data is not None and any(key.startswith("data.") for key in _read_settings(argv)):
             raise PTQ4VMError(
                 "The datamodule has all settings of the data. Leave their options out."
             )
         self._classes = {name: self._find_class(row) for name, row in rows.items()}
+        if self.is_slim([*rows][-1]):
+            raise PTQ4VMError("The last row gives a float model. Add a row that quantizes it.")
 
     def is_slim(self, name: str) -> bool:
         """Return whether a row learns a float model, which all bits share."""
@@ -67,14 +69,17 @@ class RowLoader:
         return issubclass(self._classes[name], phases.BlockReconstructionModule)
 
     def default_bits(self) -> str:
-        """Return the bits that the files and options give the first row which quantizes."""
-        name = next(filter(self.takes_bits, self.rows), None)
-        if name is None:
-            raise PTQ4VMError("No row of this recipe chooses the bits. Give those of its start.")
-        settings = _read_settings(
-            [*self._own_argv(self.rows[name]), *self._of_all, *self._of_models]
-        )
-        return str(settings.get("model.qconfig.bits", "W8A8"))
+        """Return the bits that the files and options give the rows which quantize."""
+        bits = {
+            str(_read_settings(self._argv(name)).get("model.qconfig.bits", QConfig.bits))
+            for name in filter(self.takes_bits, self.rows)
+        }
+        if len(bits) != 1:
+            raise PTQ4VMError(
+                f"All rows of a run have the same bits, but these state {sorted(bits) or 'none'}. "
+                "Give --bits."
+            )
+        return bits.pop()
 
     def load(
         self, name: str, root: Path, start: Path | None, options: Mapping[str, Any] = {}
@@ -90,18 +95,18 @@ class RowLoader:
         last = {**options, "trainer.default_root_dir": root, "model.output": None}
         if start is not None:
             last["model.slim" if start.name == SLIM_CHECKPOINT else "model.checkpoint"] = start
-        argv = [*self._own_argv(self.rows[name]), *self._of_all, *self._model_argv(name)]
-        argv, configurations = normalize_arguments("fit", [*argv, *PythonOptions(last).argv])
+        argv = [*self._argv(name), *PythonOptions(last).argv]
+        argv, configurations = normalize_arguments("fit", argv)
         cli = PhaseCLI("fit", argv, configurations, self._objects)
         if self._data is not None:
             cli.datamodule = self._data
+            chosen = cli.model.chosen  # what was chosen for the row's own data isn't used
+            cli.model.chosen = {key: chosen[key] for key in chosen if not key.startswith("data.")}
             cli.model.choose_data(self._data, cli.trainer.check_val_every_n_epoch)
         return cli
 
-    def _own_argv(self, row: Row) -> list[str]:
-        # A row's options must yield to the user's files too, which come before all options.
-        options = {key: value for key, value in row.options.items() if key not in self._given}
-        return [*(f"--config={file}" for file in row.files), *PythonOptions(options).argv]
+    def _argv(self, name: str) -> list[str]:
+        return [*_row_argv(self.rows[name]), *self._of_all, *self._model_argv(name)]
 
     def _model_argv(self, name: str) -> list[str]:
         """Return the row's share of the ``--model`` options. Its parser refuses unknown ones."""
@@ -118,9 +123,7 @@ class RowLoader:
         return argv
 
     def _find_class(self, row: Row) -> type:
-        argv, _ = normalize_arguments(
-            "fit", [*self._own_argv(row), *self._of_all, *self._of_models]
-        )
+        argv, _ = normalize_arguments("fit", [*_row_argv(row), *self._of_all, *self._of_models])
         sources = read_sources(argv)
         find_classes_beside([*row.files, *(source.file for source in sources if source.file)])
         path = None
@@ -130,6 +133,13 @@ class RowLoader:
         if not isinstance(path, str):
             raise PTQ4VMError(f"{json.dumps(row.config)} names no phase. Give model a class_path.")
         return import_class(path if "." in path else f"{phases.__name__}.{path}")  # type: ignore[no-any-return]
+
+
+def _row_argv(row: Row) -> list[str]:
+    """Return a row's files and options. Both become configurations, which the user's follow."""
+    options, _ = normalize_arguments("fit", PythonOptions(row.options).argv)
+    texts = [json.dumps(source.settings) for source in read_sources(options)]
+    return [f"--config={config}" for config in (*row.files, *texts)]
 
 
 def _read_settings(argv: Sequence[str]) -> dict[str, Any]:

@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_shipped
 from ptq4vm.utils.files import parsed
@@ -34,14 +36,17 @@ def read_recipe(path: Path) -> dict[str, Row]:
     Raises:
         PTQ4VMError: The file has other content, or names a missing file or start.
     """
-    recipe = read_yaml(path)
+    try:
+        recipe = read_yaml(path)
+    except yaml.YAMLError as error:
+        raise PTQ4VMError(f"{path} isn't YAML: {' '.join(str(error).split())}") from error
     _require_keys(recipe, ("rows",), str(path))
     if not isinstance(recipe.get("rows"), dict) or not recipe["rows"]:
         raise PTQ4VMError(f"{path} has no rows. List its fits below the key rows.")
     rows: dict[str, Row] = {}
     for name, values in recipe["rows"].items():
         place = f"the row {name} of {path}"
-        if not str(name).isidentifier():
+        if not isinstance(name, str) or not name.isidentifier():
             raise PTQ4VMError(f"Name {place} with letters, digits and _ alone: it names a folder.")
         _require_keys(values, ("config", "start", "options"), place)
         row = parsed(values, Row, "a row", path, f"Correct the row {name}.")

@@ -13,15 +13,18 @@ from ptq4vm.fit.command import identify_fit, run_phase, start_ranks
 from ptq4vm.fit.launch import runs_command_in_each_rank
 from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.resume import can_skip, identify, list_fits, list_saved
-from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, RECORD, SLIM_CHECKPOINT
+from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run
+from ptq4vm.phases.recording.summary import FitSummary
 from ptq4vm.pipeline.auto_bits import choose_layer_bits
 from ptq4vm.pipeline.export import require_target_runtime
 from ptq4vm.pipeline.row_loader import RowLoader
-from ptq4vm.reporting.run_folder import SETTINGS
+from ptq4vm.reporting.page import REPORT
+from ptq4vm.reporting.run_folder import SETTINGS, SPEED
 from ptq4vm.reporting.run_index import RunIndex, read_index, write_index
+from ptq4vm.reporting.verdict import VERDICT
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils import distributed
@@ -30,89 +33,112 @@ from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
 
 _FLOAT = "W32A32"
+_SENSITIVITY = "sensitivity.json"
 
 
 class FolderTaken(PTQ4VMError):
     """The folder has another run, or another process works in it."""
 
 
-def run_fits(
-    loader: RowLoader,
-    bits: Sequence[str],
-    folder: Path,
-    held: ExitStack,
-    export: bool,
-    size: tuple[int, int] | None,
-) -> PhaseCLI:
-    """Fit each row for each of the bits, unless the folder has that fit. All ranks call this.
+class _NoSummary(FitSummary):
+    """Replaces the summary of a row's fit, whose advice is for `fit`. The run has its own."""
+
+    def teardown(self, *_: Any, **__: Any) -> None:
+        pass
+
+    def on_exception(self, *_: Any) -> None:
+        pass
+
+
+class RecipeFits:
+    """The fits of a recipe: each row for each of the bits.
 
     Args:
         loader: loads the rows.
         bits: such as ``W8A8``, or ``auto``.
-        folder: run folder. It gets the fits, their index, and the last row's model for each bits.
-        held: receives the lock on the folder.
-        export: check before the first fit that the models can be exported.
+        export: check before the quantization that the models can be exported.
         size: the frame size of that export.
-
-    Returns:
-        The last row's fit, which has the float model and the clips.
-
-    Raises:
-        FolderTaken: Nothing was fitted.
     """
-    plan = {label: list(loader.rows) for label in bits}
-    models: dict[tuple[str, str], Path] = {}
-    for label in bits:
-        for name, row in loader.rows.items():
-            if loader.is_slim(name) and label != bits[0]:
-                models[label, name] = models[bits[0], name]
+
+    def __init__(
+        self, loader: RowLoader, bits: Sequence[str], export: bool, size: tuple[int, int] | None
+    ) -> None:
+        self._loader, self._export, self._size = loader, export, size
+        self._plan = {label: list(loader.rows) for label in bits}
+        self._first: tuple[PhaseCLI, Path] | None = None
+        """The first fit and its place in a run, as it was loaded for an earlier folder."""
+
+    def run(self, folder: Path, held: ExitStack) -> PhaseCLI:
+        """Run the fits that the folder lacks. All ranks call this.
+
+        Args:
+            folder: gets the fits, their index, and the last row's model for each of the bits.
+            held: receives the lock on the folder.
+
+        Returns:
+            The last row's fit, which has the float model and the clips.
+
+        Raises:
+            FolderTaken: The folder isn't this run's.
+        """
+        if self._first is not None:  # this tells most other runs apart without drawing clips again
+            _on_main_or_taken(_find_earlier, *self._first, folder)
+        places = {
+            (label, name): Path((_FLOAT if self._loader.is_slim(name) else label).lower(), name)
+            for label, names in self._plan.items()
+            for name in names
+        }
+        models: dict[Path, Path] = {}
+        for (label, name), place in places.items():
+            if place in models:  # all bits share a slim model
                 continue
-            root = folder / (_FLOAT if loader.is_slim(name) else label).lower() / name
-            start = None if row.start is None else models[label, row.start]
-            cli, sensitivity = _load(loader, name, label, root, start)
-            if export and loader.takes_bits(name) and label == bits[0]:
-                _require_exportable(cli, size)
+            start = self._loader.rows[name].start
+            start_model = None if start is None else models[places[label, start]]
+            cli, sensitivity = self._load(name, label, folder / place, start_model)
             if not models:
+                self._first = cli, place
                 held.enter_context(requeue_on_signal(vars(cli.config_init.trainer)))
-                _on_main_or_taken(_claim, folder, plan, cli, held)
-            models[label, name] = _fit_or_reuse(cli, root, folder)
+                _on_main_or_taken(_claim, folder, self._plan, cli, held)
+            models[place] = _fit_or_reuse(cli, place, folder)
+            self._first = None  # frees its networks
             if sensitivity is not None:
-                distributed.run_on_main(_copy, sensitivity, root.with_name("sensitivity.json"))
-    if cli.model.qconfig is None:
-        raise PTQ4VMError("The last row gives a float model. Add a row that quantizes it.")
-    distributed.run_on_main(_write_result, folder, plan, models)
-    return cli
+                distributed.run_on_main(_copy, sensitivity, folder / AUTO / _SENSITIVITY)
+        by_row = {row: models[place] for row, place in places.items()}
+        distributed.run_on_main(_write_result, folder, self._plan, by_row)
+        return cli
 
-
-def _load(
-    loader: RowLoader, name: str, label: str, root: Path, start: Path | None
-) -> tuple[PhaseCLI, Path | None]:
-    """Load a row with these bits. Also return the file of sensitivities, if they chose the bits."""
-    bits = BASE_BITS if label == AUTO else label
-    options: dict[str, object] = {"model.qconfig.bits": bits} if loader.takes_bits(name) else {}
-    cli = loader.load(name, root, start, options)
-    if is_fast_dev_run(cli.trainer) or not cli.trainer.limit_val_batches:
-        raise PTQ4VMError(
-            "quantize needs the model and the scores of each fit. Leave out "
-            "--trainer.fast_dev_run and --trainer.limit_val_batches 0, or use `ptq4vm fit`."
-        )
-    if cli.model.model_bits not in (bits, _FLOAT):
-        raise PTQ4VMError(f"The row {name} has {cli.model.model_bits}, but the run has {label}.")
-    start_ranks(cli)
-    if runs_command_in_each_rank(cli.trainer):
-        cli.trainer.strategy.setup_environment()  # so that rank 0 can decide for all
-        distributed.register_ranks()
-    if label != AUTO or not loader.takes_bits(name):
-        return cli, None
-    options["model.qconfig.layer_bits"], sensitivity = choose_layer_bits(cli)
-    return loader.load(name, root, start, options), sensitivity
+    def _load(
+        self, name: str, label: str, root: Path, start: Path | None
+    ) -> tuple[PhaseCLI, Path | None]:
+        """Load a row. Also return the file of sensitivities, if they have chosen its bits."""
+        bits, takes_bits = BASE_BITS if label == AUTO else label, self._loader.takes_bits(name)
+        options: dict[str, object] = {"model.qconfig.bits": bits} if takes_bits else {}
+        cli = self._loader.load(name, root, start, options)
+        if is_fast_dev_run(cli.trainer) or not cli.trainer.limit_val_batches:
+            raise PTQ4VMError(
+                "quantize needs the model and the scores of each fit. Leave out "
+                "--trainer.fast_dev_run and --trainer.limit_val_batches 0, or use `ptq4vm fit`."
+            )
+        if cli.model.model_bits not in (bits, _FLOAT):
+            raise PTQ4VMError(
+                f"The row {name} has {cli.model.model_bits}, but the run has {label}."
+            )
+        if self._export and takes_bits and label == next(iter(self._plan)):
+            _require_exportable(cli, self._size)
+        start_ranks(cli)
+        if runs_command_in_each_rank(cli.trainer):
+            cli.trainer.strategy.setup_environment()  # so that rank 0 can decide for all
+            distributed.register_ranks()
+        if label != AUTO or not takes_bits:
+            return cli, None
+        options["model.qconfig.layer_bits"], sensitivity = choose_layer_bits(cli)
+        return self._loader.load(name, root, start, options), sensitivity
 
 
 def _require_exportable(cli: PhaseCLI, size: tuple[int, int] | None) -> None:
     target = cli.model.hparams.get("target")
     require_target_runtime(target, size)
-    if target is not None:
-        check_exportable(cli.model.teacher, ExportOptions(target))
+    check_exportable(cli.model.teacher, ExportOptions(target))
 
 
 def _on_main_or_taken(work: Callable[..., Any], *arguments: Any) -> Any:
@@ -141,34 +167,36 @@ def _claim(folder: Path, plan: dict[str, list[str]], cli: PhaseCLI, held: ExitSt
         if error.path != folder:
             raise
         raise FolderTaken(str(error)) from None
-    if (folder / FITS).is_file() and list_fits(folder):
-        if read_index(folder).rows != plan:
+    if (folder / FITS).is_file():
+        if read_index(folder).rows == plan:
+            return
+        if list_fits(folder):
             raise FolderTaken(f"{folder} has a run of other rows or bits. Choose another --output.")
-        return
-    places = [folder / label.lower() / FINAL_CHECKPOINT for label in plan]
-    require_replaceable(places, lambda _: False)
+    names = (FINAL_CHECKPOINT, MODEL_FILE, VERDICT, _SENSITIVITY)
+    of_bits = [folder / label.lower() / name for label in (_FLOAT, *plan) for name in names]
+    require_replaceable([folder / REPORT, folder / SPEED, *of_bits])
     write_index(folder, RunIndex(plan))
 
 
-def _fit_or_reuse(cli: PhaseCLI, root: Path, folder: Path) -> Path:
+def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path) -> Path:
     """Return the model of a row: that of a finished fit with its fingerprint, or of a new fit."""
-    model, resumed = _on_main_or_taken(_find_earlier, cli, root, folder)
-    row = root.relative_to(folder).as_posix()
+    model, resumed = _on_main_or_taken(_find_earlier, cli, place, folder)
+    row, trainer = place.as_posix(), cli.trainer
     if model is not None:
         print_notes([f"row         {row} was finished before, in {model.parent}"])
         return model  # type: ignore[no-any-return]
     print_notes([f"row         {row}"])
-    cli.trainer.ckpt_path = resumed
-    name_wandb_run(
-        cli.trainer.loggers, f"{folder.name}/{row}", folder.name, type(cli.model).__name__
-    )
+    trainer.ckpt_path = resumed
+    name_wandb_run(trainer.loggers, f"{folder.name}/{row}", folder.name, type(cli.model).__name__)
+    callbacks = trainer.callbacks  # type: ignore[attr-defined]
+    callbacks[:] = [_NoSummary() if isinstance(each, FitSummary) else each for each in callbacks]
     run_phase(cli)
     return cli.model.output  # type: ignore[no-any-return]
 
 
-def _find_earlier(cli: PhaseCLI, root: Path, folder: Path) -> tuple[Path | None, Path | None]:
+def _find_earlier(cli: PhaseCLI, place: Path, folder: Path) -> tuple[Path | None, Path | None]:
     """Return the model of the row's finished fit, or else the checkpoint of its stopped fit."""
-    records = list_fits(root)
+    records = list_fits(folder / place)
     if not records:
         return None, None
     identity = identify_fit(cli)
@@ -176,29 +204,31 @@ def _find_earlier(cli: PhaseCLI, root: Path, folder: Path) -> tuple[Path | None,
     if not same:
         changed = differences(identify(next(iter(records.values()))), identity)
         raise FolderTaken(f"{folder} has another run ({changed}). Choose another --output.")
-    newest, record = same[0], records[same[0]]
-    model = newest / (SLIM_CHECKPOINT if cli.model.qconfig is None else FINAL_CHECKPOINT)
+    model, record = same[0] / cli.model.output_name, records[same[0]]
     if can_skip(record) and model.is_file():
         return model, None
-    if read_index(folder).fits:
+    if (folder / FITS).is_file() and read_index(folder).fits:
         reason = "your classes may have changed" if model.is_file() else f"{model} is gone"
         raise FolderTaken(f"{folder} has a finished run, but {reason}. Choose another --output.")
-    checkpoints = [] if record.get("finished") else list_saved(root, "last", "hpc")
+    checkpoints = [] if record.get("finished") else list_saved(folder / place, "last", "hpc")
     return None, next((path for path in checkpoints if path.parents[1] in same), None)
 
 
 def _write_result(
     folder: Path, plan: dict[str, list[str]], models: dict[tuple[str, str], Path]
 ) -> None:
+    """Copy the last row's model for each of the bits, and mark the run as finished."""
+    was_finished = bool(read_index(folder).fits)
+    for label, names in plan.items():
+        result = folder / label.lower() / FINAL_CHECKPOINT
+        if not was_finished or not result.is_file():
+            _copy(models[label, names[-1]], result)
+    if was_finished:
+        return
     fits: dict[str, dict[str, str]] = {label: {} for label in plan}
     for (label, name), model in models.items():
         fits[label][name] = model.parent.resolve().relative_to(folder.resolve()).as_posix()
-    for label, names in plan.items():
-        result = folder / label.lower() / FINAL_CHECKPOINT
-        if not read_index(folder).fits or not result.is_file():
-            _copy(models[label, names[-1]], result)
-    if not read_index(folder).fits:
-        write_index(folder, RunIndex(plan, fits))
+    write_index(folder, RunIndex(plan, fits))
 
 
 def _copy(source: Path, target: Path) -> None:

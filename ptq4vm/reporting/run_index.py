@@ -76,8 +76,10 @@ def read_finished_run(folder: Path) -> RunFolder:
         "bits": list(index.fits),
         "rows": {row.method: {"title": row.name} for row in rows},
     }
-    record = {**last.record, "exported": index.exported, "size": index.size}
-    if not index.exported:
+    record = {**last.record, "exported": index.exported}
+    if index.exported:
+        record["size"] = index.size
+    else:
         record["not_exported"] = "rerun the command with --export true to measure it"
     return RunFolder(
         folder, settings, record, (last.rows[0], *rows), last.noise, last.coverage, fits

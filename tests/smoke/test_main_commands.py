@@ -7,7 +7,7 @@ import av
 import pytest
 import tiny
 import yaml
-from jobs import SMALL, execute, flags, write_clips
+from jobs import ROWS, SMALL, execute, flags, write_clips, write_recipe
 
 from ptq4vm.graph import load_model, read_header
 from ptq4vm.matting import ExportedModel
@@ -67,18 +67,14 @@ def test_the_slim_decoder_is_scored_against_rvm(data, capsys, monkeypatch):
 
 @pytest.mark.usefixtures("_no_report")
 def test_the_configuration_of_each_row_gives_the_same_model(data):
-    line = "quantize tiny --weights tiny.pth --recipe w4a4 --data builtin --output run"
-    gac = ["--rows={biq: {}, ofa: {start: biq}}", "--gac_epochs=2"]
-    assert execute(line, "--block_steps=3", *gac, "--data.seed=3", *data) == 0
-    for row in ("biq", "ofa"):
-        assert execute(f"fit --config run/w4a4/{row}/config.yaml") == 0
-        again = Path(f"runs/w4a4_{row}", VERSION, "quantized.safetensors")
-        assert again.read_bytes() == Path(f"run/w4a4/{row}.safetensors").read_bytes()
-
-
-def test_an_option_of_gac_is_not_ignored_silently(capsys):
-    with pytest.warns(UserWarning, match="--gac_epochs has no effect"), pytest.raises(SystemExit):
-        execute("quantize --recipe w4a4 --data builtin --gac_epochs 2 --print_config")
+    line = "quantize tiny --model.weights tiny.pth --data builtin --output run --data.seed 3"
+    line += " --bits W4A4 --data.steps_per_epoch 2 --recipe"
+    assert execute(line, write_recipe(Path("rows.yaml")), *data) == 0
+    for row in ROWS:
+        first = Path("run/w4a4", row, VERSION)
+        assert execute(f"fit --config {first}/config.yaml --trainer.default_root_dir {row}") == 0
+        models = (folder / "quantized.safetensors" for folder in (first, Path(row, VERSION)))
+        assert len({model.read_bytes() for model in models}) == 1
 
 
 def test_a_fit_is_exported_and_mattes_a_clip(data, tmp_path):

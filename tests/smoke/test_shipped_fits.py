@@ -27,7 +27,7 @@ SHORT = {f"data.{name}": value for name, value in SMALL.items()}
 SHORT |= {"data.settle": 1, "data.steps_per_epoch": 2, "trainer.accelerator": "cpu"}
 TINY = {"model.network": "tiny", "model.weights": "tiny.pth"}
 PIPELINES = [
-    ("W8A8", ["fit/biq_w8a8"]),
+    ("W8A8", ["fit/biq_w8a8", "fit/gac_w8a8"]),
     ("W4A8", ["fit/biq_w4a8"]),
     ("W4A4", ["fit/biq_w4a4"]),
     ("W4A4", ["fit/qdrop_w4a4", "fit/gac_ofa_w4a4"]),

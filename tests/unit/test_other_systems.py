@@ -57,8 +57,8 @@ def quantize_and_matte(folder):
     tiny, cli = import_module("tiny"), import_module("ptq4vm.cli")
     weights = tiny.save_weights(folder / "tiny.safetensors")
     clip = folder / "judged/set/two"
-    quantize = f"quantize tiny --weights {weights} --data {clip} --recipe w8a8 --size 32x48"
-    quantize += f" --output {folder}/run --block_steps 1 --trainer.accelerator cpu"
+    quantize = f"quantize tiny --model.weights {weights} --data {clip} --recipe w8a8 --size 32x48"
+    quantize += f" --output {folder}/run --data.steps_per_epoch 1 --trainer.accelerator cpu"
     data = flags("data.", **SMALL, cache_dir=folder / "cache", num_workers=1)
     import_module("ptq4vm.utils.files").temporary_path(
         folder / "alpha"

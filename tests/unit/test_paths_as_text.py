@@ -14,7 +14,7 @@ from jobs import QUIET, make_data, quantize
 import ptq4vm
 from ptq4vm import deploy, graph, reporting
 from ptq4vm.data import CalibrationSet, DataSettings
-from ptq4vm.pipeline import FitRecord, Method
+from ptq4vm.pipeline import FitRecord
 from ptq4vm.video import CutList
 
 RESULTS = ("ClipResult", "Exported", "QuantizeResult")
@@ -85,9 +85,8 @@ def test_a_fit_its_model_and_its_tables(cache):
     assert ptq4vm.export(phase.network, 32, 48, "mine.onnx").path == Path("mine.onnx")
     assert deploy.is_exported("mine.onnx")
 
-    rows = {"fit": Method("Fit", checkpoint="fit")}
-    result = quantize(make_data(cache), "run", "tiny", "tiny.pth", rows=rows)
+    run = quantize(make_data(cache), "run", "tiny", "tiny.pth").run
     reporting.list_runs(".")
-    reporting.compare_runs([reporting.read_run("run")], path="a.json", csv="b.csv", latex="c.tex")
-    reporting.write_metrics("d.json", result.rows, {})
+    reporting.compare_runs([reporting.read_run("fit")], path="a.json", csv="b.csv", latex="c.tex")
+    reporting.write_metrics("d.json", run.rows, {})
     assert all(Path(name).stat().st_size for name in ("a.json", "b.csv", "c.tex", "d.json"))

@@ -1,11 +1,10 @@
-"""Recipes by name, and their bases."""
+"""Recipes by name, and the bases of fit files."""
 
 import configparser
 from pathlib import Path
 
 import pytest
 
-from benchmarks.common import read_recipe
 from ptq4vm import cli
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_recipe, find_shipped, list_recipes, with_bases
@@ -20,7 +19,7 @@ def test_recipes_are_the_shipped_files_and_have_a_line_of_help():
 
 
 def test_an_unknown_recipe_is_refused_with_the_names_there_are():
-    with pytest.raises(PTQ4VMError, match=r"demo, fast, full, .*'w3a3'"):
+    with pytest.raises(PTQ4VMError, match=r"demo, fast, .*'w3a3'"):
         find_recipe("w3a3")
 
 
@@ -37,24 +36,16 @@ def test_a_shipped_file_is_found_unless_the_user_has_one(tmp_path, monkeypatch):
 
 def test_a_base_can_be_a_shipped_file(tmp_path):
     path = tmp_path / "mine.yaml"
-    path.write_text("base: lightning_configs/compare/methods.yaml\n")
-    assert with_bases(path)[-2] == ROOT / "lightning_configs/compare/methods.yaml"
+    path.write_text("base: lightning_configs/fit/biq_w8a8.yaml\n")
+    assert with_bases(path)[-2] == ROOT / "lightning_configs/fit/biq_w8a8.yaml"
 
 
-def test_settings_of_a_recipe_overrule_those_of_its_base(tmp_path):
-    (tmp_path / "base.yaml").write_text("a: 1\ngroup: {x: 1, y: 2}\nrows: {biq: 1, ofa: 2}\n")
-    (tmp_path / "middle.yaml").write_text("base: base.yaml\ngroup: {y: 3}\n")
-    path = tmp_path / "recipe.yaml"
-    path.write_text("base: middle.yaml\na: 2\nrows: {biq: 5}\n")
-    assert [file.name for file in with_bases(path)] == ["base.yaml", "middle.yaml", "recipe.yaml"]
-    assert read_recipe(path) == {"a": 2, "group": {"x": 1, "y": 3}, "rows": {"biq": 5}}
-
-
-def test_a_base_can_be_a_recipe_by_name(tmp_path):
+def test_a_file_follows_its_bases(tmp_path):
+    (tmp_path / "base.yaml").write_text("a: 1\n")
+    (tmp_path / "middle.yaml").write_text("base: base.yaml\n")
     path = tmp_path / "mine.yaml"
-    path.write_text("base: quick\nblock_steps: 9\n")
-    expected = {**read_recipe(find_recipe("quick")), "block_steps": 9}
-    assert read_recipe(path) == expected
+    path.write_text("base: middle.yaml\n")
+    assert [file.name for file in with_bases(path)] == ["base.yaml", "middle.yaml", "mine.yaml"]
 
 
 @pytest.mark.parametrize("base", ["recipe.yaml", "missing.yaml"])
@@ -65,20 +56,13 @@ def test_a_base_that_is_missing_or_itself_is_refused(tmp_path, base):
         with_bases(path)
 
 
-def test_recipes_name_no_folder_of_a_data_set():
-    for name in list_recipes():
-        data = read_recipe(find_recipe(name))["data"]
-        source = data["source"] if isinstance(data["source"], dict) else {}
-        settings = {*data, *source.get("init_args", {})}
-        assert not settings & {"foregrounds", "backgrounds", "videos", "evaluation"}
-
-
 @pytest.mark.parametrize("text", [b"data: [", b"\xff\xfe", b"- 1", b"data: 5"])
-def test_a_file_that_is_no_configuration_is_left_to_the_parser(tmp_path, capsys, text):
+@pytest.mark.parametrize("option", ["--config", "--recipe"])
+def test_a_file_that_is_no_configuration_is_refused(tmp_path, capsys, option, text):
     path = tmp_path / "mine.yaml"
     path.write_bytes(text)
     try:
-        status = cli.main(["quantize", "--data", str(tmp_path), "--config", str(path)])
+        status = cli.main(["quantize", "--data", str(tmp_path), option, str(path)])
     except SystemExit as end:  # of the command's parser
         status = end.code
     assert status == 2

@@ -1,6 +1,7 @@
 """Command `ptq4vm quantize`. Its help needs no slow imports."""
 
 import argparse
+import re
 import sys
 
 from ptq4vm.errors import PTQ4VMError
@@ -51,7 +52,7 @@ def run_quantize(args: list[str]) -> None:
     if named.export.lower() not in ("true", "false"):
         raise PTQ4VMError(f"Expected --export true or false, got {named.export!r}.")
     network = options.pop(0) if options and not options[0].startswith("-") else None
-    bits = None if named.bits is None else named.bits.strip("[]").replace(",", " ").split()
+    bits = None if named.bits is None else re.findall(r"[^][,'\"\s]+", named.bits)
     size = None if named.size is None else parse_size(named.size)
     find_recipe(named.recipe)  # fail before the slow imports
 

@@ -2,7 +2,6 @@
 
 import json
 from operator import itemgetter
-from unittest.mock import Mock
 
 import av
 import numpy as np
@@ -13,6 +12,7 @@ from jobs import execute, flags
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.graph import load_model
 from ptq4vm.matting.cpu import has_bfloat16
+from ptq4vm.pipeline import QuantizeResult
 
 
 def write_clip(path, seed, frames=6, height=96, width=128):
@@ -42,18 +42,20 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     data = {"num_sequences": 2, "seq_length": 2, "height": 64, "width": 96, "eval_frames": 3,
             "enlarge": 1}  # fmt: skip
     weights = tiny.save_weights(tmp_path / "tiny.safetensors")
-    line = f"quantize tiny --weights {weights} --data {clips} --recipe w4a8 --target openvino "
-    line += f"--output {run} --size 64x96 --block_steps 1 --trainer.accelerator cpu"
+    line = (
+        f"quantize tiny --model.weights {weights} --data {clips} --recipe w4a8 --target openvino "
+    )
+    line += f"--output {run} --size 64x96 --data.steps_per_epoch 1 --trainer.accelerator cpu"
     assert execute(line, *flags("data.", **data)) == 0
     output = capsys.readouterr().out
     assert "device      cpu" in output
     assert "times as fast as float" in output
     assert f"--model {run} --alpha" in output
 
-    rows = json.loads((run / "metrics.json").read_text())["rows"]
-    assert [row["name"] for row in rows] == ["float", "BIQ"]
-    assert all(row["fidelity"]["mad"] >= 0 for row in rows)
-    assert not any(row["metrics"] for row in rows)  # no true alpha
+    rows = QuantizeResult(run).run.rows
+    assert [row.name for row in rows] == ["float", "biq"]
+    assert rows[1].fidelity.mad > 0
+    assert not any(row.metrics for row in rows)  # no true alpha
     exported = ExportedNetwork(run / "w4a8" / "model.onnx")
     assert exported.description["bits"].startswith("W4A8")
     assert load_model(run).qconfig.bits == "W4A8"
@@ -66,16 +68,7 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     assert f"ms in {precision}" in summary
     assert "w4a8/model.onnx" in (run / "report.html").read_text()
 
-    with monkeypatch.context() as patch:  # a finished run is not begun again
-        patch.setattr("ptq4vm.pipeline.run.steps.Run.launch", None)
-        assert execute(line, *flags("data.", **data)) == 0
-        assert "times as fast as float" in capsys.readouterr().out
-
-    monkeypatch.setattr("ptq4vm.pipeline.run.export.measure_speed", Mock(side_effect=RuntimeError))
-    (run / "report.html").unlink()
-    with pytest.raises(RuntimeError):
-        execute(line, *flags("data.", **data))
-    output = capsys.readouterr().out
-    assert "all but the export" in output
-    assert f"{run}/report.html" in output
-    assert (run / "report.html").is_file()
+    monkeypatch.setattr("ptq4vm.pipeline.run_fits.run_phase", None)
+    monkeypatch.setattr("ptq4vm.pipeline.export.measure_speed", None)
+    assert execute(line, *flags("data.", **data)) == 0
+    assert "times as fast as float" in capsys.readouterr().out

@@ -1,43 +1,33 @@
-"""Tests of the quantization pipeline on tiny built-in data."""
+"""What a run of `quantize` leaves, and the commands and fits that use it."""
 
+import csv
 import html
 import json
 import re
+import shutil
 from pathlib import Path
 
+import lightning.pytorch as L
 import pytest
 import tiny
 import torch
-from jobs import SMALL, end_wandb, execute, flags, make_data, quantize
-from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from jobs import QUIET, ROWS, SMALL, end_wandb, execute, flags, make_data, quantize, write_clips
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import Generator
 
-from ptq4vm.calibration import make_teacher, sensitivity
-from ptq4vm.data import VideoMattingDataModule, Videos
-from ptq4vm.deploy import ExportOptions, export
+from ptq4vm.calibration import make_teacher
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantized_layers, read_header
 from ptq4vm.models import create_model, weights_checksum
-from ptq4vm.phases.biq import module as block_reconstruction
-from ptq4vm.phases.callbacks import ResultLog
 from ptq4vm.phases.gac import module as gac
-from ptq4vm.phases.loggers import WandbPictureLogger
-from ptq4vm.pipeline import DEFAULT_ROWS, Method
-from ptq4vm.pipeline.run import report
-from ptq4vm.pipeline.run.report import report_run
-from ptq4vm.quantizers import QConfig
+from ptq4vm.pipeline import report, report_run
+from ptq4vm.reporting import read_run
 from ptq4vm.reporting.tables import format_number
 from ptq4vm.video import open_frames
 
-OPTIONS = {
-    "bits": ["W4A8"],
-    "qconfig": QConfig(range_method="minmax", depthwise_granularity="per_channel"),
-    "gac": {"feature_weight": 0.5, "weight_lr": 1e-3, "window": 2},
-    "block_steps": 2, "gac_epochs": 2, "trainer": {"accelerator": "cpu"},
-}  # fmt: skip
+OPTIONS = {"model.qconfig.range_method": "minmax", "model.keep_better_start": False}
 DATA = {"seq_length": 3, "height": 64, "width": 96, "eval_frames": 5, "eval_chunk": 3}
-PHASES = {name: DEFAULT_ROWS[name] for name in ("biq", "ofa")}
 
 
 @pytest.fixture(scope="module")
@@ -47,50 +37,55 @@ def weights(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def go(weights, cache):
-    """Return a function that quantizes the tiny network into a folder."""
-    return lambda folder, **options: quantize(
-        make_data(cache, **DATA), folder, "tiny", str(weights), **{**OPTIONS, **options}
-    )
+    """Return a function that quantizes the tiny network into a folder, with BIQ and GAC."""
+
+    def run(folder, options=None, **arguments):
+        data, options = make_data(cache, **DATA), OPTIONS | (options or {})
+        return quantize(data, folder, "tiny", weights, ROWS, options, bits="W4A8", **arguments)
+
+    return run
 
 
 @pytest.fixture(scope="module")
 def small(go, tmp_path_factory):
-    """Quantize the tiny network, with TensorBoard's events beside the run folder."""
-    folder = tmp_path_factory.mktemp("small")
-    logger = TensorBoardLogger(folder, name="events", version="")
-    trainer = {**OPTIONS["trainer"], "logger": logger, "log_every_n_steps": 1}
-    return go(folder / "run", trainer=trainer)
+    return go(tmp_path_factory.mktemp("small") / "run")
 
 
-def test_each_row_has_curves_and_scores_of_its_own(small):
-    events = EventAccumulator(str(small.folder.parent / "events")).Reload()
-    biq = events.Scalars("w4a8/biq/biq/rec")
-    gac, ofa = (events.Scalars(f"w4a8/{row}/gac/loss") for row in ("gac", "ofa"))
-    for curve in (biq, gac, ofa):
-        steps = [event.step for event in curve]
-        assert steps == list(range(len(steps)))
-        assert len(steps) > 1
-    results = events.Scalars("result/mad_to_float")  # all are known before the export
-    results.sort(key=lambda event: event.step)  # of several files, which are read by name
-    distances = [row.fidelity.mad for row in small.rows[1:]]
-    assert [event.value for event in results] == pytest.approx(distances)
-    assert events.Scalars("w4a8/ofa/mad_to_float")[0].value == pytest.approx(distances[-1])
-    assert not {"gac/loss", "biq/rec"} & set(events.Tags()["scalars"])
-
-
-def test_rows_and_files(small):
-    names = ["float", "round to nearest", "BIQ", "BIQ + GAC", "BIQ + GAC + OFA"]
-    assert [row.name for row in small.rows] == names
-    assert all(set(row.metrics) == {"mad", "mse", "grad", "conn", "dtssd"} for row in small.rows)
-    assert all(row.fidelity.mad >= 0 and row.fidelity.dtssd >= 0 for row in small.rows)
-    assert small.rows[0].fidelity.mad < 0.01
-    assert all(row.cost.minutes > 0 and row.cost.peak_gb > 0 for row in small.rows[1:])
-    assert [(row.method, row.plan) for row in small.rows] == [
-        ("float", ""), ("rtn", "W4A8"), ("biq", "W4A8"), ("gac", "W4A8"), ("ofa", "W4A8")
+def test_the_run_has_the_scores_of_its_fits_and_the_model_of_the_last(small):
+    run = small.run
+    assert [(row.name, row.plan) for row in run.rows] == [
+        ("float", ""), ("biq", "W4A8"), ("gac", "W4A8")
     ]  # fmt: skip
-    assert small.pictures.stat().st_size > 10_000
-    assert len(json.loads(small.metrics.read_text())["rows"]) == 5
+    assert all(set(row.metrics) == {"mad", "mse", "grad", "conn", "dtssd"} for row in run.rows)
+    for row in run.rows[1:]:
+        fit = read_run(small.folder / "w4a8" / row.name / "lightning_logs/version_0")
+        assert (row.metrics, row.fidelity) == (fit.rows[-1].metrics, fit.rows[-1].fidelity)
+    assert small.checkpoints["W4A8"].read_bytes() == fit.checkpoint("W4A8").read_bytes()
     assert "data:image/webp" in small.report.read_text()
+
+
+def test_commands_and_gac_take_the_folder_of_a_run(small, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    write_clips(tmp_path)
+    run, clip = shutil.copytree(small.folder, "copy"), "clips/set/one/com"
+    expected = weights_checksum(load_model(small.checkpoints["W4A8"]))
+    assert weights_checksum(load_model(run)) == expected
+    assert gac.GACModule(run).checkpoint.read_bytes() == small.checkpoints["W4A8"].read_bytes()
+
+    assert execute(f"compare {run} --csv table.csv") == 0
+    table = csv.DictReader(Path("table.csv").read_text().splitlines())
+    compared = sorted(float(row["mad_to_float"]) for row in table)[-2:]
+    scores = sorted(row.fidelity.mad for row in small.run.rows[1:])
+    assert compared == pytest.approx(scores, rel=1e-3)
+    assert execute(f"export {run} --size 32x48 --out model.onnx") == 0
+    assert ExportedNetwork("model.onnx").description["bits"].startswith("W4A8")
+    assert execute(f"matte {clip} --model {run} --alpha alpha/ --runtime pytorch") == 0
+    assert len(list(Path("alpha").glob("*.png"))) == 3
+    assert execute(f"evaluate {run} --data {clip} --runtime pytorch") == 0
+    assert "camera noise" in capsys.readouterr().out
+    Path(run, "report.html").unlink()
+    assert execute(f"report {run}") == 0
+    assert "data:image/webp" in Path(run, "report.html").read_text()
 
 
 @pytest.mark.slow
@@ -98,40 +93,34 @@ def test_rows_and_files(small):
 @pytest.mark.stress
 def test_both_phases_on_rvm(tmp_path, cache):
     data = make_data(cache, height=64, width=96)
-    options = {**OPTIONS, "block_steps": 1, "gac_epochs": 1}
-    run = quantize(data, tmp_path / "run", rows=PHASES, **options)
+    result = quantize(data, tmp_path / "run", None, rows=ROWS, options=OPTIONS, bits="W4A8")
+    run = result.run
     assert all(len(row.metrics) == 5 for row in run.rows)
     assert run.rows[0].fidelity.mad < 0.01
     assert run.rows[1].cost.size_mb < 0.2 * run.rows[0].cost.size_mb
-    layers = read_header(run.checkpoints["W4A8"])["layers"]
+    layers = read_header(result.checkpoints["W4A8"])["layers"]
     assert layers["backbone.features.0.0"] == layers["project_mat.conv"] == "W8A8"
     assert layers["aspp.aspp1.0"] == "W4A8"
     assert load_model(run.folder).unroll(torch.rand(1, 2, 3, 65, 49)).pha.shape == (1, 2, 1, 65, 49)
 
 
-def test_the_run_folder_describes_itself(small, weights):
-    result = small
-    record = json.loads((result.folder / "run.json").read_text())
-    assert record["seed"] == 0
-    assert record["weights_checksum"] == weights_checksum(create_model("tiny", weights=weights))
-    assert record["starts"][0]["versions"]["torch"] == torch.__version__.partition("+")[0]
-    assert record["starts"][0]["time"] <= record["finished"]
-    assert record["data"]["sources"] == [{"source": "Builtin"}]  # without photographs
-    log = (result.folder / "log.txt").read_text()
-    assert "W32A32: scoring float\n" in log
-    assert "W4A8: scoring BIQ + GAC\n" in log
-    names = ["float", "w4a8/rtn", "w4a8/biq", "w4a8/gac", "w4a8/ofa"]
-    for name, row in zip(names, result.rows, strict=True):
-        (frames,) = json.loads((result.folder / f"{name}.frames.json").read_text()).values()
-        expected = {
-            "mad": row.metrics["mad"],
-            "dtssd": row.metrics["dtssd"],
-            "mad_to_float": row.fidelity.mad,
-            "dtssd_to_float": row.fidelity.dtssd,
-        }
-        for metric, mean in expected.items():
-            assert len(frames[metric]) == 5
-            assert sum(frames[metric]) / 5 == pytest.approx(mean, rel=1e-5)
+def test_the_fit_of_a_row_describes_itself(small, weights):
+    fit = small.run.fits["W4A8", "gac"]
+    assert fit.record["seed"] == 0
+    assert fit.record["weights_checksum"] == weights_checksum(create_model("tiny", weights=weights))
+    assert fit.record["starts"][0]["versions"]["torch"] == torch.__version__.partition("+")[0]
+    assert fit.record["starts"][0]["time"] <= fit.record["finished"]
+    (frames,) = json.loads((fit.folder / "fit.frames.json").read_text()).values()
+    row = fit.rows[-1]
+    expected = {
+        "mad": row.metrics["mad"],
+        "dtssd": row.metrics["dtssd"],
+        "mad_to_float": row.fidelity.mad,
+        "dtssd_to_float": row.fidelity.dtssd,
+    }
+    for metric, mean in expected.items():
+        assert len(frames[metric]) == 5
+        assert sum(frames[metric]) / 5 == pytest.approx(mean, rel=1e-5)
 
 
 def test_distances_to_float_stand_beside_that_by_camera_noise(small, weights, cache):
@@ -146,16 +135,13 @@ def test_distances_to_float_stand_beside_that_by_camera_noise(small, weights, ca
     alpha = network.unroll(src[None]).pha[0]
     noisy_alpha = network.unroll(torch.stack(noisy)[None]).pha[0]
     distance = 1e3 * float((noisy_alpha - alpha).abs().mean())
-    assert small.noise.fidelity.mad == pytest.approx(distance, rel=0.02)  # mattes have 16 bits
+    run = small.run
+    assert run.noise.fidelity.mad == pytest.approx(distance, rel=0.02)  # mattes have 16 bits
 
-    ratio = small.rows[-1].fidelity.mad / small.noise.fidelity.mad
-    times = f"{format_number(ratio)} times"
-    *_, sentence, _, caption = small.table.read_text(encoding="utf-8").splitlines()
-    assert times in sentence
-    assert caption.startswith("Scored on built-in clips: 1 of 4 clips, 5 of 25 frames")
+    times = f"{format_number(run.rows[-1].fidelity.mad / run.noise.fidelity.mad)} times"
+    assert times in str(small)
+    assert "built-in clips: 1 of 4 clips, 5 of 25 frames" in str(small)
     assert times in html.unescape(small.report.read_text())
-    meta = json.loads(small.metrics.read_text())["meta"]
-    assert meta["noise"]["fidelity"] == small.noise.fidelity._asdict()
 
 
 def test_the_report_is_made_again_from_the_folder(small, tmp_path, monkeypatch):
@@ -178,43 +164,12 @@ def test_the_report_is_made_again_from_the_folder(small, tmp_path, monkeypatch):
     assert problem in again.read_text()
 
 
-def test_a_second_run_does_nothing_again(small, go, monkeypatch):
-    monkeypatch.setattr(block_reconstruction.BlockReconstructionModule, "training_step", None)
-    for name in ("run.json", "log.txt", "report.html", "noise.json", "w4a8/biq.frames.json"):
-        (small.folder / name).unlink()  # older versions did not write these
-    again = go(small.folder)
-    # Times camera noise follows from the values by frame.
-    rows = [row._replace(noise_ratio=None) if row.method == "biq" else row for row in small.rows]
-    assert (again.rows, again.noise) == (rows, small.noise)
-    assert again.rows[-1].noise_ratio > 0
-    assert again.report.is_file()
-    assert len(json.loads((small.folder / "run.json").read_text())["starts"]) == 1
-
-
-def test_another_configuration_in_the_same_folder_is_refused(small, go):
-    with pytest.raises(PTQ4VMError, match="block_steps: 2 there, 3 now"):
-        go(small.folder, block_steps=3)
-
-
-def test_a_mistake_claims_no_folder(tmp_path):
-    data = VideoMattingDataModule(source=Videos(), root=tmp_path, cache_dir=tmp_path)
-    with pytest.raises(PTQ4VMError, match="user_clips"):
-        quantize(data, tmp_path / "run", weights="official")
-    assert not (tmp_path / "run").exists()
-
-
-def test_other_precisions_are_refused(tmp_path, go):
-    with pytest.raises(PTQ4VMError, match="precision bf16-mixed"):
-        go(tmp_path / "run", trainer={"precision": "bf16-mixed"})
-
-
 def test_global_calibration_wants_an_alpha_to_learn_from():
     with pytest.raises(PTQ4VMError, match="truth_weight or teacher_weight"):
         gac.GACModule(Path("not looked at"), truth_weight=0.0, teacher_weight=0.0)
 
 
-@pytest.mark.usefixtures("_no_report")
-def test_global_calibration_keeps_the_average_of_its_steps(tmp_path, go, monkeypatch):
+def test_global_calibration_keeps_the_average_of_its_steps(small, cache, tmp_path, monkeypatch):
     shifts = []  # after each step
     final_shifts = []
     absorb = gac.GACModule.on_fit_end
@@ -231,8 +186,8 @@ def test_global_calibration_keeps_the_average_of_its_steps(tmp_path, go, monkeyp
 
     monkeypatch.setattr(gac.GACModule, "on_train_batch_end", end_step)
     monkeypatch.setattr(gac.GACModule, "on_fit_end", end_fit)
-    rows = {"biq": Method("BIQ"), "ours": Method("ours", start="biq", options={"average": 0.75})}
-    go(tmp_path / "run", rows=rows)
+    phase = gac.GACModule(small.checkpoints["W4A8"], average=0.75)
+    L.Trainer(**QUIET, max_epochs=2, default_root_dir=tmp_path).fit(phase, make_data(cache, **DATA))
     assert len(shifts) == 4
     average = shifts[0]
     for step in shifts[1:]:
@@ -248,7 +203,7 @@ def fit_with(small, weights, cache, tmp_path, monkeypatch):
     configs = Path(__file__).parents[3] / "lightning_configs"
 
     def fit(logger):
-        model = {"checkpoint": small.folder / "w4a8" / "biq.safetensors", "weights": weights,
+        model = {"checkpoint": small.folder, "weights": weights,
                  "output": tmp_path / "gac.safetensors"}  # fmt: skip
         # One clip is one batch. limit_val_batches would do too, but where Optional[Union[float,
         # int]] was evaluated before Lightning's Optional[Union[int, float]], typing's cache makes
@@ -293,57 +248,6 @@ def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys, monkeypatch
     assert {"gac/loss", "val/mad"} <= set(events["scalars"])
 
 
-def test_a_run_hands_its_results_to_weights_and_biases(small, go, tmp_path):
-    logger = WandbPictureLogger(save_dir=tmp_path, offline=True, log_pictures=True)
-    trainer = {**OPTIONS["trainer"], "logger": logger, "callbacks": [ResultLog()]}
-    result = go(small.folder, trainer=trainer)
-    summary = logger.experiment.summary
-    assert summary["result/mad"] == result.rows[-1].metrics["mad"]
-    assert summary["result/mad_to_float"] == result.rows[-1].fidelity.mad
-    assert logger.experiment.config["network"] == "tiny"
-    end_wandb()
-    media = next(tmp_path.glob("wandb/offline-run-*/files/media"))
-    assert list(media.glob("html/report*.html"))
-    assert list(media.glob("images/pictures*.png"))
-    table = json.loads(next(media.glob("table/table*.json")).read_text())
-    columns = dict(zip(table["columns"], zip(*table["data"], strict=True), strict=True))
-    assert columns["name"] == tuple(row.name for row in result.rows)
-    assert columns["mad_to_float"] == tuple(row.fidelity.mad for row in result.rows)
-
-
-@pytest.mark.usefixtures("_no_report")
-def test_mixed_precision_is_chosen_once_and_said_in_the_table(tmp_path, go, monkeypatch):
-    trainer = {**OPTIONS["trainer"], "logger": CSVLogger(tmp_path, name="own")}
-    options = {"bits": ["auto"], "budget": 0.15, "trainer": trainer, "rows": {"biq": Method("BIQ")}}
-    result = go(tmp_path / "run", **options)
-
-    header = read_header(result.checkpoints["auto"])
-    changed = {name: bits for name, bits in header["layers"].items() if bits != "W4A4"}
-    fixed = {"encoder.0": "W8A8", "head": "W8A8"}
-    assert changed == {**fixed, **header["qconfig"]["layer_bits"]}
-    assert len(changed) > 2
-    label = r"W4A4 mixed \(\d\.\d bits/weight(?:, A\d\.\d)?\)"
-    assert all(re.fullmatch(label, row.bits) for row in result.rows[1:])
-    # The report's losses are logged in addition to the user's own logger.
-    assert list((tmp_path / "own").glob("*/metrics.csv"))
-    assert (tmp_path / "run" / "auto" / "biq" / "version_0" / "metrics.csv").is_file()
-    layers = json.loads((tmp_path / "run" / "auto" / "sensitivity.json").read_text())["layers"]
-    assert [set(layer["errors"]) for layer in layers] == [{"W3A4", "W4A4", "W4A8", "W8A8"}] * 4
-    bit_operations = []
-    for layer_bits in (changed, fixed):
-        total = 0
-        for layer in layers:
-            bits = layer_bits.get(layer["name"], "W4A4")
-            total += layer["macs"] * int(bits[1]) * int(bits[3])
-        bit_operations.append(total)
-    assert bit_operations[0] <= 1.15 * bit_operations[1]
-
-    monkeypatch.setattr(sensitivity, "quantize_network", None)
-    assert go(tmp_path / "run", **options).rows == result.rows
-    with pytest.raises(PTQ4VMError, match=r"budget: 0.15 there, 0.2 now"):
-        go(tmp_path / "run", **{**options, "budget": 0.2})
-
-
 def test_sensitivity_as_a_user_calls_it(tmp_path, capsys, weights, cache):
     line = f"sensitivity tiny --weights={weights} --output={tmp_path}/out --sequences=1 "
     line += "--bits=w4a8 --device=cpu --qconfig.range_method=minmax"
@@ -359,11 +263,10 @@ def test_sensitivity_as_a_user_calls_it(tmp_path, capsys, weights, cache):
 @pytest.mark.usefixtures("_no_report")
 def test_what_is_calibrated_for_a_target_is_what_it_runs(tmp_path, go):
     """Quantize for ONNX Runtime, export, and execute the graph with integer kernels."""
+    per_channel = {"model.qconfig.depthwise_granularity": "per_channel"}
     with pytest.raises(PTQ4VMError, match=r"depthwise_granularity.* per_tensor"):
-        go(tmp_path / "run", target="onnxruntime")
-    qconfig = QConfig(range_method="minmax")
-    options = {"target": "onnxruntime", "qconfig": qconfig, "rows": PHASES}
-    network = load_model(go(tmp_path / "run", **options).folder)
+        go(tmp_path / "run", per_channel, target="onnxruntime")
+    network = load_model(go(tmp_path / "run", target="onnxruntime").folder)
     assert network.qconfig.placement == "full"
     assert network.qconfig.depthwise_granularity == "per_tensor"
     options = ExportOptions(target="onnxruntime")
@@ -371,6 +274,3 @@ def test_what_is_calibrated_for_a_target_is_what_it_runs(tmp_path, go):
     layers = quantized_layers(network).values()
     executed = int(re.search(r"executes (\d) of 4 layers as int8", exported.storage)[1])
     assert executed >= sum(layer.output_quantizer is not None for layer in layers) > 1
-    with pytest.raises(PTQ4VMError, match="nowhere"):
-        go(tmp_path / "other", target="nowhere")
-    assert not (tmp_path / "other").exists()

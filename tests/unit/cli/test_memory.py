@@ -13,7 +13,7 @@ CUDA = (
 )
 SETTINGS = {
     "fit": "--data.batch_size",
-    "quantize": "--gac_batch_size",
+    "quantize": "--data.batch_size",
     "matte": "--streams",
     "evaluate": "--downsample_ratio",
     "predict": "--data.eval_chunk",
@@ -36,4 +36,4 @@ def test_a_full_computer_is_told_alike(allocate, monkeypatch, capsys):
     monkeypatch.setattr(cli, "_run", lambda args: allocate(10**16))
     message = refused(capsys, "quantize")
     assert "ran out of memory (it needed " in message
-    assert "--block_batch_size" in message
+    assert "--data.batch_size" in message

@@ -159,21 +159,15 @@ def test_the_data_of_a_checkpoint_keeps_its_framing(enter):
 
 def test_an_old_name_in_a_file_of_the_user_is_an_error(tmp_path, capsys):
     path = tmp_path / "mine.yaml"
-    path.write_text("base: w8a8\nqconfig: {edge_bits: 4}\n")
+    path.write_text("model: {init_args: {qconfig: {edge_bits: 4}}}\n")
     assert "edge_bits" in refused(capsys, "quantize --data builtin --config", path)
 
 
 @pytest.mark.slow
-def test_stopped_jobs_of_0_9_resume(enter, capsys):
+def test_a_stopped_fit_of_0_9_resumes(enter, capsys):
     enter("7eb4e27")
     assert execute(f"fit --config runs/stopped_gac/{FIT}/config.yaml --ckpt_path last") == 0
     assert f"runs/stopped_gac/{LAST}" in capsys.readouterr().out
-    line = "quantize --recipe w4a8 --network tiny --weights tiny.pth --data clips --block_steps 2"
-    data = flags("data.", **SMALL | {"num_sequences": 4})
-    assert execute(f"{line} --export false --output runs/stopped_run", *data) == 0
-    stopped = compute_alpha(load_model("runs/stopped_run"))
-    floats = compute_alpha(load_model("tiny.pth", "tiny"))
-    assert np.abs(stopped - floats).mean() < 0.02
 
 
 @pytest.mark.parametrize(
@@ -190,8 +184,8 @@ def test_a_fit_of_an_earlier_version_is_not_resumed(enter, capsys, version, fit)
 def test_a_run_of_an_earlier_version_is_not_resumed_and_stays(enter, capsys):
     enter("852c1b8")
     before = contents(Path("runs/photos"))
-    line = "quantize --network tiny --weights tiny.pth --data clips --output runs/photos"
-    assert "before 0.9.0" in refused(capsys, line, *flags("data.", **SMALL))
+    line = "quantize --network tiny --model.weights tiny.pth --data clips --output runs/photos"
+    assert "another run" in refused(capsys, line, *flags("data.", **SMALL))
     assert contents(Path("runs/photos")) == before
 
 

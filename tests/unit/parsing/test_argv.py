@@ -34,9 +34,12 @@ def test_every_command_takes_dashes(capsys, tmp_path):
     assert cli.main(line.split()) == 2
     assert "my-clip.mp4" in capsys.readouterr().err
     with pytest.raises(SystemExit):
-        cli.main(["quantize", "--data.num-sequences", "5", "--block-steps=7", "--print-config"])
+        cli.main(["quantize", "--data.num-sequences", "5", "--model.drop-prob=1", "--print-config"])
     settings = yaml.safe_load(capsys.readouterr().out)
-    assert (settings["data"]["num_sequences"], settings["block_steps"]) == (5, 7)
+    assert (settings["data"]["num_sequences"], settings["model"]["init_args"]["drop_prob"]) == (
+        5,
+        1,
+    )
 
 
 @pytest.mark.posix
@@ -46,12 +49,12 @@ def test_a_tilde_is_the_home_folder(capsys, monkeypatch, tmp_path):
     words = ["~/clip.mp4", "--alpha=~/a.mkv", "--model", "~", "--background=#0a80ff", "a~b"]
     expected = "/home/me/clip.mp4 --alpha=/home/me/a.mkv --model /home/me --background=#0a80ff a~b"
     assert " ".join(normalize_words("matte", words)) == expected
-    settings = {"output": "~/runs/mine", "weights": "~/a.pth", "data": {"held_out": ["~/b"]}}
+    settings = {"model": {"init_args": {"weights": "~/a.pth"}}, "data": {"held_out": ["~/b"]}}
     (tmp_path / "mine.yaml").write_text(yaml.safe_dump(settings))
     with pytest.raises(SystemExit):
         cli.main(["quantize", "--config", f"{tmp_path}/mine.yaml", "--print_config"])
     printed = yaml.safe_load(capsys.readouterr().out)
-    assert (printed["output"], printed["weights"]) == ("/home/me/runs/mine", "/home/me/a.pth")
+    assert printed["model"]["init_args"]["weights"] == "/home/me/a.pth"
     assert printed["data"]["held_out"] == ["/home/me/b"]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ptq4vm import QuantizeSettings, VideoMattingDataModule
+from ptq4vm import VideoMattingDataModule
 from ptq4vm.data.sources.base import LEAST
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import create_model
@@ -18,7 +18,6 @@ from ptq4vm.settings.slim import SlimSettings
         (BlockReconstructionSettings, ["rounding_lr", "retrain_factor", "retrain_scale_lr"]),
         (GACSettings, ["lr", "window", "warmup_steps", "flow_weight"]),
         (SlimSettings, ["crop", "lead_in", "lr"]),
-        (QuantizeSettings, ["block_steps", "gac_epochs", "block_global_batch_size", "budget"]),
     ],
 )
 def test_absurd_numbers_are_refused(kind, names, value):
@@ -30,11 +29,6 @@ def test_absurd_numbers_are_refused(kind, names, value):
 def test_enlarged_frames_are_limited():
     with pytest.raises(PTQ4VMError, match="pixels"):
         VideoMattingDataModule(height=8000, enlarge=4)
-
-
-def test_a_scale_with_a_long_exponent_is_refused():
-    with pytest.raises(PTQ4VMError, match="scale"):
-        QuantizeSettings(scale="1e-99999")
 
 
 @pytest.mark.parametrize("expansions", [[10**6] * 14, [0] * 14, [8]])

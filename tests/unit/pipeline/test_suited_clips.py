@@ -1,16 +1,25 @@
-"""A recipe's clips suit the network, unless the user has chosen them."""
+"""A fit's clips suit the network, unless the user has chosen them."""
 
 import pytest
-from jobs import decided
+import tiny
 from torch import nn
 
+from ptq4vm import BlockReconstructionModule, VideoMattingDataModule
 from ptq4vm.models import from_module, registry
 
 
 @pytest.fixture(scope="module")
 def network():
-    yield from_module(nn.Conv2d(3, 1, 1), (32, 32), own_size=True, name="sized")
+    yield from_module(
+        nn.Sequential(nn.Conv2d(3, 1, 1), nn.Sigmoid()), (32, 32), own_size=True, name="sized"
+    )
     del registry._FACTORIES["sized"]
+
+
+def choose(network, bits="W8A8", **stated):
+    data = VideoMattingDataModule(**stated)
+    BlockReconstructionModule(network, qconfig=bits).choose_data(data, None)
+    return data
 
 
 @pytest.mark.parametrize(
@@ -18,20 +27,16 @@ def network():
 )
 def test_large_networks_get_fewer_frames(network, monkeypatch, side, sequences, scored):
     monkeypatch.setattr(network, "own_size", (side, side))
-    suited = decided("w8a8", network).data.hparams
+    suited = choose(network).hparams
     names = ("height", "width", "num_sequences", "eval_frames", "seq_length")
     assert [suited[name] for name in names] == [side, side, sequences, scored, 1]
 
 
-def clips_of(recipe, network=None):
-    data = decided(recipe, network).data
-    return data.size, data.num_sequences, data.seq_length
-
-
-def test_stated_settings_and_the_frames_of_gac_stay(network, tmp_path):
-    (path := tmp_path / "mine.yaml").write_text("base: w4a4\ndata: {width: 64}")
-    assert clips_of(path, network) == ((288, 64), 96, 2)
+def test_stated_settings_and_the_frames_of_gac_stay(network):
+    data = choose(network, "W4A4", width=64)
+    assert (data.size, data.num_sequences, data.seq_length) == ((288, 64), 96, 2)
 
 
 def test_a_recurrent_network_of_any_size_gets_the_usual_clips():
-    assert clips_of("w8a8") == ((144, 256), 48, 2)
+    data = choose(tiny.TinyMatting().eval())
+    assert (data.size, data.num_sequences, data.seq_length) == ((144, 256), 48, 2)

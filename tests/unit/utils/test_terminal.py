@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 import ptq4vm
-from ptq4vm.pipeline.run.steps import Run
 from ptq4vm.reporting import Fidelity, ResultRow, render_table
 from ptq4vm.utils.terminal import format_command, plain_console
 
@@ -32,16 +31,6 @@ def test_tables_show_headings_titles_and_cells_as_they_are(capsys):
         render_table(rows, title=name)
     output = capsys.readouterr().out
     assert all(output.count(name) >= 4 for name in NAMES)
-
-
-def test_a_run_says_its_rows_as_they_are(tmp_path, capsys):
-    run = Run(tmp_path, None, {}, "float")
-    for name in NAMES:
-        run.progress.say(name)
-    output = capsys.readouterr().out
-    assert all(name in output for name in NAMES)
-    lines = (tmp_path / "log.txt").read_text().splitlines()
-    assert [line.split(" ", 1)[1] for line in lines] == list(NAMES)
 
 
 def test_consoles_are_made_in_one_place():
