@@ -14,7 +14,7 @@ MODULES = sorted(
     for path in PACKAGE.rglob("*.py")
     if ">>> " in path.read_text()
 )
-LONG = {"deploy.checked_export", "phases.gac.module", "pipeline.run.result"}
+LONG = {"deploy.checked_export", "phases.gac.module"}
 """Those whose examples take the tiny network for RVM."""
 
 

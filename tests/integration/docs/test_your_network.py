@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import remembering
 import torch
-from jobs import make_data
+from jobs import ROWS, make_data
 from jobs import quantize as run_job
 from torch import nn
 from torchvision.models import mobilenetv3
@@ -20,8 +20,8 @@ from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx, m
 from ptq4vm.graph import load_model, quantized_layers, read_header
 from ptq4vm.matting import matte_video
 from ptq4vm.models import create_model, registry
-from ptq4vm.pipeline import Method, report_run
-from ptq4vm.quantizers import QConfig, QuantizedLinear
+from ptq4vm.pipeline import report_run
+from ptq4vm.quantizers import QuantizedLinear
 from ptq4vm.video import open_frames, open_writer
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_coarse_ranges")]
@@ -54,9 +54,7 @@ SIZES = {"height": 64, "width": 96}
 def make_run(name, folder, **more):
     torch.manual_seed(0)
     torch.save(create_model(name).state_dict(), folder / "weights.pth")
-    settings = {"block_steps": 2, "gac_epochs": 1, "trainer": {"accelerator": "cpu"}, **more}
-    data = make_data(None, **SIZES)
-    return run_job(data, folder / "run", name, str(folder / "weights.pth"), **settings)
+    return run_job(make_data(None, **SIZES), folder / "run", name, folder / "weights.pth", **more)
 
 
 class Published(nn.Module):
@@ -100,10 +98,8 @@ def test_the_page_runs(folder, monkeypatch):
     for example in ("trimap_wrapper.py", "own_class.py"):
         exec((PAGE.parent / "examples" / example).read_text(), names)
     assert names["phase"].settings.solves
-    settings = {"target": "openvino", "block_steps": 4, "gac_epochs": 1}
-    result = run_job(make_data(None, **SIZES), folder / "run", names["float_network"], **settings)
-    rows = ["float", "round to nearest", "BIQ", "BIQ + GAC", "BIQ + GAC + OFA"]
-    assert [row.name for row in result.rows] == rows
+    result = run_job(make_data(None, **SIZES), folder / "run", names["float_network"], rows=ROWS)
+    assert [row.name for row in result.run.rows] == ["float", "biq", "gac"]
     assert "net.backbone.4.block.2.fc1" in (folder / "run" / "report.html").read_text()
     _, problem = report_run(folder / "run", folder / "again.html")
     assert "in memory" in problem
@@ -112,7 +108,7 @@ def test_the_page_runs(folder, monkeypatch):
     assert len(list(open_frames(Path("alpha.mp4")))) == 3
 
     (folder / "own").mkdir()
-    result = make_run("small", folder / "own", rows={"biq": Method("BIQ")})
+    result = make_run("small", folder / "own")
     assert len(quantized_layers(load_model(result.folder))) == 3
 
 
@@ -122,8 +118,9 @@ def test_the_page_runs(folder, monkeypatch):
 )
 def test_linear_layers_run_as_integers(target, floats, folder):
     gac = {"weight_lr": 1e-3, "feature_weight": 0.5, "coherence_weight": 0.1, "window": 2}
-    rows = {"biq": Method("BIQ"), "ours": Method("ours", start="biq")}
-    result = make_run("patch_matting", folder, bits=["W8A8"], target=target, gac=gac, rows=rows)
+    options = {f"model.{name}": value for name, value in gac.items()}
+    options["model.keep_better_start"] = False
+    result = make_run("patch_matting", folder, target=target, rows=ROWS, options=options)
     network = load_model(result.folder)
     layers = quantized_layers(network)
     assert sum(isinstance(layer, QuantizedLinear) for layer in layers.values()) == 6
@@ -133,15 +130,8 @@ def test_linear_layers_run_as_integers(target, floats, folder):
 
 
 def test_mixed_precision_layer_by_layer_in_four_bits(folder):
-    result = make_run(
-        "patch_matting",
-        folder,
-        bits=["auto"],
-        budget=0.6,
-        target="openvino",
-        rows={"ours": Method("AdaRound")},
-        block_reconstruction={"granularity": "layer"},
-    )
+    options = {"model.rounding": "adaround", "model.granularity": "layer"}
+    result = make_run("patch_matting", folder, bits="auto", options=options)
     header = read_header(result.checkpoints["auto"])
     assert header["layers"]["embed"] == header["layers"]["head"] == "W8A8"
     assert {"W3A4", "W4A4"} & set(header["layers"].values())
@@ -154,12 +144,9 @@ def test_mixed_precision_layer_by_layer_in_four_bits(folder):
 
 @pytest.mark.stress
 def test_modnet(folder):
-    rows = {"biq": Method("BIQ"), "ofa": Method("BIQ + GAC + OFA", start="biq")}
-    qconfig = QConfig(range_method="minmax")
-    result = make_run(
-        "modnet", folder, bits=["W8A8"], target="openvino", rows=rows, qconfig=qconfig
-    )
-    assert [row.name for row in result.rows] == ["float", "BIQ", "BIQ + GAC + OFA"]
+    options = {"model.qconfig.range_method": "minmax", "model.rounding": "adaround"}
+    result = make_run("modnet", folder, rows=ROWS, options=options)
+    assert [row.name for row in result.run.rows] == ["float", "biq", "gac"]
 
     network = load_model(result.folder)
     frames = torch.rand(3, 3, 64, 96)

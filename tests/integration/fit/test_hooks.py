@@ -1,7 +1,6 @@
 """Custom classes in the cells of a notebook: they take effect, and so do their edits."""
 
 import gc
-import json
 import re
 from pathlib import Path
 
@@ -20,8 +19,6 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, Solver
-from ptq4vm.pipeline import Method
-from ptq4vm.pipeline.recipe import open_recipe
 from ptq4vm.utils import distributed
 
 pytestmark = pytest.mark.usefixtures("_coarse_ranges", "_no_report")
@@ -112,25 +109,29 @@ def test_a_random_solver_resumes_exactly_also_without_a_stored_digest(cache, cel
     checkpoint = torch.load("saved/epoch=0.ckpt", weights_only=True)
     del checkpoint["ptq4vm"]["code"]
     torch.save(checkpoint, "legacy.ckpt")
-    for resumed in ("saved/epoch=0.ckpt", "legacy.ckpt"):
-        with pytest.warns(UserWarning, match="Stochastic may have changed"):
-            assert weights_checksum(fit(cache, resumed=resumed, **settings).network) == expected
+    assert (
+        weights_checksum(fit(cache, resumed="saved/epoch=0.ckpt", **settings).network) == expected
+    )
+    with pytest.warns(UserWarning, match="whether the code of Stochastic has changed"):
+        assert weights_checksum(fit(cache, resumed="legacy.ckpt", **settings).network) == expected
 
 
 @pytest.mark.parametrize("name", ["Stochastic", "Codes", "Range", "Loss", "Blocks", "Gray"])
-def test_a_fit_resumes_with_edited_code_and_warns(cache, cells, monkeypatch, name):
-    settings = {
-        "Stochastic": {"rounding": "solved", "solver": cells.Stochastic},
-        "Codes": {"rounding": cells.Codes},
-        "Range": {"qconfig": QConfig(range_method=cells.Range)},
-        "Loss": {"kind": cells.Loss},
-        "Blocks": {"kind": cells.Blocks},
-        "Gray": {"source": cells.Gray},
-    }[name]
-    fit(cache, **settings)
-    run_cell(monkeypatch, EDIT)
-    with pytest.warns(UserWarning, match=f"{name} may have changed"):
-        fit(cache, resumed="saved/epoch=0.ckpt", **settings)
+def test_a_fit_does_not_resume_with_an_edited_class(cache, cells, monkeypatch, name):
+    def settings():
+        return {
+            "Stochastic": {"rounding": "solved", "solver": cells.Stochastic},
+            "Codes": {"rounding": cells.Codes},
+            "Range": {"qconfig": QConfig(range_method=cells.Range)},
+            "Loss": {"kind": cells.Loss},
+            "Blocks": {"kind": cells.Blocks},
+            "Gray": {"source": cells.Gray},
+        }[name]
+
+    fit(cache, **settings())
+    run_cell(monkeypatch, CODE.replace("change(", "halve("))
+    with pytest.raises(PTQ4VMError, match=r"code of .* has changed"):
+        fit(cache, resumed="saved/epoch=0.ckpt", **settings())
 
 
 def test_clips_are_built_again_after_an_edit_of_a_function(cache, cells, monkeypatch):
@@ -144,62 +145,35 @@ def test_clips_are_built_again_after_an_edit_of_a_function(cache, cells, monkeyp
     assert not folder.exists()  # no later job could use it
 
 
-def run(cache, source=None, **row):
-    settings = {"rows": {"mine": Method("Mine", **row)}, "block_steps": 1}
-    return quantize(make_data(cache, source=source), Path("run"), "tiny", "tiny.pth", **settings)
-
-
-@pytest.mark.parametrize("name", ["Stochastic", "Codes", "Range", "Gray"])
-def test_a_run_with_an_explicit_output_refuses_edited_code(cache, cells, monkeypatch, name):
-    settings = {
-        "Stochastic": {"options": {"rounding": "solved", "solver": cells.Stochastic}},
-        "Codes": {"options": {"rounding": cells.Codes}},
-        "Range": {"qconfig": {"range_method": cells.Range}},
-        "Gray": {"source": cells.Gray},
-    }[name]
-    run(cache, **settings)
-    run_cell(monkeypatch, EDIT)
-    with pytest.raises(PTQ4VMError, match=f"{name} may have changed"):
-        run(cache, **settings)
-
-
 def test_a_result_is_shown_also_after_its_folder_has_moved(cache, cells):
-    result = run(cache, options={"rounding": cells.Codes})
+    options = {"model.rounding": cells.Codes}
+    result = quantize(make_data(cache), Path("run"), "tiny", "tiny.pth", options=options)
     assert repr(result) == str(result)
     Path("run").rename("moved")
     assert "QuantizeResult" in repr(result)
 
 
-@pytest.mark.parametrize(
-    ("command", "weights"), [("fit", "--model.weights"), ("quantize", "--weights")]
-)
-def test_the_commands_of_the_docs_use_the_solver(cache, monkeypatch, command, weights):
+@pytest.mark.parametrize("command", ["fit", "quantize"])
+def test_the_commands_of_the_docs_use_the_solver(cache, monkeypatch, command):
     (code,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     (line,) = re.findall(rf"^    \w+ ({command} .*)", PAGE.read_text(), re.MULTILINE)
     run_cell(monkeypatch, code, "my_solver")
     calls, gptq = [], Solver.codes
     monkeypatch.setattr(Solver, "codes", lambda *args: calls.append(args[0]) or gptq(*args))
-    small = flags("data.", **SMALL, cache_dir=cache)
-    short = "--data.steps_per_epoch=1" if command == "fit" else "--scale=1/100"
-    assert execute(line, "--network=tiny", weights, "tiny.pth", short, *small) == 0
+    small = flags("data.", **SMALL, cache_dir=cache, steps_per_epoch=1)
+    assert execute(line, "--network=tiny", "--model.weights=tiny.pth", *small) == 0
     assert [type(solver).__name__ for solver in calls] == ["RefinedGPTQ"] * 4
     assert load_model(next(Path("runs").rglob("quantized.safetensors"))).qconfig.bits == "W4A8"
 
 
-@pytest.mark.parametrize("more", ["", "--rows.mine.options.solver.init_args.code 2"])
-def test_a_row_gives_its_solver_arguments(cache, more):
+@pytest.mark.parametrize(("options", "code"), [({}, 3), ({"model.solver.init_args.code": 2}, 2)])
+def test_a_row_gives_its_solver_arguments(cache, options, code):
     solver = {"class_path": "my_cells.Constant", "init_args": {"code": 3}}
-    rows = {"mine": {"title": "Mine", "options": {"solver": solver, "rounding_lr": 0.0}}}
-    Path("mine.yaml").write_text(json.dumps({"base": "w4a8", "rows": rows, "block_steps": 1}))
-    line = "quantize tiny --weights tiny.pth --config mine.yaml --data builtin --output run"
-    assert (
-        execute(f"{line} --trainer.devices 1 {more}", *flags("data.", **SMALL, cache_dir=cache))
-        == 0
-    )
+    own = {"model.solver": solver, "model.rounding_lr": 0.0}
+    rows = {"mine": {"config": "fit/biq_w4a8.yaml", "options": own}}
+    quantize(make_data(cache), "run", "tiny", "tiny.pth", rows, options)
     for layer in quantized_layers(load_model("run")).values():
-        assert layer.weight_quantizer.codes(layer.weight).unique().tolist() == [2 if more else 3]
-    (repeated,) = open_recipe("run/settings.json").settings.methods.values()
-    assert repeated.options["solver"]["init_args"] == {"code": 2 if more else 3}
+        assert layer.weight_quantizer.codes(layer.weight).unique().tolist() == [code]
 
 
 def log_in_two_processes(cache):

@@ -4,7 +4,7 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import torch
-from jobs import QUIET, make_data, quantize
+from jobs import QUIET, make_data
 from safetensors.torch import save_file
 
 from ptq4vm.errors import PTQ4VMError
@@ -61,13 +61,6 @@ def test_gac_logs_its_loss_and_says_that_no_weight_has_moved(folder, tmp_path, c
     torch.testing.assert_close(terms.pop("gac/loss"), sum(terms.values()))
     assert phase.hparams["weight_lr"] == 1e-9
     assert "weight_lr 1e-09 had no effect" in " ".join(capsys.readouterr().err.split())
-
-
-def test_a_job_refuses_fast_runs_by_name(folder, tmp_path):
-    data, trainer = make_data(folder / "cache"), {"fast_dev_run": True, **TRAINER}
-    with pytest.raises(PTQ4VMError, match=r"fast_dev_run.*--scale"):
-        quantize(data, tmp_path / "run", tiny.TinyMatting().eval(), trainer=trainer)
-    assert not (tmp_path / "run").exists()
 
 
 def test_a_fit_needs_an_epoch_for_each_block(folder):

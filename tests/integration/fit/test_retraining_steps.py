@@ -168,8 +168,6 @@ def test_an_own_reconstruction_class_is_named(cache):
         fit(cache, make_phase(Own))
 
 
-@pytest.mark.usefixtures("_no_report")
-@pytest.mark.parametrize("command", ["fit", "quantize"])
 @pytest.mark.parametrize(
     ("bits", "given", "named"),
     [
@@ -179,12 +177,9 @@ def test_an_own_reconstruction_class_is_named(cache):
         ("W4A8", {"retrain_factor": 40}, "retrain_factor"),
     ],
 )
-def test_only_a_setting_of_the_user_is_named(command, bits, given, named, cache):
+def test_only_a_setting_of_the_user_is_named(bits, given, named, cache):
     line = "fit --config fit/biq_w4a8.yaml --model.network tiny --model.weights tiny.pth"
     words = [f"--model.qconfig.bits={bits}", "--data.steps_per_epoch=1", *flags("model.", **given)]
-    if command == "quantize":
-        line = "quantize tiny --weights tiny.pth --data builtin --block_steps 1 --trainer.devices 1"
-        words = ["--recipe=w4a4", f"--bits=[{bits}]", *flags("block_reconstruction.", **given)]
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         assert execute(line, *words, *flags("data.", **SMALL, cache_dir=cache)) == 0

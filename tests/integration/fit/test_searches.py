@@ -11,10 +11,10 @@ import pytest
 import tiny
 from jobs import QUIET, make_data
 
-from ptq4vm import QuantizeSettings, load_model
+from ptq4vm import load_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.pipeline import FitRecord, Method
+from ptq4vm.pipeline import FitRecord
 
 pytestmark = pytest.mark.usefixtures("_coarse_ranges")
 
@@ -42,13 +42,6 @@ def test_values_of_numpy_and_hydra_give_the_same_model(cache):
 
     plain = fit("plain", int, float, dict, list)
     assert fit("other", np.int64, np.float32, UserDict, UserList) == plain
-
-
-def test_the_settings_of_quantize_take_such_values_too():
-    row = Method("BIQ", options=UserDict(scale_lr=np.float32(0.5)), steps=np.int64(3))
-    other = QuantizeSettings(bits=UserList(["W4A8"]), block_steps=np.int64(2), rows=UserDict(a=row))
-    plain = Method("BIQ", options={"scale_lr": 0.5}, steps=3)
-    assert repr(other) == repr(QuantizeSettings(bits=["W4A8"], block_steps=2, rows={"a": plain}))
 
 
 def test_a_pruned_trial_frees_its_activations(cache):

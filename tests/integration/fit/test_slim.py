@@ -1,6 +1,5 @@
 """Tests of the slim decoder as a fit, and of all that follows it, with RVM on small frames."""
 
-import json
 import re
 import shutil
 from pathlib import Path
@@ -9,7 +8,7 @@ import lightning.pytorch as L
 import pytest
 import torch
 from forked import Forked, ranks
-from jobs import NEAREST, QUIET, SMALL, execute, flags, make_data, refused, write_clips
+from jobs import NEAREST, QUIET, SMALL, execute, flags, make_data, quantize, refused, write_clips
 from lightning.pytorch.callbacks import ModelCheckpoint
 from pretend_device import pretend_gpus
 
@@ -17,6 +16,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, read_header
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, SlimModule
+from ptq4vm.pipeline import QuantizeResult
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -119,14 +119,30 @@ def test_the_three_shipped_fits_follow_each_other_on_a_gpu(cache, tmp_path, monk
     assert header["float_model"]["checksum"] == weights_checksum(original)
 
 
+@pytest.mark.usefixtures("_no_report")
+def test_all_bits_of_a_recipe_start_from_one_slim_row(cache, tmp_path):
+    nearest = {"model.qconfig.range_method": "minmax", "trainer.enable_checkpointing": False}
+    rows = {
+        "slim": {"config": "fit/slim.yaml", "options": {"trainer.max_epochs": 1}},
+        "nearest": {"config": str(NEAREST), "start": "slim", "options": nearest},
+    }
+    data = make_data(cache, settle=1, framing="center")
+    result = quantize(data, tmp_path / "run", None, rows=rows, bits=["W8A8", "W4A8"])
+    assert len(list(result.folder.rglob("slim.safetensors"))) == 1
+    for bits, path in result.checkpoints.items():
+        network = load_model(path)
+        assert (network.qconfig.bits, network.widths) == (bits, (80, 40, 16, 8))
+        assert f"{bits.lower()}\n" in str(result)
+
+
 @pytest.fixture(scope="module")
 def run(tmp_path_factory, cache):
     folder = tmp_path_factory.mktemp("fast") / "run"
-    line = "quantize --recipe fast --data builtin --slim_steps 4 --block_steps 1"
+    line = "quantize --recipe fast --data builtin --data.steps_per_epoch 1"
     options = [*flags("data.", **SMALL, cache_dir=cache, settle=1), "--trainer.devices=1"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
-        patch.setattr("ptq4vm.pipeline.run.export.measure_speed", lambda *_, **__: [])
+        patch.setattr("ptq4vm.pipeline.export.measure_speed", lambda *_, **__: [])
         assert execute(line, *options, f"--output={folder}") == 0
     return folder
 
@@ -136,7 +152,7 @@ def test_the_recipe_exports_a_slim_model_and_scores_it_against_the_original(run,
     assert load_model(run).widths == (80, 40, 16, 8)
     assert "slim decoder" in (run / "report.html").read_text()
     original = weights_checksum(create_model("rvm_mobilenetv3", "official"))
-    assert json.loads((run / "run.json").read_text())["weights_checksum"] == original
+    assert QuantizeResult(run).run.record["weights_checksum"] == original
     write_clips(tmp_path)
     clip = tmp_path / "clips/set/one/com"
     assert execute(f"matte {clip} --model {run} --alpha {tmp_path}/alpha.mp4") == 0
@@ -145,9 +161,10 @@ def test_the_recipe_exports_a_slim_model_and_scores_it_against_the_original(run,
 @pytest.mark.stress
 def test_the_configuration_of_the_recipes_fit_gives_the_same_model(run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert execute(f"fit --config {run}/w32a32/slim/config.yaml") == 0
+    fit = run / "w32a32/slim/lightning_logs/version_0"
+    assert execute(f"fit --config {fit}/config.yaml --trainer.default_root_dir runs") == 0
     (again,) = Path("runs").rglob("slim.safetensors")
-    assert again.read_bytes() == (run / "w32a32" / "slim.safetensors").read_bytes()
+    assert again.read_bytes() == (fit / "slim.safetensors").read_bytes()
 
 
 @pytest.mark.usefixtures("_tiny_for_rvm")
@@ -187,7 +204,7 @@ def test_commands_take_a_slim_model_or_say_how_to_quantize_it(fitted, tmp_path, 
     assert execute(f"evaluate {fitted} --data {clips} --runtime pytorch") == 0
     assert "camera noise" in capsys.readouterr().out
     slim = fitted / "slim.safetensors"
-    for line in (f"adapt {fitted} {clips}", f"quantize --weights {slim} --data builtin"):
+    for line in (f"adapt {fitted} {clips}", f"quantize --model.weights {slim} --data builtin"):
         assert "--model.slim" in refused(capsys, line, "--output", tmp_path / "run")
 
 

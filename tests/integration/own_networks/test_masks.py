@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import torch
 from follower import STATES, Follower, write_squares
-from jobs import execute, make_data, quantize, refused
+from jobs import ROWS, execute, make_data, quantize, refused
 
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.graph import load_model
 from ptq4vm.models import from_module, registry
-from ptq4vm.pipeline import Method, report_run
+from ptq4vm.pipeline import report_run
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_coarse_ranges", "official_weights")]
 SIZE = (64, 96)
@@ -32,11 +32,7 @@ def test_a_mask_from_calibration_to_the_mattes(tmp_path, cache, monkeypatch, cap
 
     # Half of the sequences begin with the state after two frames, of which the first had the mask.
     data = make_data(cache, seq_length=3, settle=2, height=64, width=96, eval_frames=3)
-    rows = {"biq": Method("BIQ"), "ours": Method("BIQ + GAC", start="biq")}
-    quick = {"block_steps": 2, "gac_epochs": 1, "trainer": {"accelerator": "cpu"}}
-    result = quantize(
-        data, tmp_path / "run", network, bits=["W8A8"], target="openvino", rows=rows, **quick
-    )
+    result = quantize(data, tmp_path / "run", network, rows=ROWS)
     frames_with_mask = []
     for number in range(2):
         masks_of_clip = data.calibration_set[number].src[:, 3]

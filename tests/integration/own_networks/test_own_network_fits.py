@@ -90,9 +90,9 @@ def test_both_fits_run_at_the_own_size_and_their_model_is_exported(capsys):
 def test_quantize_takes_the_file_and_a_fit_repeats_its_row():
     line = f"quantize --recipe quick --config mine.yaml --data builtin {SMALL} --export false"
     assert execute(line, "--output", "run") == 0
-    assert json.loads(Path("run/settings.json").read_text())["data"]["size"] == [32, 48]
+    assert json.loads(saved("run", "run.json").read_text())["settings"]["data"]["size"] == [32, 48]
     forget()
-    assert execute("fit --config run/w8a8/biq/config.yaml") == 0
+    assert execute("fit --trainer.default_root_dir runs --config", saved("run", "config.yaml")) == 0
     models = Path("run/w8a8/quantized.safetensors"), saved("runs", "quantized.safetensors")
     torch.testing.assert_close(*map(load_file, models), rtol=0, atol=0)
 

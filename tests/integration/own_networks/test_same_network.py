@@ -23,6 +23,7 @@ from ptq4vm.models import float_network, registry
 from ptq4vm.models.custom_network import open_network
 from ptq4vm.phases import GACModule
 from ptq4vm.reporting import read_run
+from ptq4vm.reporting.run_index import read_finished_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -165,7 +166,9 @@ def test_a_corrected_network_gets_a_new_run_and_new_float_mattes(monkeypatch):
     skip_report(monkeypatch.setattr)
     for options in ("--network.mean 0", "", "--output fresh --data.cache_dir empty"):
         assert execute(f"{QUANTIZE} {options}") == 0
-    before, after, fresh = (read_run(x).rows[1] for x in ("runs/quick", "runs/quick_2", "fresh"))
+    before, after, fresh = (
+        read_finished_run(Path(name)).rows[1] for name in ("runs/quick", "runs/quick_2", "fresh")
+    )
     assert before.fidelity != after.fidelity == fresh.fidelity
 
 
@@ -226,7 +229,7 @@ def test_a_model_with_a_mask_is_scored_on_held_out_scenes():
     for name, width in (("x", 102), ("y", 104)):
         write_video(f"clips/backgrounds/train/{name}", width)
     assert execute(f"{QUANTIZE} --data.source CutOuts --data.held_out [d,y*]") == 0
-    assert read_run("runs/quick").rows[1].held_out is not None
+    assert read_finished_run(Path("runs/quick")).rows[1].held_out is not None
 
 
 @pytest.mark.parametrize("frames", [4, 6])

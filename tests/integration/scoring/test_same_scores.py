@@ -20,12 +20,8 @@ from scored_data import (
 
 from ptq4vm.models import create_model
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore::UserWarning"),
-    pytest.mark.usefixtures("_no_report"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SIZES = [(32, 48), (24, 640), (16, 1040), (560, 16)]
-QUANTIZE = "quantize downsampling --weights tiny.pth --data data --export false --output run"
 
 
 def write_portraits(folder, sizes):
@@ -69,28 +65,20 @@ def test_all_commands_agree(seed, layout, capsys):
     assert execute(f"{FIT} {options} --data.root data --data.source.photographs false", *data) == 0
     fit = results_of("runs")
     (folder,) = Path("runs").glob("*/lightning_logs/version_0")
-    float_row, row = fit["rows"]
+    _, row = fit["rows"]
     line = fit["meta"]["scored"]["text"]
 
     limits = f"--clips {clips} --frames {frames}"
     scores = evaluated(str(folder), "data", limits)
-    rows = f"--rows={{given: {{title: given, checkpoint: {folder}/quantized.safetensors}}}}"
-    source = "--data.source.photographs=false"
-    grids = f"--qconfig.placement {placement} --qconfig.weight_grid affine"
-    assert execute(f"{QUANTIZE} --bits [W4A4] --target null {grids}", rows, source, *data) == 0
-    run = results_of("run")
-    for other in (scores, run):
-        assert other["meta"]["scored"] == fit["meta"]["scored"]
-        for group in ("metrics", "fidelity"):
-            assert other["rows"][-1][group] == pytest.approx(row[group], rel=1e-3)
-        assert other["rows"][-1]["cost"]["effective_flops"] == row["cost"]["effective_flops"]
-    assert run["rows"][0]["metrics"] == pytest.approx(float_row["metrics"], rel=1e-3)
+    assert scores["meta"]["scored"] == fit["meta"]["scored"]
+    for group in ("metrics", "fidelity"):
+        assert scores["rows"][-1][group] == pytest.approx(row[group], rel=1e-3)
+    assert scores["rows"][-1]["cost"]["effective_flops"] == row["cost"]["effective_flops"]
     expected = {**row["metrics"], "mad_to_float": row["fidelity"]["mad"]}
     for command in ("validate", "test"):
         values = logged(command, folder)
         assert {name: values[name] for name in expected} == pytest.approx(expected, rel=1e-3)
-    assert capsys.readouterr().out.count(line) == 5
-    assert line in Path("run/table.md").read_text(encoding="utf-8")
+    assert capsys.readouterr().out.count(line) == 4
 
 
 @pytest.mark.parametrize(

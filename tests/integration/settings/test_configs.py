@@ -11,15 +11,11 @@ import pytest
 import tiny
 import yaml
 from fuzzing import SLOW, fuzz, mutate_bytes, mutate_text
-from jobs import NEAREST, execute, refused
+from jobs import NEAREST, execute, refused, write_recipe
 from lightning.pytorch.cli import LightningArgumentParser
-from wandb.sdk.launch.sweeps.utils import create_sweep_command_args
 
-from benchmarks.common import read_recipe
-from ptq4vm.cli.commands import quantize_job as quantize_command
-from ptq4vm.data import Auto, Builtin, Composites, CutOuts, VideoMattingDataModule, Videos
+from ptq4vm.data import Auto, Composites, VideoMattingDataModule, Videos
 from ptq4vm.phases import PTQPhase
-from ptq4vm.pipeline import Method
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 TO_NEAREST = f"--config {NEAREST} --model.init_args.network tiny"
@@ -27,166 +23,34 @@ TO_NEAREST = f"--config {NEAREST} --model.init_args.network tiny"
 
 
 @pytest.fixture
-def options_of(monkeypatch, capsys, tmp_path):
-    """Return a function from `ptq4vm quantize` arguments to the pipeline's options.
+def first_row(monkeypatch, capsys, tmp_path):
+    """Return a function from `ptq4vm quantize` arguments to the loaded fit of the first row.
 
     It returns None for a mistake that is told without a traceback.
     """
-    monkeypatch.chdir(tmp_path)  # whose runs/ has no runs to go on with
+    monkeypatch.chdir(tmp_path)
+    tiny.save_weights(Path("tiny.pth"))
 
     class Reached(Exception):
         pass
 
-    options = {}
+    def stop(cli):
+        raise Reached(cli)
 
-    @functools.wraps(quantize_command.quantize)
-    def stop(network, data, settings, **others):
-        options.update(vars(settings), network=network, data=data, **others)
-        raise Reached
+    monkeypatch.setattr("ptq4vm.pipeline.run_fits.start_ranks", stop)
 
-    monkeypatch.setattr(quantize_command, "quantize", stop)
-
-    def read_options(line, *more):
+    def load(line):
         try:
-            assert execute(f"quantize {line}", *more) == 2
-        except Reached:
-            return options
+            assert execute(f"quantize tiny --model.weights tiny.pth {line}") == 2
+        except Reached as reached:
+            return reached.args[0]
         except SystemExit as end:  # of the command's parser
             if end.code != 2:
                 raise
         assert "Traceback" not in capsys.readouterr().err
         return None
 
-    return read_options
-
-
-@pytest.mark.parametrize(
-    "path",
-    [
-        path
-        for room in ("quantize", "paper", "compare")
-        for path in sorted((CONFIGS / room).glob("*.yaml"))
-    ],
-    ids=lambda path: f"{path.parent.stem}-{path.stem}",
-)
-def test_quantize_recipe_reaches_the_pipeline(path, options_of, tmp_path):
-    options = options_of(f"--config {path} --data.root {tmp_path} --output {tmp_path}/run")
-    assert isinstance(options["data"], VideoMattingDataModule)
-    assert options["data"].root == tmp_path
-    assert options["network"] == "rvm_mobilenetv3"
-    assert set(options["bits"]) <= {"W8A8", "W6A6", "W4A8", "W4A4", "auto"}
-    assert path.parent.stem != "paper" or options["qconfig"].placement == "paper"
-
-
-def test_rows_and_several_sources_come_from_a_file(options_of, tmp_path):
-    path = tmp_path / "rows.yaml"
-    path.write_text(
-        "data: {source: [Composites, CutOuts], held_out: [anna_*, beach]}\n"
-        "rows:\n"
-        "  brecq: {title: BRECQ, options: {drop_prob: 0.0}}\n"
-        "  published: {title: published grid, qconfig: "
-        "{activation_grid: symmetric, range_method: minmax}}\n"
-        "  gac: {title: BRECQ + GAC, start: brecq, options: {affine: per_layer}}\n"
-    )
-    options = options_of(f"--config {path} --output {tmp_path}/run")
-    assert options["rows"]["gac"] == Method("BRECQ + GAC", "brecq", {"affine": "per_layer"})
-    assert options["rows"]["published"].qconfig["range_method"] == "minmax"
-    assert options["data"].sources == [Composites(), CutOuts()]
-    assert options["data"].held_out == ["anna_*", "beach"]
-
-
-def test_a_printed_configuration_is_accepted(options_of, tmp_path, capsys):
-    arguments = f"--data {tmp_path} --recipe quick --block_steps 7"
-    expected = dict(options_of(arguments))
-    capsys.readouterr()
-    with pytest.raises(SystemExit):
-        execute("quantize", *arguments.split(), "--print_config")
-    path = tmp_path / "mine.yaml"
-    path.write_text(capsys.readouterr().out)
-    options = options_of(f"--config {path}")
-    data = options.pop("data")
-    expected_data = expected.pop("data")
-    assert vars(data._arguments) == vars(expected_data._arguments)
-    del options["recipe"], expected["recipe"]
-    # The file has the values that were chosen for the settings that are left out.
-    chosen = expected.pop("block_reconstruction").chosen("W8A8")
-    assert options.pop("block_reconstruction") == chosen
-    assert (options.pop("block_batch_size"), expected.pop("block_batch_size")) == (1, "auto")
-    assert options == expected
-    assert options["block_steps"] == 7
-
-
-@pytest.fixture
-def start_sweep(monkeypatch):
-    """Return a function that starts a run of a sweep as `wandb agent` does, but for ptq4vm."""
-    monkeypatch.chdir(CONFIGS.parent)
-
-    def start(sweep, parameters, **variables):
-        shell, option, line, *rest = sweep["command"]
-        assert (shell, option, rest) == ("sh", "-c", ["sh", "${args}"])
-        print_line = line.replace("exec ptq4vm", "printf '%s\\n'")
-        arguments = {name: {"value": value} for name, value in parameters.items()}
-        words = create_sweep_command_args({"args": arguments})["args"]
-        return subprocess.run(
-            [shell, option, print_line, "sh", *words],
-            env={"WANDB_RUN_ID": "abc", **variables},
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
-
-    return start
-
-
-@pytest.mark.parametrize("name", ["recipes", "bits", "rounding_lr"])
-def test_every_value_of_a_sweep_reaches_the_pipeline(name, options_of, tmp_path, start_sweep):
-    sweep = yaml.safe_load((CONFIGS / "sweep" / f"{name}.yaml").read_text())
-    assert sweep["program"] == "ptq4vm"
-    assert sweep["metric"]["name"] == "result/mad_to_float"  # which is known without true alpha
-    choices = {
-        name: choice.get("values", [choice.get("value")])
-        for name, choice in sorted(sweep["parameters"].items())
-    }
-    first = {name: values[0] for name, values in choices.items()}
-    runs = [first]
-    for parameter, values in choices.items():
-        runs += [first | {parameter: value} for value in values[1:]]
-    for parameters in runs:
-        command, *args = start_sweep(sweep, parameters, DATA=str(tmp_path)).stdout.splitlines()
-        assert command == "quantize"
-        options = options_of("", *args)
-        assert options["output"] == Path("runs/sweep/abc")
-        assert options["data"].root == tmp_path
-        recipe_bits = read_recipe(Path(parameters["config"]))["bits"]
-        assert list(options["bits"]) == yaml.safe_load(parameters.get("bits", str(recipe_bits)))
-        assert options["data"].seed == parameters.get("data.seed", 0)
-        rounding_lr = parameters.get("rows.qdrop.options.rounding_lr")
-        assert rounding_lr is None or options["rows"]["qdrop"].options["rounding_lr"] == rounding_lr
-        assert not options["trainer"]["logger"]._offline
-    refused_run = start_sweep(sweep, first)
-    assert refused_run.returncode != 0
-    assert "DATA" in refused_run.stderr
-
-
-@pytest.mark.parametrize("recipe", ["quick", "w4a8"])
-def test_a_recipe_runs_on_built_in_clips(recipe, options_of):
-    data = options_of(f"--recipe {recipe} --data builtin")["data"]
-    assert data.sources == [Builtin()]
-
-
-def test_paper_configurations_have_the_published_setting(options_of, tmp_path):
-    path = CONFIGS / "paper" / "qdrop_gac_ofa.yaml"
-    options = options_of(f"--config {path} --scale 1/100 --output {tmp_path}/run")
-    assert options["block_steps"] == 20000
-    assert options["gac_epochs"] == 55
-    assert options["scale"] == "1/100"
-    assert options["rows"]["ofa"].options == {"flow_weight": 0.05}
-    data = options["data"]
-    assert data.num_sequences * data.seq_length == 256
-    assert options["block_batch_size"] * data.seq_length == 32
-    gac = options["gac"]
-    assert (gac.affine, gac.lr) == ("per_layer", 1e-4)
-    assert (gac.truth_weight, gac.teacher_weight) == (1, 0)
-    qconfig = options["qconfig"]
-    assert (qconfig.placement, qconfig.activation_grid) == ("paper", "symmetric")
+    return load
 
 
 def test_fit_configurations_name_what_exists():
@@ -211,7 +75,6 @@ def test_fit_configurations_name_what_exists():
         ("quantise", "quantize?"),
         ("quantize --bits [W9A9]", "2 to 8 bits"),
         ("quantize --data.seq_length 0", "seq_length"),
-        ("quantize --bits [auto] --budget -0.1", "budget of at least 0"),
         ("sensitivity rvm_mobilenetv9", "rvm_mobilenetv9"),
         ("sensitivity tiny --bits W9A9", "2 to 8 bits"),
         ("sensitivity tiny --bits [W4A4,8]", "W<weights>A<activations>"),
@@ -249,13 +112,9 @@ def test_a_users_mistake_is_one_message(line, message, capsys, tmp_path, monkeyp
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("{size: '0x64', target: openvino}", "0 x 64 pixels"),
-        ("bits: null", "bits has no value"),
-        ("network: null", "network has no value"),
-        ("gac: null", "gac must be a group"),
-        ("block_reconstruction: 3", "block_reconstruction must be a group"),
-        ("rows: {a: {title: x, options: null}}", "options of the method 'x'"),
-        ("qconfig: {layer_bits: null}", "qconfig.layer_bits has no value"),
+        ("block_steps: 3", "block_steps"),
+        ("base: w8a8", "names the base"),
+        ("model: {init_args: {qconfig: {layer_bits: null}}}", "layer_bits"),
     ],
 )
 def test_mistakes_in_a_file_are_one_message(tmp_path, capsys, text, message):
@@ -267,7 +126,7 @@ def test_mistakes_in_a_file_are_one_message(tmp_path, capsys, text, message):
 @pytest.mark.parametrize(
     ("line", "answer"),
     [
-        ("quantize --help", "w4a4_mixed"),
+        ("quantize --help", "nearest"),
         ("fit --help", "--ckpt_path"),
         ("sensitivity --help", "--sequences"),
         ("evaluate --help", "--suite"),
@@ -296,54 +155,38 @@ def test_help_fits_a_screen(line, capsys):
     assert line != "--help" or all(f"ptq4vm {name}" in "\n".join(lines) for name in ("fit", "web"))
 
 
-@pytest.mark.parametrize("group", ["all", "data", "qconfig", "gac", "trainer"])
-def test_help_of_a_group_lists_its_settings(group, capsys):
-    execute(f"quantize --help={group}")
-    text = capsys.readouterr().out
-    assert ("--gac.lr" in text) == (group in ("all", "gac"))
-    assert ("--trainer.devices" in text) == (group in ("all", "trainer"))
-
-
-def test_short_form_sets_what_the_settings_do(options_of, tmp_path):
-    options = options_of(
-        f"rvm_resnet50 --data {tmp_path} --recipe w4a8 --target onnxruntime --gac_epochs 3 "
-        f"--output {tmp_path}/run"
-    )
-    assert options["network"] == "rvm_resnet50"
-    assert options["bits"] == ("W4A8",)
-    assert options["gac_epochs"] == 3
-    assert options["target"] == "onnxruntime"
-    assert options["data"].root == tmp_path
-    assert options["data"].sources == [Auto(photographs=True)]
-    assert options["qconfig"].small_layers == 0.12  # of the recipe
-    assert options["gac"].average == 0.98  # of its base
+def test_the_options_of_quantize_reach_the_fit(first_row, tmp_path):
+    cli = first_row(f"--data {tmp_path} --recipe w4a8 --target onnxruntime --bits ['W4A6']")
+    assert (cli.model.network.name, cli.model.hparams["target"]) == ("tiny", "onnxruntime")
+    assert (cli.model.qconfig.bits, cli.model.qconfig.small_layers) == ("W4A6", 0.12)
+    assert (cli.datamodule.root, cli.datamodule.sources) == (tmp_path, [Auto(photographs=True)])
+    assert Path(cli.trainer.default_root_dir) == Path("runs/w4a8/w4a6/biq")
 
 
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
-        ("[{class_path: Composites, init_args: {foregrounds: people, photographs: false}}, Videos]",
+        ("[{class_path: Composites, init_args: {foregrounds: people}}, Videos]",
          [Composites("people"), Videos()]),
         ("{class_path: Videos, init_args: {videos: mine}}", [Videos("mine")]),
-        ("{class_path: Auto, init_args: {videos: mine}}", [Auto("mine", photographs=True)]),
-        ("Builtin", [Auto()]),
+        ("{init_args: {videos: mine}}", [Auto("mine", photographs=False)]),
     ],
 )  # fmt: skip
-def test_a_data_folder_keeps_the_sources_of_a_configuration(options_of, tmp_path, source, expected):
-    path = tmp_path / "mine.yaml"
-    path.write_text(f"data: {{source: {source}}}")
-    options = options_of(f"--data {tmp_path} --config {path}")
-    assert options["data"].root == tmp_path
-    assert options["data"].sources == expected
+def test_the_source_of_a_file_overrides_that_of_a_row(first_row, tmp_path, source, expected):
+    row = {"config": "fit/biq_w8a8.yaml", "options": {"data.source.photographs": False}}
+    write_recipe(Path("rows.yaml"), {"biq": row})
+    Path("mine.yaml").write_text(f"data: {{source: {source}}}")
+    data = first_row(f"--data {tmp_path} --recipe rows.yaml --config mine.yaml").datamodule
+    assert (data.root, data.sources) == (tmp_path, expected)
 
 
 @SLOW
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_changed_configurations(count, tmp_path, options_of):
+def test_changed_recipes(count, tmp_path, first_row):
     path, recipes = tmp_path / "changed.yaml", sorted((CONFIGS / "quantize").glob("*.yaml"))
 
     def mutate(draw):
-        settings = read_recipe(draw.choice(recipes))
+        settings = yaml.safe_load(draw.choice(recipes).read_text())
         if draw.random() < 0.6:
             return mutate_text(
                 settings, draw, functools.partial(yaml.safe_dump, allow_unicode=True)
@@ -352,6 +195,6 @@ def test_changed_configurations(count, tmp_path, options_of):
 
     def attempt(text):
         path.write_text(text)
-        return options_of(f"--config {path}") is not None
+        return first_row(f"--recipe {path}") is not None
 
     fuzz(count, mutate, attempt)

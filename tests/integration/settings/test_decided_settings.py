@@ -72,29 +72,20 @@ def test_a_full_fit_starts_without_notes(name, printed):
     assert printed(f"fit --config fit/{name}.yaml")[1] == ""
 
 
-@pytest.mark.parametrize(
-    ("command", "name", "rounding"),
-    [
-        ("fit", "fit/biq_w8a8.yaml", "model.rounding"),
-        ("quantize", "quantize/w8a8.yaml", "block_reconstruction.rounding"),
-    ],
-)
-def test_a_file_means_the_same_in_any_folder(command, name, rounding, printed):
+def test_a_file_means_the_same_in_any_folder(printed):
+    name = "fit/biq_w8a8.yaml"
     shutil.copytree(recipes_folder().parent, "copies")
-    line = f"{command} --network {__name__}.make --{rounding} codes --config"
+    line = f"fit --network {__name__}.make --model.rounding codes --config"
     shipped, _ = printed(line, name)
     assert printed(line, f"copies/{name}")[0] == shipped
     assert shipped["data"]["height"] == 32
     assert 300 in flat_settings(shipped).values()
 
 
-@pytest.mark.parametrize(
-    ("line", "option"), [(TINY, "model.target"), ("quantize --recipe quick", "target")]
-)
-def test_a_printed_file_takes_another_target(line, option, printed):
-    Path("printed.yaml").write_text(yaml.safe_dump(printed(line)[0], sort_keys=False))
-    again, _ = printed(f"{line.split()[0]} --config printed.yaml --{option} litert")
-    assert again == printed(f"{line} --{option} litert")[0]
+def test_a_printed_file_takes_another_target(printed):
+    Path("printed.yaml").write_text(yaml.safe_dump(printed(TINY)[0], sort_keys=False))
+    again, _ = printed("fit --config printed.yaml --model.target litert")
+    assert again == printed(f"{TINY} --model.target litert")[0]
 
 
 def test_a_resumed_fit_prints_what_it_began_with(printed):
@@ -112,18 +103,6 @@ def test_a_value_may_begin_with_a_brace(printed):
         "{epoch}-{step}",
     )
     assert config["trainer"]["callbacks"][0]["init_args"]["filename"] == "{epoch}-{step}"
-
-
-def test_a_file_without_a_method_keeps_the_recipe(printed):
-    Path("mine.yaml").write_text("network: tiny\nweights: tiny.pth")
-    line = f"quantize --data builtin --config mine.yaml {' '.join(flags('data.', **SMALL))}"
-    config, _ = printed(line)
-    assert (list(config["rows"]), config["target"]) == (["biq"], "openvino")
-
-
-def test_a_class_may_need_its_downsample_ratio(printed):
-    registry.register_model("strict")(lambda downsample_ratio: tiny.TinyMatting(downsample_ratio))
-    assert printed("quantize strict --data builtin")[0]["network"] == "strict"
 
 
 def test_the_arguments_of_a_network_are_merged_and_typed():
@@ -150,15 +129,13 @@ def test_a_printed_file_takes_another_target_that_is_written_into_it(printed):
     assert load_fit("edited.yaml", options)[0].qconfig.depthwise_granularity == "per_tensor"
 
 
-def test_a_file_of_a_fit_builds_on_its_base(printed, capsys):
+def test_a_file_of_a_fit_builds_on_its_base(printed):
     Path("files").mkdir()
     Path("files/rate.yaml").write_text("base: fit/biq_w8a8.yaml\nmodel: {init_args: {scale_lr: 1}}")
     Path("files/few.yaml").write_text("base: rate.yaml\ndata: {num_sequences: 5}")
     options = "--model.scale_lr 1 --data.num_sequences 5"
     expected, _ = printed(f"fit --config fit/biq_w8a8.yaml {options}")
     assert printed("fit --config files/few.yaml")[0] == expected
-    Path("recipe.yaml").write_text("base: w8a8")
-    assert "`ptq4vm quantize " in refused(capsys, "fit --config recipe.yaml")
 
 
 def test_none_of_a_sweep_is_null(printed):
@@ -167,20 +144,18 @@ def test_none_of_a_sweep_is_null(printed):
 
 
 @pytest.mark.parametrize(
-    ("command", "base", "sections"),
+    ("base", "sections"),
     [
-        ("fit", "fit/biq_w8a8.yaml", "trainer:\n"),
-        ("fit", "fit/biq_w8a8.yaml", "model:\ndata:\n  # height: 3\ntrainer:\n  callbacks+:\n"),
-        ("fit", "fit/biq_w8a8.yaml", "model:\n  init_args:\n    qconfig:\ndata: {}\n"),
-        ("fit", "fit/biq_w4a8.yaml", "model:\n  init_args:\ndata:\n  source:\n    init_args:\n"),
-        ("quantize", "quantize/w4a8.yaml", "data:\ntrainer:\ngac:\nslim:\nblock_reconstruction:\n"),
-        ("quantize", "quantize/w4a8.yaml", "qconfig:\n  layer_bits:\n"),
+        ("fit/biq_w8a8.yaml", "trainer:\n"),
+        ("fit/biq_w8a8.yaml", "model:\ndata:\n  # height: 3\ntrainer:\n  callbacks+:\n"),
+        ("fit/biq_w8a8.yaml", "model:\n  init_args:\n    qconfig:\ndata: {}\n"),
+        ("fit/biq_w4a8.yaml", "model:\n  init_args:\ndata:\n  source:\n    init_args:\n"),
     ],
 )
-def test_an_empty_section_changes_nothing(command, base, sections, printed):
+def test_an_empty_section_changes_nothing(base, sections, printed):
     Path("based.yaml").write_text(f"base: {base}\n{sections}")
     Path("added.yaml").write_text(sections)
-    line = f"{command} --network {__name__}.make --config"
+    line = f"fit --network {__name__}.make --config"
     expected = printed(line, base)
     assert printed(line, "based.yaml") == expected
     assert printed(line, base, "--config=added.yaml") == expected
@@ -203,15 +178,13 @@ def test_null_for_a_section_of_a_fit_is_refused(section, capsys):
 @pytest.mark.parametrize(
     ("folders", "right", "wrong"),
     [
-        ("fit demo published", "ptq4vm fit", ["quantize"]),
-        ("quantize compare paper", "ptq4vm quantize", ["fit", "validate"]),
+        ("quantize", "ptq4vm quantize", ["fit", "validate", "quantize"]),
         ("sweep", "wandb sweep", ["fit", "quantize"]),
     ],
 )
 def test_a_file_for_another_command_names_that_command(folders, right, wrong, capsys):
     files = recipes_folder().parent.glob("*/*.yaml")
     files = [file for file in files if file.parent.name in folders.split()]
-    Path("mine.yaml").write_text(f"base: {files[0]}\ndata: {{seed: 1}}")
-    for file in (*files, "mine.yaml"):
+    for file in files:
         for command in wrong:
             assert f"`{right} " in refused(capsys, command, "--config", file)

@@ -7,7 +7,7 @@ from pathlib import Path
 import lightning.pytorch as L
 import pytest
 import tiny
-from jobs import SMALL, decided, execute, flags
+from jobs import SMALL, execute, flags
 from tiny_parts import use_tiny_parts
 
 from ptq4vm.errors import PTQ4VMError
@@ -46,12 +46,6 @@ def told(capsys):
     return run
 
 
-def test_a_recipe_with_another_batch_keeps_its_steps():
-    Path("mine.yaml").write_text("base: w4a4\nblock_batch_size: 1")
-    settings = decided("mine.yaml").settings
-    assert settings.block_counts(settings.methods["biq"], "W4A4") == (20, 1, None)
-
-
 def test_a_fit_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
     assert "no effect" not in told(W8A8, UNSCORED)
     (saved,) = Path("runs").rglob("config.yaml")
@@ -59,10 +53,10 @@ def test_a_fit_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
     assert "rounding_lr 0.01 had no effect" in told(f"fit --config {saved}")  # a shipped value too
 
 
-def test_a_run_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
-    line = "quantize tiny --weights tiny.pth --data builtin --trainer.devices 1"
+@pytest.mark.parametrize("recipe", ["nearest", "quick"])
+def test_a_recipe_has_no_idle_setting(told, recipe):
+    line = f"quantize {TINY} --recipe {recipe} --export false --trainer.devices 1"
     assert "no effect" not in told(line)
-    assert "0.002 had no effect" in told(line, "--block_reconstruction.rounding_lr=0.002")
 
 
 def test_a_rate_that_misses_the_retrained_blocks_is_named_on_copied_files(told, monkeypatch):

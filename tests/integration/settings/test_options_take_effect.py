@@ -1,7 +1,7 @@
 """For any shipped file, option and earlier job, a stated value is used or refused.
 
 A job runs until it has chosen its folder and checked its checkpoint. The values are then read from
-the objects that Lightning would train with, or from the run whose result the user would get.
+the objects that Lightning would train with.
 """
 
 import json
@@ -15,24 +15,22 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import yaml
-from jobs import JOB, NEAREST, SMALL, execute, flags, stress
+from jobs import NEAREST, SMALL, execute, flags, stress
 
-from ptq4vm.errors import flat_settings
 from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
 from ptq4vm.recipes import recipes_folder
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
-    pytest.mark.usefixtures("_coarse_ranges", "_no_report"),
+    pytest.mark.usefixtures("_coarse_ranges"),
 ]
 CONFIGS = recipes_folder().parent
 FILES = [
     f"{folder}/{path.name}"
-    for folder in ("fit", "demo", "quantize", "compare", "paper")
+    for folder in ("fit", "demo")
     for path in sorted(CONFIGS.glob(f"{folder}/*.yaml"))
-    if "raft" not in path.name  # which downloads weights
 ]
-MAIN_FILES = ["fit/biq_w8a8.yaml", "fit/gac_ofa_w4a4.yaml", "quantize/w8a8.yaml"]
+MAIN_FILES = ["fit/biq_w8a8.yaml", "fit/gac_ofa_w4a4.yaml"]
 DATA = {
     "num_sequences": [3], "seq_length": [3], "enlarge": [1.0], "settle": [0], "augment": [False],
     "colored_light": [0.0, 0.5], "seed": [0, 1],
@@ -106,36 +104,6 @@ class Fit:
         patch.setattr(L.Trainer, "fit", stop)
 
 
-class Run:
-    batch_size = "block_batch_size"
-
-    def __init__(self, file):
-        self.argv = ["quantize", f"--config={file}", "--data=builtin", "--scale=1/10000"]
-        if "fast" not in file:  # only RVM has a slim decoder
-            self.argv += flags(network="tiny", weights="tiny.pth")
-        self.resume = []
-        self.options = {"block_steps": [3, 100], "gac_epochs": [10], "bits": [["W6A6"]]}
-        self.options |= below("block_", BATCH) | below("gac_", BATCH) | below("data.", DATA)
-        self.options |= below("block_reconstruction.", BIQ) | below("gac.", GAC)
-        self.options |= below("qconfig.", QCONFIG)
-
-    def watch(self, patch):
-        choose_folder = JOB.choose_folder
-
-        def stop(*arguments):
-            folder, settings = choose_folder(*arguments)
-            stored = folder / "settings.json"
-            values = flat_settings(json.loads(stored.read_text()) if stored.exists() else settings)
-            for phase in ("block", "gac"):
-                local, total = f"{phase}_batch_size", f"{phase}_global_batch_size"
-                if values[local] > 1:
-                    values[total] = None
-                values[local] = values.get(total) or values[local]
-            raise Reached(values)
-
-        patch.setattr(JOB, "choose_folder", stop)
-
-
 def start(job, *more):
     small = flags("data.", **SMALL, num_workers=0) + flags("trainer.", accelerator="cpu", devices=1)
     return execute("", *job.argv, *small, *more)
@@ -183,7 +151,7 @@ def test_a_stated_value_is_used_or_refused(file, draws, cache, tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
     tiny.save_weights(Path("tiny.pth"))
-    job = Fit(file) if file.startswith(("fit/", "demo/")) else Run(file)
+    job = Fit(file)
     cases = [(path, value) for path, values in job.options.items() for value in values]
     random = Random(f"{file} {draws}")
     outcomes = {}

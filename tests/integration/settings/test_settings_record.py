@@ -1,7 +1,7 @@
 """The settings with which each shipped configuration runs, as recorded in tests/data/settings.
 
 A record has what differs from the fixed values of baseline.yaml on RVM, and from RVM on the
-other networks.
+other networks. That of a recipe has its rows on RVM.
 After an intended change, rewrite them with UPDATE_RECORDS=1, and commit the diff.
 """
 
@@ -12,33 +12,30 @@ from pathlib import Path
 
 import pytest
 import yaml
-from jobs import JOB, NEAREST, SMALL, execute, flags
+from jobs import NEAREST, SMALL, execute, flags
 from safetensors.torch import save_file
 from torch import nn
 
 from ptq4vm.errors import flat_settings
+from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.models import from_module, registry
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
+from ptq4vm.pipeline.row_loader import RowLoader
+from ptq4vm.pipeline.rows import read_recipe
+from ptq4vm.recipes import find_recipe, list_recipes
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 RECORDS = Path(__file__).parents[2] / "data" / "settings"
 BASELINE = yaml.safe_load((RECORDS / "baseline.yaml").read_text())
 RVM = "rvm_mobilenetv3"
-QUANTIZE = "quantize --data builtin"
-FOLDERS = {"fit": "fit", "demo": "fit"} | dict.fromkeys(("quantize", "compare", "paper"), QUANTIZE)
 COMMANDS = {
-    f"{folder}-{path.stem}": f"{command} --config {folder}/{path.name}"
-    for folder, command in FOLDERS.items()
+    f"{folder}-{path.stem}": f"fit --config {folder}/{path.name}"
+    for folder in ("fit", "demo")
     for path in sorted(CONFIGS.glob(f"{folder}/*.yaml"))
 } | {
-    "docs-default": QUANTIZE,
-    "docs-tracked": f"{QUANTIZE} --config logger/csv.yaml",
-    "docs-target": f"{QUANTIZE} --target onnxruntime",
-    "docs-rounding": f"{QUANTIZE} --block_reconstruction.rounding codes",
-    "docs-own_rows": f"{QUANTIZE} --config rows.yaml",
-    "docs-chosen_size": f"{QUANTIZE} --recipe w4a8 --data.height 144 --data.width 256 "
+    "docs-chosen_size": "fit --config fit/biq_w4a8.yaml --data.height 144 --data.width 256 "
     "--data.enlarge 2 --data.seq_length 2",
     "docs-fit_w4a4": "fit --config fit/biq_w4a8.yaml --model.qconfig.bits W4A4 --seed_everything 1",
     "docs-fit_target": "fit --config fit/biq_w4a8.yaml --model.target onnxruntime",
@@ -47,10 +44,6 @@ COMMANDS = {
     "docs-published_gac": "fit --config demo/gac.yaml --config published/gac.yaml",
     "docs-published_gac_ofa": "fit --config fit/gac_ofa_w4a4.yaml --config published/gac.yaml",
 }
-OWN_ROWS = """
-base: compare/methods.yaml
-rows: {mine: {title: Mine, method: brecq, options: {rounding: codes}}}
-"""
 
 
 def changed(values, usual):
@@ -69,37 +62,17 @@ class Reached(Exception):
     pass
 
 
+def describe_fit(phase, trainer, data):
+    return {
+        "model": describe(phase.settings),
+        "qconfig": phase.qconfig and describe(phase.qconfig),
+        "data": describe_data(data),
+        "epochs": "one for each block" if phase.epochs else trainer.max_epochs,
+    }
+
+
 def stop_fit(phase, trainer, data, *_):
-    raise Reached(
-        {
-            "model": describe(phase.settings),
-            "qconfig": phase.qconfig and describe(phase.qconfig),
-            "data": describe_data(data),
-            "epochs": "one for each block" if phase.epochs else trainer.max_epochs,
-        }
-    )
-
-
-def stop_run(name, weights, ratio, settings, data, trainer):
-    values = {"bits": settings.bits, "target": settings.target, "data": describe_data(data)}
-    if settings.slim_steps:
-        values["slim"] = describe(settings.slim) | {"steps": settings.slim_steps}
-    for key, method in settings.methods.items():
-        options = settings.options(method)
-        if method.start is None:
-            *_, (bits, plan) = settings.qconfigs(method).items()
-            network = JOB.with_any_weights(name, ratio)
-            steps, batch_size, total = settings.block_counts(method, bits, network)
-            row = describe(options.chosen(plan.bits))
-            row |= {"steps": steps, "batch_size": batch_size, "qconfig": describe(plan)}
-        else:
-            row = describe(options)
-            row |= {"epochs": settings.gac_epochs, "batch_size": settings.gac_batch_size}
-            total = settings.gac_global_batch_size
-        if total is not None:
-            row["global_batch_size"] = total
-        values[f"row {key}"] = row
-    raise Reached(values)
+    raise Reached(describe_fit(phase, trainer, data))
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +83,6 @@ def weights(tmp_path_factory, cache, official_weights):
         patch.setattr(registry, "_FACTORIES", {**registry._FACTORIES})
         # Most of the time would go into the ranges of weights.
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
-        Path("rows.yaml").write_text(OWN_ROWS)
         files = {RVM: "official"}
         for name, size in (("stateless", (32, 48)), ("own_size", (512, 512))):
             layers = nn.Sequential(nn.Conv2d(3, 2, 1), nn.Conv2d(2, 1, 1), nn.Sigmoid())
@@ -123,14 +95,11 @@ def weights(tmp_path_factory, cache, official_weights):
             options += flags("trainer.", default_root_dir=f"start/{name}", limit_val_batches=0)
             assert execute(line, *options, *flags("data.", **SMALL, settle=0, cache_dir=cache)) == 0
         patch.setattr(PTQPhase, "check", stop_fit)
-        patch.setattr(JOB, "describe_run", stop_run)
         yield files
 
 
 def settings_of(command, network, weights):
-    if command.startswith("quantize"):
-        options = flags(network=network, weights=weights)
-    elif "gac" in command:
+    if "gac" in command:
         options = flags("model.", checkpoint=f"start/{network}")
     else:
         options = flags("model.", network=network, weights=weights)
@@ -151,10 +120,24 @@ def test_a_command_runs_as_recorded(name, weights):
     command = COMMANDS[name]
     record = {"command": command, RVM: settings_of(command, RVM, weights[RVM])}
     usual = flat_settings(record[RVM])
-    for network in () if name in ("fit-slim", "quantize-fast") else ("stateless", "own_size"):
+    for network in () if name == "fit-slim" else ("stateless", "own_size"):
         values = flat_settings(settings_of(command, network, weights[network]))
         record[network] = changed(dict.fromkeys(usual, "default") | values, usual)
     assert_recorded(name, record)
+
+
+@pytest.mark.parametrize("recipe", list_recipes())
+def test_the_rows_of_a_recipe_run_as_recorded(recipe, weights):
+    rows = read_recipe(find_recipe(recipe))
+    loader = RowLoader(rows, ["--trainer.accelerator=cpu"], PythonOptions({}))
+    record = {}
+    for name in rows:
+        cli = loader.load(name, Path(name), Path("start", RVM) if "gac" in name else None)
+        record[name] = describe_fit(cli.model, cli.trainer, cli.datamodule)
+    if recipe in ("w8a8", "w4a8", "w4a4"):
+        assert json.loads(json.dumps(record["biq"])) == recorded(f"fit-biq_{recipe}")
+    else:
+        assert_recorded(f"quantize-{recipe}", record)
 
 
 def recorded(name):
