@@ -292,6 +292,3 @@ def _wait_for_end(processes: Sequence[str], seconds: float) -> None:
 
 def _dead_ranks() -> list[int]:
     return [number for number, process in enumerate(_known) if is_running(process) is False]
-
-
-together, introduce = run_on_all_ranks, register_ranks

@@ -101,7 +101,7 @@ def read_loader(
 
     # Lightning applies a fractional limit to the new loader too, so that needs the full length.
     is_fraction = isinstance(trainer.limit_train_batches, float)
-    batches = len(trainer.train_dataloader) if is_fraction else len(sizes)
+    batches = len(trainer.train_dataloader) if is_fraction else len(sizes)  # type: ignore[arg-type]
     batch_size = max(sizes)
     indices = (
         torch.arange(len(clips)) * distributed.world_size()
@@ -148,7 +148,8 @@ def digest_tensors(tensors: Iterable[Tensor]) -> str:
     """Return a digest of the values of these tensors."""
     digest = hashlib.sha256()
     for tensor in tensors:
-        digest.update(tensor.detach().cpu().flatten().contiguous().view(torch.uint8).numpy())
+        values = tensor.detach().cpu().flatten().contiguous()
+        digest.update(values.view(torch.uint8).numpy().data)
     return digest.hexdigest()[:16]
 
 
