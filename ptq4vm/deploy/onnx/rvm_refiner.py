@@ -65,7 +65,7 @@ class IntegerSlope(nn.Module):
 
 
 class StripRefiner(nn.Module):
-    """The whole refiner, with box filters that fill OpenVINO's vectors.
+    """The whole refiner, with box filters that fill the runtime's vectors.
 
     A convolution of 4 channels takes as long for a pixel as one of 16. So each map is cut into
     horizontal strips, which become channels. The result is that of :class:`IntegerSlope`.
@@ -159,8 +159,9 @@ def quantize_refiner_(network: Any, spec: QuantSpec, target: str) -> None:
     ranges = [values.clamp(min=_LEAST_RANGE) for values in ranges]
     step = network.decoder.decode0.conv
     if target == "onnxruntime" and projection.input_quantizer and not projection.shifts_input:
-        step[-3].activation, step[-1] = step[-1], nn.Identity()
-        write_for_(step[-3], projection)
+        last, _, relu = step[-3:]
+        last.activation, step[-1] = relu, nn.Identity()
+        write_for_(last, projection)
     slope = IntegerSlope(layers, ranges, projection, spec)
     network.refiner = StripRefiner(refiner.box_filter.weight, slope, spec)
     if projection.input_quantizer is not None:

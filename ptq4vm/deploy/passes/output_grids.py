@@ -17,11 +17,12 @@ from ptq4vm.graph.readers import sole_readers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer, QuantSpec
 
-HEADROOM = 1.25
+_HEADROOM = 1.25
 """Factor on the measured ranges, for scenes that calibration hasn't seen."""
 _LEAST_SHARE = 1e-3
 """Narrowest range of a channel, as a share of the widest in its layer."""
 _HIGHEST_CODE = 255
+_MATTE_CHANNELS = 4
 _FLAT_BEYOND: dict[type, float] = {nn.Sigmoid: 8.0, nn.Tanh: 4.0, nn.Hardsigmoid: 3.0}
 """Functions that are flat beyond a magnitude. One scale is enough for all their channels."""
 _FLAT_BELOW: dict[type, float] = {nn.ReLU: 0.0, nn.ReLU6: 0.0, nn.Hardswish: -3.0}
@@ -30,8 +31,8 @@ _FLAT_BELOW: dict[type, float] = {nn.ReLU: 0.0, nn.ReLU6: 0.0, nn.Hardswish: -3.
 def measured_ranges(network: MattingModel) -> dict[QuantizedLayer, Tensor]:
     """Return the stored ranges of the layers that get an output grid, (2, channels) each.
 
-    The first and the last layer get none. In the first, rounding would add half to the error of
-    RVM. After the last, alpha needs more than 256 levels.
+    The first layer gets none, since rounding there would add half to the error of RVM. Nor do the
+    last one and others that may write a matte, since alpha needs more than 256 levels.
 
     Raises:
         PTQ4VMError: the ranges don't fit the layers.
@@ -41,13 +42,14 @@ def measured_ranges(network: MattingModel) -> dict[QuantizedLayer, Tensor]:
     for name, (low, high) in list((network.output_ranges or {}).items())[1:-1]:
         if name not in layers or not len(low) == len(high) == len(layers[name].weight):
             raise PTQ4VMError(f"The stored range of {name} doesn't fit the model. Quantize again.")
-        ranges[layers[name]] = torch.tensor([low, high])
+        if len(low) > _MATTE_CHANNELS:
+            ranges[layers[name]] = torch.tensor([low, high])
     return ranges
 
 
 @torch.no_grad()
 def add_output_grids_(network: MattingModel, ranges: Mapping[QuantizedLayer, Tensor]) -> None:
-    """Turn placement ``deploy`` into ``full``, in place. Integer weights stay the same.
+    """Turn placement ``deploy`` into ``full``, in place. The weights keep their codes.
 
     Args:
         network: calibrated network on the CPU.
@@ -119,7 +121,7 @@ def _fixed_grid(scale: Tensor, zero_point: Tensor) -> LearnedScaleFakeQuantize:
 
 def _needed_range(measured: Tensor, reader: type) -> tuple[Tensor, Tensor]:
     """Add headroom to a range, and cut off the values that its reader doesn't tell apart."""
-    low, high = HEADROOM * measured
+    low, high = _HEADROOM * measured
     high = high.clamp(min=_LEAST_SHARE * float(measured.abs().max()))
     limit = _FLAT_BEYOND.get(reader, torch.inf)
     return low.clamp(_FLAT_BELOW.get(reader, -limit), 0), high.clamp(max=limit)

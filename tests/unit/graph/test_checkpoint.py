@@ -127,6 +127,14 @@ def test_a_zero_point_that_learned_to_leave_its_codes_is_bounded(quantized, tmp_
     load_quantized(tmp_path / "bounded.safetensors")
 
 
+def test_a_model_of_format_4_has_no_target_and_no_output_ranges(saved, opened):
+    newer = {"target": "litert", "output_ranges": {"head": [[0.0], [1.0]]}}
+    network, _ = opened(forged(newer)(saved))
+    assert (network.target, network.output_ranges) == tuple(newer.values())
+    network, _ = opened(forged({**newer, "format_version": 4})(saved))
+    assert (network.target, network.output_ranges) == (None, None)
+
+
 def with_tensors(data, change):
     """Apply `change` to the tensors of a checkpoint."""
     size = int.from_bytes(data[:8], "little")
@@ -193,6 +201,9 @@ def forged(settings=(), bias=()):
 SETTINGS = [
     {"network": "../../evil"},
     {"format_version": True},
+    {"target": "../evil"},
+    {"output_ranges": {"head": [[0.0]]}},
+    {"output_ranges": {"head": [["low"], ["high"]]}},
     {"layers": {}},
     {"layers": {"head": "W9A9"}},
     {"arguments": ["downsample_ratio"]},

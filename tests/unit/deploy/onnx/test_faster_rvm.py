@@ -10,6 +10,7 @@ import torch
 from torch.nn import functional as F
 
 from ptq4vm import QConfig, load_model
+from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
 from ptq4vm.deploy.onnx import rvm_refiner, rvm_tail
@@ -18,6 +19,7 @@ from ptq4vm.deploy.onnx.dead_channels import _choose_channels
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.rewrites import exportable
 from ptq4vm.deploy.parity import ParityError
+from ptq4vm.deploy.passes.simplify import infer_shapes, nodes_of
 from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers, save_quantized
 from ptq4vm.matting import open_model
 from ptq4vm.models.rvm_layers import DeepGuidedFilter
@@ -29,9 +31,10 @@ from ptq4vm.settings.targets import find_target
 FRAMES = _moving_portrait(96, 128)
 
 
-def quantized_rvm(target):
+def quantized_rvm(placement):
     network = fold_batch_norm_(load_model("rvm_mobilenetv3"))
-    quantized = quantize_network(network, find_target(target).fit(QConfig(range_method="minmax")))
+    qconfig = find_target("openvino").fit(QConfig(placement=placement, range_method="minmax"))
+    quantized = quantize_network(network, qconfig)
     layers = quantized_layers(quantized)
 
     def run():
@@ -43,12 +46,13 @@ def quantized_rvm(target):
     for layer in layers.values():
         layer.fix_()
     quantized.refiner_ranges = measure_refiner(network, FRAMES)
+    quantized.output_ranges = measure_outputs(quantized, FRAMES[None])
     return quantized
 
 
 @pytest.fixture(scope="module")
 def for_openvino():
-    return quantized_rvm("openvino")
+    return quantized_rvm("deploy")
 
 
 @torch.no_grad()
@@ -89,10 +93,12 @@ def test_the_rewritten_tail_gives_the_same_mattes(for_openvino, size, ratio):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("target", "integer"), [("openvino", 84), ("onnxruntime", 69)])
+@pytest.mark.parametrize(("target", "placement", "integer"), [
+    ("openvino", "deploy", 84), ("onnxruntime", "deploy", 79), ("onnxruntime", "full", 69),
+])  # fmt: skip
 @pytest.mark.stress
-def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, target, integer):
-    network = for_openvino if target == "openvino" else quantized_rvm(target)
+def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, target, placement, integer):
+    network = for_openvino if placement == "deploy" else quantized_rvm(placement)
     network.downsample_ratio = 1.0
     save_quantized(network, network.qconfig, tmp_path / "a.safetensors", {})
     path = export_any_size(load_model(tmp_path / "a.safetensors"), tmp_path / "a.onnx", target)
@@ -108,6 +114,21 @@ def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, 
     expected = exported.unroll(frame[None, None] / 255).pha[0, 0, 0].numpy() * 255
     _, alpha, _ = opened(frame.permute(1, 2, 0).numpy(), None)
     assert np.abs(alpha - expected).mean() < 0.1
+
+
+@pytest.mark.slow
+def test_onnx_runtime_gets_whole_vectors_of_channels_at_any_size(for_openvino, tmp_path):
+    path = export_any_size(for_openvino, tmp_path / "a.onnx", "onnxruntime")
+    layers = open_model(path).open((96, 128), 0.5, "alpha").session.count_layers()
+    # In float: the first and the last layer, the packing of colors, 4 box filters, alpha's slope.
+    assert layers == {"int8": 79, "float32": 8}
+    model = onnx.load(path)
+    shapes = infer_shapes(model) | {x.name: list(x.dims) for x in model.graph.initializer}
+    weights = [shapes[conv.input[1]] for conv in nodes_of(model, "Conv")]
+    spatial = [shape for shape in weights if shape[2:] in ([3, 3], [5, 5])][1:]
+    assert len(spatial) > 25
+    for outputs, inputs, *_ in spatial:
+        assert outputs % 16 == 0 if inputs == 1 else inputs % 4 == 0
 
 
 @pytest.mark.slow
