@@ -63,11 +63,11 @@ def trace_to(
 
 
 @contextmanager
-def _resizing(options: ExportOptions) -> Iterator[None]:
+def _resizing(function: nn.Module, options: ExportOptions) -> Iterator[None]:
     fixed_size = not options.dynamic_size
     with (
         ExactSizes() if fixed_size else nullcontext(),
-        faster_functions(options),
+        faster_functions(function, options),
         SameSizes() if fixed_size else nullcontext(),  # the last one sees each call first
     ):
         yield
@@ -88,7 +88,7 @@ def _by_torchscript(
         for name in (*input_maps, *outputs):
             if name not in constant:
                 axes[name] = {2: f"{name}_height", 3: f"{name}_width"}
-    with warnings.catch_warnings(), _resizing(options), MissingFunctions():
+    with warnings.catch_warnings(), _resizing(function, options), MissingFunctions():
         # Of every size made constant, and of every crop that isn't folded.
         warnings.simplefilter("ignore", torch.jit.TracerWarning)
         warnings.filterwarnings("ignore", "Constant folding", UserWarning)
@@ -189,7 +189,7 @@ class _Traced(nn.Module):
     def forward(self, *tensors: Tensor) -> tuple[Tensor, ...]:
         """Return the function's results."""
         arguments = [x.shape if x.dtype == torch.int64 else x for x in tensors]
-        with _resizing(self._options):
+        with _resizing(self, self._options):
             return self._forward(*arguments)
 
 

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
@@ -23,11 +23,15 @@ _ROWS = 8
 """Rows of a product; frames usually have a multiple of 8 rows and columns."""
 
 
-def faster_functions(options: ExportOptions) -> AbstractContextManager[Any]:
+def faster_functions(traced: nn.Module, options: ExportOptions) -> AbstractContextManager[Any]:
     """Return the context of a trace, which replaces the functions that are slow in its target."""
     if options.graph_target == "openvino":
         return FewChannels(fixed_size=not options.dynamic_size)
-    return MatrixProducts() if options.graph_target == "onnxruntime" else nullcontext()
+    # Float models keep the usual operators, for GPUs and for the quantizers of others.
+    has_integers = any(buffer.dtype == torch.int8 for buffer in traced.buffers())
+    if options.graph_target == "onnxruntime" and has_integers:
+        return MatrixProducts()
+    return nullcontext()
 
 
 class MatrixProducts(TorchFunctionMode):

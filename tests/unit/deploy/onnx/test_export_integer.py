@@ -199,7 +199,7 @@ def test_only_integers_and_their_scales_are_left(tmp_path):
 @pytest.mark.slow
 def test_packed_weights_are_the_same_in_half_the_room(tmp_path, weight_grid, monkeypatch):
     monkeypatch.setattr("ptq4vm.deploy.onnx.export.pack_in_bytes", lambda model: None)
-    monkeypatch.setattr("ptq4vm.deploy.onnx.export.split_convolutions", lambda model: None)
+    monkeypatch.setattr("ptq4vm.deploy.onnx.rewrites.split_convolutions", lambda model: None)
     network = calibrated_network("W4A8", weight_grid=weight_grid)
     wide = graph_of(network, tmp_path, "onnxruntime", pack=False)
     packed = graph_of(network, tmp_path, "onnxruntime", pack=True)

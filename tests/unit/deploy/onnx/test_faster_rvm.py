@@ -97,7 +97,9 @@ def test_the_rewritten_tail_gives_the_same_mattes(for_openvino, size, ratio):
     ("openvino", "deploy", 84), ("onnxruntime", "deploy", 79), ("onnxruntime", "full", 69),
 ])  # fmt: skip
 @pytest.mark.stress
-def test_the_refiner_of_a_stored_model_runs_as_integers(for_openvino, tmp_path, target, placement, integer):
+def test_the_refiner_of_a_stored_model_runs_as_integers(
+    for_openvino, tmp_path, target, placement, integer
+):
     network = for_openvino if placement == "deploy" else quantized_rvm(placement)
     network.downsample_ratio = 1.0
     save_quantized(network, network.qconfig, tmp_path / "a.safetensors", {})

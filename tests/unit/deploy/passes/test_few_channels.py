@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy import ExportOptions, export_onnx
-from ptq4vm.deploy.passes.few_channels import FewChannels, enlarge
+from ptq4vm.deploy.passes.few_channels import FewChannels, MatrixProducts, enlarge
 from ptq4vm.models import from_module
 
 
@@ -42,6 +42,18 @@ def test_shrunk_and_averaged_values_are_those_of_torch(ratio):
     with FewChannels(fixed_size=True):
         shrunk = shrink()
     torch.testing.assert_close(shrunk, expected, rtol=0, atol=1e-4)
+
+
+def test_the_products_for_onnx_runtime_give_the_values_of_torch():
+    x = torch.rand(2, 3, 9, 16, generator=torch.Generator().manual_seed(0))
+
+    def enlarged_grey():
+        return F.interpolate(x.mean(1, keepdim=True), (24, 40), mode="bilinear")
+
+    expected = enlarged_grey()
+    with MatrixProducts():
+        actual = enlarged_grey()
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize("runtime", ["openvino", "onnxruntime"])

@@ -50,8 +50,7 @@ def test_packed_model_is_smaller_with_the_same_integer_layers_and_alpha(
         return ExportedNetwork(export_onnx(network, *SIZE, path, ExportOptions(target)))
 
     packed = write(tmp_path / "packed.onnx")
-    for module in ("onnx.export", "onnx.any_size"):
-        monkeypatch.setattr(f"ptq4vm.deploy.{module}.pack_in_bytes", lambda model: None)
+    monkeypatch.setattr("ptq4vm.deploy.onnx.export.pack_in_bytes", lambda model: None)
     wide = write(tmp_path / "wide.onnx")
     assert packed.path.stat().st_size < 0.65 * wide.path.stat().st_size
     src = torch.rand(1, 3, *SIZE)
