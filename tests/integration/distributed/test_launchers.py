@@ -1,6 +1,5 @@
 """Each way to start processes, in a new interpreter without the thread limits of conftest.py."""
 
-import json
 import os
 import signal
 import subprocess
@@ -9,8 +8,10 @@ from pathlib import Path
 
 import pytest
 import tiny
-from jobs import SMALL, flags, write_clips
+from jobs import SMALL, flags, write_clips, write_recipe
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
+
+from ptq4vm.reporting.run_index import read_finished_run
 
 pytestmark = [
     pytest.mark.stress,
@@ -42,18 +43,25 @@ def test_a_fit_ends_with_its_results(words):
     assert run_python(SCRIPT, *words.split()) == 0
 
 
-def test_a_fit_under_torchrun_ends_with_its_results():
+def torchrun():
     options = flags(nproc_per_node=2, master_addr="127.0.0.1", master_port=find_free_network_port())
-    assert run_python("-m", "torch.distributed.run", *options, SCRIPT, "ddp", "2") == 0
+    return ["-m", "torch.distributed.run", *options]
 
 
-def test_quantize_starts_its_processes():
+def test_a_fit_under_torchrun_ends_with_its_results():
+    assert run_python(*torchrun(), SCRIPT, "ddp", "2") == 0
+
+
+@pytest.mark.parametrize("launcher", ["lightning", "torchrun"])
+def test_quantize_runs_two_rows_in_two_processes(launcher):
     program = "import sys, jobs, tiny, torch; torch.set_num_threads(4); "
     program += "sys.exit(jobs.program_without_report(*sys.argv))"
-    weights = tiny.save_weights(Path("tiny.safetensors"))
-    job = flags(network="tiny", weights=weights, recipe="w8a8", block_steps=1, output="run")
-    job += flags("data.", **SMALL, source="Builtin", cache_dir="cache")
-    job += flags("trainer.", accelerator="cpu", devices=2)
     Path("program.py").write_text(program)  # Lightning starts the other process from a file
-    assert run_python("program.py", "quantize", *job) == 0
-    assert json.loads(Path("run/run.json").read_text())["trainer"]["devices"] == "2"
+    job = flags(network="tiny", data="builtin", recipe=write_recipe(Path("two.yaml")), output="run")
+    job += flags("model.", weights=tiny.save_weights(Path("tiny.safetensors")))
+    job += flags("data.", **SMALL, steps_per_epoch=1, cache_dir="cache")
+    job += flags("trainer.", accelerator="cpu", devices=2)
+    start = torchrun() if launcher == "torchrun" else []
+    assert run_python(*start, "program.py", "quantize", *job) == 0
+    fits = read_finished_run(Path("run")).fits.values()
+    assert [fit.settings["fit"]["processes"] for fit in fits] == [2, 2]

@@ -1,5 +1,6 @@
 """Tests of two processes on one CPU against a single process."""
 
+import csv
 import json
 
 import forked
@@ -8,15 +9,12 @@ import shared_job
 import tiny
 import torch
 from forked import Forked, ranks
-from jobs import JOB, SMALL, flags, make_data, quantize, skip_report
+from jobs import JOB, SMALL, execute, flags, make_data, quantize, skip_report, write_recipe
 from jobs import program_without_report as program
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.graph import load_model
-from ptq4vm.pipeline import Method
-from ptq4vm.pipeline.run import export as delivery
-from ptq4vm.pipeline.run.steps import Run
-from ptq4vm.quantizers import QConfig
+from ptq4vm.pipeline import export as delivery
+from ptq4vm.reporting.run_index import read_finished_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -67,45 +65,49 @@ def test_a_process_that_fails_ends_the_run_with_its_error(shared):
     assert "the second process fails" in errors
 
 
-@pytest.mark.stress
-def test_quantize_with_uneven_shares(folder):
-    """Run five sequences and three clips on two processes; compare the scores with one process."""
-    sizes = {**SMALL, "num_sequences": 5, "eval_clips": 3, "eval_frames": 5}
-    job = {"network": "tiny", "weights": folder / "tiny.safetensors", "output": "run",
-           "block_steps": 2, "gac_epochs": 1, "bits": "[W4A8]", "trainer.accelerator": "cpu",
-           "rows": '{"biq": {"title": "BIQ"}, "gac": {"title": "GAC", "start": "biq"}}',
-           "trainer.devices": 2, "data.cache_dir": folder / "cache"}  # fmt: skip
-    args = flags(**job) + flags("data.", **sizes, source="Builtin")
-    both = Forked(ranks, 2, program, tiny.__file__, "quantize", *args, folder=folder)
-    output, errors = both.communicate()
-    assert both.returncode == 0, errors
-    assert output.count("--alpha alpha.mp4") == 1
-    table = json.loads((folder / "run" / "metrics.json").read_text())
-    rows = table["rows"]
-    assert len(rows) == 3
-    assert len(json.loads((folder / "run" / "float.frames.json").read_text())) == 3
+def arguments(folder, **sizes):
+    """Return the words of `quantize` in two processes."""
+    words = f"quantize tiny --model.weights {folder}/tiny.safetensors --data builtin".split()
+    words += flags("trainer.", accelerator="cpu", devices=2)
+    return words + flags("data.", **SMALL | sizes, steps_per_epoch=2, cache_dir=folder / "cache")
 
-    data = make_data(folder / "cache", **sizes)
-    run = Run(folder / "alone", data, {"accelerator": "cpu"}, "float")
-    teacher = load_model(folder / "tiny.safetensors", "tiny")
-    run.folder.mkdir()
-    run.prepare(teacher)
-    noise = run.score_noise(teacher)
-    assert table["meta"]["noise"]["fidelity"] == pytest.approx(noise.fidelity._asdict(), rel=1e-5)
-    quantized = load_model(folder / "run")
-    for row, network, plan in ((rows[0], teacher, None), (rows[-1], quantized, QConfig())):
-        expected = run.score(folder / "alone" / f"{row['name']}.json", "alone", network, plan)
-        assert row["metrics"] == pytest.approx(expected.metrics, rel=1e-5)
+
+def test_quantize_with_two_rows_and_uneven_shards_and_again(folder, tmp_path):
+    """Run five sequences and three clips on two processes; compare the scores with one process."""
+    sizes = {"num_sequences": 5, "eval_clips": 3, "eval_frames": 5}
+    recipe = write_recipe(tmp_path / "two.yaml")
+
+    def run(*more, status=0):
+        words = [*arguments(folder, **sizes), f"--recipe={recipe}", *more]
+        both = Forked(ranks, 2, program, tiny.__file__, *words, folder=tmp_path)
+        output, errors = both.communicate()
+        assert both.returncode == status, errors
+        assert "Traceback" not in errors
+        return " ".join((output + errors).split())
+
+    run()
+    fits = read_finished_run(tmp_path / "runs/two").fits
+    assert [fit.settings["fit"]["processes"] for fit in fits.values()] == [2, 2]
+    gac = fits["W8A8", "gac"]
+    alone = ["--trainer.devices=1", f"--trainer.default_root_dir={tmp_path}/alone"]
+    assert execute("test --config", gac.folder / "config.yaml", *alone) == 0
+    (table,) = tmp_path.glob("alone/*/*/metrics.csv")
+    (scores,) = csv.DictReader(table.read_text().splitlines())
+    assert gac.final["W8A8"].metrics["mad"] == pytest.approx(float(scores["test/mad"]), rel=1e-5)
+
+    assert run().count("was finished before") == 2
+    other = "--model.scale_lr=0.02"
+    assert "another run (scale_lr" in run(other, "--output=runs/two", status=2)
+    run(other)
+    assert sorted(path.name for path in (tmp_path / "runs").iterdir()) == ["two", "two_2"]
 
 
 def quantize_twice(folder):
     """Run two jobs in turn, as a script does that compares them."""
     skip_report()
-    weights, trainer = folder / "tiny.safetensors", {"accelerator": "cpu", "devices": 2}
-    settings = {"bits": ["W8A8"], "block_steps": 1, "rows": {"biq": Method("BIQ")}}
     for name in ("first", "second"):
-        data = make_data(folder / "cache")
-        quantize(data, folder / name, "tiny", weights, trainer, **settings)
+        data, weights = make_data(folder / "cache"), folder / "tiny.safetensors"
+        quantize(data, folder / name, "tiny", weights, options={"trainer.devices": 2})
 
 
 @pytest.mark.stress
@@ -125,22 +127,19 @@ def without_speed(*args):
     return forked.program(*args)
 
 
-def test_two_processes_share_block_reconstruction_and_then_export(folder, tmp_path):
-    job = {"network": "tiny", "weights": folder / "tiny.safetensors", "output": "exported",
-           "recipe": "w8a8", "block_steps": 1, "size": "32x48", "tolerance": 0.01,
-           "trainer.accelerator": "cpu", "trainer.devices": 2,
-           "data.cache_dir": folder / "cache"}  # fmt: skip
-    without_data = Forked(without_speed, tiny.__file__, "quantize", *flags(**job), folder=tmp_path)
+def test_quantize_starts_a_second_process_and_then_exports(folder, tmp_path):
+    words = [*arguments(folder), "--size=32x48", "--output=run"]
+    (tmp_path / "empty").mkdir()
+    without_data = Forked(without_speed, tiny.__file__, *words, "--data=empty", folder=tmp_path)
     _, errors = without_data.communicate()
     assert errors.count("Found no clips") == 1
 
-    args = flags(**job, **{"data.source": "Builtin"}) + flags("data.", **SMALL)
-    with_data = Forked(without_speed, tiny.__file__, "quantize", *args, folder=folder)
-    output, errors = with_data.communicate()
+    with_data = Forked(without_speed, tiny.__file__, *words, folder=tmp_path)
+    _, errors = with_data.communicate()
     assert with_data.returncode == 0, errors
-    assert output.count("--alpha alpha.mp4") == 1
-    assert json.loads((folder / "exported" / "run.json").read_text())["trainer"]["devices"] == "2"
-    assert (folder / "exported" / "w8a8" / "model.onnx").is_file()
+    (fit,) = read_finished_run(tmp_path / "run").fits.values()
+    assert fit.settings["fit"]["processes"] == 2
+    assert (tmp_path / "run/w8a8/model.onnx").is_file()
 
 
 def test_chunks_of_a_clip_stay_together(monkeypatch, folder):

@@ -16,6 +16,7 @@ from lightning.pytorch.loggers import CSVLogger
 from ptq4vm.data import Builtin
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
+from ptq4vm.phases.fitting.progress import FitProgressBar
 from ptq4vm.pipeline import FitRecord
 from ptq4vm.reporting.run_folder import read_record
 
@@ -83,7 +84,7 @@ def test_the_last_validation_leaves_the_interval_unchanged(network, cache):
 def test_a_cell_shows_bars_of_the_preparation_and_of_each_block(network, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "ipykernel", ModuleType("ipykernel"))
     data = make_data(Path("cache"), source=[Builtin(), Builtin()])
-    fit_biq(network, data, enable_progress_bar=True)
+    fit_biq(network, data, enable_progress_bar=True, callbacks=[FitProgressBar()])
     shown = capsys.readouterr().out
     for text in ("drawing sequences", "calibration sequences", "block 2/3"):
         assert f"\r{text}" in shown
@@ -91,8 +92,7 @@ def test_a_cell_shows_bars_of_the_preparation_and_of_each_block(network, monkeyp
 
 
 @pytest.mark.usefixtures("network", "_tiny_for_rvm")
-@pytest.mark.parametrize("name", ["last", "null"])
-def test_an_interrupted_save_names_the_previous_checkpoint(name, cache, monkeypatch, capsys):
+def test_an_interrupted_save_names_the_previous_checkpoint(cache, monkeypatch, capsys):
     save = torch.save
 
     def interrupted(content, *arguments):
@@ -102,11 +102,7 @@ def test_an_interrupted_save_names_the_previous_checkpoint(name, cache, monkeypa
 
     monkeypatch.setattr(torch, "save", interrupted)
     data = flags("data.", **SMALL, cache_dir=cache, steps_per_epoch=2)
-    command = "fit --config fit/qdrop_w4a4.yaml --trainer.callbacks ModelCheckpoint"
-    command += (
-        f" --trainer.callbacks.filename {name} --trainer.callbacks.save_on_train_epoch_end true"
-    )
-    assert execute(command, *data) == 130
+    assert execute("fit --config fit/qdrop_w4a4.yaml", *data) == 130
     (path,) = Path("runs").rglob("*.ckpt")
     shown = capsys.readouterr()
     assert str(path) in shown.out

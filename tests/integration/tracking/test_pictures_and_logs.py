@@ -20,7 +20,7 @@ pytestmark = [
 ]
 DATA = flags("data.", **SMALL, settle=1)
 FIT = "--config fit/biq_w8a8.yaml --model.network tiny --model.weights tiny.pth"
-QUANTIZE = "quantize tiny --weights tiny.pth --data builtin --export false --trainer.devices 1"
+QUANTIZE = "quantize tiny --model.weights tiny.pth --data builtin --export false"
 BOARD = "--config logger/tensorboard.yaml"
 OF_FIT = {"calibration/sheet", "val/alpha/builtin_test/0000", "result/alpha/worst"}
 OFF = "--trainer.logger.init_args.log_pictures false"
@@ -47,7 +47,7 @@ def pictures_on_board():
         (f"fit {FIT} {BOARD} {OFF}", set()),
         (f"fit {BOARD} {FIT} --trainer.callbacks []", OF_FIT),
         (f"fit {FIT} --trainer.callbacks+ CalibrationSheet", {"calibration/sheet"}),
-        (f"{QUANTIZE} {BOARD} --trainer.callbacks []", {"calibration/sheet", "pictures"}),
+        (f"{QUANTIZE} {BOARD} --trainer.callbacks []", OF_FIT),
     ],
 )
 def test_tensorboard_gets_pictures_only_on_request(line, expected):
@@ -70,7 +70,7 @@ def test_weights_and_biases_gets_no_footage_without_its_line(line):
     assert execute(f"{line} --config logger/wandb.yaml {OFF}", *DATA) == 0
     end_wandb()
     (run,) = Path("runs/wandb").glob("offline-run-*")
-    assert {path.name for path in run.glob("files/media/*")} <= {"table"}
+    assert not list(run.glob("files/media/*"))
 
 
 @pytest.mark.usefixtures("_no_report")
@@ -107,12 +107,3 @@ def test_a_fit_replaces_no_file_of_the_users(capsys, name):
     here = ["--trainer.logger.name=", "--trainer.logger.version=."]
     assert name in refused(capsys, f"fit {FIT} {logger}", *here, *DATA)
     assert Path(name).read_text() == "{}"
-
-
-@pytest.mark.parametrize("name", ["report.html", "data.csv", "w8a8/model.onnx"])
-def test_a_run_replaces_no_file_of_the_users(capsys, name):
-    path = Path("mine", name)
-    path.parent.mkdir(parents=True)
-    path.write_text("mine")
-    assert path.name in refused(capsys, f"{QUANTIZE} --output mine", *DATA)
-    assert path.read_text() == "mine"

@@ -2,22 +2,20 @@
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-import tiny
 import wandb
-from jobs import NEAREST, SMALL, end_wandb, execute, flags, write_clips
+from jobs import NEAREST, SMALL, end_wandb, execute, flags, write_recipe
 from lightning.pytorch.loggers import WandbLogger
 
-from ptq4vm.cli.commands import quantize_job
-from ptq4vm.fit.resume import Experiment, remove_requeued
+from ptq4vm.fit.resume import remove_requeued
+from ptq4vm.phases import GACModule
 from ptq4vm.phases.loggers import continue_wandb_run
-from ptq4vm.reporting import read_run
 from ptq4vm.reporting.repetitions import group_by_settings
+from ptq4vm.reporting.run_index import read_finished_run
 
 ROOT = Path(__file__).parents[3]
 pytestmark = [
@@ -30,18 +28,20 @@ pytestmark = [
 def go(tmp_path, monkeypatch, cache):
     monkeypatch.chdir(tmp_path)
 
-    def run(line):
-        assert execute(line, *flags("data.", **SMALL, cache_dir=cache)) == 0
+    def run(line, status=0):
+        assert execute(line, *flags("data.", **SMALL, cache_dir=cache)) == status
 
     return run
 
 
 def count_groups(pattern):
-    return len(group_by_settings([read_run(path) for path in sorted(Path().glob(pattern))]))
+    return len(
+        group_by_settings([read_finished_run(path) for path in sorted(Path().glob(pattern))])
+    )
 
 
 def pretend_two_processes(run):
-    (path,) = Path(run).glob("*/*/run.json")
+    (path,) = Path(run).glob("*/*/*/*/run.json")
     record = json.loads(path.read_text())
     record["settings"]["fit"]["processes"] = 2
     path.write_text(json.dumps(record))
@@ -66,29 +66,12 @@ def test_runs_with_other_numbers_of_processes_are_not_averaged(go):
     assert count_groups("run_*") == 2
 
 
-def test_a_stopped_run_keeps_its_processes_when_its_clips_have_moved(go, monkeypatch):
-    write_clips(Path("here"))
-    line = f"quantize tiny --weights {tiny.save_weights(Path('tiny.pth'))} --recipe nearest"
-    line += " --data.source EvaluationTree --data.source.composites clips"
-    line += " --data.evaluation judged --data.root"
-    go(f"{line} here")
-    pretend_two_processes("runs/nearest")
-    record = Path("runs/nearest/run.json")
-    record.write_text(json.dumps({**json.loads(record.read_text()), "finished": None}))
-    shutil.move("here", "there")
-    monkeypatch.setattr(
-        quantize_job, "quantize", lambda *_, trainer, **__: sys.exit(trainer["devices"])
-    )
-    with pytest.raises(SystemExit, match="2"):
-        go(f"{line} there")
-
-
 def test_a_finished_job_leaves_no_checkpoint_for_the_next_job_of_slurm(tmp_path):
     for name in ("hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt", "last.ckpt"):
         (tmp_path / name).touch()
-    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"), Experiment.of([]))
+    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"), {})
     assert len(list(tmp_path.iterdir())) == 3
-    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"), Experiment.of([]))
+    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"), {})
     assert [path.name for path in tmp_path.iterdir()] == ["last.ckpt"]
 
 
@@ -129,6 +112,34 @@ def test_a_deleted_run_does_not_block_its_job(begin, monkeypatch):
     monkeypatch.setattr(wandb, "init", refuse_deleted)
     with pytest.warns(UserWarning, match="can't continue run deleted1"):
         assert begin("deleted1") != "deleted1"
+
+
+def test_each_row_has_its_own_run_in_one_group_and_continues_it(go, monkeypatch):
+    started, init = [], wandb.init
+
+    def note(**settings):
+        run = init(**settings)
+        started.append((run.id, run.group, run.name))
+        return run
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(wandb, "init", note)
+    line = f"quantize --recipe {write_recipe(Path('two.yaml'))} --data builtin"
+    line += " --data.steps_per_epoch 1 --config logger/wandb.yaml"
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(GACModule, "training_step", interrupt)
+            go(line, status=130)
+        end_wandb()
+        go(line)
+    finally:
+        end_wandb()
+    biq, gac, resumed = started
+    assert (biq[1:], gac[1:]) == (("two", "two/w8a8/biq"), ("two", "two/w8a8/gac"))
+    assert biq[0] != gac[0]
+    assert resumed == gac
 
 
 def test_the_documented_upload_finds_the_run(go):
