@@ -24,7 +24,6 @@ from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal, slurm
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.recording.folder import claim_folder
 from ptq4vm.phases.recording.record import describe_files, describe_fit
-from ptq4vm.phases.recording.summary import FitSummary
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
@@ -37,10 +36,8 @@ _DRAWN = "PTQ4VM_PARENT_DRAWS"
 
 def run_command(cli: PhaseCLI) -> None:
     """Fit, validate, test or predict."""
-    for callback in cli.trainer.callbacks:  # type: ignore[attr-defined]
-        if isinstance(callback, FitSummary):
-            callback.resume_option = partial(format_command, "--ckpt_path")
-            callback.in_python = False
+    cli.record.resume_option = partial(format_command, "--ckpt_path")
+    cli.record.in_python = False
     with requeue_on_signal(vars(cli.config_init.trainer)):
         if cli.command == "fit" and (folder := _finished_before_requeue(cli)):
             print_notes([f"skipped     this job had finished {folder} before its requeue"])

@@ -136,7 +136,7 @@ def test_a_new_fit_names_an_unfinished_one_with_its_options(capsys):
     fit(BIQ, STOPPED)
     capsys.readouterr()
     assert fit(BIQ) is None
-    assert f"--ckpt_path {Path.cwd() / FITS}/version_0/checkpoints" in capsys.readouterr().out
+    assert f"--ckpt_path {FITS}/version_0/checkpoints" in capsys.readouterr().out
 
 
 def test_gac_prefers_its_own_seed_and_records_its_start(capsys):

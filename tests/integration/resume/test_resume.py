@@ -106,8 +106,7 @@ def test_a_saved_configuration_starts_a_new_fit(finished):
 def test_resume_prints_its_checkpoint(weights, finished, tmp_path, capsys):
     args = arguments(weights, tmp_path / "run", logs=False)
     assert execute("test", *args, "--ckpt_path", last(finished)) == 0
-    place = f"block {BLOCKS}, batch 0, step {2 * BLOCKS}"
-    assert f"{last(finished)} ({place})" in capsys.readouterr().out
+    assert f"{last(finished)}, after step {2 * BLOCKS}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
