@@ -50,12 +50,11 @@ def float_layers(written: MattingModel, target: str) -> tuple[str, ...]:
 
     It is empty for a float network.
     """
-    layers = quantized_layers(written)
-    if not layers:
+    if written.qconfig is None:
         return ()
     needs_output_grids = find_target(target).output_grids
     integer = set()
-    for name, layer in layers.items():
+    for name, layer in quantized_layers(written).items():
         is_linear = not isinstance(layer, QuantizedConv2d)
         if layer.input_grid is None or (is_linear and target == "litert"):
             continue

@@ -15,6 +15,7 @@ _INT8_VERSIONS = {
     "DEQUANTIZE": 2,
     "MAX_POOL_2D": 2,
     "PAD": 2,
+    "RESHAPE": 1,
     "SLICE": 2,
     "CONCATENATION": 2,
 }

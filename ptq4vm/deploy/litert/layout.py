@@ -45,6 +45,11 @@ def number_places(shape: Sequence[int]) -> NDArray[Any]:
     return np.arange(math.prod(shape), dtype=np.int32).reshape(shape)
 
 
+def has_onnx_order(view: View) -> bool:
+    """Return whether a view has four axes, and its values are stored in that order."""
+    return view.places.ndim == 4 and np.array_equal(view.places, number_places(view.places.shape))
+
+
 def view_of(graph: TFLiteGraph, tensor: int, shape: Sequence[int]) -> View:
     """Return a view with this ONNX shape of a channels-last tensor."""
     return View(tensor, number_places(graph.shape(tensor)).transpose(0, 3, 1, 2).reshape(shape))
@@ -70,7 +75,7 @@ def store(graph: TFLiteGraph, view: View) -> int:
 def _reshape(graph: TFLiteGraph, tensor: int, shape: list[int]) -> int:
     if graph.shape(tensor) == shape:
         return tensor
-    return graph.operator("RESHAPE", [graph.convert(tensor, None), graph.integers(shape)], shape)
+    return graph.operator("RESHAPE", [tensor, graph.integers(shape)], shape, graph.grids[tensor])
 
 
 def _find_transposition(places: NDArray[Any]) -> tuple[list[int], list[int]]:

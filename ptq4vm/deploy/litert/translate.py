@@ -22,6 +22,7 @@ from ptq4vm.deploy.litert.flatbuffer import Grid, TFLiteGraph
 from ptq4vm.deploy.litert.layout import (
     Unsupported,
     View,
+    has_onnx_order,
     number_places,
     store,
     store_channels_last,
@@ -315,9 +316,24 @@ class _Translator:
         grid, options = self.graph.grids.get(tensors[0]), "ConcatenationOptions"
         return self.graph.operator("CONCATENATION", tensors, shape, grid, options, axis=axis)
 
-    def _concat(self, node: Node) -> int:
+    def _concat(self, node: Node) -> int | View:
+        axis = node.attributes["axis"]
+        views = [self._views[name] for name in node.inputs if name in self._views]
+        if len(views) == len(node.inputs) and all(map(has_onnx_order, views)):
+            # The network has moved its channels last. They stay there, without a transposition.
+            parts = self._on_one_grid([store(self.graph, view) for view in views])
+            shape = self.source.shape(node.outputs[0])
+            return View(self._join(parts, axis % 4), number_places(shape))
         inputs = [self._floats(name) for name in node.inputs]
-        return self._join(inputs, self._axis(node, node.attributes["axis"]))
+        if quantizer := self.source.only_reader(node.outputs[0], "QuantizeLinear"):
+            # Joining codes moves a quarter of the bytes.
+            inputs = [self.graph.convert(tensor, self._grid(quantizer)) for tensor in inputs]
+        return self._join(inputs, self._axis(node, axis))
+
+    def _on_one_grid(self, tensors: list[int]) -> list[int]:
+        if len({self.graph.grids[tensor] for tensor in tensors}) == 1:
+            return tensors
+        return [self.graph.convert(tensor, None) for tensor in tensors]
 
     def _reduce(self, node: Node) -> View:
         rank = len(self.source.shape(node.inputs[0]))
