@@ -45,7 +45,6 @@ from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
-from ptq4vm.types import FlowEstimator
 from ptq4vm.utils.terminal import plain_console
 
 Feed = dict[str, NDArray[np.float32]]
@@ -137,11 +136,10 @@ def peers(
     torch.set_num_threads(threads)
     teacher = create_model(network, weights=weights, downsample_ratio=downsample_ratio)
     teacher.requires_grad_(False)
-    # A key of its own, so that the recipes' flows are neither used nor replaced.
-    teaching = make_teacher(teacher), FlowEstimator(no_flow, "no flow")
+    float_model = make_teacher(teacher)
     with WorkBar(console=plain_console(stderr=True)) as bar:
-        data.attach(*teaching, bar)
-        data.add_references(*teaching, bar)
+        data.attach(float_model, progress=bar)
+        data.add_references(float_model, progress=bar)
     static = tuple(data.evaluation_set[0].src.shape[-2:]) == data.size
     options = ExportOptions(target="onnxruntime", dynamic_size=not static)
     height, width = data.size
@@ -202,12 +200,6 @@ def require_packages(names: Sequence[str]) -> None:
             f"Expected the packages of the extra `peers`, got no {', '.join(missing)}. "
             'Install them with pip install -e ".[peers]", or name other --peers.'
         )
-
-
-def no_flow(src: Tensor) -> tuple[Tensor, Tensor]:
-    """Return flow and visibility of nothing for frames (T, 3, H, W)."""
-    count, _, *size = src.shape
-    return src.new_zeros(count - 1, 2, *size), src.new_zeros(count - 1, 1, *size)
 
 
 @torch.no_grad()

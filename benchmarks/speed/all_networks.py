@@ -25,9 +25,10 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import make_parser, markdown, print_table
-from benchmarks.peers import PEERS, make_feeds, no_flow, quantize, require_packages
+from benchmarks.peers import PEERS, make_feeds, quantize, require_packages
 from benchmarks.speed.job import time_job
 from benchmarks.speed.trained import read_frames
+from ptq4vm import load_fit
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.matting.cpu import has_bfloat16
@@ -35,10 +36,10 @@ from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.custom_network import open_network
 from ptq4vm.models.tracing.network import ModuleNetwork
-from ptq4vm.pipeline.recipe import open_recipe
-from ptq4vm.pipeline.run.settings import decide_run
+from ptq4vm.pipeline.rows import read_recipe
+from ptq4vm.recipes import find_recipe
 from ptq4vm.settings.targets import find_target
-from ptq4vm.types import FlowEstimator, FrameModel
+from ptq4vm.types import FrameModel
 
 HEADINGS = ["network", "W8A8 by", "runtime", "error, ×1000", "ms a frame", "cost, CPU s"]
 USUAL_PEERS = ["nncf_7bit", "nncf_minmax_7bit", "minmax_7bit", "dynamic"]
@@ -94,19 +95,13 @@ def make_models(choice: str, network: MattingModel, args: Namespace) -> dict[str
             output = folder / f"{Path(recipe).stem}_{seed}"
             cost = output.with_suffix(".json")
             if not cost.is_file():
-                method = ["--config" if Path(recipe).suffix else "--recipe", recipe]
-                if recipe == "onnxruntime":  # the default recipe, for that target
-                    method = ["--target", recipe]
-                data = ["--data", args.root.resolve(), "--data.seed", str(seed)]
-                seconds = time_job(Path.cwd(), ["--network", choice, *method, *data], output)
+                options = ["--network", choice, "--recipe", recipe, "--data", args.root.resolve()]
+                seconds = time_job(Path.cwd(), [*options, "--seed_everything", str(seed)], output)
                 cost.write_text(json.dumps(seconds))
             made = Made(output / "w8a8" / "model.onnx", json.loads(cost.read_text()))
             models[f"ptq4vm, `{Path(recipe).stem}`"].append(made)
         for peer, made in run_peers(network, seed, folder / f"peers_{seed}", args).items():
             models[PEERS[peer]].append(made)
-    if "onnxruntime" in args.recipes:
-        floats = export_onnx(network, *size, folder / "ort.onnx", ExportOptions("onnxruntime"))
-        models["– (float, for ONNX Runtime)"].append(Made(floats))
     return models
 
 
@@ -134,11 +129,12 @@ def run_peers(network: MattingModel, seed: int, folder: Path, args: Namespace) -
 
 def calibration_clips(network: MattingModel, seed: int, args: Namespace) -> Iterator[Tensor]:
     """Return the sequences of the last recipe, at the size at which the network is scored."""
-    recipe = open_recipe(args.recipes[-1], args.root)
-    data = decide_run(recipe, network).data
+    *_, row = read_recipe(find_recipe(args.recipes[-1])).values()
     height, width = network.own_size or USUAL_SIZE
-    data = data._with_settings(seed=seed, height=height, width=width)
-    data.attach(make_teacher(network), FlowEstimator(no_flow, "no flow"))
+    options = {"network": network, "seed_everything": seed, "data.root": args.root}
+    options |= {"data.height": height, "data.width": width}
+    _, data, _ = load_fit(row.files, row.options | options)
+    data.attach(make_teacher(network))
     return (data.calibration_set[number].src for number in range(data.num_sequences))
 
 

@@ -25,12 +25,11 @@ from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.utils.files import cache_folder
 
 PARTS = {
-    "building the calibration set": "data",
-    ": scoring": "scoring in PyTorch",
-    "BIQ": "BIQ",
-    ": slim decoder": "slim decoder",
-    "exporting the models": "export, speed, score",
-    "writing the report": "report",
+    "row ": "start of a fit",
+    "calibrating on": "data",
+    "layers ": "steps",
+    "scoring the result": "scoring in PyTorch",
+    "exporting the models": "export, speed, score, report",
 }
 """Parts of a job, by the first of these texts in a line that it prints."""
 FRAMES, SHORT = 60, (6, 8)
@@ -52,7 +51,8 @@ def main() -> None:
     for recipe in args.recipes:
         for seed in args.seeds:
             for prefix, checkout in versions.items():
-                options = ["--recipe", recipe, "--data", args.root.resolve(), "--data.seed", seed]
+                options = ["--recipe", recipe, "--data", args.root.resolve()]
+                options += ["--seed_everything", seed]
                 time_job(checkout, options, args.output.resolve() / f"{prefix}{recipe}_{seed}")
     if args.nncf:
         time_nncf(args.root)
@@ -71,7 +71,8 @@ def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> flo
         Path(cache, "weights").symlink_to(cache_folder() / "weights")
         variables = os.environ | {"PTQ4VM_CACHE": cache, "OMP_NUM_THREADS": "1"}
         words = [*command, *options, "--output", output]
-        job = psutil.Popen(words, cwd=checkout, env=variables, stdout=subprocess.PIPE, text=True)
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        job = psutil.Popen(words, cwd=checkout, env=variables, text=True, **pipes)
         for line in job.stdout:
             seconds[part] += round(sum(job.cpu_times()[:4])) - seconds.total()
             part = next((name for text, name in PARTS.items() if text in line), part)

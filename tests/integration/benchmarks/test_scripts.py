@@ -1,6 +1,5 @@
 """Tests of the scripts in benchmarks/ that run networks."""
 
-import json
 import re
 import sys
 from pathlib import Path
@@ -9,11 +8,15 @@ import numpy as np
 import pytest
 import tiny
 import torch
+from networks import calibrated
+from tiny import TinyMatting
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from ptq4vm.deploy import export_onnx
 from ptq4vm.deploy.backends import to_float16, to_tensor
+from ptq4vm.graph import save_quantized
 from ptq4vm.models import create_model, registry
+from ptq4vm.quantizers import QConfig
 from ptq4vm.video import open_writer
 
 
@@ -24,24 +27,25 @@ def write_noise(path, frames):
     return path
 
 
-@pytest.mark.usefixtures("official_weights", "_tiny_for_rvm", "_forked_benchmarks")
 @pytest.mark.stress
-def test_all_are_timed_and_printed(script, capsys, tmp_path, monkeypatch):
-    line = f"--rounds 2 --threads 1 --output {tmp_path}/bench"
-    speed = script("speed.runtimes", line)
-    monkeypatch.setattr(speed, "SIZES", {"64x96": (64, 96, 0.5)})
-    speed.main()
+def test_one_model_is_measured_in_each_runtime(script, capsys, tmp_path, monkeypatch):
+    for folder in ("people", "held_out"):
+        (tmp_path / folder).mkdir()
+        write_noise(tmp_path / folder / "a.mp4", 3)
+    network = TinyMatting().eval().requires_grad_(False)
+    quantized = calibrated(network, QConfig("W8A8"), (48, 64))
+    save_quantized(quantized, quantized.qconfig, tmp_path / "a.safetensors", {})
+    line = f"{tmp_path}/a.safetensors --root {tmp_path} --network tiny --runtimes onnxruntime"
+    benchmark = script("speed.runtimes", line)
+    monkeypatch.setattr(benchmark, "SIZES", {"onnxruntime": (48, 64)})
+    monkeypatch.setattr(benchmark, "float_network", lambda name: network)
+    benchmark.main()
     printed = capsys.readouterr().out
-    names = ["PyTorch float", "ONNX Runtime float", "OpenVINO W8A8, ours"]
-    names.append("OpenVINO W8A8, ours, alpha alone")
-    assert all(f"| {name} |" in printed for name in names)
-    rows = json.loads((tmp_path / "bench" / "64x96" / "speed.json").read_text())["rows"]
-    runtimes = {row["model"]: row["runtime"] for row in rows}
-    assert runtimes["OpenVINO float"] == "openvino"
-    assert runtimes["ONNX Runtime float"] == "onnxruntime"
-    layers = {row["model"]: row["layers"] for row in rows}
-    assert (layers["PyTorch float"], layers["ONNX Runtime float"]) == ("", "4 float32")
-    assert re.fullmatch(r"4 int8( \(VNNI\)| \(AVX2\))?", layers["OpenVINO W8A8, ours"])
+    assert re.search(r"ONNX Runtime, 64×48 \| our float export \| \d+ \| 1.00 \| 0.00", printed)
+    assert "by `quantize_static`" in printed
+    ours = re.findall(r"ptq4vm.*? \| \d+ \| [\d.]+ \| ([\d.]+) \|", printed)
+    assert len(ours) == 2
+    assert all(float(difference) > 0 for difference in ours)
 
 
 def test_a_process_is_measured_without_its_parent(script, tmp_path):

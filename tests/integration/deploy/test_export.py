@@ -17,7 +17,6 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantize_network, quantized_layers
 from ptq4vm.metrics import mad
 from ptq4vm.models import create_model
-from ptq4vm.pipeline import DEFAULT_ROWS
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 from ptq4vm.settings.targets import find_target
 from ptq4vm.video import open_frames, open_writer
@@ -124,15 +123,7 @@ def test_protocol(scored):
 def test_videos_are_scored_by_the_distance_to_float(tree, tmp_path, monkeypatch, capsys, cache):
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
     weights = tiny.save_weights(tmp_path / "tiny.safetensors")
-    run = quantize(
-        make_data(cache),
-        tmp_path / "run",
-        "tiny",
-        str(weights),
-        trainer={"accelerator": "cpu"},
-        rows={"rtn": DEFAULT_ROWS["rtn"]},
-        qconfig=QConfig(range_method="minmax"),
-    ).folder
+    run = quantize(make_data(cache), tmp_path / "run", "tiny", weights, recipe="nearest").folder
 
     frames = [read_image(path) for path in sorted((tree / "set" / "0000" / "com").iterdir())]
     video = tmp_path / "videos" / "b [1].mkv"

@@ -19,7 +19,6 @@ from ptq4vm.data.storage import CheckedFiles, read_tensors, write_tensors
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, Speed, export_onnx
 from ptq4vm.graph import load_quantized, quantize_network, quantized_layers, save_quantized
 from ptq4vm.models.weights import load_weights
-from ptq4vm.pipeline import Method
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 from ptq4vm.reporting import write_speeds
 
@@ -147,8 +146,7 @@ def make_run(root):
     write_clips(root)
     weights = str(tiny.save_weights(root / "tiny.safetensors"))
     data = make_data(root / "cache", root=root, source=EvaluationTree("clips"), evaluation="judged")
-    settings = {"bits": ["auto"], "rows": {"biq": Method("BIQ")}, "block_steps": 1}
-    run = quantize(data, root / "run", "tiny", weights, {"accelerator": "cpu"}, **settings).folder
+    run = quantize(data, root / "run", "tiny", weights, bits=["auto"]).folder
     shutil.rmtree(root / "judged")
     timed = [Speed("a", "W4A8", "torch", "", 1.0, 1.0, 1.0, 2.0, 1.0)]
     write_speeds(run / "speed.json", timed, {"size": "32x48"})

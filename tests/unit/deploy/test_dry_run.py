@@ -1,7 +1,7 @@
 """Networks that can't be exported are refused before they are calibrated."""
 
 import pytest
-from jobs import make_data
+from jobs import make_data, quantize
 from torch import nn
 from torch.nn import functional as F
 
@@ -9,7 +9,6 @@ from ptq4vm.deploy import export
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import from_module
-from ptq4vm.pipeline import QuantizeSettings, quantize
 
 
 class Folds(nn.Module):
@@ -37,7 +36,6 @@ def test_export_names_it_without_printing_the_graph(capfd, tmp_path):
 
 def test_quantize_refuses_them_before_it_prepares_the_data(tmp_path, cache):
     network = from_module(Folds(), (32, 48), name="folds")
-    settings = QuantizeSettings(target="openvino")
     with pytest.raises(PTQ4VMError, match="col2im"):
-        quantize(network, make_data(cache), settings, tmp_path, trainer={"accelerator": "cpu"})
-    assert not list(tmp_path.glob("*.json"))
+        quantize(make_data(cache), tmp_path, network, target="openvino", export=True)
+    assert not list(tmp_path.rglob("*.safetensors"))

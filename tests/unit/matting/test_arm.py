@@ -9,7 +9,9 @@ import tiny
 from networks import calibrated
 from packaging.markers import Marker
 
+from ptq4vm import cli
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.graph import FINAL_CHECKPOINT, save_quantized
 from ptq4vm.matting import cpu, open_model
 from ptq4vm.quantizers import QConfig
 
@@ -50,6 +52,21 @@ def test_onnx_runtime_is_preferred_on_arm(arm, tmp_path):
     path = exported(tmp_path, "full")
     assert open_model(path).why == f"onnxruntime: {path}"
     assert open_model(quantized("full")).why == "onnxruntime"
+
+
+@pytest.mark.slow
+def test_a_default_fit_runs_as_integers_on_arm(tmp_path, monkeypatch, cache):
+    monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
+    network = quantized("deploy")
+    network.target = "openvino"
+    save_quantized(network, network.qconfig, tmp_path / FINAL_CHECKPOINT, {})
+    assert cli.main(["export", str(tmp_path / FINAL_CHECKPOINT)]) == 0
+    assert open_model(tmp_path / FINAL_CHECKPOINT).path == tmp_path / "model.onnx"
+
+    monkeypatch.setattr(cpu.platform, "machine", lambda: "aarch64")
+    backend = open_model(tmp_path / FINAL_CHECKPOINT)
+    assert backend.why == "onnxruntime"
+    assert backend.open(SIZE).session.count_layers()["int8"] > 0
 
 
 def test_without_it_the_note_says_to_install_it(arm, tmp_path, monkeypatch):

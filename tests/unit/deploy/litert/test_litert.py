@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import tiny
 import torch
-from jobs import make_data
+from jobs import make_data, quantize
 from networks import calibrated, calibrated_network, random_network, without_lowest_code
 from safetensors.torch import save_file
 from torch import nn
@@ -25,7 +25,6 @@ from ptq4vm.matting import open_model
 from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.models import create_model
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.pipeline import QuantizeSettings, quantize
 from ptq4vm.quantizers import QConfig
 from ptq4vm.video import open_writer
 
@@ -129,6 +128,11 @@ def prelu(channels):
     return layer
 
 
+def interleave_rows(x):
+    rows = [part.permute(0, 2, 3, 1).reshape(1, SIZE[0], 1, -1) for part in (x, 1 - x)]
+    return torch.cat(rows, 2).reshape(1, 2 * SIZE[0], SIZE[1], 3).permute(0, 3, 1, 2)
+
+
 def unsure(x):
     return (1 - (4 * x).softmax(1).max(1)[0]).unsqueeze(1).expand_as(x) * x
 
@@ -145,6 +149,7 @@ FUNCTIONS = {
     "softmax of rows": lambda: lambda x: 9 * x.softmax(2),
     "sums": lambda: lambda x: x * x.sum(-1)[..., None] / 40 * x.mean((2, 3))[:, :, None, None],
     "other colors": lambda: lambda x: x.flip(1) * x[:, [1, 2, 0]] * x[:, -1].unsqueeze(1),
+    "rows joined with channels last": lambda: interleave_rows,
     "turned": lambda: lambda x: x.transpose(2, 3),
     "reshaped": lambda: lambda x: x.reshape(1, 3, 66, 23),
     "channels last": lambda: squashed(
@@ -269,13 +274,24 @@ def test_the_file_keeps_the_specification_and_suits_gpus_and_npus(name, bits, tm
         # From tflite/tools/versioning/op_version.cc.
         versions = {"RESIZE_BILINEAR": 3, "DEPTHWISE_CONV_2D": 2}
         if x.type == schema.TensorType.INT8:
-            versions = {"CONV_2D": 3, "DEPTHWISE_CONV_2D": 3}
+            versions = {"CONV_2D": 3, "DEPTHWISE_CONV_2D": 3, "RESHAPE": 1}
         elif kind == "CONV_2D":
             versions = {"CONV_2D": 1}
         if kind == "CONV_2D" and graph.tensors[operator.inputs[1]].shape[3] < x.shape[3]:
             assert x.type != schema.TensorType.INT8, "LiteRT's GPU computes such groups wrongly"
             versions = {"CONV_2D": 6}
         assert code.version == versions.get(kind, 2 if x.type == schema.TensorType.INT8 else 1)
+
+
+@pytest.mark.parametrize(("name", "package"), [
+    ("a.tflite", "ai_edge_litert"), pytest.param("a.pte", "executorch", marks=pytest.mark.slow),
+])  # fmt: skip
+def test_the_default_calibration_runs_as_integers_on_phones(name, package, tmp_path):
+    pytest.importorskip(package)
+    exported = export(calibrated(tiny_network(), QConfig("W8A8"), SIZE), *SIZE, tmp_path / name)
+    assert exported.parity.mean < 1e-4
+    assert ExportedNetwork(exported.path).layers == {"int8": 2, "float32": 2}
+    assert len(exported.float_layers) == 2
 
 
 @pytest.mark.slow
@@ -356,7 +372,6 @@ def test_torch_export_gives_a_graph_that_can_be_written_too(tmp_path, monkeypatc
 
 @pytest.mark.slow
 def test_quantize_names_missing_operators_before_it_calibrates(tmp_path, cache):
-    settings, trainer = QuantizeSettings(target="litert"), {"accelerator": "cpu"}
     with pytest.raises(PTQ4VMError, match=r"modnet .*InstanceNormalization"):
-        quantize(create_model("modnet"), make_data(cache), settings, tmp_path, trainer=trainer)
-    assert not list(tmp_path.glob("*.json"))
+        quantize(make_data(cache), tmp_path, create_model("modnet"), target="litert")
+    assert not list(tmp_path.rglob("*.safetensors"))
