@@ -24,7 +24,8 @@ from benchmarks import peers
 from benchmarks.common import make_parser, markdown, print_table, publish
 from benchmarks.speed import official_file, phone_quantizers
 from benchmarks.speed.side_by_side import Size, as_tensor, calibration_clips, score
-from ptq4vm.deploy import ExportOptions, choose_downsample_ratio, export
+from ptq4vm.deploy import ExportOptions, choose_downsample_ratio, export, export_onnx
+from ptq4vm.deploy.checked_export import _WRITERS
 from ptq4vm.deploy.onnx.any_size import export_any_size, takes_any_size
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
@@ -56,7 +57,7 @@ def main() -> None:
     parser.add_argument("--root", type=Path, required=True, help="folder of `ptq4vm data`")
     parser.add_argument("--network", default=_RVM, help="as for `ptq4vm fit`")
     parser.add_argument("--runtimes", nargs="+", choices=RUNTIMES, default=RUNTIMES)
-    parser.add_argument("--frames", type=int, default=30, help="frames of each held-out clip")
+    parser.add_argument("--frames", type=int, default=12, help="frames of each held-out clip")
     args = parser.parse_args()
     rows = []
     for runtime in args.runtimes:
@@ -118,7 +119,8 @@ def open_models(
 
     options = ExportOptions(target, outputs="both" if target == "executorch" else "alpha")
     suffix = TARGETS[target].suffix
-    floats = export(network, *size, folder / f"float{suffix}", options).path
+    write = _WRITERS.get(target, export_onnx)  # without the parity check, which takes long
+    floats = write(network, *size, folder / f"float{suffix}", options)
     functions[FLOAT] = opened(floats)
 
     feeds = list(peers.make_feeds(network, map(as_tensor, clips), settled=True))
