@@ -130,7 +130,8 @@ def prelu(channels):
 
 def interleave_rows(x):
     rows = [part.permute(0, 2, 3, 1).reshape(1, SIZE[0], 1, -1) for part in (x, 1 - x)]
-    return torch.cat(rows, 2).reshape(1, 2 * SIZE[0], SIZE[1], 3).permute(0, 3, 1, 2)
+    joined = torch.cat(rows, 2).reshape(1, 2 * SIZE[0], SIZE[1], 3).permute(0, 3, 1, 2)
+    return joined[:, :, : SIZE[0]]
 
 
 def unsure(x):
@@ -373,5 +374,5 @@ def test_torch_export_gives_a_graph_that_can_be_written_too(tmp_path, monkeypatc
 @pytest.mark.slow
 def test_quantize_names_missing_operators_before_it_calibrates(tmp_path, cache):
     with pytest.raises(PTQ4VMError, match=r"modnet .*InstanceNormalization"):
-        quantize(make_data(cache), tmp_path, create_model("modnet"), target="litert")
+        quantize(make_data(cache), tmp_path, create_model("modnet"), target="litert", export=True)
     assert not list(tmp_path.rglob("*.safetensors"))
