@@ -7,7 +7,6 @@ import torch
 from onnx import helper, numpy_helper
 from torch import nn
 
-from benchmarks.common import read_recipe
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import (
     block_layers,
@@ -22,7 +21,6 @@ from ptq4vm.graph import (
 )
 from ptq4vm.models import Block, MattingModel, create_model
 from ptq4vm.quantizers import NoRounding, QConfig, activation_quantizers, observing
-from ptq4vm.recipes import recipes_folder
 from ptq4vm.settings.targets import TARGETS
 
 NAME = "rvm_mobilenetv3"
@@ -355,18 +353,12 @@ def networks(tmp_path_factory):
     return [create_model(NAME, weights=folder / name) for name in ("rvm.pth", "rvm.onnx")]
 
 
-def recipe_qconfigs():
-    """Return the distinct quantization configurations of all recipes."""
-    cases = {}
-    for path in sorted(recipes_folder().glob("*.yaml")):
-        recipe = read_recipe(path)
-        for bits in recipe["bits"]:
-            settings = {**recipe.get("qconfig", {}), "bits": "W4A4" if bits == "auto" else bits}
-            qconfig = QConfig(**settings).used()
-            if "target" in recipe:
-                qconfig = TARGETS[recipe["target"]].fit(qconfig)
-            cases.setdefault(str(qconfig), pytest.param(qconfig, id=f"{path.stem}-{bits}"))
-    return list(cases.values())
+QCONFIGS = [
+    TARGETS["openvino"].fit(QConfig("W8A8")),
+    TARGETS["openvino"].fit(QConfig("W4A8", weight_grid="affine")),
+    TARGETS["openvino"].fit(QConfig("W4A4", weight_grid="affine")),
+    QConfig("W4A4"),
+]
 
 
 def scales_of(layer):
@@ -375,7 +367,7 @@ def scales_of(layer):
 
 
 @pytest.mark.usefixtures("_coarse_ranges")
-@pytest.mark.parametrize("qconfig", recipe_qconfigs())
+@pytest.mark.parametrize("qconfig", QCONFIGS)
 @pytest.mark.slow
 def test_weights_of_both_formats_give_the_same_quantized_network(networks, qconfig):
     src = torch.rand(1, 2, 3, 32, 48, generator=torch.Generator().manual_seed(0))
