@@ -1,6 +1,5 @@
 """Finds and reads configuration files: the user's, and those that ship with the package."""
 
-import codecs
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -10,6 +9,7 @@ import yaml
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.configs import upgrade_config
+from ptq4vm.utils.files import decode_text
 from ptq4vm.utils.yaml_files import parse_yaml, read_yaml
 
 DEFAULT_RECIPE = "w8a8"
@@ -115,8 +115,8 @@ def is_empty(path: str) -> bool:
     """Return whether a path is a file with nothing but blank lines and comments."""
     if not _is_file(path):
         return False
-    lines = Path(path).read_bytes().removeprefix(codecs.BOM_UTF8).splitlines()
-    return all(line.strip()[:1] in (b"", b"#") for line in lines)
+    lines = decode_text(Path(path).read_bytes(), "replace").splitlines()
+    return all(line.strip()[:1] in ("", "#") for line in lines)
 
 
 def with_decoded_files(argv: Iterable[str]) -> list[str]:

@@ -17,7 +17,6 @@ from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run
-from ptq4vm.phases.recording.summary import FitSummary
 from ptq4vm.pipeline.auto_bits import choose_layer_bits
 from ptq4vm.pipeline.export import require_target_runtime
 from ptq4vm.pipeline.row_loader import RowLoader
@@ -38,16 +37,6 @@ _SENSITIVITY = "sensitivity.json"
 
 class FolderTaken(PTQ4VMError):
     """The folder has another run, or another process works in it."""
-
-
-class _NoSummary(FitSummary):
-    """Replaces the summary of a row's fit, whose advice is for `fit`. The run has its own."""
-
-    def teardown(self, *_: Any, **__: Any) -> None:
-        pass
-
-    def on_exception(self, *_: Any) -> None:
-        pass
 
 
 class RecipeFits:
@@ -188,8 +177,7 @@ def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path) -> Path:
     print_notes([f"row         {row}"])
     trainer.ckpt_path = resumed
     name_wandb_run(trainer.loggers, f"{folder.name}/{row}", folder.name, type(cli.model).__name__)
-    callbacks = trainer.callbacks  # type: ignore[attr-defined]
-    callbacks[:] = [_NoSummary() if isinstance(each, FitSummary) else each for each in callbacks]
+    cli.record.prints_summary = False  # its advice is for `fit`, and the run has its own
     run_phase(cli)
     return cli.model.output  # type: ignore[no-any-return]
 

@@ -1,8 +1,16 @@
-command: quantize --data builtin --recipe w4a8 --data.height 144 --data.width 256 --data.enlarge 2 --data.seq_length 2
+command: fit --config fit/biq_w4a8.yaml --data.height 144 --data.width 256 --data.enlarge 2 --data.seq_length 2
 rvm_mobilenetv3:
-  bits:
-  - W4A8
-  target: openvino
+  model:
+    scale_inputs: true
+    rounding: solved
+    drop_prob: 0.0
+    rounding_lr: 0.015
+  qconfig:
+    bits: W4A8
+    weight_grid: affine
+    weight_range: safe
+    depthwise_granularity: per_channel
+    small_layers: 0.12
   data:
     num_sequences: 192
     seq_length: 2
@@ -10,22 +18,12 @@ rvm_mobilenetv3:
     width: 256
     enlarge: 2.0
     settle: 3
+    steps_per_epoch: 4
     eval_frames: 8
     colored_light: 0.3
-  row biq:
-    scale_inputs: true
-    rounding: solved
-    drop_prob: 0.0
-    rounding_lr: 0.015
-    steps: 4
-    batch_size: 1
-    qconfig:
-      bits: W4A8
-      weight_grid: affine
-      weight_range: safe
-      depthwise_granularity: per_channel
-      small_layers: 0.12
+    val_clips: 3
     global_batch_size: 2
+  epochs: one for each block
 stateless:
   data.settle: 1
 own_size:

@@ -7,9 +7,9 @@ rvm_mobilenetv3:
     rounding_lr: 0.015
   qconfig:
     bits: W4A8
-    placement: full
     weight_grid: affine
     weight_range: safe
+    depthwise_granularity: per_channel
     small_layers: 0.12
   data:
     num_sequences: 192

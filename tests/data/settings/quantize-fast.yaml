@@ -1,24 +1,31 @@
-command: quantize --data builtin --config quantize/fast.yaml
-rvm_mobilenetv3:
-  bits:
-  - W8A8
-  target: openvino
+slim:
+  model:
+    crop: 32
+    lead_in: 12
+  qconfig: null
   data:
     num_sequences: 96
     seq_length: 3
     settle: 6
+    batch_size: 8
+    steps_per_epoch: 100
     eval_frames: 8
-  slim:
-    crop: 32
-    lead_in: 12
-    steps: 1000
-  row biq:
+    val_clips: 3
+  epochs: 10
+biq:
+  model:
     scale_inputs: true
     rounding: solved
     drop_prob: 0.0
-    steps: 4
-    batch_size: 1
-    qconfig:
-      weight_range: safe
-      depthwise_granularity: per_channel
+  qconfig:
+    weight_range: safe
+    depthwise_granularity: per_channel
+  data:
+    num_sequences: 96
+    seq_length: 3
+    settle: 6
+    steps_per_epoch: 4
+    eval_frames: 8
+    val_clips: 3
     global_batch_size: 2
+  epochs: one for each block

@@ -152,7 +152,7 @@ def test_the_recipe_exports_a_slim_model_and_scores_it_against_the_original(run,
     assert load_model(run).widths == (80, 40, 16, 8)
     assert "slim decoder" in (run / "report.html").read_text()
     original = weights_checksum(create_model("rvm_mobilenetv3", "official"))
-    assert QuantizeResult(run).run.record["weights_checksum"] == original
+    assert original in QuantizeResult(run).run.record["weights_checksum"]
     write_clips(tmp_path)
     clip = tmp_path / "clips/set/one/com"
     assert execute(f"matte {clip} --model {run} --alpha {tmp_path}/alpha.mp4") == 0

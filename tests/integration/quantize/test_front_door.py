@@ -42,9 +42,7 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     data = {"num_sequences": 2, "seq_length": 2, "height": 64, "width": 96, "eval_frames": 3,
             "enlarge": 1}  # fmt: skip
     weights = tiny.save_weights(tmp_path / "tiny.safetensors")
-    line = (
-        f"quantize tiny --model.weights {weights} --data {clips} --recipe w4a8 "
-    )
+    line = f"quantize tiny --model.weights {weights} --data {clips} --recipe w4a8 "
     line += f"--output {run} --size 64x96 --data.steps_per_epoch 1 --trainer.accelerator cpu"
     assert execute(line, *flags("data.", **data)) == 0
     output = capsys.readouterr().out
