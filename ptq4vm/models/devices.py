@@ -64,11 +64,6 @@ def require_usable_gpu(number: int = 0) -> None:
         )
 
 
-def usable_gpus() -> list[int]:
-    """Return the indices of the GPUs that PyTorch can use."""
-    return [number for number in range(torch.cuda.device_count()) if not find_gpu_problem(number)]
-
-
 def find_gpu_problem(number: int = 0) -> str | None:
     """Return why PyTorch can't use the GPU with this index, and how to fix it.
 

@@ -103,9 +103,8 @@ def read_loader(
     is_fraction = isinstance(trainer.limit_train_batches, float)
     batches = len(trainer.train_dataloader) if is_fraction else len(sizes)  # type: ignore[arg-type]
     batch_size = max(sizes)
-    indices = (
-        torch.arange(len(clips)) * distributed.world_size()
-    )  # as if dealt to the ranks in turn
+    # The indices count the clips of all ranks, which take turns.
+    indices = torch.arange(len(clips)) * distributed.world_size()
     sampler = ShuffledPasses(range(len(clips)), batches * batch_size, seed)
     sampler.skip_to(*resume_position, batch_size)
     # Lightning has no public way to replace the loader of a running fit.

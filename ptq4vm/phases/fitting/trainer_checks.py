@@ -39,12 +39,6 @@ def check_options(options: Mapping[str, Any]) -> None:
     _use_tasks_of_srun(_has_several_devices(options))
 
 
-def usable_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Call :func:`check_options`."""
-    check_options(options)
-    return dict(options)
-
-
 def _has_several_devices(options: Mapping[str, Any]) -> bool:
     """Return whether a Trainer's options ask for several devices of this machine."""
     devices = str(options.get("devices") or 1)
