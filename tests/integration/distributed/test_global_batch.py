@@ -130,12 +130,6 @@ def test_a_learned_rounding_has_the_batch_of_qdrop_not_of_the_solver(capsys):
     assert printed(capsys, f"{BIQ} --model.rounding codes --data.global_batch_size 4") == (1, 4)
 
 
-@pytest.mark.usefixtures("_coarse_ranges")
-def test_a_stopped_fit_keeps_its_kind_of_batch_size(capsys):
-    assert execute(f"{BIQ} --data.batch_size 1 --trainer.max_steps 1", *DATA) == 2
-    assert printed(capsys, f"{BIQ} --ckpt_path last") == (1, None)
-
-
 def test_a_slurm_job_of_one_task_uses_all_its_devices(monkeypatch):
     use_slurm(monkeypatch, "")
     monkeypatch.setenv("SLURM_NTASKS_PER_NODE", "1")

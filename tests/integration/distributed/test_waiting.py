@@ -13,8 +13,8 @@ import torch
 from forked import Forked, program, ranks
 from jobs import SMALL, flags, program_without_report
 
+from ptq4vm.data import prepared
 from ptq4vm.fit import command
-from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.gradients import average_step_, open_cpu_group
 from ptq4vm.utils import distributed
 
@@ -30,8 +30,8 @@ def run(tmp_path, *call):
 
 
 def fit_with_slow_data(*args):
-    check = PTQPhase.check
-    PTQPhase.check = lambda *arguments: time.sleep(12) or check(*arguments)
+    draw = prepared.draw_from_all
+    prepared.draw_from_all = lambda *arguments: time.sleep(12) or draw(*arguments)
     command._try_export = lambda _: None
     return program(*args)
 

@@ -177,7 +177,8 @@ def test_all_ways_to_fit_give_the_same_tensors(bits, cache, monkeypatch):
 def test_a_stock_cli_loads_each_file(file, data, official_weights):
     options = [] if file.stem == "slim" else flags("model.", **TINY)
     if file.stem.startswith("gac"):
-        L.Trainer(**QUIET, default_root_dir="runs/qdrop_w4a4").fit(make_biq(), data)
+        start = "runs/biq_w8a8" if file.stem == "gac_w8a8" else "runs/qdrop_w4a4"
+        L.Trainer(**QUIET, default_root_dir=start).fit(make_biq(), data)
         options = []
     cli = stock_cli(f"--config={file}", *options, "--trainer.accelerator=cpu")
     stated = yaml.safe_load(file.read_text())
