@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as L
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from ptq4vm.model_files import newest_first, record_of
 from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
@@ -44,8 +44,13 @@ class LastCheckpoint(ModelCheckpoint):
         if self.best_model_path or not hasattr(phase, "fingerprint"):
             return super()._find_last_checkpoints(trainer)
         settings = phase.fingerprint(None, None, "test") | {"seed": fit_seed(phase.matting_data)}
+        # With this callback, Lightning asks for "last" in every fit, also in a new one.
+        savers = trainer.checkpoint_callbacks
+        is_implicit = any(isinstance(saver, OnExceptionCheckpoint) for saver in savers)
         for path in newest_first(Path(trainer.default_root_dir).rglob(f"checkpoints/{_LAST}")):
             record = record_of(path)
+            if is_implicit and record.get("finished"):
+                continue
             stored = {**record, **record.get("settings", {}).get("fit", {})}
             if all(stored.get(name) == value for name, value in settings.items()):
                 return {str(path)}

@@ -33,7 +33,6 @@ from ptq4vm.phases.recording.last_checkpoint import direct_checkpoints_
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.recording.scoring import describe_scoring, score_fit
 from ptq4vm.phases.recording.summary import (
-    FitSummary,
     advise_resuming,
     print_coverage,
     print_summary,
@@ -82,7 +81,7 @@ _CUSTOM_LOADER_SETTINGS = {
 """Placeholder data settings for a custom DataLoader, whose real settings are unknown."""
 
 
-class FitRecord(ReportingCallback, FitSummary):
+class FitRecord(ReportingCallback):
     """Writes the record of a fit, and prints its summary. A phase adds one if there is none.
 
     ``run.json`` records versions, code and every setting that affects the model or its score. Its

@@ -19,10 +19,6 @@ from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.terminal import format_command, plain_console
 
 
-class FitSummary(L.Callback):
-    """Base class of the callback that prints the summary."""
-
-
 def print_summary(
     trainer: L.Trainer, phase: Any, folder: Path, scores: FitScores | None, in_python: bool
 ) -> None:

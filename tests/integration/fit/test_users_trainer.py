@@ -8,7 +8,12 @@ import pytest
 import tiny
 import torch
 from jobs import end_wandb, make_data
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, RichProgressBar
+from lightning.pytorch.callbacks import (
+    LambdaCallback,
+    ModelCheckpoint,
+    OnExceptionCheckpoint,
+    RichProgressBar,
+)
 from lightning.pytorch.loggers import CSVLogger, WandbLogger
 from wandb_runs import read_history
 
@@ -83,6 +88,13 @@ def test_last_finds_the_stopped_fit_with_the_same_settings(data, place):
     trainer = make_trainer(**options())
     trainer.fit(make_biq(), data, ckpt_path="last")
     assert Path(trainer.ckpt_path).samefile(stopped)
+
+
+def test_a_new_fit_with_on_exception_checkpoint_does_not_load_a_finished_one(data):
+    make_trainer().fit(make_biq(), data)
+    trainer = make_trainer(callbacks=[OnExceptionCheckpoint("errors")])
+    with pytest.warns(UserWarning, match="no last checkpoint"):
+        trainer.fit(make_biq(), data)
 
 
 def test_a_url_is_refused_before_anything_is_written(data):
