@@ -113,6 +113,8 @@ class FitRecord(ReportingCallback):
         """Returns what the user must add to resume from a checkpoint."""
         self.in_python = True
         """False in a command, whose network every other command can open too."""
+        self.prints_summary = True
+        """False for a row of `quantize`, whose run has its own summary and resumes by itself."""
         self._claimed: Path | None = None
 
     def results(self) -> dict[str, Any]:
@@ -178,19 +180,21 @@ class FitRecord(ReportingCallback):
         for logger in trainer.loggers if coverage else ():
             logger.log_hyperparams(coverage_values(coverage))
             logger.save()
-        print_coverage(coverage, stage)
+        if self.prints_summary:
+            print_coverage(coverage, stage)
         if is_recorded:
             if self.scores is not None:
                 _log_scores(pl_module, trainer, self.scores)
                 _write_scores(folder, pl_module, trainer, self.scores, coverage)
             _record_end(folder, pl_module, self.scores)
-            print_summary(trainer, pl_module, folder, self.scores, self.in_python)
+            if self.prints_summary:
+                print_summary(trainer, pl_module, folder, self.scores, self.in_python)
         elif stage == "fit":
             plain_console().print("fast_dev_run finished, nothing was written")
 
     def on_exception(self, trainer: L.Trainer, pl_module: Any, exception: BaseException) -> None:
         """Say how to resume an interrupted fit."""
-        if pl_module.is_fitting and trainer.is_global_zero:
+        if self.prints_summary and pl_module.is_fitting and trainer.is_global_zero:
             advise_resuming(trainer, exception, self.resume_option)
 
 
