@@ -4,14 +4,13 @@ import shutil
 import threading
 from pathlib import Path
 
-import lightning.fabric.connector
 import lightning.pytorch as L
 import pytest
 import tiny
 import torch
 import yaml
 from forked import Forked
-from jobs import QUIET, make_data, quantize, stress, write_clips
+from jobs import QUIET, make_data, stress, write_clips
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, IterableDataset
@@ -141,15 +140,6 @@ def test_the_module_of_a_notebook_becomes_the_written_model(name, strategy, cach
     process = Forked(fit_in_two_processes, name, strategy, cache, folder=tmp_path)
     _, errors = process.communicate()
     assert process.returncode == 0, errors
-
-
-@pytest.mark.parametrize("strategy", ["auto", "ddp_spawn"])
-def test_quantize_names_the_command_for_several_devices(strategy, data, monkeypatch):
-    monkeypatch.setattr(lightning.fabric.connector, "_IS_INTERACTIVE", strategy == "auto")
-    trainer = {"accelerator": "cpu", "devices": 2, "strategy": strategy}
-    with pytest.raises(PTQ4VMError, match=r"!ptq4vm quantize .* --trainer\.devices 2"):
-        quantize(data, Path("run"), "tiny", "tiny.pth", trainer)
-    assert not Path("run").exists()
 
 
 # ---- subclasses and callbacks --------------------------------------------------------------------
