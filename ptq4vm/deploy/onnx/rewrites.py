@@ -32,7 +32,7 @@ def as_written(network: MattingModel, target: str) -> MattingModel:
         return network
     written = copy.deepcopy(network).cpu()
     ranges = measured_ranges(written) if adds_grids else {}  # before layers get other names
-    if target != "executorch":  # only there do integer linear layers need output grids
+    if target == "litert":  # which gets linear layers in float
         ranges = {layer: ranges[layer] for layer in ranges if isinstance(layer, QuantizedConv2d)}
     if has_fast_tail:
         rewrite_tail_(written, target)

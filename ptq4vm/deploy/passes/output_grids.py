@@ -15,7 +15,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.readers import sole_readers
 from ptq4vm.models.base import MattingModel
-from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer, QuantSpec
+from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec
 
 _HEADROOM = 1.25
 """Factor on the measured ranges, for scenes that calibration hasn't seen."""
@@ -81,8 +81,8 @@ def add_output_grids_(network: MattingModel, ranges: Mapping[QuantizedLayer, Ten
             layer.output_scale = layer.for_outputs(steps)
             layer.output_quantizer = _fixed_grid(torch.ones(1), zero_point)
     for name, layer in layers.items():
-        runs_in_float = isinstance(layer, QuantizedConv2d) and layer.output_quantizer is None
-        if runs_in_float and layer.input_quantizer is not None:  # which would only add error
+        # It runs in float anyway, so rounding its input would only add error.
+        if layer.output_quantizer is None and layer.input_quantizer is not None:
             network.set_submodule(name, layer.to_float().requires_grad_(False))
     network.qconfig = replace(network.qconfig, placement="full", depthwise_granularity="per_tensor")
 
