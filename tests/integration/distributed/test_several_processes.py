@@ -89,7 +89,8 @@ def test_quantize_with_two_rows_and_uneven_shards_and_again(folder, tmp_path):
     fits = read_finished_run(tmp_path / "runs/two").fits
     assert [fit.settings["fit"]["processes"] for fit in fits.values()] == [2, 2]
     gac = fits["W8A8", "gac"]
-    alone = ["--trainer.devices=1", f"--trainer.default_root_dir={tmp_path}/alone"]
+    alone = flags("trainer.", devices=1, default_root_dir=tmp_path / "alone", logger="CSVLogger")
+    alone.append(f"--trainer.logger.save_dir={tmp_path}/alone")
     assert execute("test --config", gac.folder / "config.yaml", *alone) == 0
     (table,) = tmp_path.glob("alone/*/*/metrics.csv")
     (scores,) = csv.DictReader(table.read_text().splitlines())

@@ -168,7 +168,9 @@ def test_a_checkpoint_after_an_exception_is_whole(name, failures, cache, monkeyp
     for number in Random(0).sample(range(calls.count // 10, calls.count), failures):
         calls.count, calls.number = 0, number
         saving = {"enable_checkpointing": True, "callbacks": [OnExceptionCheckpoint(".")]}
-        Path("on_exception.ckpt").unlink(missing_ok=True)  # which Lightning would resume from
+        # With this callback, Lightning would resume from any earlier checkpoint.
+        saving["default_root_dir"] = f"failure{number}"
+        Path("on_exception.ckpt").unlink(missing_ok=True)
         with pytest.raises(MemoryError):
             fit(make(), cache, **saving, **options)
         calls.number = None
