@@ -1,5 +1,6 @@
 """The LightningCLI that creates a phase, its datamodule and its trainer from a configuration."""
 
+import warnings
 from argparse import SUPPRESS
 from collections.abc import Sequence
 from contextlib import suppress
@@ -141,10 +142,7 @@ class PhaseCLI(LightningCLI):
         scored = None if is_fit else resumed or self.result
         print_notes(choose_models_(settings, self.network, stopped, given_seed(given), scored))
         if printing:
-            # Without the weights, the settings that the phase chooses stay `auto`.
-            with suppress(PTQ4VMError, ValueError), cached_only():
-                created = parser.instantiate(Namespace(model=settings.model, data=settings.data))
-                write_choices_(settings, created.model, created.data)
+            _write_choices_offline_(parser, settings)
             parser.parse_args(printing, settings, defaults=False)
 
     def _find_checkpoint(self, given: Namespace) -> str | None:
@@ -203,3 +201,12 @@ class PhaseCLI(LightningCLI):
         callbacks.insert(0, LoadedFit(trainer, settings.seed_everything, self.options))
         self.record = add_recording_(trainer)
         self.record.facts = {"options": self.options}
+
+
+def _write_choices_offline_(parser: LightningArgumentParser, settings: Namespace) -> None:
+    """Let the phase choose the unset settings. Without its weights, they stay ``auto``."""
+    # jsonargparse warns that it keeps the base class's `qconfig`, which is empty.
+    quiet = warnings.catch_warnings(action="ignore", category=DeprecationWarning)
+    with suppress(PTQ4VMError, ValueError), cached_only(), quiet:
+        created = parser.instantiate(Namespace(model=settings.model, data=settings.data))
+        write_choices_(settings, created.model, created.data)

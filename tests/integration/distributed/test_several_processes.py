@@ -98,7 +98,7 @@ def test_quantize_with_two_rows_and_uneven_shards_and_again(folder, tmp_path):
 
     assert run().count("was finished before") == 2
     other = "--model.scale_lr=0.02"
-    assert "another run (scale_lr" in run(other, "--output=runs/two", status=2)
+    assert "scale_lr: 0.001 there" in run(other, "--output=runs/two", status=2)
     run(other)
     assert sorted(path.name for path in (tmp_path / "runs").iterdir()) == ["two", "two_2"]
 

@@ -180,7 +180,8 @@ def test_a_lightning_checkpoint_is_a_model(folder, options):
 
 @pytest.mark.parametrize("options", [{}, {"weight_lr": 0.01, "average": 0.5}])
 def test_a_checkpoint_of_global_calibration_is_a_model(folder, options):
-    assert gac("--trainer.max_epochs=1", *flags("model.", **options)) == 0
+    options = flags("model.", **options, keep_better_start=False)
+    assert gac("--trainer.max_epochs=1", *options) == 0
     (checkpoint,) = Path("gac").rglob("*.ckpt")
     (quantized,) = Path("gac").rglob("quantized.safetensors")
     assert same(load_model(checkpoint), load_model(quantized))
@@ -200,7 +201,7 @@ def test_a_finished_fit_is_trained_longer(folder, capsys):
     capsys.readouterr()
     assert gac(*longer) == 0
     output = " ".join(capsys.readouterr().out.split())
-    assert f"{checkpoint}: epoch 1" in output
+    assert f"{checkpoint}, after step 2: epoch 2" in output
     (last,) = Path("gac/lightning_logs/version_1").rglob("*.ckpt")
     assert torch.load(last, weights_only=True)["epoch"] == 2
     capsys.readouterr()

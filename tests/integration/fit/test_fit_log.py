@@ -10,6 +10,7 @@ from jobs import NEAREST, QUIET, SMALL, execute, flags, make_data
 from lightning.pytorch.callbacks import RichProgressBar
 
 from ptq4vm.phases import BlockReconstructionModule
+from ptq4vm.phases.fitting.progress import FitProgressBar
 from ptq4vm.utils import progress
 
 pytestmark = [
@@ -33,7 +34,7 @@ def fit(data, folder, **options):
 
 def test_lines_name_the_block_and_a_quiet_fit_has_none(cache, tmp_path, capsys):
     data = make_data(cache, steps_per_epoch=2)
-    phase = fit(data, tmp_path, enable_progress_bar=True)
+    phase = fit(data, tmp_path, enable_progress_bar=True, callbacks=[FitProgressBar()])
     log = capsys.readouterr().out
     assert "calibration sequences: " in log
     for number, block in enumerate(phase.blocks, 1):

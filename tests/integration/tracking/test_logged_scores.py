@@ -63,7 +63,8 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     scalars = events.Tags()["scalars"]
     assert set(scalars) >= SCORES
     groups = [tag.split("/")[0] for tag in events.Tags()["images"]]
-    assert groups == ["calibration", "val", "val", "result", "result"]
+    assert groups[:3] == ["calibration", "val", "val"]
+    assert groups[3:] in (["result", "result"], ["last", "last"])  # "last" if GAC keeps its start
     terms = ("teacher", "fgr", "state", "feature", "flow")
     values = [events.Scalars(f"gac/{name}") for name in ("loss", *terms)]
     for loss, *parts in zip(*values, strict=True):

@@ -94,7 +94,7 @@ def test_a_trial_of_a_fit_reports_its_score_to_the_sweep(runs):
 
 def test_gac_starts_from_the_model_of_its_own_trial(runs):
     changes = SHORT | {f"biq.{name}": value for name, value in TINY.items()}
-    changes["gac.trainer.max_epochs"] = 1
+    changes |= {"gac.trainer.max_epochs": 1, "gac.model.keep_better_start": False}
     biq, gac = commands_of("biq_gac", changes)
     assert "--model.drop_prob=0.5" in set(biq) - set(gac)
     assert "--model.lr=0.003" in set(gac) - set(biq)

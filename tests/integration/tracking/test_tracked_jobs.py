@@ -14,8 +14,8 @@ from lightning.pytorch.loggers import WandbLogger
 from ptq4vm.fit.resume import remove_requeued
 from ptq4vm.phases import GACModule
 from ptq4vm.phases.loggers import continue_wandb_run
+from ptq4vm.reporting import read_run
 from ptq4vm.reporting.repetitions import group_by_settings
-from ptq4vm.reporting.run_index import read_finished_run
 
 ROOT = Path(__file__).parents[3]
 pytestmark = [
@@ -35,13 +35,11 @@ def go(tmp_path, monkeypatch, cache):
 
 
 def count_groups(pattern):
-    return len(
-        group_by_settings([read_finished_run(path) for path in sorted(Path().glob(pattern))])
-    )
+    return len(group_by_settings([read_run(path) for path in sorted(Path().glob(pattern))]))
 
 
 def pretend_two_processes(run):
-    (path,) = Path(run).glob("*/*/*/*/run.json")
+    path = Path(run, "run.json")
     record = json.loads(path.read_text())
     record["settings"]["fit"]["processes"] = 2
     path.write_text(json.dumps(record))
@@ -58,20 +56,20 @@ def test_seeds_with_their_own_starts_are_averaged_and_other_starts_are_not(go):
     assert count_groups("runs/gac_ofa_w4a4/*/version_*") == 2
 
 
-def test_runs_with_other_numbers_of_processes_are_not_averaged(go):
+def test_fits_with_other_numbers_of_processes_are_not_averaged(go):
     for seed in (0, 1):
-        go(f"quantize --recipe nearest --data builtin --data.seed {seed} --output run_{seed}")
-    assert count_groups("run_*") == 1
-    pretend_two_processes("run_1")
-    assert count_groups("run_*") == 2
+        go(f"fit --config {NEAREST} --seed_everything {seed}")
+    assert count_groups("runs/nearest/*/version_*") == 1
+    pretend_two_processes("runs/nearest/lightning_logs/version_1")
+    assert count_groups("runs/nearest/*/version_*") == 2
 
 
 def test_a_finished_job_leaves_no_checkpoint_for_the_next_job_of_slurm(tmp_path):
     for name in ("hpc_ckpt_1.ckpt", "hpc_ckpt_2.ckpt", "last.ckpt"):
         (tmp_path / name).touch()
-    remove_requeued(tmp_path, str(tmp_path / "last.ckpt"), {})
+    remove_requeued(tmp_path, {}, tmp_path / "last.ckpt")
     assert len(list(tmp_path.iterdir())) == 3
-    remove_requeued(tmp_path, str(tmp_path / "hpc_ckpt_2.ckpt"), {})
+    remove_requeued(tmp_path, {}, tmp_path / "hpc_ckpt_2.ckpt")
     assert [path.name for path in tmp_path.iterdir()] == ["last.ckpt"]
 
 
