@@ -1,5 +1,7 @@
 """The published GAC against a plain implementation of its formulas."""
 
+from pathlib import Path
+
 import pytest
 import tiny
 import torch
@@ -11,8 +13,9 @@ from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models import create_model
 from ptq4vm.phases import GACModule
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
-from ptq4vm.settings.published import METHODS
+from ptq4vm.utils.yaml_files import read_yaml
 
+PUBLISHED = Path(__file__).parents[4] / "lightning_configs" / "published" / "gac.yaml"
 LAYERS = ("encoder.0", "gate.0", "candidate.0", "head")
 
 
@@ -25,7 +28,7 @@ def published_gac(teacher, path, bits="W4A4", size=(6, 7)):
         layer.fix_()
     fold_learned_(network)
     save_quantized(network, qconfig, path, {})
-    return GACModule(path, teacher, **vars(METHODS["gac_ofa"]))
+    return GACModule(path, teacher, **read_yaml(PUBLISHED)["model"]["init_args"])
 
 
 @pytest.fixture
