@@ -100,7 +100,7 @@ class HalfSizeOutput(nn.Module):
         self.color_gain = nn.Buffer(1 / first.input_scale[-3:])
         if target == "openvino":
             second.read_from_(second.input_quantizer)
-            self.pack = nn.Sequential(self.grid, pack)
+            self.pack: nn.Module = nn.Sequential(self.grid, pack)
         else:  # the others need a grid right before each layer, and pack floats faster
             second.input_quantizer, second.scales_input = output_grid, False
             self.pack = pack.to_float()

@@ -99,7 +99,7 @@ def _can_write_for(layer: QuantizedLayer, reader: QuantizedLayer) -> bool:
 def write_for_(layer: QuantizedLayer, reader: Any) -> None:
     """Move the reader's shift, scale and grid into the layer, so that nothing is rounded twice."""
     if reader.shifts_input:
-        layer.bias -= reader.input_shift.flatten()
+        layer.bias.sub_(reader.input_shift.flatten())
     if reader.scales_input:
         layer.scale_output_(1 / reader.input_scale.flatten())
     grid = reader.input_quantizer

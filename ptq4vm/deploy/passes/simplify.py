@@ -78,7 +78,7 @@ def set_nodes(model: onnx.ModelProto, nodes: list[NodeProto]) -> None:
 
 def replace_nodes(model: onnx.ModelProto, replacements: Mapping[str, list[NodeProto]]) -> None:
     """Replace nodes, which are given by their first output."""
-    nodes = []
+    nodes: list[NodeProto] = []
     for node in model.graph.node:
         nodes += replacements.get(node.output[0], [node])
     set_nodes(model, nodes)
