@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 import tiny
 import torch
-import yaml
 from forked import Forked, program, ranks
 from jobs import execute, flags, write_clips
 from pretend_device import pretend_gpus
@@ -21,6 +20,7 @@ from ptq4vm import VideoMattingDataModule, load_model
 from ptq4vm.fit import phase_cli
 from ptq4vm.models import create_model
 from ptq4vm.reporting import read_run
+from ptq4vm.reporting.run_index import read_finished_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -67,39 +67,20 @@ def curve(name, key):
 @pytest.mark.usefixtures("_no_report")
 @pytest.mark.parametrize("bits", ["w8a8", "w4a8", "w4a4"])
 def test_a_full_fit_gives_the_model_and_the_scores_of_its_recipe(bits):
-    assert execute(f"quantize tiny --weights tiny.pth --recipe {bits} --block_steps 8", *DATA) == 0
+    assert execute(f"quantize --recipe {bits} {TINY} --data.steps_per_epoch 8", *DATA) == 0
     short = f"{TINY} --data.steps_per_epoch 8 --trainer.check_val_every_n_epoch 1"
     name = f"biq_{bits}"
     assert execute(f"fit --config fit/{name}.yaml --config {name}.yaml {short}", *DATA) == 0
-    files = folder_of(name) / "quantized.safetensors", f"runs/{bits}/{bits}/biq.safetensors"
+    files = folder_of(name) / "quantized.safetensors", f"runs/{bits}/{bits}/quantized.safetensors"
     torch.testing.assert_close(*map(load_file, files), rtol=0, atol=0)
-    of_fit, of_run = read_run(folder_of(name)).rows[1], read_run(f"runs/{bits}").rows[1]
+    of_fit, of_run = (
+        read_run(folder_of(name)).rows[1],
+        read_finished_run(Path("runs", bits)).rows[1],
+    )
     assert of_fit.noise_ratio == pytest.approx(of_run.noise_ratio)
     assert of_fit.metrics == pytest.approx(of_run.metrics)
     for key in ("val/mad_to_float", "val/dtssd_to_float", "val/mad"):
         assert len(set(curve(name, key))) == 3
-
-
-@pytest.mark.parametrize("name", ["biq_w8a8", "biq_w4a8", "biq_w4a4"])
-def test_a_full_fit_has_the_settings_of_its_recipe(name):
-    records = Path(__file__).parents[2] / "data" / "settings"  # see test_settings_record.py
-    full, recipe = (
-        yaml.safe_load((records / f"{record}.yaml").read_text())
-        for record in (f"fit-{name}", f"quantize-{name[4:]}")
-    )
-    for network in ("stateless", "own_size"):
-        for of_row, of_data in (("steps", "steps_per_epoch"), ("global_batch_size",) * 2):
-            value = recipe[network].pop(f"row biq.{of_row}", None)
-            assert full[network].pop(f"data.{of_data}", None) == value
-        assert full[network] == recipe[network]
-    full, recipe = full["rvm_mobilenetv3"], recipe["rvm_mobilenetv3"]
-    del full["data"]["val_clips"]
-    row = full["model"] | {"batch_size": full["data"].pop("batch_size", 1)}
-    if "global_batch_size" in full["data"]:
-        row["global_batch_size"] = full["data"].pop("global_batch_size")
-    row |= {"steps": full["data"].pop("steps_per_epoch"), "qconfig": full["qconfig"]}
-    assert row == recipe["row biq"]
-    assert full["data"] == recipe["data"]
 
 
 def test_the_full_fits_validate_and_score_on_a_pretended_gpu():

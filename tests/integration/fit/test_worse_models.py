@@ -10,7 +10,7 @@ import lightning.pytorch as L
 import numpy as np
 import pytest
 import tiny
-from jobs import ROWS, execute, flags, make_data, quantize
+from jobs import execute, flags, make_data
 
 from ptq4vm import load_model
 from ptq4vm.data import Auto
@@ -98,17 +98,6 @@ def test_a_script_gets_the_start_even_on_one_clip(fits, tmp_path, capsys, keep_b
     assert (checksum(gac.output) == checksum(fits / START)) == keep_better_start
     assert ("the model is the start" in capsys.readouterr().out) == keep_better_start
     assert weights_checksum(gac.network) == checksum(gac.output) == checksum(tmp_path)
-
-
-@pytest.mark.usefixtures("_no_report", "_coarse_ranges")
-def test_a_run_ends_with_the_start_of_a_worse_row_on_few_clips(fits, tmp_path):
-    gac = {**ROWS["gac"], "options": {**ROWS["gac"]["options"], "model.lr": 1.0}}
-    options = {f"data.{name}": value for name, value in SIZES.items()}
-    options |= {"data.eval_clips": 4, "data.cache_dir": fits / "cache"}
-    rows, weights = {**ROWS, "gac": gac}, fits / "tiny.pth"
-    result = quantize(fits / "data", tmp_path / "run", "tiny", weights, rows, options)
-    assert checksum(result.folder) == checksum(result.run.fits["W8A8", "biq"].folder)
-    assert "the model is the start" in str(result)
 
 
 def test_a_folder_of_an_old_fit_gives_its_better_start(fits, moved):

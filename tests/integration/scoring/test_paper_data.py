@@ -1,4 +1,4 @@
-"""`paper/` and `published/` on the data sets as they unpack, and what their scores cover."""
+"""`published/` on the data sets as they unpack, and what their scores cover."""
 
 import csv
 from pathlib import Path
@@ -22,27 +22,24 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
     pytest.mark.usefixtures("_no_report"),
 ]
-PAPER = "quantize --config paper/qdrop.yaml --network downsampling --weights tiny.pth"
-PAPER += " --bits [W4A4] --scale 1/20000 --export false --output paper --data.root data"
 GAC = "fit --config fit/gac_ofa_w4a4.yaml --config published/gac.yaml --trainer.max_epochs 1"
 
 
 @pytest.mark.parametrize("test_set", ["evaluation/videomatte_512x288", "videomatte_512x288"])
-def test_both_calibrate_on_the_same_data_and_score_all_frames(test_set):
+def test_both_phases_calibrate_on_the_same_data_and_score_all_frames(test_set):
     write_training_data()
     write_test_set(f"data/{test_set}", frames=10)
-    assert execute(PAPER, *SMALL) == 0
-    expected = read("paper/settings.json")["content"]["calibration"]
+    contents = []
     for line, root in ((PUBLISHED, "qdrop_w4a4"), (GAC, "gac_ofa_w4a4")):
         logger = f"--config logger/csv.yaml --trainer.logger.save_dir runs/{root}"
         assert execute(f"{line} --data.root data {logger}", *SMALL) == 0
         (record,) = Path("runs", root).rglob("run.json")
-        assert read(record)["settings"]["content"]["calibration"] == expected
+        contents.append(read(record)["settings"]["content"]["calibration"])
         meta = results_of(record.parent)["meta"]
-        assert meta["scored"] == results_of("paper")["meta"]["scored"]
         assert (meta["scored"]["frames"], meta["validated"]["frames"]) == (20, 16)
         logged = record.with_name("hparams.yaml").read_text(encoding="utf-8")
         assert "videomatte_512x288: 2 clips, 20 frames" in logged
+    assert contents[0] == contents[1]
 
 
 def test_our_fits_say_that_they_score_eight_frames(capsys):
