@@ -1,4 +1,4 @@
-# the table of arXiv 2506.10840, with the published settings and lengths; for a GPU
+# the table of arXiv 2506.10840, with the published settings; for a GPU
 rows:
   brecq:
     config: [fit/brecq_w4a4.yaml, published/biq.yaml]

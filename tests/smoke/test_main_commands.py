@@ -50,7 +50,8 @@ def test_block_reconstruction_has_the_quantizers_of_its_file(data, capsys):
 def test_global_calibration_continues_with_the_same_float_model(start, data, capsys):
     first = fit(start, data)
     score = capsys.readouterr().out.partition("MAD to float")[2].splitlines()[0].strip()
-    second = fit("gac_ofa_w4a4", data, f"--model.checkpoint=runs/{start}", "--trainer.max_epochs=1")
+    options = flags("model.", checkpoint=f"runs/{start}", keep_better_start=False)
+    second = fit("gac_ofa_w4a4", data, *options, "--trainer.max_epochs=1")
     assert f"before this fit  {score}" in capsys.readouterr().out
     origins = [read_header(folder / "quantized.safetensors") for folder in (first, second)]
     assert origins[0]["float_model"] == origins[1]["float_model"]

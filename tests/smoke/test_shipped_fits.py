@@ -124,7 +124,7 @@ def test_the_python_of_the_readme_writes_two_eight_bit_models(monkeypatch):
     for version, phase in enumerate(["block_reconstruction", "gac"]):
         folder = Path(f"lightning_logs/version_{version}")
         assert load_model(folder).qconfig.bits == "W8A8"
-        assert read_header(folder / "quantized.safetensors")["made"]["phase"] == phase
+        assert read_run(folder).record["made"]["phase"] == phase
         for name in ("run.json", "metrics.json", "noise.json", "checkpoints/last.ckpt"):
             assert (folder / name).is_file()
 

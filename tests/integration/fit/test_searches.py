@@ -36,7 +36,7 @@ def test_values_of_numpy_and_hydra_give_the_same_model(cache):
         phase = GACModule(phase.output, window=integer(2), lr=number(2**-8))
         options = QUIET | {"enable_checkpointing": True, "default_root_dir": name}
         L.Trainer(**options, max_epochs=1, callbacks=[FitRecord()]).fit(phase, data)
-        (checkpoint,) = Path(name).rglob("*.ckpt")
+        (checkpoint,) = Path(name).rglob("last.ckpt")
         assert load_model(checkpoint).qconfig.layer_bits == {"gate.0": "W8A8"}
         return weights_checksum(load_model(phase.output))
 
@@ -60,7 +60,7 @@ def test_a_pruned_trial_frees_its_activations(cache):
         gc.enable()
 
 
-@pytest.mark.parametrize(("rate", "is_told"), [(0.01, True), (0.5, False)])
+@pytest.mark.parametrize(("rate", "is_told"), [(0.002, True), (0.5, False)])
 def test_a_fit_says_if_its_steps_have_changed_no_weight(rate, is_told, cache, capsys):
     models = []
     for rounding_lr in (0.0, rate):

@@ -3,7 +3,6 @@
 import csv
 import html
 import json
-import re
 import shutil
 from pathlib import Path
 
@@ -267,4 +266,4 @@ def test_what_is_calibrated_for_a_target_is_what_it_runs(tmp_path, go):
     assert network.target == "onnxruntime"
     options = ExportOptions(target="onnxruntime")
     exported = export(network, 64, 96, tmp_path / "q.onnx", options, tolerance=2e-3)
-    assert int(re.search(r"executes (\d) of 4 layers as int8", exported.storage)[1]) > 1
+    assert "executes 2 of 4 layers as int8" in exported.storage

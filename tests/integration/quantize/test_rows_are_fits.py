@@ -9,7 +9,8 @@ import lightning.pytorch as L
 import pytest
 import torch
 import yaml
-from jobs import QUIET, ROWS, SMALL, quantize, refused, write_recipe
+from forked import Forked
+from jobs import QUIET, ROWS, SMALL, quantize, refused, skip_report, write_recipe
 from safetensors.torch import load_file
 
 from ptq4vm import GACModule, VideoMattingDataModule
@@ -114,6 +115,21 @@ def test_rows_share_their_clips(command, monkeypatch):
     line = "quantize --output run --bits W4A4 --data.steps_per_epoch 1 --recipe"
     assert command(line, write_recipe(Path("rows.yaml"))) == 0
     assert len(folders) == 1
+
+
+def quantize_in_forks():
+    skip_report()
+    options = {"trainer.devices": 2, "trainer.strategy": "ddp_notebook"}
+    for _ in range(2):
+        quantize(VideoMattingDataModule(**SMALL), "run", "tiny", "tiny.pth", ROWS, options)
+
+
+def test_a_notebook_forks_for_each_row():
+    job = Forked(quantize_in_forks, folder=Path.cwd())
+    _, errors = job.communicate()
+    assert job.returncode == 0, errors
+    assert [fit_of(row).settings["fit"]["processes"] for row in ROWS] == [2, 2]
+    assert errors.count("was finished before") == 2
 
 
 def test_a_row_runs_a_phase_next_to_the_recipe_and_is_never_reused(command, capsys, monkeypatch):

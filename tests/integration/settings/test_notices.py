@@ -49,8 +49,8 @@ def told(capsys):
 def test_a_fit_says_only_of_the_users_rounding_lr_that_it_had_no_effect(told):
     assert "no effect" not in told(W8A8, UNSCORED)
     (saved,) = Path("runs").rglob("config.yaml")
-    assert "rounding_lr 0.01 had no effect" in told(W8A8, UNSCORED, "--model.rounding_lr=0.01")
-    assert "rounding_lr 0.01 had no effect" in told(f"fit --config {saved}")  # a shipped value too
+    assert "no effect" not in told(f"fit --config {saved}")
+    assert "rounding_lr 0.002 had no effect" in told(W8A8, UNSCORED, "--model.rounding_lr=0.002")
 
 
 @pytest.mark.parametrize("recipe", ["nearest", "quick"])
