@@ -183,6 +183,6 @@ def require_parity(
         raise ParityError(
             f"The exported alpha differs from the calibrated model's by {change:.2g} on "
             f"average, while camera noise changes it by {by_noise:.2g}. Nothing was written. "
-            "Calibrate on more varied clips, or export for another target."
+            "Calibrate on more varied clips, or accept the difference with a higher --tolerance."
         )
     return parity

@@ -55,12 +55,9 @@ def float_layers(written: MattingModel, target: str) -> tuple[str, ...]:
     needs_output_grids = find_target(target).output_grids
     integer = set()
     for name, layer in quantized_layers(written).items():
-        is_linear = not isinstance(layer, QuantizedConv2d)
-        if layer.input_grid is None or (is_linear and target == "litert"):
-            continue
-        # ONNX Runtime has an integer product with a float result, but no such convolution.
-        may_return_floats = not needs_output_grids or (is_linear and target == "onnxruntime")
-        if may_return_floats or layer.output_quantizer is not None:
+        is_float_linear = target == "litert" and not isinstance(layer, QuantizedConv2d)
+        lacks_grid = layer.input_grid is None or (needs_output_grids and not layer.output_quantizer)
+        if not is_float_linear and not lacks_grid:
             integer.add(name)
     executed = [layer.name for layer in trace(written, example_frame(written))]
     return tuple(name for name in dict.fromkeys(executed) if name not in integer)
