@@ -157,6 +157,14 @@ def test_a_resume_on_other_clips_is_refused(start, name):
     fit(make(), DataLoader(CLIPS.clone(), 2), "saved/step=2.ckpt")
 
 
+def test_a_resume_counts_blocks_from_one_as_the_bar_does(cache):
+    data = make_data(cache, steps_per_epoch=2)
+    fit(make_biq(), data, **each_step())
+    for step, place in ((2, "block 2, batch 1"), (5, "block 3, batch 2"), (6, "training is done")):
+        line = make_biq().check(L.Trainer(**QUIET), data, "fit", f"saved/step={step}.ckpt")
+        assert line.endswith(place)
+
+
 def fit_in_two_processes():
     phase = make_biq()
     checksum = fit(phase, DataLoader(CLIPS), devices=2, strategy="ddp")
