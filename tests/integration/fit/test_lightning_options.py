@@ -126,7 +126,8 @@ def fit(tmp_path_factory, cache):
                 "tiny", weights, qconfig=qconfig, output=output, rounding="adaround"
             )
         else:
-            phase = GACModule(folder / "biq.safetensors", output=output, **PLAIN_GAC)
+            settings = PLAIN_GAC | {"keep_better_start": False}
+            phase = GACModule(folder / "biq.safetensors", output=output, **settings)
             options.setdefault("max_epochs", 2)
         data = make_data(cache, steps_per_epoch=2)
         record = FitRecord(output.with_suffix(""))

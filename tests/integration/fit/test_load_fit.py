@@ -77,7 +77,7 @@ def test_loader_and_command_agree(name, short):
 
 def test_loader_and_command_agree_on_both_phases(short):
     assert_same_as_command(QDROP, short | TINY)
-    assert_same_as_command(GAC, short | {"trainer.max_epochs": 1})
+    assert_same_as_command(GAC, short | {"trainer.max_epochs": 1, "model.keep_better_start": False})
 
 
 @pytest.mark.stress  # only RVM has a slim decoder

@@ -36,7 +36,8 @@ def arguments(command, folder, workers):
         return f"{line} --alpha {folder}/alpha.mp4 --foreground {folder}/frames".split()
     job = {"network": "tiny", "model.weights": root / "tiny.safetensors", "output": folder,
            "bits": "W4A8", "recipe": root / "recipe.yaml", "data": "builtin",
-           "data.steps_per_epoch": 50, "trainer.accelerator": "cpu"}  # fmt: skip
+           "data.steps_per_epoch": 50, "trainer.accelerator": "cpu",
+           "model.keep_better_start": False}  # fmt: skip
     data = {**SMALL, "num_sequences": 3, "seq_length": 3, "eval_frames": 3, "num_workers": workers}
     data["cache_dir"] = folder.with_name(folder.name + "-cache")
     return ["quantize", *flags(**job), *flags("data.", **data)]

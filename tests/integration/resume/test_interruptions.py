@@ -100,7 +100,7 @@ def unbroken(tmp_path_factory, cache):
     biq = f"fit --config fit/biq_w4a4.yaml --model.network tiny --model.weights {weights}"
     biq += " --model.retrain_factor 2"
     gac = f"fit --config fit/gac_ofa_w4a4.yaml --model.checkpoint {folder}/biq"
-    gac += " --trainer.max_epochs 4"
+    gac += " --trainer.max_epochs 4 --model.keep_better_start false"
     fits = {}
     with chdir(folder):
         for phase, line in (("biq", biq), ("gac", gac)):
@@ -159,7 +159,8 @@ def fail():
 def test_a_checkpoint_after_an_exception_is_whole(name, failures, cache, monkeypatch):
     use_tiny_parts(monkeypatch.setattr)
     fit(make_biq(output=Path("biq.safetensors")), cache)
-    make = make_biq if name == "biq" else lambda: GACModule(Path("biq.safetensors"), average=0.5)
+    make_gac = partial(GACModule, Path("biq.safetensors"), average=0.5, keep_better_start=False)
+    make = make_biq if name == "biq" else make_gac
     options = {"limit_val_batches": 1, "accumulate_grad_batches": 2}
     calls = Calls(act=fail, generators=False)  # Python ignores an error while it discards one
     calls.watch(monkeypatch.setattr)

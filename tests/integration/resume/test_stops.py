@@ -45,6 +45,7 @@ def run_with(tmp_path_factory, cache):
     folder = tmp_path_factory.mktemp("killed")
     weights = {"tiny": str(tiny.save_weights(folder / "tiny.safetensors"))}
     options = {"model.weight_lr": 0.01, "model.average": 0.9, "trainer.max_epochs": 2}
+    options["model.keep_better_start"] = False
     rows = ROWS | {"gac": ROWS["gac"] | {"options": options}}
 
     def run(network, name):
