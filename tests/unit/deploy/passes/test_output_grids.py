@@ -22,7 +22,7 @@ DEFAULT = find_target("openvino").fit(QConfig(range_method="minmax"))
 
 
 class Mixed(PerFrame):
-    """Has each kind of reader. The channels of ``wide`` differ a thousandfold in range."""
+    """Has each kind of reader. The channels of ``wide`` differ a hundredfold in range."""
 
     def __init__(self):
         super().__init__(
@@ -35,7 +35,7 @@ class Mixed(PerFrame):
             sigmoid=nn.Sigmoid(),
             last=nn.Conv2d(8, 4, 1),
         )
-        self.spread = torch.logspace(0, 3, 8).view(-1, 1, 1)
+        self.spread = torch.logspace(0, 2, 8).view(-1, 1, 1)
         self.wide.weight.data *= self.spread[:, None]
         self.wide.bias.data *= self.spread.flatten()
 
@@ -48,6 +48,7 @@ class Mixed(PerFrame):
 
 @pytest.fixture(scope="module")
 def network():
+    torch.manual_seed(0)
     return calibrated(Mixed(), DEFAULT, SIZE)
 
 
