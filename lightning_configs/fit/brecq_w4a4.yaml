@@ -4,7 +4,7 @@
 model:
   class_path: ptq4vm.phases.BlockReconstructionModule
   init_args:
-    target: openvino  # or onnxruntime, tensorrt, litert: decides what is quantized, and on which grids
+    target: openvino  # the default of `export`; only tensorrt needs a calibration of its own
     qconfig:
       bits: W4A4
       weight_grid: affine

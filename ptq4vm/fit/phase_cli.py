@@ -27,6 +27,7 @@ from ptq4vm.fit.resume import describe_options, find_requeued, find_resumed
 from ptq4vm.fit.settings import (
     choose_models_,
     join_seeds,
+    keep_quantizers_,
     open_given_network,
     optimizer_settings,
     read_stopped,
@@ -136,6 +137,8 @@ class PhaseCLI(LightningCLI):
         settings = self.config
         settings.base = None  # the base files are already in argv
         settings.ckpt_path = resumed
+        if earlier_fit := Path(resumed).parent.parent if resumed else self.saved_fit:
+            keep_quantizers_(settings, earlier_fit)
         join_seeds(settings, given)
         require_effect(settings)
         go_online_(settings, argv)

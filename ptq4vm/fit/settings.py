@@ -11,6 +11,7 @@ from jsonargparse import Namespace
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.fit.checkpoints import choose_start, describe_start
+from ptq4vm.migrations.configs import earlier_quantizers
 from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.models.custom_network import is_path, open_network
 from ptq4vm.models.registry import origin_of
@@ -18,8 +19,10 @@ from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, AtomicCheckpointIO
 from ptq4vm.phases.fitting.initial_model import Seed, latest_slim
 from ptq4vm.phases.fitting.seeds import SEEDS
+from ptq4vm.phases.recording.folder import read_if_intact
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.network import merge_network
+from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.sources import Source
 
 
@@ -42,6 +45,14 @@ def read_stopped(resumed: str | None, *, is_fit: bool) -> dict[str, Any]:
     if is_fit:
         require_resumable(stopped, resumed)
     return stopped
+
+
+def keep_quantizers_(settings: Namespace, fit: Path) -> None:
+    """Give a fit that is repeated or resumed the quantizers that its target chose at the time."""
+    model, defaults = settings.model.init_args, QConfig()
+    for name, value in earlier_quantizers(read_if_intact(fit), model.get("target")).items():
+        if "qconfig" in model and model.qconfig[name] == getattr(defaults, name):
+            model.qconfig[name] = value
 
 
 def choose_models_(

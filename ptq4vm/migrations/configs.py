@@ -70,6 +70,18 @@ def upgrade_config(config: Any) -> Any:
     return config
 
 
+def earlier_quantizers(record: Mapping[str, Any], target: object) -> dict[str, Any]:
+    """Return the settings of ``qconfig`` that a recorded fit's target chose, and today's doesn't.
+
+    Up to version 0.10, three targets calibrated the placement ``full``. Only the record tells that.
+    """
+    qconfig = record.get("qconfig") or {}
+    had_full = target in ("onnxruntime", "litert", "executorch") and target == record.get("target")
+    if not had_full or qconfig.get("placement") != "full":
+        return {}
+    return {name: qconfig[name] for name in ("placement", "weight_range") if name in qconfig}
+
+
 def upgrade_phase(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the saved arguments of a phase, with the settings that their version lacked."""
     upgraded = dict(arguments)

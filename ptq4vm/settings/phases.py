@@ -58,7 +58,7 @@ class ReconstructionSettings:
 
     These settings select the method: round-to-nearest (``learn_rounding`` and ``learn_scales``
     false), AdaRound, BRECQ (``drop_prob`` 0), QDrop, or solved weights. For the exact published
-    settings, see :data:`ptq4vm.settings.published.METHODS`.
+    settings, see ``lightning_configs/published``.
 
     Args:
         scale_inputs: scale the input channels of convolutions and solved linear layers, much like

@@ -2,6 +2,7 @@
 
 import csv
 import gzip
+import json
 import shutil
 import sys
 from pathlib import Path
@@ -140,6 +141,18 @@ def test_the_configuration_of_the_first_release_keeps_its_meaning(enter, capsys)
     assert (qconfig["first_last_bits"], qconfig["ignored_modules"]) == (8, ["refiner"])
     assert data["framing"] == "center"
     assert [source["class_path"] for source in data["source"]] == ["ptq4vm.data.Builtin"]
+
+
+def test_a_fit_for_litert_is_repeated_with_the_quantizers_that_it_had(enter, capsys):
+    enter("0.10.0")
+    folder = Path("runs/biq_w4a8", FIT)
+    options = [f"--config={folder}/config.yaml", "--model.target=litert"]
+    assert print_config(capsys, *options)["model"]["init_args"]["qconfig"]["placement"] == "deploy"
+    record = json.loads((folder / "run.json").read_text())  # as that version recorded this target
+    record["qconfig"] |= {"placement": "full", "weight_range": "full"}
+    (folder / "run.json").write_text(json.dumps({**record, "target": "litert"}))
+    qconfig = print_config(capsys, *options)["model"]["init_args"]["qconfig"]
+    assert (qconfig["placement"], qconfig["weight_range"]) == ("full", "full")
 
 
 def test_stored_class_paths_become_public_ones(enter, capsys):
