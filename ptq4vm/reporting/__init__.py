@@ -5,10 +5,10 @@ Color scales are fixed, so that pictures of different runs are comparable.
 """
 
 from ptq4vm.reporting.comparison import compare_runs, list_runs
-from ptq4vm.reporting.pictures import LayerBar, Strip, draw_sensitivity, draw_strips
+from ptq4vm.reporting.pictures import LayerBar, draw_sensitivity
 from ptq4vm.reporting.results import Cost, Fidelity, ResultRow, write_metrics, write_speeds
 from ptq4vm.reporting.run_folder import read_run
-from ptq4vm.reporting.tables import markdown_table, render_table, speed_cells
+from ptq4vm.reporting.tables import render_table, speed_cells
 from ptq4vm.utils.progress import WorkBar, measured
 
 __all__ = [
@@ -16,13 +16,10 @@ __all__ = [
     "Fidelity",
     "LayerBar",
     "ResultRow",
-    "Strip",
     "WorkBar",
     "compare_runs",
     "draw_sensitivity",
-    "draw_strips",
     "list_runs",
-    "markdown_table",
     "measured",
     "read_run",
     "render_table",

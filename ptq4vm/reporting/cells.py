@@ -4,8 +4,6 @@ import re
 
 _FORMULA = re.compile(r"'*(\s*[=+\-@]|[\t\r\n])")
 """Start of a cell that a spreadsheet evaluates. Apostrophes count, so escapes can be undone."""
-_MARKDOWN = re.compile(r"[\\`*\[\]<>|&~$]|(?<![^\W_])_|_(?![^\W_])")
-"""Inline markup. An underscore inside a word is none."""
 _LATEX = {
     **{symbol: rf"\{symbol}" for symbol in "&%$#_{}"},
     # At the start of a row, these would belong to the \\ before them.
@@ -34,11 +32,6 @@ def escape_csv(text: str) -> str:
 def unescape_csv(cell: str) -> str:
     """Undo :func:`escape_csv`."""
     return cell.removeprefix("'") if _FORMULA.match(cell) else cell
-
-
-def escape_markdown(text: str) -> str:
-    """Return text for a cell of a Markdown table."""
-    return _MARKDOWN.sub(r"\\\g<0>", one_line(text))
 
 
 def escape_latex(text: str) -> str:

@@ -25,7 +25,6 @@ from ptq4vm.reporting.charts import (
 )
 from ptq4vm.reporting.coverage import caption
 from ptq4vm.reporting.layers import Layer, Signal
-from ptq4vm.reporting.pictures import ERROR_MAX, Strip
 from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_losses, read_timings, row_files, values_by_frame
@@ -39,6 +38,8 @@ from ptq4vm.utils.files import atomic_write
 from ptq4vm.video import open_writer
 
 REPORT = "report.html"
+_ERROR_MAX = 0.25
+"""Error in alpha at the upper end of the heat maps' color scale."""
 _LONGEST_SIDE = 640
 _VIDEO_RATE = 10
 """Frames per second of the videos, slow enough to see flicker."""
@@ -67,19 +68,6 @@ class PlayedClip(NamedTuple):
         last = len(self.src) - 1
         first = min(SETTLED - 1, last // 2)
         return sorted({first, (first + last + 1) // 2, last})
-
-    def strip(self, frame: int, bits: str) -> Strip:
-        """Return a frame as one row of pictures."""
-        truth = None if self.true_alpha is None else self.true_alpha[frame]
-        if truth is not None and not truth.isfinite().all():
-            truth = None
-        return Strip(
-            title=f"{self.name}, frame {frame}",
-            src=self.src[frame],
-            true_alpha=truth,
-            float_alpha=self.float_alpha[frame],
-            quantized_alpha=self.quantized[bits][frame],
-        )
 
 
 class LayerReport(NamedTuple):
@@ -154,7 +142,7 @@ def write_page(
         verdicts={bits: read_verdict(run.folder / bits.lower()) for bits in run.bits},
         video_rate=_VIDEO_RATE,
         problem=problem,
-        error_max=ERROR_MAX,
+        error_max=_ERROR_MAX,
         camera_noise=CAMERA_NOISE,
         curve_legend=curve_legend,
         curve_charts=curve_charts,
@@ -217,20 +205,19 @@ def _pictures(clip: PlayedClip) -> dict[str, Any]:
     """Return the shown frames of a clip as data URIs."""
     frames = []
     for frame in clip.shown_frames:
-        strips = {bits: clip.strip(frame, bits) for bits in clip.quantized}
-        first = next(iter(strips.values()))
-        truth = first.true_alpha
+        truth = None if clip.true_alpha is None else clip.true_alpha[frame]
+        float_alpha = clip.float_alpha[frame]
         pictures: dict[str, Any] = {
             "frame": frame,
-            "source": _encode(_pixels(first.src)),
-            "truth": "" if truth is None else _encode(_pixels(truth)),
-            "float": _encode(_pixels(first.float_alpha)),
+            "source": _encode(_pixels(clip.src[frame])),
+            "truth": "" if truth is None or not truth.isfinite().all() else _encode(_pixels(truth)),
+            "float": _encode(_pixels(float_alpha)),
             "quantized": {},
             "error": {},
         }
-        for bits, strip in strips.items():
-            pictures["quantized"][bits] = _encode(_pixels(strip.quantized_alpha))
-            pictures["error"][bits] = _encode(_heat(strip.quantized_alpha, strip.float_alpha))
+        for bits, alpha in clip.quantized.items():
+            pictures["quantized"][bits] = _encode(_pixels(alpha[frame]))
+            pictures["error"][bits] = _encode(_heat(alpha[frame], float_alpha))
         frames.append(pictures)
     return {"name": clip.name, "size": tuple(clip.src.shape[-2:]), "frames": frames}
 
@@ -266,7 +253,7 @@ def _pixels(picture: Tensor) -> np.ndarray:
 
 def _heat(alpha: Tensor, reference: Tensor) -> np.ndarray:
     """Color the error of an alpha (1, H, W), as uint8 (H, W, 3) in BGR."""
-    error = (alpha - reference).abs()[0].numpy() / ERROR_MAX
+    error = (alpha - reference).abs()[0].numpy() / _ERROR_MAX
     rgba = colormaps["inferno"](error.clip(0, 1), bytes=True)
     rgb = rgba[..., :3]
     return np.ascontiguousarray(rgb[..., ::-1])

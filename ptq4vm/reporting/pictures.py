@@ -1,8 +1,7 @@
-"""Pictures of a run: mattes side by side, and the sensitivity of layers."""
+"""The picture of the sensitivity of layers."""
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -10,121 +9,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.files import atomic_write
 
-if TYPE_CHECKING:  # imported by the functions that draw, so that run folders are read without them
-    import numpy as np
+if TYPE_CHECKING:  # imported by the function that draws, so that run folders are read without it
     from matplotlib.axes import Axes
-    from matplotlib.image import AxesImage
-    from torch import Tensor
-
-ERROR_MAX = 0.25
-"""Error in alpha at the upper end of the heat maps' color scale."""
-_COLUMN_INCHES = 3.0
-_TITLE_INCHES = 1.4
-_BAR_INCHES = 0.9
-_TITLE_LETTERS = 18
-
-
-class Strip(NamedTuple):
-    """One frame and its alpha mattes before and after quantization, on any device."""
-
-    title: str
-    """Title to the left of the row, e.g. clip and frame."""
-    src: Tensor
-    """(3, H, W) RGB in [0, 1]."""
-    true_alpha: Tensor | None
-    """(1, H, W) in [0, 1]; None without ground truth."""
-    float_alpha: Tensor
-    """(1, H, W) alpha of the float network."""
-    quantized_alpha: Tensor
-    """(1, H, W) alpha of the quantized network."""
-
-
-def draw_strips(
-    strips: Sequence[Strip], path: str | Path, error_max: float = ERROR_MAX, dpi: int = 110
-) -> None:
-    """Draw one row per frame: source, true alpha, float alpha, quantized alpha, error.
-
-    The error is |quantized - true| if every strip has true alpha. Otherwise that column is left
-    out and the error is |quantized - float|; the heading shows which. The color scale is fixed, so
-    that pictures of different runs are comparable; larger errors have the last color.
-
-    Args:
-        strips: at least one; frame sizes may differ.
-        path: .png file, written atomically.
-        error_max: error in alpha at the upper end of the color scale.
-        dpi: pixels per inch; a column is three inches wide.
-
-    Raises:
-        PTQ4VMError: there are no strips, tensor shapes don't match, or the file can't be written.
-    """
-    from matplotlib.figure import Figure
-
-    if not strips:
-        raise PTQ4VMError("There are no frames to draw. Give at least one.")
-    for strip in strips:
-        _check(strip)
-    with_truth = all(strip.true_alpha is not None for strip in strips)
-    if with_truth:
-        headings = ["source", "true alpha", "float alpha", "quantized alpha", "|quantized − true|"]
-    else:
-        headings = ["source", "float alpha", "quantized alpha", "|quantized − float|"]
-    shapes = [strip.src.shape[-2:] for strip in strips]
-    heights = [_COLUMN_INCHES * height / width for height, width in shapes]
-    width = _TITLE_INCHES + _COLUMN_INCHES * len(headings) + _BAR_INCHES
-    size = (width, sum(heights) + 0.1 * len(strips) + 0.5)
-    # Not pyplot, which keeps figures alive and selects a backend for the whole process.
-    figure = Figure(figsize=size, dpi=dpi, layout="constrained")
-    axes = figure.subplots(
-        len(strips), len(headings), squeeze=False, gridspec_kw={"height_ratios": heights}
-    )
-    for row, strip in zip(axes, strips, strict=True):
-        heat = _draw_row(row, strip, with_truth, error_max)
-    for axis, heading in zip(axes[0], headings, strict=True):
-        axis.set_title(heading, fontsize=12)
-    figure.colorbar(heat, ax=list(axes[:, -1]), extend="max", label="error in alpha (0…1)")
-    with atomic_write(Path(path)) as temporary:
-        figure.savefig(temporary)
-
-
-def _draw_row(axes: Sequence[Axes], strip: Strip, with_truth: bool, error_max: float) -> AxesImage:
-    """Draw one row and return its heat map, for the color bar."""
-    mattes = [strip.float_alpha, strip.quantized_alpha]
-    if with_truth and strip.true_alpha is not None:
-        mattes.insert(0, strip.true_alpha)
-    for axis in axes:
-        axis.set_xticks([])
-        axis.set_yticks([])
-    axes[0].imshow(_array(strip.src).transpose(1, 2, 0))
-    lines = strip.title.replace("/", "/\n").splitlines()
-    title = "\n".join(textwrap.fill(line, _TITLE_LETTERS) for line in lines)
-    axes[0].set_ylabel(
-        title, rotation=0, ha="right", va="center", fontsize=11, labelpad=8, parse_math=False
-    )
-    for axis, matte in zip(axes[1:-1], mattes, strict=True):
-        axis.imshow(_array(matte)[0], cmap="gray", vmin=0, vmax=1)
-    error = abs(_array(strip.quantized_alpha) - _array(mattes[0]))[0]
-    return axes[-1].imshow(error, cmap="inferno", vmin=0, vmax=error_max)
-
-
-def _check(strip: Strip) -> None:
-    size = strip.src.shape[-2:]
-    for name, tensor in strip._asdict().items():
-        if name == "title" or tensor is None:
-            continue
-        shape = (3 if name == "src" else 1, *size)
-        if tensor.shape != shape:
-            raise PTQ4VMError(
-                f"{name} of the strip {strip.title!r} has the shape {tuple(tensor.shape)} instead "
-                f"of {shape}. All pictures of a strip need one size."
-            )
-
-
-def _array(tensor: Tensor) -> np.ndarray:
-    return tensor.detach().float().clamp(0, 1).cpu().numpy()
-
-
-# ---- sensitivity ---------------------------------------------------------------------------------
-
 
 _LAYER_INCHES = 0.19
 _PANEL_INCHES = 3.0
@@ -168,7 +54,7 @@ def draw_sensitivity(layers: Sequence[LayerBar], path: str | Path, dpi: int = 11
         if component not in colors:
             colors[component] = palette[len(colors) % len(palette)]
     size = (max(7.0, 1.2 + _LAYER_INCHES * len(layers)), 2 * _PANEL_INCHES + 2.0)
-    # Not pyplot, as above.
+    # Not pyplot, which keeps figures alive and selects a backend for the whole process.
     figure = Figure(figsize=size, dpi=dpi, layout="constrained")
     above, below = figure.subplots(2, 1, sharex=True)
     bar_colors = [colors[component] for component in components]

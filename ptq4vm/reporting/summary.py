@@ -137,7 +137,7 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
         scored = f"exported model, {_count(frames, len(clips))}"
     else:
         times = row.noise_ratio
-        if _judged_by(run, row) == HELD_OUT_FRAMES:
+        if row.held_out is not None and _judged_by(run, row) == HELD_OUT_FRAMES:
             times, mad = row.held_out_noise_ratio, row.held_out.mad
         scored = f"checkpoint at its working size, {count_scored(run, row, _judged_by(run, row))}"
     ratios = rank_clips(run, row)

@@ -1,4 +1,4 @@
-"""Tables of results, for the terminal and in Markdown."""
+"""Tables of results, for the terminal and the report."""
 
 from __future__ import annotations
 
@@ -13,8 +13,6 @@ from rich.table import Table
 from rich.text import Text
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.reporting.cells import escape_markdown
-from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.results import FLOAT, ResultRow, Scores
 from ptq4vm.utils.terminal import plain_console
 
@@ -96,17 +94,6 @@ def _narrow(text: str) -> str:
     return "\n".join(textwrap.wrap(text, 7, break_long_words=False, break_on_hyphens=False))
 
 
-def markdown_table(rows: Sequence[ResultRow], noise: Scores | None = None) -> str:
-    """Return the table in Markdown, ending in a newline; arguments as for :func:`render_table`.
-
-    Raises:
-        PTQ4VMError: there are no rows, or two of them are of the float network.
-    """
-    table = markdown_cells(table_cells(rows, noise))
-    sentence = beside_noise(rows, noise)
-    return f"{table}\n{escape_markdown(sentence)}\n" if sentence else table
-
-
 def beside_noise(rows: Sequence[ResultRow], noise: Scores | None) -> str:
     """Compare the effect of quantization on alpha with that of camera noise.
 
@@ -122,17 +109,6 @@ def beside_noise(rows: Sequence[ResultRow], noise: Scores | None) -> str:
     if not times:
         return ""
     return f"Quantization changes alpha {' and '.join(times)} as much as camera noise does."
-
-
-def markdown_cells(cells: Cells) -> str:
-    """Return headings and cells as a table in Markdown, ending in a newline."""
-    headings, body = cells
-    rules = ["---" if column < _NAMES else "---:" for column in range(len(headings))]
-    shorten = PathShortener(body)
-    lines = [[escape_markdown(heading) for heading in headings], rules]
-    for row in body:
-        lines.append([escape_markdown(shorten(cell)) for cell in row])
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
 def table_cells(rows: Sequence[ResultRow], noise: Scores | None = None) -> Cells:

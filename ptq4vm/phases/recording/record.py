@@ -161,8 +161,9 @@ class FitRecord(ReportingCallback):
 
     def on_train_start(self, trainer: L.Trainer, pl_module: Any) -> None:
         """Log every step if Lightning's default interval would skip whole epochs."""
-        if trainer.num_training_batches < trainer.log_every_n_steps == _DEFAULT_LOG_INTERVAL:
-            trainer.log_every_n_steps = 1
+        interval = trainer.log_every_n_steps  # type: ignore[attr-defined]
+        if interval == _DEFAULT_LOG_INTERVAL and trainer.num_training_batches < interval:
+            trainer.log_every_n_steps = 1  # type: ignore[attr-defined]
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
         """Score the model that a fit has written, mark the fit as finished, and print a summary."""

@@ -8,8 +8,9 @@ import torch
 from rich.console import Console
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.reporting import Cost, Fidelity, ResultRow, markdown_table, render_table, write_metrics
+from ptq4vm.reporting import Cost, Fidelity, ResultRow, render_table, write_metrics
 from ptq4vm.reporting.results import Scores, read_rows
+from ptq4vm.reporting.tables import beside_noise, table_cells
 
 FLOAT = ResultRow(
     "float", "W32A32", "", {"mad": 6.08, "mse": 1.47, "dtssd": 1.36}, Cost(14.5), method="float"
@@ -30,38 +31,42 @@ def render(rows, width, **options):
     return console.file.getvalue()
 
 
-def test_markdown_table():
-    assert markdown_table([FLOAT, LOW]).splitlines() == [
+def as_text(rows, noise=None):
+    headings, body = table_cells(rows, noise)
+    return "\n".join(f"| {' | '.join(line)} |" for line in [headings, *body])
+
+
+def test_cells():
+    assert as_text([FLOAT, LOW]).splitlines() == [
         "| name | bits | placement | MAD ×10³ | MSE ×10³ | dtSSD ×10² | MB | eff. GFLOPs "
         "| bit ops ×10⁹ | MAD to float | dtSSD to float |",
-        "| --- | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |",
         "| float | W32A32 | – | 6.08 | 1.47 | 1.36 | 14.50 | – | – | – | – |",
-        r"| biq \[draft\]\|x | W4A4 | runtime | 20.81 (×3.42) | 11.17 | 3.77 (×2.77) | 1.81 "
-        r"| 0.57 | 2.40 | 0.012 | 0.50 |",
+        "| biq [draft]|x | W4A4 | runtime | 20.81 (×3.42) | 11.17 | 3.77 (×2.77) | 1.81 "
+        "| 0.57 | 2.40 | 0.012 | 0.50 |",
     ]
 
 
 def test_distances_to_float_stand_beside_those_by_camera_noise():
     rows = [FLOAT._replace(fidelity=Fidelity(0.0, 0.0)), LOW._replace(plan="W4A4", noise_ratio=0.5)]
     noise = Scores({}, Fidelity(0.0246, 0.25), None)
-    headings, _, float_row, low, _, sentence = markdown_table(rows, noise).splitlines()
+    headings, float_row, low = as_text(rows, noise).splitlines()
     assert headings.endswith("| MAD to float, ×noise | dtSSD to float |")
     assert float_row.endswith("| 0.00 | 0.00 |")
     assert low.endswith("| 0.012 (×0.50) | 0.50 |")
-    assert "0.50 times" in sentence
+    assert "0.50 times" in beside_noise(rows, noise)
     rows += [LOW._replace(plan="W8A8", fidelity=Fidelity(0.246, 0.5), noise_ratio=10.0)]
     text = " ".join(render(rows, 80, noise=noise).split())
     assert "0.50 times (W4A4) and 10.00 times (W8A8) as much as camera noise" in text
     rows = [row._replace(noise_ratio=None) for row in rows]
     for unknown in (None, Scores({}, None, None), Scores({}, Fidelity(0.0, 0.0), None)):
-        assert markdown_table(rows, unknown) == markdown_table(rows)
+        assert as_text(rows, unknown) == as_text(rows)
 
 
 def test_no_ratio_without_a_float_row_or_against_zero():
-    assert "×3" not in markdown_table([LOW])
-    assert "(×" not in markdown_table([FLOAT._replace(metrics={"mad": 0.0}), LOW])
+    assert "×3" not in as_text([LOW])
+    assert "(×" not in as_text([FLOAT._replace(metrics={"mad": 0.0}), LOW])
     diverged = LOW._replace(metrics={"mad": float("nan"), "mse": 1, "dtssd": 1})
-    assert "| nan | 1.00 |" in markdown_table([FLOAT, diverged])
+    assert "| nan | 1.00 |" in as_text([FLOAT, diverged])
 
 
 def test_terminal_of_80_columns_shows_every_number():
@@ -85,7 +90,7 @@ def test_terminal_of_80_columns_breaks_no_words():
 def test_bad_rows():
     for rows, message in (([], "at least one row"), ([FLOAT, FLOAT], "2 rows are of the float")):
         with pytest.raises(PTQ4VMError, match=message):
-            markdown_table(rows)
+            as_text(rows)
 
 
 def test_metrics_file(tmp_path):

@@ -5,12 +5,10 @@ import shlex
 from pathlib import Path
 
 import pytest
-from markdown_it import MarkdownIt
 
 from ptq4vm.reporting.averages import AverageRow, csv_table, latex_table
 from ptq4vm.reporting.cells import escape_csv, unescape_csv
 from ptq4vm.reporting.private_paths import PathShortener
-from ptq4vm.reporting.tables import markdown_cells
 
 
 def row(name, **settings):
@@ -28,15 +26,6 @@ def test_a_csv_table_escapes_text_but_not_numbers():
     (line,) = csv.DictReader(csv_table([row("=A1", shift=-2, note="@x\r=1")]).splitlines())
     cells = [line[key] for key in ("method", "shift", "note", "mad")]
     assert cells == ["'=A1", "-2", "'@x =1", "-1.5"]
-
-
-@pytest.mark.parametrize("name", ["<img src=x>", "![a](b)", r"a\|b", "*a* _b_ `c` ~~d~~", "&lt;"])
-def test_markdown_shows_names_as_they_are(name):
-    table = markdown_cells(([name, "b"], [[name, "two\nlines"]]))
-    tokens = MarkdownIt().enable(["table", "strikethrough"]).parse(table)
-    cells = [token.children for token in tokens if token.type == "inline"]
-    shown = [[(child.type, child.content) for child in cell] for cell in cells]
-    assert shown == [[("text", text)] for text in (name, "b", name, "two lines")]
 
 
 def test_latex_runs_no_command_of_a_name():
