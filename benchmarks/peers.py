@@ -45,6 +45,7 @@ from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics
 from ptq4vm.reporting.row_files import write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
+from ptq4vm.types import FlowEstimator
 from ptq4vm.utils.terminal import plain_console
 
 Feed = dict[str, NDArray[np.float32]]
@@ -138,7 +139,7 @@ def peers(
     teacher.requires_grad_(False)
     float_model = make_teacher(teacher)
     with WorkBar(console=plain_console(stderr=True)) as bar:
-        data.attach(float_model, progress=bar)
+        data.attach(float_model, NO_FLOW, bar)
         data.add_references(float_model, progress=bar)
     static = tuple(data.evaluation_set[0].src.shape[-2:]) == data.size
     options = ExportOptions(target="onnxruntime", dynamic_size=not static)
@@ -200,6 +201,16 @@ def require_packages(names: Sequence[str]) -> None:
             f"Expected the packages of the extra `peers`, got no {', '.join(missing)}. "
             'Install them with pip install -e ".[peers]", or name other --peers.'
         )
+
+
+def no_flow(src: Tensor) -> tuple[Tensor, Tensor]:
+    """Return flow and visibility of nothing for frames (T, 3, H, W)."""
+    count, _, *size = src.shape
+    return src.new_zeros(count - 1, 2, *size), src.new_zeros(count - 1, 1, *size)
+
+
+NO_FLOW = FlowEstimator(no_flow, "no flow")
+"""It has a key of its own, so that the fits' flows are neither used nor replaced."""
 
 
 @torch.no_grad()

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import make_parser, markdown, print_table
-from benchmarks.peers import PEERS, make_feeds, quantize, require_packages
+from benchmarks.peers import NO_FLOW, PEERS, make_feeds, quantize, require_packages
 from benchmarks.speed.job import time_job
 from benchmarks.speed.trained import read_frames
 from ptq4vm import load_fit
@@ -134,7 +134,7 @@ def calibration_clips(network: MattingModel, seed: int, args: Namespace) -> Iter
     options = {"network": network, "seed_everything": seed, "data.root": args.root}
     options |= {"data.height": height, "data.width": width}
     _, data, _ = load_fit(row.files, row.options | options)
-    data.attach(make_teacher(network))
+    data.attach(make_teacher(network), NO_FLOW)
     return (data.calibration_set[number].src for number in range(data.num_sequences))
 
 
