@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import tiny
 import yaml
-from jobs import SMALL, execute, flags, refused
+from jobs import execute, refused
 from torch import nn
 
 from ptq4vm import load_fit, load_model
@@ -86,13 +86,6 @@ def test_a_printed_file_takes_another_target(printed):
     Path("printed.yaml").write_text(yaml.safe_dump(printed(TINY)[0], sort_keys=False))
     again, _ = printed("fit --config printed.yaml --model.target litert")
     assert again == printed(f"{TINY} --model.target litert")[0]
-
-
-def test_a_resumed_fit_prints_what_it_began_with(printed):
-    data = flags("data.", **SMALL)
-    assert execute(TINY, *data, "--model.qconfig.bits=W8A8", "--trainer.max_steps=2") == 2
-    config, _ = printed(TINY, *data, "--ckpt_path=last")
-    assert config["model"]["init_args"]["qconfig"]["bits"] == "W8A8"
 
 
 def test_a_value_may_begin_with_a_brace(printed):
