@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 from ptq4vm.deploy.onnx.export import FrameFunction, describe, require_exportable, signature
 from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLayer, like
-from ptq4vm.deploy.onnx.rewrites import exportable
+from ptq4vm.deploy.onnx.rewrites import as_written, exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
 from ptq4vm.matting.description import METADATA
@@ -105,7 +105,8 @@ def export_program(
     require_exportable(network, height, width, options)
     exir = importlib.import_module("executorch.exir")
     xnnpack = importlib.import_module("executorch.backends.xnnpack.partition.xnnpack_partitioner")
-    body = exportable(network, DecomposedLayer, "executorch")
+    # Without a target, idle channels stay: only ONNX's layers can drop them.
+    body = exportable(as_written(network, "executorch"), DecomposedLayer)
     example, layout = signature(body, height, width, options)
     try:
         with torch.no_grad():
