@@ -114,10 +114,10 @@ class SavedConfig(SaveConfigCallback):
         if type(data) is not VideoMattingDataModule:
             return None
         settings = dict(data.hparams)
-        if any(is_custom(type(source)) for source in data.sources):
-            if data is not self.data:
-                return None
-            del settings["source"]  # its attributes needn't be the arguments that the file has
+        if data is self.data:  # keep `builtin`, and the arguments that a source doesn't store
+            del settings["root"], settings["source"]
+        elif any(is_custom(type(source)) for source in data.sources):
+            return None
         return self.parser.parse_object({"data": settings}, self.config.clone()).data  # type: ignore[no-any-return]
 
 

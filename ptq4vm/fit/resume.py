@@ -85,7 +85,7 @@ def find_resumed(
 
 def _distance(record: Record, options: Options) -> int:
     """Return the number of options in which a recorded fit differs, apart from its length."""
-    recorded = record.get("options", {})
+    recorded = record.get("options") or {}
     names = {*recorded, *options} - {"trainer.max_epochs", "trainer.max_steps"}
     return sum(recorded.get(name) != options.get(name) for name in names)
 

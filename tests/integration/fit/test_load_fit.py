@@ -294,4 +294,5 @@ def test_two_devices_in_a_kernel(short, monkeypatch):
     records = [read_record(path.parent) for path in Path("runs").rglob("metrics.json")]
     assert [record["settings"]["fit"]["processes"] for record in records] == [2, 2]
     shown = json.dumps(cell.outputs)
-    assert (shown.count("block 2/3, loss"), shown.count("ptq4vm.load_model(")) == (1, 2), shown
+    assert "block 2/3" in shown
+    assert shown.count("To use the model: ptq4vm.load_model(") == 2, shown

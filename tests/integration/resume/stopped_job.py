@@ -79,6 +79,7 @@ def left_behind(folder, stopped=True):
     """Return names of temporary files; the finished parts of a film stay where it was stopped."""
     cache = folder.with_name(folder.name + "-cache")
     names = [path.name for path in (*folder.rglob("*"), *cache.rglob("*"))]
+    names = [name for name in names if name != ".ptq4vm.sha256"]  # the record of written files
     if stopped:
         names = [name for name in names if name != PARTS]
     return [name for name in names if ".part" in name or name.startswith((".", "activations"))]
