@@ -2,7 +2,7 @@
 
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from ptq4vm.fit.callbacks import SavedConfig
 from ptq4vm.fit.launch import runs_command_in_each_rank, start_other_ranks
 from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.resume import can_skip, find_stopped, identify, list_fits
+from ptq4vm.graph.probe import PROBE, probes_match, take_probe
 from ptq4vm.model_files import CONFIG
 from ptq4vm.parsing.devices import print_processes
 from ptq4vm.parsing.options import console
@@ -83,6 +84,11 @@ def identify_fit(cli: PhaseCLI) -> dict[str, Any]:
     return identify({"settings": settings, **describe_files(cli.datamodule)})
 
 
+def has_same_network(cli: PhaseCLI, record: Mapping[str, Any]) -> bool:
+    """Compare a custom network by its output: name and weights don't tell its arguments or code."""
+    return probes_match(record.get(PROBE, {}), take_probe(cli.model.teacher) or {})
+
+
 @contextmanager
 def _marked_as_drawn() -> Iterator[None]:
     is_marked = _DRAWN in os.environ
@@ -101,7 +107,8 @@ def _finished_before_requeue(cli: PhaseCLI) -> Path | None:
     identity = identify_fit(cli)
     for folder, record in list_fits(cli.trainer.default_root_dir).items():
         is_same = record.get("slurm_job") == slurm_job() and identify(record) == identity
-        if is_same and can_skip(record) and Path(record["model"]).is_file():
+        is_usable = can_skip(record) and Path(record["model"]).is_file()
+        if is_same and is_usable and has_same_network(cli, record):
             return folder
     return None
 

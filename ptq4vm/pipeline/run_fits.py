@@ -9,11 +9,10 @@ from typing import Any
 from ptq4vm.calibration.sensitivity import BASE_BITS
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import OutputError, PTQ4VMError, differences
-from ptq4vm.fit.command import identify_fit, run_phase, start_ranks
+from ptq4vm.fit.command import has_same_network, identify_fit, run_phase, start_ranks
 from ptq4vm.fit.launch import runs_command_in_each_rank
 from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.resume import can_skip, identify, list_fits, list_saved
-from ptq4vm.graph.probe import PROBE, probes_match, take_probe
 from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
@@ -178,7 +177,6 @@ def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path) -> Path:
     print_notes([f"row         {row}"])
     trainer.ckpt_path = resumed
     name_wandb_run(trainer.loggers, f"{folder.name}/{row}", folder.name, type(cli.model).__name__)
-    cli.record.facts[PROBE] = take_probe(cli.model.teacher) or {}
     cli.record.prints_summary = False  # its advice is for `fit`, and the run has its own
     run_phase(cli)
     return cli.model.output  # type: ignore[no-any-return]
@@ -194,9 +192,7 @@ def _find_earlier(cli: PhaseCLI, place: Path, folder: Path) -> tuple[Path | None
     if not same:
         changed = differences(identify(next(iter(records.values()))), identity)
         raise FolderTaken(f"{folder} has another run ({changed}). Choose another --output.")
-    # Name and weights don't tell whether a custom network has other arguments or code.
-    probe: Any = records[same[0]].get(PROBE, {})
-    if not probes_match(probe, take_probe(cli.model.teacher) or {}):
+    if not has_same_network(cli, records[same[0]]):
         raise FolderTaken(f"{folder} has a run of another network. Choose another --output.")
     model, record = same[0] / cli.model.output_name, records[same[0]]
     if can_skip(record) and model.is_file():

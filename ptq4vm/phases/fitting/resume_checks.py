@@ -74,7 +74,8 @@ def require_fingerprint(
     if fitting:
         require_resumable(checkpoint, path)
     else:
-        shared = before.keys() & now.keys()
+        # Learning rates don't affect a score, and GAC's follow a start that may be gone.
+        shared = {name for name in before.keys() & now.keys() if not name.endswith("lr")}
         before, now = ({name: each[name] for name in shared} for each in (before, now))
     free = {"max_epochs": None}  # a finished fit can be trained longer
     changed = differences(_without_code({**before, **free}), _without_code({**now, **free}))

@@ -16,6 +16,7 @@ from ptq4vm.data.coverage import cost_on
 from ptq4vm.data.sources.roles import fingerprint_files
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import bits_label, read_header
+from ptq4vm.graph.probe import PROBE
 from ptq4vm.model_files import original_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases.fitting.initial_model import sweep_trial
@@ -262,6 +263,7 @@ def _begin_record(
         "slurm_job": slurm_job(),
         "chosen": phase.chosen,
         **of_command,
+        PROBE: phase._probe or {},
         "mask": phase.network.mask,
         "fixed_size": phase.network.fixed_size,
         "target": phase.hparams.get("target", start and start.get("target")),
