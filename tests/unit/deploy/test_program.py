@@ -1,9 +1,11 @@
 """Tests of ExecuTorch programs."""
 
+from importlib import import_module
+
 import numpy as np
 import pytest
 import torch
-from networks import calibrated, without_lowest_code
+from networks import calibrated, calibrated_network, without_lowest_code
 from torch import nn
 
 from ptq4vm import matte_video
@@ -81,6 +83,17 @@ def test_a_sequence_equals_pytorch(tmp_path, placement, size, layers, tolerance)
     for state, expected_state in zip(output.state, expected.state, strict=True):
         assert float((state - expected_state).abs().mean()) < tolerance
     assert float(expected.pha.std()) > 1e-2, "alpha is not constant"
+
+
+def test_a_quantized_rvm_reaches_the_compiler(tmp_path, monkeypatch):
+    def stop(*_, **__):
+        raise RuntimeError("traced")  # tracing and lowering RVM take a minute
+
+    import_module("executorch.backends.xnnpack.partition.xnnpack_partitioner")
+    monkeypatch.setattr(torch.export, "export", stop)
+    network = calibrated_network(placement="full", depthwise_granularity="per_tensor")
+    with pytest.raises(PTQ4VMError, match="traced"):
+        export_program(network, 64, 96, tmp_path / "rvm.pte", OPTIONS)
 
 
 def test_a_video_is_matted(tmp_path):
