@@ -26,7 +26,8 @@ def through_litert(network: MattingModel, feeds: Sequence[Feed], folder: Path) -
     from ai_edge_litert.interpreter import Interpreter
     from ai_edge_quantizer import qtyping, quantizer, recipe
 
-    size = feeds[0]["src"].shape[2:]
+    height, width = feeds[0]["src"].shape[2:]
+    size = (height, width)
     options = ExportOptions("litert", outputs="alpha")
     with patch.dict(translate._PIXELS, clear=True):  # it needs float frames
         floats = translate.export_litert(network, *size, folder / "float_frames.tflite", options)
@@ -68,7 +69,8 @@ def through_executorch(network: MattingModel, feeds: Sequence[Feed], folder: Pat
     from torchao.quantization.pt2e.quantize_pt2e import convert_pt2e, prepare_pt2e
 
     body = exportable(network, IntegerLayer)
-    example, layout = signature(body, *feeds[0]["src"].shape[2:], ExportOptions("executorch"))
+    height, width = feeds[0]["src"].shape[2:]
+    example, layout = signature(body, height, width, ExportOptions("executorch"))
     program = torch.export.export(FrameFunction(body, layout).eval(), example)
     config = xnnpack_quantizer.get_symmetric_quantization_config(is_per_channel=True)
     tool = xnnpack_quantizer.XNNPACKQuantizer().set_global(config)
@@ -83,7 +85,7 @@ def through_executorch(network: MattingModel, feeds: Sequence[Feed], folder: Pat
     session = ProgramSession(folder / "stock.pte", threads=1)
 
     def matte(frame: Frame, state: Any) -> tuple[Frame, Frame, Any]:
-        src = frame.transpose(2, 0, 1)[None].astype(np.float32, order="C") / 255
+        src = frame.transpose(2, 0, 1)[None].astype(np.float32, order="C") / np.float32(255)
         state = state or [zeros.numpy() for zeros in example[1:]]
         _, alpha, *state = session.run(dict(zip(layout.inputs, [src, *state], strict=True)))
         return frame, to_bytes(alpha[0, 0]), state

@@ -87,7 +87,7 @@ def measure(target: TargetName, title: str, args: Namespace) -> list[list[str]]:
         functions = open_models(network, quantized, target, size, args.root, Path(folder))
         scores = score(functions, FLOAT, args.root, size, args.frames)
     first = next(iter(scores.values()))
-    rows = []
+    rows: list[list[str]] = []
     for name, result in scores.items():
         figures = (first.seconds / result.seconds, result.difference, result.worst)
         cells = [f"{1e3 * result.seconds:.0f}", *(f"{figure:.2f}" for figure in figures)]

@@ -7,7 +7,10 @@ from ptq4vm.matting.executorch import ProgramModel
 from ptq4vm.matting.litert import LiteRTModel
 from ptq4vm.matting.model import ExportedModel
 
-_FLATBUFFERS = {b"TFL3": LiteRTModel, b"ET": ProgramModel}
+_FLATBUFFERS: dict[bytes, type[LiteRTModel | ProgramModel]] = {
+    b"TFL3": LiteRTModel,
+    b"ET": ProgramModel,
+}
 """Classes by the start of the identifier in bytes 4 to 8. ExecuTorch appends its version."""
 
 

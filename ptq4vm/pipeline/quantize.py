@@ -119,7 +119,7 @@ def quantize(
             raise PTQ4VMError("size is for exported models. Leave it out, or set export to true.")
     datamodule = data if isinstance(data, VideoMattingDataModule) else None
     named = {"network": network, "model.target": target, "data.root": None if datamodule else data}
-    given = {key: value for key, value in named.items() if value is not None}
+    given: dict[str, Any] = {key: value for key, value in named.items() if value is not None}
     if datamodule is not None or "PL_GLOBAL_SEED" in os.environ:
         given["seed_everything"] = fit_seed(datamodule) % SEEDS
     objects = PythonOptions({**given, **options} if isinstance(options, Mapping) else given)
