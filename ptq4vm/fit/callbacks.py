@@ -96,8 +96,6 @@ class SavedConfig(SaveConfigCallback):
             warnings.warn(message, stacklevel=1)
             return
         logged = yaml.safe_load(self.parser.dump(config, skip_unset=False))
-        for logger in trainer.loggers:
-            logger.log_hyperparams(logged)
 
         config.pop("base", None)  # its values are merged into the others
         folder = self.folder
@@ -107,7 +105,12 @@ class SavedConfig(SaveConfigCallback):
             if config.data.seed == config.seed_everything:
                 config.data.pop("seed")  # so that another --seed_everything draws other clips
         if folder is not None:
-            self.parser.save(config, folder / CONFIG, skip_unset=False, overwrite=True)
+            # multifile would change the working directory, while TensorBoard writes in a thread.
+            self.parser.save(
+                config, folder / CONFIG, skip_unset=False, overwrite=True, multifile=False
+            )
+        for logger in trainer.loggers:
+            logger.log_hyperparams(logged)
 
     def _describe_data(self, data: VideoMattingDataModule | None) -> Namespace | None:
         """Return the settings of the datamodule that runs, which a script may have replaced."""

@@ -46,7 +46,7 @@ from ptq4vm.utils.processes import run_program
 from ptq4vm.utils.terminal import format_command
 
 if TYPE_CHECKING:  # run folders are read without torch
-    from ptq4vm.data.sources.roles import Roles
+    from ptq4vm.data import VideoMattingDataModule
 
 SETTINGS = "settings.json"
 METRICS = "metrics.json"
@@ -349,11 +349,9 @@ def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, lis
     return _read(path.with_suffix(suffix), form, "numbers by clip and metric")  # type: ignore[no-any-return]
 
 
-def write_roles(folder: Path, root: Path, roles: Roles) -> None:
-    """Write the role of each file, without absolute paths; nothing for data without files.
-
-    The settings must be in the folder already.
-    """
+def write_roles(folder: Path, data: VideoMattingDataModule) -> None:
+    """Write the role of each file, without absolute paths; nothing for data without files."""
+    root, roles = data.root, data.roles()
     if not roles:
         return
     is_large = len(roles) > _LISTED_FILES
@@ -363,7 +361,7 @@ def write_roles(folder: Path, root: Path, roles: Roles) -> None:
             rows[place] = next(iter(files.values()))
         else:
             rows |= {place / name: role for name, role in files.items()}
-    bases = [root, *_other_bases(folder)]
+    bases = [root, *_other_bases(data.settings())]
     with (
         atomic_write(folder / ROLES) as part,
         part.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file,
@@ -380,18 +378,18 @@ def read_calibration_files(folder: Path) -> set[Path]:
     """Return the files and folders of frames that a run could calibrate on, as absolute paths."""
     if not (folder / ROLES).is_file():
         return set()
-    root = Path(read_run_settings(folder)["data"]["root"])
+    data = read_run_settings(folder)["data"]
+    root = Path(data["root"])
     with (folder / ROLES).open(encoding="utf-8", newline="") as file:
         names = [row["file"] for row in csv.DictReader(file) if row["role"] == "calibration"]
     if not root.is_dir():
         return {root}
-    bases = [root, *_other_bases(folder)]
+    bases = [root, *_other_bases(data)]
     return {base / unescape_csv(name) for base in bases for name in names}
 
 
-def _other_bases(folder: Path) -> list[Path]:
+def _other_bases(data: Mapping[str, Any]) -> list[Path]:
     """Return the parents of the folders that a run's data settings name outside of its root."""
-    data: Mapping[str, Any] = read_run_settings(folder)["data"]
     values = [data["evaluation"]]
     for source in data.get("sources", ()):
         values += source.values() if isinstance(source, dict) else ()

@@ -276,7 +276,7 @@ def _begin_record(
             Image.fromarray(data.calibration_set.sheet()).save(part, "JPEG", quality=85)
     record_start(folder, as_json(facts), began)
     if data is not None:
-        write_roles(folder, data.root, data.roles())
+        write_roles(folder, data)
     if start is not None and trainer.enable_autolog_hparams:  # type: ignore[attr-defined]
         for logger in trainer.loggers:
             logger.log_hyperparams({"start": {name: start[name] for name in ("model", "seed")}})

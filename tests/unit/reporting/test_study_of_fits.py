@@ -2,6 +2,7 @@
 
 import csv
 import re
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -141,7 +142,8 @@ def test_the_list_of_files_has_no_absolute_path(tmp_path):
     write(fit / "run.json", record)
     files, roles = [root / "a/one.mp4", other / "b/two.mp4"], Roles()
     roles.assign(files, "calibration")
-    write_roles(fit, root, roles)
+    settings = read_run(fit).settings["data"]
+    write_roles(fit, SimpleNamespace(root=root, roles=lambda: roles, settings=lambda: settings))
     with (fit / "data.csv").open() as file:
         assert {row["file"] for row in csv.DictReader(file)} == {"a/one.mp4", "more/b/two.mp4"}
     assert set(files) <= read_calibration_files(fit)

@@ -85,7 +85,7 @@ def test_a_large_data_set_shows_progress_and_has_a_row_for_each_folder(
     monkeypatch.setattr(run_folder, "_LISTED_FILES", 10)
     write_foregrounds(tmp_path / "data")
     data = VideoMattingDataModule(tmp_path / "data", num_sequences=2, seq_length=2)
-    run_folder.write_roles(tmp_path, data.root, data.roles())
+    run_folder.write_roles(tmp_path, data)
     assert capsys.readouterr().err.count("files so far") == 3
     assert (tmp_path / "data.csv").read_text().splitlines()[1:] == [
         "train/fgr/0000,calibration,",

@@ -127,7 +127,7 @@ def test_the_roles_are_written_as_a_table(root, tmp_path):
     for name in ("anna.avi", "held_out/zoë, 2.avi"):
         write_video(root / name)
     (root / "empty.mp4").touch()
-    write_roles(tmp_path, root, make_data(root).roles())
+    write_roles(tmp_path, make_data(root))
     assert (tmp_path / "data.csv").read_text(encoding="utf-8").splitlines() == [
         "file,role,reason",
         "anna.avi,calibration,",
