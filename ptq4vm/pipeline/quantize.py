@@ -125,6 +125,9 @@ def quantize(
     objects = PythonOptions({**given, **options} if isinstance(options, Mapping) else given)
     argv = objects.argv if isinstance(options, Mapping) else [*objects.argv, *options]
 
+    if bits is not None and any(arg.startswith("--model.qconfig.bits") for arg in argv):
+        raise PTQ4VMError("Give only one of --bits and --model.qconfig.bits.")
+
     path = find_recipe(recipe)
     loader = RowLoader(read_recipe(path), argv, objects, datamodule)
     labels = _list_bits(loader.default_bits() if bits is None else bits)

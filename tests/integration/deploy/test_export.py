@@ -58,7 +58,7 @@ def test_evaluate_writes_metrics_and_the_mattes_it_scored(scored, tree, tmp_path
     (row,) = results["rows"]
     about = results["meta"]
     assert about["settings"]["eval_frames"] == 3  # which changes figures, as do the next ones
-    assert about["content"]["evaluation"]
+    assert about["scored_clips"]
     assert about["weights_checksum"]
     assert about["start"]["versions"]["ptq4vm"]
     paths = sorted(path.relative_to(alpha) for path in alpha.rglob("*.png"))

@@ -96,11 +96,13 @@ def test_the_file_is_for_the_target_of_the_first_fit(cache):
         assert read_description(folder / name)["target"] == "onnxruntime"
 
 
-def test_another_runtime_is_refused_with_the_option_of_a_fit(cache, capsys):
+def test_only_tensorrt_needs_another_fit(cache, capsys):
     fit(cache, qconfig="W8A8")
-    message = refused(capsys, "export --target onnxruntime", FIT)
-    assert "fit --model.target onnxruntime" in message
+    message = refused(capsys, "export --target tensorrt", FIT)
+    assert "fit --model.target tensorrt" in message
     assert not (FIT / "model.onnx").exists()
+    assert execute("export --target onnxruntime", FIT) == 0
+    assert read_description(FIT / "model.onnx")["target"] == "onnxruntime"
 
 
 @pytest.mark.parametrize(
@@ -114,7 +116,7 @@ def test_an_option_of_fixed_shapes_asks_for_the_size(capsys, option):
 
 def test_the_default_name_replaces_no_file_of_the_user(capsys):
     Path("tiny.onnx").write_text("mine")
-    assert "--out" in refused(capsys, "export tiny.pth --network tiny")
+    assert "--overwrite" in refused(capsys, "export tiny.pth --network tiny")
     assert Path("tiny.onnx").read_text() == "mine"
 
 

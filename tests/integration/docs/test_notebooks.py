@@ -23,8 +23,8 @@ from ptq4vm.utils.progress import WorkBar
 
 ROOT = Path(__file__).parents[3]
 NOTEBOOKS = {path.name[:2]: path for path in sorted((ROOT / "notebooks").glob("*.ipynb"))}
-MODELS = {"01": 1, "02": 2, "03": 3, "04": 1, "05": 2, "06": 1}
-"""Number of quantized models that each notebook writes."""
+MODELS = {"01": 1, "02": 2, "03": 3, "04": 2, "05": 2, "06": 2}
+"""Number of quantized models that each notebook writes. `quantize` copies that of its fit."""
 MACHINE_PATH = re.compile(
     r"(?<![\w.+/])/(home|Users|root|tmp|var|usr|opt)/|\b[A-Z]:\\|site-packages"
 )

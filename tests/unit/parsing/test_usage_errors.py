@@ -14,6 +14,7 @@ TINY = "--model BlockReconstructionModule --model.network tiny"
         ("evaluate MODEL --data . --clps 3", "--clps|--clips?"),
         ("quantize --data.num_sequenzes 4", "--data.num_sequenzes|--data.num_sequences?"),
         ("quantize --block_steps 3", "--block_steps"),
+        ("quantize --bits W4A8 --model.qconfig.bits W6A6", "--bits|--model.qconfig.bits"),
         ("sensitivity modnet --sequenzes 3", "--sequenzes|--sequences?"),
         ("matte clip.mp4 --runtime x", "--runtime|openvino|pytorch|value: x"),
         ("quantize --data.source no.Such", "--data.source|no.Such|No module named 'no'"),
