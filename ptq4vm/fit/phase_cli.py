@@ -182,7 +182,7 @@ class PhaseCLI(LightningCLI):
     def after_instantiate_classes(self) -> None:
         """Pass the settings to the phase and the trainer, and store what the phase has chosen."""
         settings, phase, trainer = self.config, self.model, self.trainer
-        if settings.network is not None and self.network != phase.network.name:
+        if phase.checkpoint and settings.network is not None and self.network != phase.network.name:
             raise PTQ4VMError(
                 f"--network is {self.network}, but the fit starts from a model of "
                 f"{phase.network.name}. Name another with --model.checkpoint."
