@@ -16,6 +16,7 @@ from torchvision.transforms.functional import ten_crop, to_tensor
 
 from ptq4vm.graph import load_model
 from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.phases.fitting.progress import FitProgressBar
 from ptq4vm.quantizers import QConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("official_weights")]
@@ -92,7 +93,8 @@ def test_retrained_last_blocks_give_a_closer_matte_than_solved_ones(tmp_path, ca
 @small
 def test_retraining_shows_its_progress(tmp_path, cache, capsys, monkeypatch):
     monkeypatch.setattr("ptq4vm.utils.progress.LINE_SECONDS", 0)
-    fit(tmp_path, cache, {"enable_progress_bar": True}, retrain_factor=4)
+    trainer = {"enable_progress_bar": True, "callbacks": [FitProgressBar()]}  # as the command has
+    fit(tmp_path, cache, trainer, retrain_factor=4)
     assert "decode1: 100%" in capsys.readouterr().out
 
 

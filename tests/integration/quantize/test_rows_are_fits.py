@@ -118,6 +118,7 @@ def test_rows_share_their_clips(command, monkeypatch):
 
 
 def quantize_in_forks():
+    torch.cuda._is_in_bad_fork = lambda: False  # this process is a fork, and a notebook is none
     skip_report()
     options = {"trainer.devices": 2, "trainer.strategy": "ddp_notebook"}
     for _ in range(2):
