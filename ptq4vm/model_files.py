@@ -140,8 +140,8 @@ def find_fitted(path: str | Path) -> Path:
 
 
 def list_results(folder: Path, name: str) -> list[Path]:
-    """Return the models below a folder, but not those of the rows of a run: it has one result."""
-    around = folder.absolute().parent  # the run, if the folder is that of its bits
+    """Return the models below a folder. A run has one result, so skip its rows' models."""
+    around = folder.absolute().parent  # the run, if this is its bits folder
     models = []
     for model in sorted(folder.rglob(name)):
         runs = [run for run in model.absolute().parents[2:] if run.is_relative_to(around)]

@@ -184,7 +184,7 @@ def require_job(
 
 
 def check_outputs(path: Path, options: ExportOptions, overwrite: bool) -> None:
-    """Check that an export can write its files, and replaces only those of an earlier export."""
+    """Check that an export can write its files, and only overwrites an earlier export."""
     require_writable(path)
     check_output(path, overwrite, is_stateful_model if options.stateful else is_exported)
     if options.target == "aimet":

@@ -126,13 +126,6 @@ def quantize_network(
     return network
 
 
-def check_qconfig(network: MattingModel, qconfig: QConfig) -> None:
-    """Raise the errors of :func:`quantize_network` for ``layer_bits`` and unsigned grids early."""
-    if qconfig.layer_bits or "unsigned" in (qconfig.activation_grid, qconfig.weight_grid):
-        with warnings.catch_warnings(action="ignore"):  # The real conversion repeats them.
-            quantize_network(network, replace(qconfig, range_method="minmax").used())
-
-
 @torch.no_grad()
 def _require_signs(network: MattingModel, qconfig: QConfig) -> None:
     """Refuse unsigned grids for negative weights, or for negative activations of a noise frame."""

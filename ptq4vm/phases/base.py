@@ -287,7 +287,7 @@ class PTQPhase(MattingModule):
             open_cpu_group(self.trainer.strategy._timeout)
 
     def on_train_start(self) -> None:
-        """Print the total batch of several processes, which may be larger than that of one."""
+        """Print the total batch of several processes, which may exceed a single process's."""
         if self.trainer.world_size > 1 and self.trainer.is_global_zero:
             plain_console().print(describe_batch(self.trainer, self.matting_data), soft_wrap=True)
 
@@ -566,7 +566,7 @@ class PTQPhase(MattingModule):
     @property
     def matting_data(self) -> VideoMattingDataModule | None:
         """Datamodule of the running trainer; None if it has a DataLoader or another datamodule."""
-        # trainer.datamodule may be that of an earlier call.
+        # trainer.datamodule may be left over from an earlier call.
         selector = self.trainer._data_connector._datahook_selector
         datamodule = None if selector is None else selector.datamodule
         return datamodule if isinstance(datamodule, VideoMattingDataModule) else None

@@ -68,7 +68,7 @@ def integer_outputs(model: onnx.ModelProto) -> set[str]:
 
 
 def transpose_joining_maps(model: onnx.ModelProto) -> None:
-    """Give channels last to the maps that join those of integer layers, such as recurrent states.
+    """Transpose maps that join integer outputs, such as recurrent states, to channels last.
 
     Otherwise the result has channels first, and so have all maps up to the next layer. Resizing
     them takes three times as long.
