@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.migrations.formats import read_stored, upgrade
+from ptq4vm.migrations.formats import upgrade
 from ptq4vm.reporting.results import FLOAT, START, is_timing, read_speeds
 from ptq4vm.reporting.run_folder import METRICS, SPEED, RunFolder
 from ptq4vm.reporting.run_folder import values_by_frame as values_by_frame
-from ptq4vm.utils.files import parse_number, read_json, write_json
+from ptq4vm.utils.files import parse_number, parsed, read_json, write_json
 
 if TYPE_CHECKING:  # run folders are listed without torch
     from ptq4vm.types import Speed
@@ -138,7 +138,8 @@ def read_sensitivity(run: RunFolder) -> dict[str, dict[str, float]]:
 
     for path in (run.folder / "sensitivity.json", run.folder / "auto" / "sensitivity.json"):
         if path.is_file():
-            content = read_stored("sensitivity", path, SensitivityFile, "a sensitivity file")
+            stored = upgrade("sensitivity", read_json(path), path)
+            content = parsed(stored, SensitivityFile, "a sensitivity file", path, "Remove it.")
             return {
                 layer["name"]: {bits: error["mad"] for bits, error in layer["errors"].items()}
                 for layer in content["layers"]

@@ -39,9 +39,10 @@ from ptq4vm.reporting.camera_noise import noise_ratio, worst_first
 from ptq4vm.reporting.cells import escape_csv, unescape_csv
 from ptq4vm.reporting.coverage import SCORED, read_coverage
 from ptq4vm.reporting.results import START, ResultRow, Scores, read_rows, read_scores
+from ptq4vm.settings.frames import MaskUse
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.digests import digest_file
-from ptq4vm.utils.files import atomic_write, read_json, validate, write_json
+from ptq4vm.utils.files import atomic_write, parsed, read_json, validate, write_json
 from ptq4vm.utils.processes import run_program
 from ptq4vm.utils.terminal import format_command
 
@@ -130,6 +131,8 @@ class Record(TypedDict, total=False):
     """Runtime that a fit, or the model that it started from, was calibrated for."""
     fixed_size: list[int] | None
     """Height and width of the frames, if the network takes no others."""
+    mask: MaskUse | None
+    """Which frames need a mask, if the network takes one."""
     chosen: dict[str, Any]
     """Values that a fit has chosen for the settings that were left out."""
     better_start: str
@@ -345,8 +348,11 @@ def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, lis
         path: path of the row's files, with any suffix or none.
         suffix: suffix of the file to read.
     """
+    file = path.with_suffix(suffix)
+    if not file.is_file():
+        return {}
     form = dict[str, dict[str, list[float]]]
-    return _read(path.with_suffix(suffix), form, "numbers by clip and metric")  # type: ignore[no-any-return]
+    return parsed(read_json(file), form, "numbers by clip and metric", file, "Remove it.")  # type: ignore[no-any-return]
 
 
 def write_roles(folder: Path, data: VideoMattingDataModule) -> None:
@@ -452,7 +458,8 @@ def read_record(folder: Path) -> Record:
     Raises:
         PTQ4VMError: the file is damaged.
     """
-    return _read(folder / RECORD, Record, "the record of a run")  # type: ignore[no-any-return]
+    path = folder / RECORD
+    return read_json(path, Record, "the record of a run", "Remove it.") if path.is_file() else {}
 
 
 def count_processes(folder: Path) -> int:
@@ -461,11 +468,6 @@ def count_processes(folder: Path) -> int:
     counts = [row["settings"]["fit"]["processes"] for row in rows if "settings" in row]
     devices = read_record(folder).get("trainer", {}).get("devices")
     return max(counts, default=devices if isinstance(devices, int) else 1)
-
-
-def _read(path: Path, kind: Any, expected: str) -> Any:
-    """Read a JSON file; empty if there is none."""
-    return read_json(path, kind, expected, "Remove it.") if path.is_file() else {}
 
 
 def record_start(folder: Path, facts: dict[str, Any], time: str) -> None:

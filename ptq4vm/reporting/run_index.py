@@ -57,18 +57,16 @@ def read_finished_run(folder: Path) -> RunFolder:
         PTQ4VMError: It is unfinished or damaged.
     """
     if not (folder / FITS).is_file():
-        run = read_run(folder)
-        require_finished(run)
-        return run
+        return _read_finished_fit(folder)
     index = read_index(folder)
-    if not index.fits:
+    if not index.fits or not all(index.fits.values()):
         raise PTQ4VMError(
             f"The run in {folder} is not finished. To resume it, rerun its `ptq4vm quantize`."
         )
     fits, rows = {}, []
     for bits, places in index.fits.items():
         for name, place in places.items():
-            last = fits[bits, name] = read_finished_run(folder / place)
+            last = fits[bits, name] = _read_finished_fit(folder / place)
             (row,) = last.final.values()
             rows.append(row._replace(name=name, method=name, plan=bits))
     settings = {key: value for key, value in last.settings.items() if key != "fit"}
@@ -84,3 +82,9 @@ def read_finished_run(folder: Path) -> RunFolder:
     return RunFolder(
         folder, settings, record, (last.rows[0], *rows), last.noise, last.coverage, fits
     )
+
+
+def _read_finished_fit(folder: Path) -> RunFolder:
+    fit = read_run(folder)
+    require_finished(fit)
+    return fit

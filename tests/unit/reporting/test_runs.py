@@ -11,6 +11,7 @@ from rich.console import Console
 from ptq4vm import cli
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.reporting import compare_runs, list_runs, read_run
+from ptq4vm.reporting.run_folder import values_by_frame
 
 
 def shown(function, *args):
@@ -85,6 +86,7 @@ def test_comparison_as_a_user_calls_it(tmp_path, capsys):
         ("metrics", {"rows": [{"name": "float"}]}, "nothing for 0.bits"),
         ("run", "{", "as JSON"),
         ("run", {"starts": [{"time": "2026-01-02", "versions": []}]}, "for starts.0.versions"),
+        ("run", {"mask": "some"}, "for mask"),
         ("settings", None, "not a run folder"),
         ("settings", {"data": {"root": []}}, "for data."),
         ("settings", {"rows": {"biq": {}}}, "nothing for rows.biq.title"),
@@ -109,6 +111,18 @@ def test_a_damaged_folder_is_told_in_a_line(tmp_path, capsys, name, content, mes
         path.write_text(json.dumps(json.loads(path.read_text()) | content))
     for command in ("compare", "report"):
         assert message in refused(capsys, command, run)
+
+
+@pytest.mark.parametrize(("places", "message"), [({"biq": ""}, "not a run"), ({}, "not finished")])
+def test_an_index_without_a_fit_is_told_in_a_line(tmp_path, capsys, places, message):
+    index = {"rows": {"W8A8": ["biq"]}, "fits": {"W8A8": places}}
+    (tmp_path / "fits.json").write_text(json.dumps(index))
+    assert message in refused(capsys, "report", tmp_path)
+
+
+def test_integers_too_large_for_a_float_are_read_as_infinite(tmp_path):
+    (tmp_path / "fit.frames.json").write_text(json.dumps({"clip": {"mad": [1, 10**400]}}))
+    assert values_by_frame(tmp_path / "fit") == {"clip": {"mad": [1.0, float("inf")]}}
 
 
 def test_a_report_is_made_of_the_quantized_network(tmp_path, capsys):
