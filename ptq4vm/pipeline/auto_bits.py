@@ -20,7 +20,7 @@ def choose_layer_bits(cli: PhaseCLI) -> tuple[dict[str, str], Path]:
     phase, data = cli.model, cli.datamodule
     if phase.qconfig.small_layers:
         raise PTQ4VMError(
-            "The bits auto choose those of every layer. Set --model.qconfig.small_layers to 0."
+            "--bits [auto] sets the bits of every layer. Set --model.qconfig.small_layers to 0."
         )
     print_notes(["bits        measuring how sensitive each layer is"])
     teacher = phase.teacher.to(cli.trainer.strategy.root_device)

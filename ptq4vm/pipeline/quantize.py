@@ -94,8 +94,8 @@ def quantize(
         data: a video or a folder of clips; by default the built-in clips. A datamodule replaces the
             data settings of the recipe.
         recipe: name of a recipe, such as ``quick``, or a YAML file.
-        bits: one or more of W8A8, W4A8, W4A4, ...; by default those of the recipe. ``auto`` gives
-            sensitive layers more bits, and others fewer, for the bit operations of W4A4.
+        bits: one or more of W8A8, W4A8, W4A4, ...; by default those of the recipe. ``auto`` chooses
+            the bits of each layer by its sensitivity, at the total cost of W4A4.
         target: runtime of the result; by default OpenVINO.
         size: frame height and width for the speed benchmark. Defaults to 720x1280, or to the clip
             size if the model doesn't downsample frames. An explicit size also exports fixed-size
@@ -120,16 +120,16 @@ def quantize(
     datamodule = data if isinstance(data, VideoMattingDataModule) else None
     named = {"network": network, "model.target": target, "data.root": None if datamodule else data}
     given: dict[str, Any] = {key: value for key, value in named.items() if value is not None}
-    if datamodule is not None or "PL_GLOBAL_SEED" in os.environ:
-        given["seed_everything"] = fit_seed(datamodule) % SEEDS
     objects = PythonOptions({**given, **options} if isinstance(options, Mapping) else given)
     argv = objects.argv if isinstance(options, Mapping) else [*objects.argv, *options]
 
     if bits is not None and any(arg.startswith("--model.qconfig.bits") for arg in argv):
         raise PTQ4VMError("Give only one of --bits and --model.qconfig.bits.")
 
+    is_seeded = datamodule is not None or "PL_GLOBAL_SEED" in os.environ
+    seed = fit_seed(datamodule) % SEEDS if is_seeded else None
     path = find_recipe(recipe)
-    loader = RowLoader(read_recipe(path), argv, objects, datamodule)
+    loader = RowLoader(read_recipe(path), argv, objects, datamodule, seed)
     labels = _list_bits(loader.default_bits() if bits is None else bits)
     return run_rows(loader, labels, output, Path("runs", path.stem), export, size)
 

@@ -38,6 +38,7 @@ class RowLoader:
         argv: the user's files and options.
         objects: those of the options that are Python objects.
         data: a datamodule that replaces the data settings of every row.
+        seed: seed of the rows that state none; None for the default of `fit`.
     """
 
     def __init__(
@@ -46,8 +47,10 @@ class RowLoader:
         argv: Sequence[str],
         objects: PythonOptions,
         data: VideoMattingDataModule | None = None,
+        seed: int | None = None,
     ) -> None:
-        self.rows, self._objects, self._data = rows, objects, data
+        self.rows, self.seed = rows, seed
+        self._objects, self._data = objects, data
         self._of_models, self._of_all = split_options(argv, "--model")
         typed = {arg.partition("=")[0].removeprefix("--") for arg in argv}
         for name in typed & _SET_BY_QUANTIZE.keys():
@@ -106,7 +109,10 @@ class RowLoader:
         return cli
 
     def _argv(self, name: str) -> list[str]:
-        return [*_row_argv(self.rows[name]), *self._of_all, *self._model_argv(name)]
+        argv = [*_row_argv(self.rows[name]), *self._of_all, *self._model_argv(name)]
+        if self.seed is None:
+            return argv
+        return [f"--config={json.dumps({'seed_everything': self.seed})}", *argv]
 
     def _model_argv(self, name: str) -> list[str]:
         """Return the row's share of the ``--model`` options. Its parser refuses unknown ones."""

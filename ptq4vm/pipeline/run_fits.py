@@ -118,6 +118,8 @@ class RecipeFits:
         if runs_command_in_each_rank(cli.trainer):
             cli.trainer.strategy.setup_environment()  # so that rank 0 can decide for all
             distributed.register_ranks()
+            # The launched ranks have inherited the first row's seed in place of the caller's.
+            self._loader.seed = distributed.broadcast_from_main(lambda: self._loader.seed)
         if label != AUTO or not takes_bits:
             return cli, None
         options["model.qconfig.layer_bits"], sensitivity = choose_layer_bits(cli)

@@ -11,6 +11,7 @@ import torch
 from forked import Forked, ranks
 from jobs import JOB, SMALL, execute, flags, make_data, quantize, skip_report, write_recipe
 from jobs import program_without_report as program
+from safetensors.torch import load_file
 
 from ptq4vm.calibration import make_teacher
 from ptq4vm.pipeline import export as delivery
@@ -141,6 +142,19 @@ def test_quantize_starts_a_second_process_and_then_exports(folder, tmp_path):
     (fit,) = read_finished_run(tmp_path / "run").fits.values()
     assert fit.settings["fit"]["processes"] == 2
     assert (tmp_path / "run/w8a8/model.onnx").is_file()
+
+
+def test_launched_processes_take_the_seed_of_each_row(folder, tmp_path):
+    row = {"config": "fit/biq_w8a8.yaml"}
+    rows = {"seeded": {**row, "options": {"seed_everything": 3}}, "plain": row}
+    words = [*arguments(folder), "--export=false"]
+    for name, chosen in (("both", rows), ("alone", {"plain": row})):
+        recipe = write_recipe(tmp_path / f"{name}.yaml", chosen)
+        job = Forked(without_speed, tiny.__file__, *words, f"--recipe={recipe}", folder=tmp_path)
+        _, errors = job.communicate()
+        assert job.returncode == 0, errors
+    both, alone = (load_file(path) for path in tmp_path.glob("runs/*/w8a8/quantized.safetensors"))
+    torch.testing.assert_close(both, alone, rtol=0, atol=0)
 
 
 def test_chunks_of_a_clip_stay_together(monkeypatch, folder):

@@ -65,6 +65,15 @@ def test_the_seed_of_lightning_is_followed(is_folder):
 
 
 @pytest.mark.usefixtures("_no_report")
+def test_the_seed_of_a_row_overrides_that_of_lightning():
+    rows = {"seeded": {**ROWS["biq"], "options": {"seed_everything": 3}}, "plain": ROWS["biq"]}
+    options = {f"data.{name}": value for name, value in SMALL.items()}
+    L.seed_everything(1)
+    run = quantize(None, "run", "tiny", "tiny.pth", rows, options).run
+    assert [fit.record["seed"] for fit in run.fits.values()] == [3, 1]
+
+
+@pytest.mark.usefixtures("_no_report")
 def test_a_trial_is_not_reused(command, capsys):
     assert command("quantize --trainer.limit_train_batches 2") == 0
     assert command("quantize --output runs/w8a8") == 2
