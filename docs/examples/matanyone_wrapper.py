@@ -1,4 +1,9 @@
-"""MatAnyone with its memory in recurrent states, so that it exports as a single file."""
+"""MatAnyone with its memory in recurrent states, so that it exports as a single file.
+
+Install MatAnyone from its repository. Unlike its own script, this wrapper neither closes gaps in
+the mask nor refines the first matte by ten passes. With random weights and 20 frames of 128×192,
+the exported alpha stays within 3e-6 of MatAnyone's own (`n_warmup=0`).
+"""
 
 import torch
 from matanyone.model.matanyone import MatAnyone

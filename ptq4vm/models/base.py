@@ -123,7 +123,23 @@ class MattingModel(nn.Module, ABC):
     The value ``src`` is given. The blocks must produce ``fgr`` and ``pha``, and may produce
     ``pha_unclamped``, alpha before the clamp to [0, 1], through which calibration has a gradient
     everywhere. All values are maps, (B, C, h, w). A network that predicts no foreground returns the
-    frame as ``fgr``.
+    frame as ``fgr``. A subclass follows these rules:
+
+    * **Blocks** run in order, and have unique names. Each quantized layer belongs to one block,
+      which lists its submodule. Small blocks need less memory; in large blocks, layers can
+      compensate for each other's errors. ``ptq4vm.graph.partition`` checks them.
+    * **States** start as zeros. Each belongs to one block, which takes it as the last argument and
+      returns the updated state last. A model without states returns ``()``. With a
+      ``state_bound``, an exported model can store them in 8 bits.
+    * **Layers** are ``nn.Conv2d`` and ``nn.Linear`` modules that are called; all else stays float.
+      ``nn.MultiheadAttention`` never calls its own layers, and a subclass of a layer may do more
+      in its ``forward``, such as padding. Both are refused.
+    * **BatchNorm** directly after a convolution is folded into it, and any other stays float. Use
+      a separate activation module for each call.
+    * **Sizes** come from tensors (``reshape_as``, ``interpolate`` to a ``shape``), so that an
+      exported model can take frames of any size.
+    * **Published weights** with other names need ``rename_weights``, as in MODNet.
+    * **The constructor** takes ``downsample_ratio`` and everything in ``arguments``.
     """
 
     name: str
