@@ -26,7 +26,7 @@ import stored_tiny  # noqa: E402
 
 FIT = "lightning_logs/version_0"
 LAST = f"{FIT}/checkpoints/last.ckpt"
-VERSIONS = "85b4ac7_fit e33ed53 e0e49af 4db061b 852c1b8 4280168 7e8522f 7eb4e27 0.10.0"
+VERSIONS = "85b4ac7_fit e33ed53 e0e49af 4db061b 852c1b8 4280168 7e8522f 7eb4e27 0.10.0 0.11.0"
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 
@@ -97,6 +97,8 @@ def test_exports_give_their_mattes(enter, version, path):
         ("7eb4e27", "runs/w8a8", 3.6614),
         ("0.10.0", f"runs/gac_ofa_w4a4/{FIT}", 5.1887),
         ("0.10.0", "runs/w8a8", 3.7933),
+        ("0.11.0", f"runs/biq_w4a8/{FIT}", 5.5847),
+        ("0.11.0", "runs/two", 2.8963),
     ],
 )
 @pytest.mark.slow
@@ -107,6 +109,15 @@ def test_runs_and_fits_keep_their_scores(enter, version, folder, mad):
     assert float(result["mad_to_float"]) == pytest.approx(mad, rel=1e-3)
     assert execute(f"report {folder} --out report.html") == 0
     assert "data:image" in Path("report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_a_model_keeps_the_ranges_for_its_output_grids(enter):
+    enter("0.11.0")
+    assert execute("export runs/two --target onnxruntime --size 64x96 --out again.onnx") == 0
+    assert execute("matte frames --model again.onnx --alpha alpha/ --cuts off") == 0
+    levels = read_pictures("alpha", "L")[:, ::2, ::2]
+    assert np.abs(levels - 255 * stored_alpha("runs/onnxruntime.onnx")).mean() < 0.02
 
 
 def test_a_first_checkpoint_is_described_by_its_model_if_it_has_no_configuration(enter):
@@ -177,8 +188,9 @@ def test_an_old_name_in_a_file_of_the_user_is_an_error(tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_a_stopped_fit_of_0_9_resumes(enter, capsys):
-    enter("7eb4e27")
+@pytest.mark.parametrize("version", ["7eb4e27", "0.11.0"])
+def test_a_stopped_fit_resumes(enter, capsys, version):
+    enter(version)
     assert execute(f"fit --config runs/stopped_gac/{FIT}/config.yaml --ckpt_path last") == 0
     assert f"runs/stopped_gac/{LAST}" in capsys.readouterr().out
 
