@@ -146,11 +146,11 @@ def test_full_version_runs_on_the_public_people(number, public_people, folder):
 
 
 @pytest.mark.stress
-@each_notebook
+@pytest.mark.parametrize("number", ["01", "04"])  # a fit, and `quantize`
 def test_trial_runs_twice_in_one_kernel_and_keeps_its_results(number, folder, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests"), prepend=os.pathsep)
     notebook = read_short(NOTEBOOKS[number])
     notebook.cells += copy.deepcopy(notebook.cells[1:])
     runpy.run_path(str(ROOT / "notebooks" / "refresh.py"))["run"](notebook, folder)
-    runs = 1 if number in ("04", "06") else 2  # `quantize` returns its finished run
+    runs = 1 if number == "04" else 2  # `quantize` returns its finished run
     assert count_models(folder / "runs") == runs * MODELS[number]

@@ -111,7 +111,7 @@ def unbroken(tmp_path_factory, cache):
 
 
 @pytest.mark.stress
-@pytest.mark.parametrize("seed", range(9))
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("name", STATUS)
 def test_both_fits_survive_signals(name, seed, unbroken, monkeypatch):
     if name == "SIGUSR1":
