@@ -27,7 +27,7 @@ from ptq4vm.reporting.verdict import VERDICT
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils import distributed
-from ptq4vm.utils.files import atomic_write, locked
+from ptq4vm.utils.files import atomic_write, locked, remove_abandoned
 from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
 
@@ -160,6 +160,8 @@ def _claim(folder: Path, plan: dict[str, list[str]], cli: PhaseCLI, held: ExitSt
         raise FolderTaken(str(error)) from None
     if (folder / FITS).is_file():
         if read_index(folder).rows == plan:
+            for label in (_FLOAT, *plan):
+                _remove_leftovers(folder / label.lower())
             return
         if list_fits(folder):
             raise FolderTaken(f"{folder} has a run of other rows or bits. Choose another --output.")
@@ -167,6 +169,14 @@ def _claim(folder: Path, plan: dict[str, list[str]], cli: PhaseCLI, held: ExitSt
     of_bits = [folder / label.lower() / name for label in (_FLOAT, *plan) for name in names]
     require_replaceable([folder / REPORT, folder / SPEED, *of_bits])
     write_index(folder, RunIndex(plan))
+
+
+def _remove_leftovers(rows: Path) -> None:
+    """Remove the temporary files and locks of killed fits. A resumed fit gets another folder."""
+    for folder in list(rows.glob("**/")):
+        remove_abandoned(folder)
+        for lock in folder.glob(".*.safetensors.lock"):
+            lock.unlink()
 
 
 def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path) -> Path:

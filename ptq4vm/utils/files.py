@@ -129,12 +129,7 @@ def temporary_path(path: Path) -> Path:
     processes left in the folder are removed now. Running processes keep theirs.
     """
     stem = path.stem[:50]  # names have at most 255 bytes
-    owner = r"(\w{8}-\d+-\d+)\.\w{8}"
-    names = re.compile(rf"\..+\.{owner}\.part(\.\w+)?")
-    with suppress(OSError):  # the folder may not exist; writing to it will report that
-        for entry in os.scandir(path.parent):
-            if (name := names.fullmatch(entry.name)) and _is_abandoned(entry, name[1]):
-                _remove(Path(entry))
+    remove_abandoned(path.parent)
     # Writers choose the format by the suffix.
     part = path.with_name(f".{stem}.{this_process()}.{uuid4().hex[:8]}.part{path.suffix}")
     for earlier in [*_made][:-_RECENT]:
@@ -142,6 +137,16 @@ def temporary_path(path: Path) -> Path:
             _made.pop(earlier, None)
     _made[part] = None
     return part
+
+
+def remove_abandoned(folder: Path) -> None:
+    """Remove the temporary files that killed processes left in a folder, if it exists."""
+    owner = r"(\w{8}-\d+-\d+)\.\w{8}"
+    names = re.compile(rf"\..+\.{owner}\.part(\.\w+)?")
+    with suppress(OSError):
+        for entry in os.scandir(folder):
+            if (name := names.fullmatch(entry.name)) and _is_abandoned(entry, name[1]):
+                _remove(Path(entry))
 
 
 def _is_abandoned(entry: os.DirEntry[str], owner: str) -> bool:

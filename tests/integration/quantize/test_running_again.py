@@ -74,6 +74,20 @@ def test_the_seed_of_a_row_overrides_that_of_lightning():
 
 
 @pytest.mark.usefixtures("_no_report")
+def test_the_leftovers_of_a_killed_fit_are_removed(command):
+    assert command("quantize") == 0
+    (record,) = Path("runs").rglob("run.json")
+    lock = record.with_name(".quantized.safetensors.lock")
+    part = record.parent / "checkpoints" / ".last.00000000-1-1.00000000.part.ckpt"
+    for path in (lock, part):
+        path.touch()
+        os.utime(path, (0, 0))
+    assert command("quantize") == 0
+    assert not lock.exists()
+    assert not part.exists()
+
+
+@pytest.mark.usefixtures("_no_report")
 def test_a_trial_is_not_reused(command, capsys):
     assert command("quantize --trainer.limit_train_batches 2") == 0
     assert command("quantize --output runs/w8a8") == 2

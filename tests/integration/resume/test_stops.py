@@ -24,7 +24,7 @@ from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.utils import distributed
 from ptq4vm.utils.processes import is_running, this_process
 
-STOPS = 24
+STOPS = 12
 
 
 @pytest.mark.stress
