@@ -1,5 +1,6 @@
 """Export targets with the quantization schemes that they execute."""
 
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -135,4 +136,8 @@ def choose_quantizers(
         suited = suited.chosen(defaults["weight_grid"]).used()
     if qconfig.weight_grid == "auto":
         chosen["qconfig.weight_grid"] = suited.weight_grid
+    elif suited.weight_grid != qconfig.weight_grid:
+        # No error, so that a file for 4 bits also runs with 8.
+        message = f"weight_grid {qconfig.weight_grid} has no effect: 8-bit weights are symmetric."
+        warnings.warn(message, stacklevel=1)
     return suited.chosen(), target, chosen

@@ -1,11 +1,14 @@
 """For any shipped file, option and earlier job, a stated value is used or refused.
 
+A warning that the value has no effect counts as a refusal.
+
 A job runs until it has chosen its folder and checked its checkpoint. The values are then read from
 the objects that Lightning would train with.
 """
 
 import json
 import shutil
+import warnings
 from dataclasses import asdict
 from functools import wraps
 from pathlib import Path
@@ -128,15 +131,19 @@ def as_argument(job, path, value, random):
 def find_outcome(job, path, value, argv, capsys):
     """Return used or refused; else a description of what happened to the value."""
     capsys.readouterr()
-    with pytest.MonkeyPatch.context() as patch:
+    name = path.rpartition(".")[2]
+    recording = warnings.catch_warnings(record=True, action="always")
+    with pytest.MonkeyPatch.context() as patch, recording as caught:
         job.watch(patch)
         try:
             status = start(job, *argv)
         except Reached as reached:
+            if any(f"{name} {value} has no effect" in str(each.message) for each in caught):
+                return "refused"
             used = ({"data.colored_light": 0.0} | reached.args[0]).get(path)  # stored only if set
             return "used" if used == value else f"ignored for {used}"
     error = capsys.readouterr().err.rpartition("ptq4vm: ")[2]
-    return "refused" if status == 2 and path.rpartition(".")[2] in error else f"failed: {error}"
+    return "refused" if status == 2 and name in error else f"failed: {error}"
 
 
 @pytest.mark.parametrize(

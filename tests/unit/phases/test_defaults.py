@@ -65,6 +65,12 @@ def test_stated_settings_of_the_model_stay():
         assert not phase.chosen.keys() & {*stated, "target", "qconfig.weight_grid"}
 
 
+def test_a_weight_grid_without_effect_is_told():
+    with pytest.warns(UserWarning, match="weight_grid affine has no effect"):
+        phase = make_biq(QConfig("W8A8", weight_grid="affine"))
+    assert phase.qconfig.weight_grid == "symmetric"
+
+
 def test_stated_settings_of_the_data_stay_for_every_phase():
     stated = {"num_sequences": 16, "height": 288, "enlarge": 1.0, "settle": 0, "seed": 5}
     stated |= dict.fromkeys(("steps_per_epoch", "global_batch_size", "eval_frames", "val_clips"))
