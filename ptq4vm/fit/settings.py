@@ -111,9 +111,10 @@ def join_seeds(settings: Namespace, given: Namespace) -> None:
     seed = given.get("seed_everything")
     if isinstance(seed, int) and not 0 <= seed < SEEDS:
         raise PTQ4VMError(f"Expected seed_everything from 0 to {SEEDS - 1}, got {seed}.")
-    if "seed_everything" not in given:
-        settings.seed_everything = given.get("data.seed", 0) % SEEDS
-    if "data.seed" not in given and not isinstance(settings.seed_everything, bool):
+    data_seed = given.get("data.seed", AUTO)
+    if "seed_everything" not in given and isinstance(data_seed, int):
+        settings.seed_everything = data_seed % SEEDS
+    if data_seed == AUTO and not isinstance(settings.seed_everything, bool):
         settings.data.seed = settings.seed_everything
 
 

@@ -38,7 +38,7 @@ def read_recipe(path: Path) -> dict[str, Row]:
     """
     try:
         recipe = read_yaml(path)
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, ValueError) as error:  # the latter for an impossible number or date
         raise PTQ4VMError(f"{path} isn't YAML: {' '.join(str(error).split())}") from error
     _require_keys(recipe, ("rows",), str(path))
     if not isinstance(recipe.get("rows"), dict) or not recipe["rows"]:

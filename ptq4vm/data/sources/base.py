@@ -179,13 +179,21 @@ LEAST = {
     "val_frames": 1,
 }  # fmt: skip
 """Minimum value of each numeric setting."""
+_OPTIONAL = (
+    "steps_per_epoch", "eval_clips", "eval_frames", "num_workers", "val_clips", "val_frames",
+    "global_batch_size",
+)  # fmt: skip
+"""The numeric settings that may be None."""
 
 
 def check_numbers(values: Mapping[str, Any]) -> None:
-    """Raise a PTQ4VMError if a value is below ``LEAST`` or above its limit. None is allowed."""
+    """Raise a PTQ4VMError if a value is missing, below ``LEAST``, or above its limit."""
     check_limits({name: values.get(name) for name in LEAST})
     for name, low in LEAST.items():
-        if (value := values.get(name)) is not None and value < low:
+        value = values.get(name, low)
+        if value is None and name in _OPTIONAL:
+            continue
+        if value is None or value < low:
             raise PTQ4VMError(
                 f"Expected {name} of at least {low}, got {value}. Change it in the data settings."
             )

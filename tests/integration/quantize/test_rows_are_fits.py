@@ -175,6 +175,9 @@ def test_auto_gives_layers_their_own_bits_for_the_operations_of_w4a4(command, mo
         ("rows: {a: {config: fit/slim.yaml}}", "float model"),
         ("rows: {a: {config: fit/biq_w8a8.yaml}, b: {config: fit/biq_w4a8.yaml}}", "same bits"),
         ("rows: [", "mine.yaml"),
+        ("rows: {a: 2027-13-45}", "mine.yaml"),
+        ("rows: {a: {config: fit/biq_w8a8.yaml, options: {data.height: null}}}", "height"),
+        ("rows: {a: {config: fit/biq_w8a8.yaml, options: {data.seed: null}}}", "seed"),
     ],
 )
 def test_a_wrong_recipe_is_refused(capsys, text, told):
