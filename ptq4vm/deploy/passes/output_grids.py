@@ -15,10 +15,13 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.readers import sole_readers
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec
 
-_HEADROOM = 1.25
+_HEADROOM = 2.0
 """Factor on the measured ranges, for scenes that calibration hasn't seen."""
+_RVM_HEADROOM = 1.25
+"""RVM's ranges vary little. With 2, its error is an eighth higher, and IS-Net's a third lower."""
 _LEAST_SHARE = 1e-3
 """Narrowest range of a channel, as a share of the widest in its layer."""
 _HIGHEST_CODE = 255
@@ -57,6 +60,7 @@ def add_output_grids_(network: MattingModel, ranges: Mapping[QuantizedLayer, Ten
     """
     layers = quantized_layers(network)
     readers = sole_readers(network)
+    headroom = _RVM_HEADROOM if isinstance(network, RobustVideoMatting) else _HEADROOM
     modules: dict[str | None, Any] = {None: None, **dict(network.named_modules())}
     rectified = {reader for writer, reader in readers.items() if type(modules[writer]) is nn.ReLU}
     for name, layer in layers.items():
@@ -66,7 +70,7 @@ def add_output_grids_(network: MattingModel, ranges: Mapping[QuantizedLayer, Ten
         if layer not in ranges or layer.output_quantizer is not None:
             continue
         reader = modules[readers.get(name)]
-        low, high = _needed_range(ranges[layer], type(reader))
+        low, high = _needed_range(ranges[layer], headroom, type(reader))
         if type(reader) is nn.ReLU:  # integer kernels apply it for free
             layer.activation = reader
             network.set_submodule(readers[name], nn.Identity())
@@ -119,9 +123,9 @@ def _fixed_grid(scale: Tensor, zero_point: Tensor) -> LearnedScaleFakeQuantize:
     return grid.requires_grad_(False)
 
 
-def _needed_range(measured: Tensor, reader: type) -> tuple[Tensor, Tensor]:
+def _needed_range(measured: Tensor, headroom: float, reader: type) -> tuple[Tensor, Tensor]:
     """Add headroom to a range, and cut off the values that its reader doesn't tell apart."""
-    low, high = _HEADROOM * measured
+    low, high = headroom * measured
     high = high.clamp(min=_LEAST_SHARE * float(measured.abs().max()))
     limit = _FLAT_BEYOND.get(reader, torch.inf)
     return low.clamp(_FLAT_BELOW.get(reader, -limit), 0), high.clamp(max=limit)

@@ -131,3 +131,15 @@ def test_ranges_of_another_model_are_refused(network):
     damaged.output_ranges["wide"] = [[0.0], [1.0]]
     with pytest.raises(PTQ4VMError, match="range of wide"):
         as_written(damaged, "onnxruntime")
+
+
+def test_outputs_far_beyond_their_measured_ranges_are_not_clipped(network):
+    narrow = deepcopy(network)
+    narrow.output_ranges["wide"] = (torch.tensor(network.output_ranges["wide"]) / 1.9).tolist()
+    src = torch.rand(1, 3, *SIZE, generator=torch.Generator().manual_seed(0))
+    outputs = []
+    for each in (network, as_written(narrow, "onnxruntime")):
+        with each.wide.register_forward_hook(lambda layer, inputs, y: outputs.append(y)):
+            alpha(each, src)
+    expected, actual = (output.abs().amax((0, 2, 3)) for output in outputs)
+    torch.testing.assert_close(actual, expected, rtol=0.1, atol=0)
