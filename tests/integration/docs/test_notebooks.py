@@ -14,7 +14,6 @@ import pytest
 from forked import Forked
 from IPython.core.inputtransformer2 import TransformerManager
 from IPython.core.interactiveshell import InteractiveShell
-from jobs import stress
 from pretend_device import pretend_gpus
 from short_notebooks import code_cells, read_short
 
@@ -127,7 +126,7 @@ def check_run(number, folder, full=False, gpu=False):
     assert count_models(results) == MODELS[number]
 
 
-@pytest.mark.parametrize("number", ["01", "02", "03", "04", stress("05"), stress("06")])
+@pytest.mark.parametrize("number", ["01", "02", "03", "04"])  # the next test has all
 def test_trial_runs(number, folder):
     check_run(number, folder)
 

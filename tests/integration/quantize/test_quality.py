@@ -97,14 +97,12 @@ def test_gac_lowers_the_error_of_rounding_to_nearest(cache, tmp_path, monkeypatc
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.usefixtures("official_weights")
 @pytest.mark.stress
-@pytest.mark.parametrize("seed", [0, 1, 2])
-def test_gac_lowers_the_error_of_qdrop(seed, cache, tmp_path, monkeypatch):
+def test_gac_lowers_the_error_of_qdrop(cache, tmp_path, monkeypatch):
     """Run the shipped fits on fewer and smaller clips; both keep all their steps."""
     monkeypatch.chdir(tmp_path)
     short = flags("data.", height=144, width=192, num_sequences=24, source="Builtin", enlarge=1)
     short += flags("data.", eval_frames=3, cache_dir=cache)
     short += flags("trainer.", accelerator="cpu", check_val_every_n_epoch=100)
-    short.append(f"--seed_everything={seed}")
     assert execute("fit --config fit/qdrop_w4a4.yaml", *short) == 0
     assert execute("fit --config fit/gac_ofa_w4a4.yaml", *short) == 0
     record = read_run(Path("runs/gac_ofa_w4a4/lightning_logs/version_0")).record

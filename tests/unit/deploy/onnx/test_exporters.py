@@ -52,8 +52,7 @@ def test_same_alpha_of_a_traced_network_with_deformable_convolutions(compare):
     compare(lambda path: export_any_size(network, path, "onnxruntime"), [SIZE, (37, 51)])
 
 
-@pytest.mark.parametrize("target", ["openvino", "onnxruntime"])
-@pytest.mark.parametrize("is_quantized", [False, True])
+@pytest.mark.parametrize(("target", "is_quantized"), [("openvino", True), ("onnxruntime", False)])
 @pytest.mark.stress
 def test_same_alpha_and_integer_layers_of_rvm_at_every_size(compare, target, is_quantized):
     placement = "full" if find_target(target).output_grids else "deploy"

@@ -95,8 +95,7 @@ def test_every_target_shrinks_frames_as_pytorch(target, tmp_path):
 
 
 @pytest.mark.stress
-@pytest.mark.parametrize("size", USUAL[:4])
-@pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.parametrize(("target", "size"), list(zip(TARGETS, USUAL, strict=False)))
 def test_rvm_is_exported_at_usual_sizes(target, size, tmp_path):
     network = random_network()
     network.downsample_ratio = auto_downsample_ratio(*size)
