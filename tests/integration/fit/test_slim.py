@@ -150,7 +150,7 @@ def run(tmp_path_factory, cache):
 @pytest.mark.stress
 def test_the_recipe_exports_a_slim_model_and_scores_it_against_the_original(run, tmp_path):
     assert load_model(run).widths == (80, 40, 16, 8)
-    assert "slim decoder" in (run / "report.html").read_text()
+    assert "<title>slim</title>" in (run / "report.html").read_text()
     original = weights_checksum(create_model("rvm_mobilenetv3", "official"))
     assert original in QuantizeResult(run).run.record["weights_checksum"]
     write_clips(tmp_path)
@@ -188,9 +188,9 @@ def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, m
     monkeypatch.setattr(benchmark, "PEERS", {"minmax": "ONNX Runtime"})
     benchmark.main()
     table = page.read_text()
-    assert "| float | 36 | 1.00 | 0.00 | 0.00 | 0.00 | 1.00 |" in table
-    assert "| RVM's file in ONNX Runtime | 36 |" in table
-    assert re.search(r"\| fast \| 36 \| ([\d.]+ \| ){5}[\d.]+–[\d.]+ \|", table)
+    assert "| float | float32 | 36 | 1.00 | 0.00 | 0.00 | 0.00 | 1.00 |" in table
+    assert "| RVM's file in ONNX Runtime | float32 | 36 |" in table
+    assert re.search(r"\| fast \| float32 \| 36 \| ([\d.]+ \| ){5}[\d.]+–[\d.]+ \|", table)
     assert (tmp_path / "images" / "speed_and_error.png").is_file()
     ramp = torch.arange(3).view(3, 1, 1).expand(3, 2, 2).numpy()
     errors = benchmark.errors((3 * ramp).astype("uint8"), ramp.astype("uint8"))

@@ -171,12 +171,16 @@ def test_a_checkpoint_after_an_exception_is_whole(name, failures, cache, monkeyp
         saving = {"enable_checkpointing": True, "callbacks": [OnExceptionCheckpoint(".")]}
         # With this callback, Lightning would resume from any earlier checkpoint.
         saving["default_root_dir"] = f"failure{number}"
-        Path("on_exception.ckpt").unlink(missing_ok=True)
+        saved = Path("on_exception.ckpt")
+        saved.unlink(missing_ok=True)
         with pytest.raises(MemoryError):
             fit(make(), cache, **saving, **options)
         calls.number = None
-        steps.add(torch.load("on_exception.ckpt")["global_step"])
-        assert fit(make(), cache, "on_exception.ckpt", **options) == expected, number
+        if not saved.exists():  # it failed before the first epoch
+            (saved,) = Path(f"failure{number}").rglob("last.ckpt")
+            assert torch.load(saved)["global_step"] == 0
+        steps.add(torch.load(saved)["global_step"])
+        assert fit(make(), cache, saved, **options) == expected, number
     assert len(steps) >= min(3, failures - 1)  # the beginnings of epochs
 
 
