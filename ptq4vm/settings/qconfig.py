@@ -59,7 +59,7 @@ class QConfig:
             ``paper`` quantizes weights and the output of each layer's activation function, much
             like the published code; docs/method.md lists the differences.
         first_last_bits: Bits of weights and activations of the first and the last executed layer.
-        weight_grid: Grid of weights below 8 bits. Without such weights, a fit says so.
+        weight_grid: Grid of weights below 8 bits. A fit warns if it has no effect.
             ``auto`` is symmetric, unless BIQ solves weights of fewer than 8 bits and chooses.
             ``affine`` fits best, and code minus zero point still fits the int8 that runtimes
             multiply. 8-bit weights are always symmetric, as runtimes require.

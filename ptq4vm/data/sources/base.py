@@ -187,7 +187,7 @@ _OPTIONAL = (
 
 
 def check_numbers(values: Mapping[str, Any]) -> None:
-    """Raise a PTQ4VMError if a value is missing, below ``LEAST``, or above its limit."""
+    """Raise a PTQ4VMError if a value is below ``LEAST``, above its limit, or wrongly None."""
     check_limits({name: values.get(name) for name in LEAST})
     for name, low in LEAST.items():
         value = values.get(name, low)

@@ -19,9 +19,9 @@ from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec
 
 _HEADROOM = 2.0
-"""Factor on the measured ranges, for scenes that calibration hasn't seen."""
+"""Factor on the measured ranges, for scenes that calibration hasn't seen. IS-Net needs it."""
 _RVM_HEADROOM = 1.25
-"""RVM's ranges vary little. With 2, its error is an eighth higher, and IS-Net's a third lower."""
+"""RVM clips little, and coarser grids would raise its error by an eighth."""
 _LEAST_SHARE = 1e-3
 """Narrowest range of a channel, as a share of the widest in its layer."""
 _HIGHEST_CODE = 255
