@@ -75,7 +75,7 @@ PEERS = {
     "nncf_minmax_7bit": "NNCF, min-max, 7-bit weights",
 }
 """Row title by tool."""
-_DATA = {"source": "Composites", "evaluation": "evaluation", "height": 288, "width": 512}
+_DATA = {"evaluation": "evaluation", "height": 288, "width": 512}
 _HELP = """\
 Quantize a float matting network to W8A8 with ONNX Runtime (static QDQ, int8 weights per channel,
 uint8 activations; min-max and percentile ranges) and with NNCF (mixed preset, fast bias
@@ -85,11 +85,10 @@ OpenVINO, the others in ONNX Runtime.
   python -m benchmarks.peers --data.root ROOT
   python -m benchmarks.peers --data.root ROOT --peers [nncf] --data.num_sequences 40
 
-ROOT contains videomatte240k_layout/, backgrounds/ and evaluation/, as for the recipes in
-lightning_configs/quantize. Equal data settings select the same frames as the recipes; the default
-is 16 sequences of 4 frames, composites only, at data.height x data.width. If this is the size of
-the evaluation clips (512x288 by default), the graphs are static, which suits these tools best.
-Otherwise, e.g. with the recipes' 256x144, height and width are dynamic.
+ROOT is a data folder with true alpha in evaluation/, such as that of `ptq4vm data`. Equal data
+settings select the same frames as in a fit; the default is 16 sequences of 4 frames, at
+data.height x data.width. If this is the size of the evaluation clips (512x288 by default), the
+graphs are static, which suits these tools best. Otherwise, height and width are dynamic.
 
 All frames and states are kept in memory during calibration: 5 MB per frame at 512x288. Requires the
 extra `peers`: pip install -e ".[peers]". The graphs and peers.json are written to --output.
