@@ -29,7 +29,8 @@ from ptq4vm.models.base import frame_channels
 from ptq4vm.models.download import WEIGHTS
 from ptq4vm.models.registry import callers_models
 from ptq4vm.settings.targets import TARGETS
-from ptq4vm.types import NetworkFacts, Speed
+from ptq4vm.types import NetworkFacts
+from ptq4vm.types import Speed as Speed
 from ptq4vm.utils.processes import peak_memory, python_program
 from ptq4vm.video import require_size
 

@@ -36,7 +36,7 @@ from ptq4vm.matting.description import Layout
 from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel, on_cpu
-from ptq4vm.settings.export import ExportOptions
+from ptq4vm.settings.export import ExportOptions as ExportOptions
 from ptq4vm.settings.export_target import with_target
 from ptq4vm.utils.files import atomic_write, require_writable
 from ptq4vm.utils.overwrite import check_output, require_not_inputs
