@@ -4,12 +4,18 @@ import importlib
 import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.checksums import read_checked
 from ptq4vm.matting.description import METADATA, parse_description, state_names
 from ptq4vm.matting.model import ExportedModel
 from ptq4vm.matting.runtimes import Array, ModelSettings, Port, import_runtime, naming_model
+
+_POOL_LOCK = threading.Lock()
+_METHODS: WeakKeyDictionary["ProgramSession", Any] = WeakKeyDictionary()
+"""Methods that were loaded on the current pool. One of a replaced pool would crash the process."""
 
 
 def read_constant(path: Path, name: str) -> str:
@@ -21,17 +27,13 @@ def read_constant(path: Path, name: str) -> str:
 
 
 class ProgramSession:
-    """ExecuTorch session. Threads take turns, since a program has one set of buffers."""
+    """ExecuTorch session. All sessions of a process take turns, since they share a thread pool."""
 
     def __init__(self, path: Path, threads: int) -> None:
-        package = import_runtime("executorch")
-        with naming_model(path, "executorch"):
-            # One pool of threads serves all programs of the process.
-            pool = importlib.import_module("executorch.extension.pybindings.portable_lib")
-            if pool._threadpool_get_thread_count() != threads:
-                pool._unsafe_reset_threadpool(threads)
-            self._method = package.Runtime.get().load_program(path).load_method("forward")
-        about, self._lock = self._method.metadata, threading.Lock()
+        self._package, self._threads = import_runtime("executorch"), threads
+        with naming_model(path, "executorch"), _POOL_LOCK:
+            self._content = path.read_bytes()
+            about = self._load_method().metadata
         input_names, output_names = state_names(about.num_inputs() - 1)
         self.inputs: Sequence[Port] = [
             Port(name, tuple(about.input_tensor_meta(place).sizes()), "float32")
@@ -46,13 +48,24 @@ class ProgramSession:
         """Return the outputs in order for the inputs by name."""
         import torch  # which ExecuTorch needs, unlike the other runtimes
 
-        with self._lock:
-            values = self._method.execute([*map(torch.from_numpy, feed.values())])
+        with _POOL_LOCK:
+            values = self._load_method().execute([*map(torch.from_numpy, feed.values())])
             return [value.numpy().copy() for value in values]
 
     def count_layers(self) -> dict[str, int]:
         """Return no counts, since the program's description has them."""
         return {}
+
+    def _load_method(self) -> Any:
+        """Return the program's method, on a pool with this session's number of threads."""
+        pool = importlib.import_module("executorch.extension.pybindings.portable_lib")
+        if pool._threadpool_get_thread_count() != self._threads:
+            _METHODS.clear()
+            pool._unsafe_reset_threadpool(self._threads)
+        if self not in _METHODS:
+            program = self._package.Runtime.get().load_program(self._content)
+            _METHODS[self] = program.load_method("forward")
+        return _METHODS[self]
 
 
 class ProgramModel(ExportedModel):

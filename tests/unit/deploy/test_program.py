@@ -11,6 +11,7 @@ from torch import nn
 from ptq4vm import matte_video
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_program
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.matting import open_model
 from ptq4vm.matting.exported_files import is_exported
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QConfig
@@ -108,6 +109,20 @@ def test_a_video_is_matted(tmp_path):
     expected = 255 * ExportedNetwork(path).unroll(src).pha[0, :, 0]
     mattes = np.stack(list(open_frames(tmp_path / "alpha")))
     np.testing.assert_allclose(mattes[..., 0], expected, atol=1)
+
+
+def test_a_program_still_runs_after_another_was_opened_with_other_threads(tmp_path):
+    path = export_program(gated(), *SIZE, tmp_path / "gated.pte", OPTIONS)
+    pool = import_module("executorch.extension.pybindings.portable_lib")
+    functions = {threads: open_model(path).open(SIZE, threads=threads) for threads in (1, 2)}
+    path.unlink()
+    frame = np.random.default_rng(0).integers(0, 255, (*SIZE, 3), np.uint8)
+    src = torch.from_numpy(frame).movedim(2, 0)[None, None] / 255
+    expected = 255 * gated().unroll(src).pha.squeeze()
+    for threads in (1, 2, 1):
+        _, alpha, _ = functions[threads](frame, None)
+        np.testing.assert_allclose(alpha, expected, atol=1)
+        assert pool._threadpool_get_thread_count() == threads
 
 
 def test_what_is_no_program_of_ours_is_refused(tmp_path):
