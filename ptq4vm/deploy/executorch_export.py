@@ -55,6 +55,12 @@ class DecomposedLayer(IntegerLayer):
         super().__init__(layer)
         if self.geometry is None:
             self.codes = self.codes.T.contiguous()
+        else:
+            # XNNPACK keeps the channels last only next to constants with four axes. With three, it
+            # transposes the map before and after each convolution.
+            for name in ("input_shift", "input_gain", "output_scale"):
+                if (constant := getattr(self, name)) is not None:
+                    setattr(self, name, constant[None])
         self.weight: Tensor | None = None
         if self.bias_scale is None:
             self.weight = self.codes * like(self.weight_scale, self.codes, 0)

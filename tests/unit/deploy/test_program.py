@@ -86,6 +86,27 @@ def test_a_sequence_equals_pytorch(tmp_path, placement, size, layers, tolerance)
     assert float(expected.pha.std()) > 1e-2, "alpha is not constant"
 
 
+def test_channel_factors_cause_no_transposes(tmp_path, monkeypatch):
+    backend = import_module("executorch.backends.xnnpack.xnnpack_preprocess")
+    serialize, transposed = backend.serialize_xnnpack_binary, []
+
+    def record(graph, *arguments):
+        values = (getattr(x.xvalue_union, "tensor_value", x.xvalue_union) for x in graph.xvalues)
+        shapes = {value.id_out: value.dims for value in values}
+        nodes = (node.xnode_union for node in graph.xnodes)
+        inputs = (shapes[node.input_id] for node in nodes if "Transpose" in type(node).__name__)
+        transposed.append(sorted(shape for shape in inputs if np.prod(shape) > max(shape)))
+        return serialize(graph, *arguments)
+
+    monkeypatch.setattr(backend, "serialize_xnnpack_binary", record)
+    network = gated("full")
+    export_program(network, *SIZE, tmp_path / "plain.pte", OPTIONS)
+    network.depthwise.output_scale = torch.rand(8, 1, 1) + 1
+    export_program(network, *SIZE, tmp_path / "scaled.pte", OPTIONS)
+    plain, scaled = transposed
+    assert scaled == plain
+
+
 def test_a_quantized_rvm_reaches_the_compiler(tmp_path, monkeypatch):
     def stop(*_, **__):
         raise RuntimeError("traced")  # tracing and lowering RVM take a minute
