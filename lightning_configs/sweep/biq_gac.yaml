@@ -33,10 +33,12 @@ command:
       done
       exec lightning fit --config="$config" "$@"
     }
+    # The agent signals only this shell to stop a trial, perhaps before `first` is set.
+    first=
+    trap 'kill ${first:-$!}; wait; exit 143' TERM INT
     (export WANDB_MODE=offline; fit biq fit/qdrop_w4a4.yaml "$@") &
     first=$!
-    # The agent signals only this shell to stop a trial. No trap sees its SIGKILL, so a loop watches for that.
-    trap 'kill $first; wait; exit 143' TERM INT
+    # No trap sees the agent's SIGKILL, so a loop watches for that.
     while kill -0 $first; do kill -0 $$ || kill -KILL $first; sleep 0.2; done >/dev/null 2>&1 &
     wait $first && fit gac fit/gac_ofa_w4a4.yaml --config=logger/wandb.yaml "$@"
   - sh

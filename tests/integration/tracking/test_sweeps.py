@@ -115,7 +115,9 @@ def test_the_agent_stops_either_fit_of_a_trial(running):
     Path("lightning").write_text(stand_in)
     Path("lightning").chmod(0o755)
     path = {"PATH": f"{Path.cwd()}{os.pathsep}{os.environ['PATH']}"}
-    with subprocess.Popen(sweep["command"][:-1], env=path, stdout=subprocess.PIPE) as trial:
+    # On a busy machine, the shell may pause right after it has started the fit.
+    command = [part.replace("first=$!", "sleep 0.5; first=$!") for part in sweep["command"][:-1]]
+    with subprocess.Popen(command, env=path, stdout=subprocess.PIPE) as trial:
         fit = int(trial.stdout.readline())
         trial.terminate()
         assert trial.wait(30) != 0
