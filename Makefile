@@ -9,12 +9,16 @@
 # `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
 # `make paper DATA=folder [SCALE=1/200] [EVALUATION=subfolder]` runs the paper's comparison, at a share of the published lengths.
 # `make docs` builds the documentation into site/, and fails on any warning.
-PYTHON ?= python3
+VERSION := $(shell cat .python-version)
+PYTHON ?= python$(VERSION)
 VENV ?= .venv
 BIN := $(VENV)/bin
+IS_VERSION := -c "import sys; sys.exit(not sys.version.startswith('$(VERSION).'))" 2> /dev/null
+# pyenv would prefer this variable to .python-version.
+unexport PYENV_VERSION
 PYTEST := $(BIN)/python -m pytest -n logical --maxprocesses 4 --dist worksteal
 
-.PHONY: demo test test-all stress test-windows test-arm test-phone test-install lint docs study bench gpu paper clean
+.PHONY: python demo test test-all stress test-windows test-arm test-phone test-install lint docs study bench gpu paper clean
 
 demo: $(VENV)/installed
 	@# Hide a GPU that this PyTorch can't use. Each command then shows that choice.
@@ -51,7 +55,7 @@ test-arm: $(VENV)/installed-test
 test-phone: $(VENV)/installed-test
 	tests/machines/phone.sh $(BIN)
 
-test-install:
+test-install: python
 	tests/machines/install.sh $(PYTHON)
 
 lint: $(VENV)/installed-dev
@@ -84,18 +88,29 @@ paper: $(VENV)/installed
 	$(BIN)/python -m benchmarks.study.paper --root "$(DATA)" --scale "$(or $(SCALE),1)" \
 		$(if $(EVALUATION),--evaluation "$(EVALUATION)")
 
-$(VENV)/bin/python:
-	$(PYTHON) -m venv $(VENV)
+python:
+	@$(PYTHON) $(IS_VERSION) || { \
+		echo "ptq4vm needs Python $(VERSION), but $(PYTHON) is missing or another version."; \
+		echo "Install it with 'uv python install $(VERSION)' or 'pyenv install $(VERSION)', or from python.org."; \
+		echo "If it has another name: make PYTHON=/path/to/python"; \
+		exit 2; } >&2
 
-$(VENV)/installed: setup.cfg | $(VENV)/bin/python
+# An environment that is missing, or has another Python, is made anew.
+ifneq ($(shell $(BIN)/python $(IS_VERSION) && echo yes),yes)
+.PHONY: $(BIN)/python
+$(BIN)/python: python
+	$(PYTHON) -m venv --clear $(VENV)
+endif
+
+$(VENV)/installed: setup.cfg $(BIN)/python
 	$(BIN)/pip install --quiet --editable .
 	touch $@
 
-$(VENV)/installed-test: setup.cfg | $(VENV)/bin/python
+$(VENV)/installed-test: setup.cfg $(BIN)/python
 	$(BIN)/pip install --quiet --editable ".[test]"
 	touch $@ $(VENV)/installed
 
-$(VENV)/installed-dev: setup.cfg | $(VENV)/bin/python
+$(VENV)/installed-dev: setup.cfg $(BIN)/python
 	$(BIN)/pip install --quiet --editable ".[dev,docs,test]"
 	touch $@ $(VENV)/installed-test $(VENV)/installed
 

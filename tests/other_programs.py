@@ -25,13 +25,14 @@ def from_conda_forge(package, folder):
     return folder
 
 
-def from_npm(package, folder):
-    """Install a package of npm into a folder and return it; skip the test if that fails."""
+def from_npm(package_json, folder):
+    """Install what a package.json lists into a new folder; skip the test if that fails."""
     if shutil.which("npm") is None:
-        pytest.skip(f"needs npm, to install {package}")
-    folder.mkdir(exist_ok=True)
-    # Its script fetches libraries for CUDA.
-    _install(package, ["npm", "install", "--ignore-scripts", "--no-audit", package], folder)
+        pytest.skip(f"needs npm, to install {package_json}")
+    folder.mkdir()
+    shutil.copy(package_json, folder)
+    # ONNX Runtime's script fetches libraries for CUDA.
+    _install(package_json, ["npm", "install", "--ignore-scripts", "--no-audit"], folder)
     return folder
 
 

@@ -1,6 +1,6 @@
-// Matte a video in Node. Frames (RGB) come from standard input, alpha goes to standard output:
+// Matte a video in Node.js 26. Frames (RGB) come from standard input, alpha goes to standard output:
 //
-//   npm install onnxruntime-node
+//   npm install    # reads package.json, in this folder
 //   ffmpeg -i clip.mp4 -f rawvideo -pix_fmt rgb24 - | node matte.mjs runs/quick/w8a8/model.onnx 1280 720 |
 //     ffmpeg -f rawvideo -pix_fmt gray -s 1280x720 -i - alpha.mp4
 //

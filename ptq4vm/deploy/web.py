@@ -109,8 +109,8 @@ def _shapes(network: MattingModel, pixels: int) -> list[dict[str, Any]]:
     return frames
 
 
-_VERSION = "1.30.0"
-_SHA256 = "d2228df7e4616bc3348bf504ee888f3bec43789a273f0a63f3e68d203ce3bf71"
+_VERSION = "1.31.1"
+_SHA256 = "bdccdb9fbb9ab537247c0c734e9b1d2b1b338b4f2a09faa58f0dc1cfa27c312c"
 _URL = f"https://registry.npmjs.org/onnxruntime-web/-/onnxruntime-web-{_VERSION}.tgz"
 _NPM_SECONDS = 600
 # Servers know the type of .js, but not all of them that of .mjs.

@@ -48,7 +48,7 @@ def run_on_arm(root, installed, cpu, *words):
     """Run ptq4vm in QEMU, and return what it prints."""
     system = root / "system"
     qemu = root / "qemu/usr/bin/qemu-aarch64"
-    python = [qemu, "-cpu", cpu, "-L", system, system / "usr/bin/python3.11"]
+    python = [qemu, "-cpu", cpu, "-L", system, root / "python/bin/python3"]
     environment = os.environ | {
         "PYTHONPATH": f"{installed}:{root / 'packages'}",
         "PTQ4VM_CACHE": str(installed / "cache"),

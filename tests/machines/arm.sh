@@ -4,12 +4,13 @@
 #     tests/machines/arm.sh BIN [--help]
 #
 # BIN is the bin folder of an environment with ".[test]". arm.py has the check and its options. This script needs
-# Debian 12 or later on x86. It unpacks QEMU, Python for arm64 and the wheels for aarch64 into the user's cache.
+# Debian 12 or later on x86, and micromamba. It unpacks QEMU, Python for arm64 and the wheels for aarch64 into the user's cache.
 set -euo pipefail
 bin=$(cd "$1" && pwd)
 shift
 top=$(cd "$(dirname "$0")/../.." && pwd)
-root=${XDG_CACHE_HOME:-$HOME/.cache}/ptq4vm-arm
+version=$(cat "$top/.python-version")
+root=${XDG_CACHE_HOME:-$HOME/.cache}/ptq4vm-arm-$version
 requirements=$top/ptq4vm/matting/requirements.txt
 
 # unpack SUITE ARCHITECTURE FOLDER PACKAGES...: Debian's packages, without installing them.
@@ -28,17 +29,19 @@ unpack() (
 # pip runs on x86, where it is many times as fast, but would read the requirements' markers for x86 too.
 install_wheels() {
   sed 's/; platform_machine in .*//' "$requirements" > "$root/requirements.txt"
-  "$bin/python" -m pip install --quiet --target "$root/packages" --only-binary :all: --python-version 3.11 \
+  "$bin/python" -m pip install --quiet --target "$root/packages" --only-binary :all: --python-version "$version" \
     --no-warn-conflicts --platform=manylinux{2014,_2_27,_2_28,_2_31,_2_34,_2_35}_aarch64 \
     --requirement "$root/requirements.txt" ai-edge-litert
 }
 
 if ! cmp --silent "$requirements" "$root/installed"; then
+  command -v micromamba > /dev/null || { echo "Install micromamba: it fetches Python for Arm from conda-forge."; exit 1; }
   rm -rf "$root"
   # In Debian 12's QEMU 7, the import of ONNX Runtime crashes. Debian 13's is linked statically.
   unpack trixie amd64 "$root/qemu" qemu-user
-  unpack bookworm arm64 "$root/system" python3.11-minimal libpython3.11-minimal libpython3.11-stdlib libc6 libgcc-s1 \
-    libstdc++6 libgomp1 libatomic1 zlib1g libexpat1 libssl3 libffi8 libbz2-1.0 liblzma5 libsqlite3-0 libuuid1 libcrypt1
+  unpack bookworm arm64 "$root/system" libc6 libgcc-s1 libstdc++6 libgomp1 libatomic1 zlib1g
+  micromamba create --quiet --yes --platform linux-aarch64 --prefix "$root/python" \
+    --override-channels --channel conda-forge "python=$version"
   install_wheels
   cp "$requirements" "$root/installed"
 fi

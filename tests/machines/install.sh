@@ -8,7 +8,7 @@ set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-"${1:?Name a Python, such as python3.}" -m venv "$work/venv"
+"${1:?Name a Python, such as python3.14.}" -m venv "$work/venv"
 cd "$work"
 unset PYTHONPATH PYTHONDONTWRITEBYTECODE
 export PATH=$work/venv/bin:$PATH

@@ -12,7 +12,8 @@ set -euo pipefail
 bin=$(realpath "${1:?Name the bin folder of a Linux environment with ptq4vm, such as .venv/bin.}")
 repository=$(realpath "$(dirname "$0")/../..")
 cache=$("$bin/python" -c 'from ptq4vm.utils.files import cache_folder; print(cache_folder())')
-home=$cache/wine
+version=$(cat "$repository/.python-version")
+home=$cache/wine-$version
 drive=$home/prefix/drive_c
 clone=$drive/ptq4vm
 
@@ -68,7 +69,7 @@ install_python() {
     "$home/empty.o" "$home/prng.def"
 
   MAMBA_ROOT_PREFIX=$home/mamba micromamba create --yes --quiet --platform win-64 \
-    --prefix "$drive/Python" --override-channels --channel conda-forge python=3.11
+    --prefix "$drive/Python" --override-channels --channel conda-forge "python=$version"
   rm -rf "$home/mamba" "$drive/Python/lib"  # Linux's layout, which collides with Lib
   windows 'C:\Python\python.exe' -m venv 'C:\ptq4vm\.venv'
   "$bin/python" -m pip install --quiet --target "$home/tools" uv
@@ -88,8 +89,8 @@ print(setup["options"]["install_requires"], setup["options.extras_require"]["tes
 END
   # uv unpacks Windows's wheels in seconds; pip under Wine takes minutes.
   "$home/tools/bin/uv" pip install --quiet --no-cache --python "$bin/python" \
-    --python-platform windows --python-version 3.11 --only-binary :all: \
-    --target .venv/Lib/site-packages --requirements "$home/requirements.txt" 'setuptools>=71'
+    --python-platform windows --python-version "$version" --only-binary :all: \
+    --target .venv/Lib/site-packages --requirements "$home/requirements.txt" 'setuptools>=84.2'
   # pip writes the launchers, as it does for users.
   cmd 'pip install --quiet --no-index --no-build-isolation -e .[test]'
   "$bin/ptq4vm" weights rvm_mobilenetv3 >/dev/null

@@ -69,7 +69,7 @@ def test_onnx_runtime_in_cpp(model, tmp_path):
 
 @pytest.mark.stress
 def test_node(model, tmp_path):
-    folder = from_npm("onnxruntime-node", tmp_path / "node")
+    folder = from_npm(EXAMPLES / "package.json", tmp_path / "node")
     shutil.copy(EXAMPLES / "matte.mjs", folder)
     check(["node", folder / "matte.mjs"], model)
     shutil.rmtree(folder)  # 0.3 GB

@@ -49,20 +49,20 @@ def test_npm_is_asked_first_and_then_the_cache(content, monkeypatch):
 
     def npm(command, folder, seconds):
         commands.append(command)
-        Path(folder, "onnxruntime-web-1.30.0.tgz").write_bytes(content)
+        Path(folder, "onnxruntime-web-1.31.1.tgz").write_bytes(content)
         return subprocess.CompletedProcess(command, 0, "", "")
 
     monkeypatch.setattr(web, "run_program", npm)
     for _ in range(2):
         assert web.fetch_web_runtime() == NAMES
-    assert commands == [["npm", "pack", "onnxruntime-web@1.30.0"]]
+    assert commands == [["npm", "pack", "onnxruntime-web@1.31.1"]]
 
 
 def test_without_npm_the_public_registry_is_asked(content, monkeypatch):
     source = Mock(return_value=io.BytesIO(content))
     monkeypatch.setattr(downloads, "urlopen", source)
     assert web.fetch_web_runtime() == NAMES
-    url = "https://registry.npmjs.org/onnxruntime-web/-/onnxruntime-web-1.30.0.tgz"
+    url = "https://registry.npmjs.org/onnxruntime-web/-/onnxruntime-web-1.31.1.tgz"
     assert [call.args[0] for call in source.call_args_list] == [url]
 
 
