@@ -149,6 +149,6 @@ def read_settings(path: Path) -> dict[str, Any]:
     """
     try:
         settings = upgrade_config(read_yaml(path))
-    except (OSError, ValueError, RecursionError, yaml.YAMLError):
+    except OSError, ValueError, RecursionError, yaml.YAMLError:
         return {}
     return settings if isinstance(settings, dict) else {}

@@ -107,7 +107,7 @@ class Teacher(NamedTuple):
     """Subfolder for what is cached of its outputs; none for those of a CPU."""
     mask: str | None = None
     """As of :class:`ptq4vm.models.MattingModel`."""
-    finder: "Teacher | None" = None
+    finder: Teacher | None = None
     """Network that finds the people to mask, if this one takes a mask."""
     probe: Callable[[], dict[str, Any] | None] | None = None
     """Returns what tells it from other networks of the same key; see ``graph/probe.py``."""
@@ -116,7 +116,7 @@ class Teacher(NamedTuple):
     takes_warmup: bool = False
     """True if ``forward`` takes ``warmup``, a number of first frames that give no outputs."""
 
-    def at_ratio(self, ratio: float | None) -> "Teacher":
+    def at_ratio(self, ratio: float | None) -> Teacher:
         """Return the teacher for an evaluation clip with this ``downsample_ratio``."""
         if not self.takes_ratio or ratio in (None, 1):
             return self

@@ -83,7 +83,7 @@ class Run(NamedTuple):
         return f"{self.fit}-{self.seed}"
 
     @property
-    def start(self) -> "Run | None":
+    def start(self) -> Run | None:
         """The run whose model this one starts from."""
         fit = FITS[self.fit]
         if fit.start is None:

@@ -201,7 +201,7 @@ def _stopped_by_signals(is_program: bool) -> Iterator[Callable[[], None]]:
         for number in before:
             signal.signal(number, signal.SIG_IGN)
 
-    def renew(lost: "sys.UnraisableHookArgs") -> None:
+    def renew(lost: sys.UnraisableHookArgs) -> None:
         # Python only prints exceptions raised in a finalizer, so the signal is sent again.
         if isinstance(lost.exc_value, KeyboardInterrupt | _Stopped):
             number = int(getattr(lost.exc_value, "code", 128 + signal.SIGINT)) - 128

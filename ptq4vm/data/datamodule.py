@@ -258,7 +258,7 @@ class VideoMattingDataModule(pl.LightningDataModule):
 
     def batches(
         self, batch_size: int, steps_per_epoch: int | None, global_batch_size: int | None = None
-    ) -> "VideoMattingDataModule":
+    ) -> VideoMattingDataModule:
         """Return a datamodule with the same clips but different batch settings.
 
         The two datamodules share their sources, sampled sequences and cached files.

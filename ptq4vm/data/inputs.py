@@ -57,7 +57,7 @@ def discover(root: Path, framing: Framing = "whole", **named: str | None) -> Dat
     return _choose_folders(auto, settings)
 
 
-def _choose_folders(named: "Auto", settings: DataSettings) -> DataFolders:
+def _choose_folders(named: Auto, settings: DataSettings) -> DataFolders:
     """Find the folder for each kind of content in the root, unless it is set explicitly."""
     root = settings.root
     if not root.exists():

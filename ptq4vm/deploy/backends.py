@@ -153,7 +153,7 @@ class ExportingBackend:
         """Return the frame function for frames of a size."""
         return self.prepare(ratio, size).open(size, ratio, outputs, threads, streams)
 
-    def prepare(self, ratio: Ratio, size: tuple[int, int]) -> "ExportedModel | PyTorchBackend":
+    def prepare(self, ratio: Ratio, size: tuple[int, int]) -> ExportedModel | PyTorchBackend:
         """Return the exported model, or warn and fall back to PyTorch if the export fails.
 
         If a runtime was requested explicitly, the export error is raised instead.

@@ -190,7 +190,7 @@ def _open(plan: _Plan) -> Any:
 class _Worker:
     """Client of a benchmark process."""
 
-    def __init__(self, plan: _Plan, connection: "_Pipe") -> None:
+    def __init__(self, plan: _Plan, connection: _Pipe) -> None:
         self.plan = plan
         self._connection = connection
         self.facts: NetworkFacts = self._answer()  # type: ignore[assignment]
@@ -268,7 +268,7 @@ _PATIENCE = 10
 """Seconds to wait for a process to exit after its pipe is closed."""
 
 
-def _start(plan: _Plan, theirs: "_Pipe") -> "subprocess.Popen[bytes]":
+def _start(plan: _Plan, theirs: _Pipe) -> subprocess.Popen[bytes]:
     # multiprocessing's own spawn would put the current directory first in the module search path;
     # this interpreter gets exactly the parent's sys.path.
     path = json.dumps([str(Path(entry).absolute()) for entry in sys.path])
@@ -286,19 +286,19 @@ def serve(descriptor: int, plan: list[Any]) -> None:
         _serve(connection, _Plan(*plan))
 
 
-def _serve(connection: "_Pipe", plan: _Plan) -> None:
+def _serve(connection: _Pipe, plan: _Plan) -> None:
     try:
         with torch.inference_mode():
             _measure(plan, connection)
     except PTQ4VMError as error:
         connection.send(error)
-    except (EOFError, ConnectionError, KeyboardInterrupt):
+    except EOFError, ConnectionError, KeyboardInterrupt:
         pass  # the parent closed the pipe
     finally:
         connection.close()
 
 
-def _measure(plan: _Plan, connection: "_Pipe") -> None:
+def _measure(plan: _Plan, connection: _Pipe) -> None:
     """Send :class:`NetworkFacts`, then seconds per frame or peak memory per request, until EOF."""
     memory_before = peak_memory()
     size = (plan.height, plan.width)

@@ -204,7 +204,7 @@ def _frames(network: MattingModel, clip: Path | None, size: tuple[int, int], cou
     def cut_out(src: Tensor) -> Tensor:
         try:
             return network.unroll(src).pha
-        except (PTQ4VMError, RuntimeError):  # it takes frames of one size, and this is another
+        except PTQ4VMError, RuntimeError:  # it takes frames of one size, and this is another
             return src[:, :, :1]
 
     if clip is not None:

@@ -8,14 +8,13 @@ import dataclasses
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NotRequired
+from typing import Any, NotRequired, TypedDict
 
 import torch
 from pydantic import FiniteFloat
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 from torch import Tensor
-from typing_extensions import TypedDict
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.convert import layer_bits, quantize_network, quantized_layers

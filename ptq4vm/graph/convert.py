@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -29,10 +29,8 @@ from ptq4vm.quantizers import (
 from ptq4vm.settings.qconfig import parse_bits
 from ptq4vm.types import FrameModel, NetworkFacts
 
-Network = TypeVar("Network", bound=MattingModel)
 
-
-def quantize_network(
+def quantize_network[Network: MattingModel](
     network: Network, qconfig: QConfig, outputs: Collection[str] | None = None
 ) -> Network:
     """Return a copy of a float network with BatchNorm folded and quantizable layers.

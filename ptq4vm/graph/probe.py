@@ -69,7 +69,7 @@ def require_same_network(network: MattingModel, stored: Any, what: object) -> No
         is_same = height * width <= _MOST_PIXELS and probes_match(
             stored, _measure(network, (height, width), stored["ratio"])
         )
-    except (ArithmeticError, LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError):
+    except ArithmeticError, LookupError, PTQ4VMError, RuntimeError, TypeError, ValueError:
         is_same = False
     if not is_same:
         raise PTQ4VMError(

@@ -3,11 +3,10 @@
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from safetensors.torch import save
 from torch import Tensor
-from typing_extensions import TypedDict
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.checkpoint import check_tensors, has_header

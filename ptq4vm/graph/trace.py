@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +17,6 @@ from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.tracing.frame_graph import ACTIVATIONS, LAYERS
 from ptq4vm.quantizers import QuantizedLayer
 
-Result = TypeVar("Result")
 _LAYERS = (*LAYERS, QuantizedLayer)
 _CHOICES = {"argmax", "argmin", "argsort", "masked_select", "nonzero", "sort", "topk"}
 
@@ -263,7 +262,9 @@ def _is_plain(layer: Any, inputs: Tensor) -> bool:
     return torch.equal(layer.forward(x), plain_class.forward(layer, x))
 
 
-def on_meta_device(function: Callable[[MattingModel], Result], network: MattingModel) -> Result:
+def on_meta_device[Result](
+    function: Callable[[MattingModel], Result], network: MattingModel
+) -> Result:
     """Call a function that needs only shapes on a meta-device copy of the network.
 
     A real forward pass is slow and needs much memory at large frame sizes, so it is only a

@@ -5,8 +5,6 @@ import platform
 from importlib import import_module
 from pathlib import Path
 
-import numpy as np
-
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.machine import available_cores
 
@@ -68,6 +66,5 @@ def cpu_features() -> set[str]:
         listed = (line for line in lines if line.startswith(("flags", "Features")))  # x86, Arm
         return set(next(listed, "").partition(":")[2].split())
     except OSError:  # not on Linux, where NumPy knows some, such as groups of AVX-512
-        package = "numpy._core" if int(np.__version__.split(".")[0]) > 1 else "numpy.core"
-        features = import_module(f"{package}._multiarray_umath").__cpu_features__
+        features = import_module("numpy._core._multiarray_umath").__cpu_features__
         return {name.lower() for name, is_there in features.items() if is_there}

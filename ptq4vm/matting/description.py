@@ -4,10 +4,9 @@ import math
 from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
-from typing import Annotated, Any, Literal, NotRequired, cast
+from typing import Annotated, Any, Literal, NotRequired, TypedDict, cast
 
 from annotated_types import Interval
-from typing_extensions import TypedDict
 
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
 from ptq4vm.matting.checksums import require_checksum

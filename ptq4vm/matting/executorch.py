@@ -14,7 +14,7 @@ from ptq4vm.matting.model import ExportedModel
 from ptq4vm.matting.runtimes import Array, ModelSettings, Port, import_runtime, naming_model
 
 _POOL_LOCK = threading.Lock()
-_METHODS: WeakKeyDictionary["ProgramSession", Any] = WeakKeyDictionary()
+_METHODS: WeakKeyDictionary[ProgramSession, Any] = WeakKeyDictionary()
 """Methods that were loaded on the current pool. One of a replaced pool would crash the process."""
 
 

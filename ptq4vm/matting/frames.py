@@ -25,7 +25,7 @@ def matte(
     device: str | None = None,
     precision: Precision | None = None,
     threads: int | None = None,
-) -> Generator[Matte, None, None]:
+) -> Generator[Matte]:
     """Matte frames one by one, carrying the recurrent state; memory use doesn't grow.
 
     Args:

@@ -248,7 +248,7 @@ class ExportedModel:
         threads: int | None = None,
         streams: int = 1,
         float_frames: bool = False,
-    ) -> "OpenedModel":
+    ) -> OpenedModel:
         """Open the model for frames of a size; see :meth:`ptq4vm.matting.Backend.open`.
 
         With ``float_frames``, :meth:`OpenedModel.run` keeps values between the 256 levels.

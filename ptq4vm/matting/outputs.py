@@ -1,6 +1,5 @@
 """Output files of matting, and backgrounds of composites."""
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -106,7 +105,7 @@ class MatteOutputs:
         written: dict[str, str] = {}
         for name, path in self.paths.items():
             require_output(path, alpha=name == "cutout")
-            if (first := written.setdefault(os.path.realpath(path), name)) != name:
+            if (first := written.setdefault(path.resolve(), name)) != name:
                 message = f"{path} is written as {first} already. Choose another file for {name}."
                 raise OutputError(message, path)
         require_not_inputs(self.paths.values(), self.input_files(source))

@@ -5,10 +5,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
-from typing_extensions import TypedDict
 
 from ptq4vm.matting.outputs import MatteOutputs
 from ptq4vm.utils.files import atomic_write, locked, read_json, write_json

@@ -1,16 +1,12 @@
 """Prefetching in a background thread."""
 
 import threading
-from collections import deque
 from collections.abc import Generator, Iterable
-from typing import TypeVar
+from contextlib import suppress
+from queue import Empty, Queue, ShutDown
 
-Item = TypeVar("Item")
 
-
-def prefetch(
-    items: Iterable[Item], depth: int = 2, drop: bool = False
-) -> Generator[Item, None, None]:
+def prefetch[Item](items: Iterable[Item], depth: int = 2, drop: bool = False) -> Generator[Item]:
     """Yield the items of an iterable, prefetched by a background thread.
 
     An exception of the iterable is raised after the items before it. A generator is closed in the
@@ -22,47 +18,32 @@ def prefetch(
         depth: maximum number of items that wait, besides the one in use and the one being made.
         drop: if the queue is full, drop its oldest item instead of blocking.
     """
-    waiting: deque[Item] = deque()
-    changed = threading.Condition()
-    stopped = ended = False
+    waiting: Queue[Item] = Queue(depth)
     failure: BaseException | None = None
 
     def work() -> None:
-        nonlocal ended, failure
+        nonlocal failure
         try:
             for item in items:
-                with changed:
-                    if drop and len(waiting) == depth:
-                        waiting.popleft()
-                    changed.wait_for(lambda: stopped or len(waiting) < depth)
-                    if stopped:
-                        break
-                    waiting.append(item)
-                    changed.notify_all()
-        except BaseException as error:
+                if drop and waiting.full():
+                    with suppress(Empty):  # the reader was faster
+                        waiting.get_nowait()
+                waiting.put(item)
+        except BaseException as error:  # ShutDown too, once the reader has left
             failure = error
         finally:
             if isinstance(items, Generator):
                 items.close()
-            with changed:
-                ended = True
-                changed.notify_all()
+            waiting.shutdown()
 
     thread = threading.Thread(target=work, daemon=True)
     thread.start()
     try:
-        while True:
-            with changed:
-                changed.wait_for(lambda: waiting or ended)
-                if not waiting:
-                    break
-                item = waiting.popleft()
-                changed.notify_all()
-            yield item
+        with suppress(ShutDown):
+            while True:
+                yield waiting.get()
         if failure is not None:
             raise failure
     finally:
-        with changed:
-            stopped = True
-            changed.notify_all()
+        waiting.shutdown(immediate=True)
         thread.join()

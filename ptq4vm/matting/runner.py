@@ -65,7 +65,7 @@ class Part(NamedTuple):
 
 def matte_frames(
     model: MatteFunction, frames: Iterable[ReadFrame], joint: int | None = None
-) -> Generator[Matte, None, None]:
+) -> Generator[Matte]:
     """Matte frames one by one, carrying the recurrent state.
 
     Args:
@@ -102,7 +102,7 @@ def write_mattes(
     progress: Callable[[int, int | None], None] | None = None,
     part: Part = Part(),  # noqa: B008  (immutable)
     comment: str | None = None,
-    masks: "Masks | None" = None,
+    masks: Masks | None = None,
 ) -> MatteReport:
     """Matte the frames of an opened source and write the outputs.
 

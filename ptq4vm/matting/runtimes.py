@@ -112,14 +112,12 @@ class OpenVINOSession:
         try:
             self._compiled = path.read_bytes()
             loaded = self._import()
-        except (OSError, RuntimeError):  # there is none, or it is damaged
+        except OSError, RuntimeError:  # there is none, or it is damaged
             model = self._core.read_model(content)
             if settings.shapes:
                 model = openvino_graph.apply_settings(model, settings)
             loaded = self._core.compile_model(model, "CPU", self._options)
-            exported = loaded.export_model()
-            # OpenVINO 2025 returns bytes, later releases a stream.
-            self._compiled = exported if isinstance(exported, bytes) else exported.getvalue()
+            self._compiled = loaded.export_model().getvalue()
             with suppress(PTQ4VMError):  # the disk is full, or can only be read
                 with atomic_write(path) as part:
                     part.write_bytes(self._compiled)

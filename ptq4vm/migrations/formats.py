@@ -68,7 +68,7 @@ def upgrade(kind: Kind, content: Mapping[str, Any], where: Path | str, **facts: 
     try:
         for migrate in _MIGRATIONS[kind][number - 1 :]:
             migrated = migrate(migrated, **facts)
-    except (AttributeError, LookupError, StopIteration, TypeError, ValueError, ZeroDivisionError):
+    except AttributeError, LookupError, StopIteration, TypeError, ValueError, ZeroDivisionError:
         return content
     return {**migrated, NUMBER: latest(kind)}
 

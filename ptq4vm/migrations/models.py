@@ -47,8 +47,8 @@ def name_retrained_blocks(provenance: Mapping[str, Any], network: Any) -> list[s
 
 
 def without_wrappers(
-    header: Mapping[str, Any], tensors: "Mapping[str, Tensor]", network: "nn.Module"
-) -> tuple[dict[str, Any], dict[str, "Tensor"]]:
+    header: Mapping[str, Any], tensors: Mapping[str, Tensor], network: nn.Module
+) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Return a header and its tensors with the current names of layers.
 
     The second release's have what ``torch.compile`` and DataParallel put around a user's modules.
@@ -81,8 +81,8 @@ def without_wrappers(
 
 
 def complete_tensors(
-    tensors: "Mapping[str, Tensor]", initial: "Mapping[str, Tensor]", provenance: Any = None
-) -> "dict[str, Tensor]":
+    tensors: Mapping[str, Tensor], initial: Mapping[str, Tensor], provenance: Any = None
+) -> dict[str, Tensor]:
     """Return the tensors of a quantized network with those that earlier formats didn't have.
 
     The first release lacks the scales and shifts of all inputs, 1 and 0, and format 2 lacks those
@@ -108,9 +108,7 @@ def complete_tensors(
     return complete
 
 
-def upgrade_state(
-    state: "Mapping[str, Tensor]", initial: "Mapping[str, Tensor]"
-) -> "dict[str, Tensor]":
+def upgrade_state(state: Mapping[str, Tensor], initial: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the state of a phase in a Lightning checkpoint, with the tensors that it has now."""
     state = {name: value for name, value in state.items() if name != "unused"}  # a stand-in
     return complete_tensors(state, initial, {"phase": "block_reconstruction"})

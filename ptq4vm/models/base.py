@@ -72,7 +72,7 @@ def chained_blocks(
     return blocks
 
 
-def on_cpu(network: "MattingModel") -> "MattingModel":
+def on_cpu(network: MattingModel) -> MattingModel:
     """Return the network if it is on the CPU, else a CPU copy."""
     return network if network.runs_on.type == "cpu" else copy.deepcopy(network).cpu()
 

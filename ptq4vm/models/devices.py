@@ -11,7 +11,6 @@ import torch
 from ptq4vm.errors import PTQ4VMError
 
 Setting = TypeVar("Setting")
-_OLDER_BUILD = "install PyTorch 2.14 for CUDA 12.6, which works with older GPUs and drivers"
 
 
 def default_device() -> torch.device:
@@ -77,14 +76,14 @@ def find_gpu_problem(number: int = 0) -> str | None:
             torch.cuda.init()
     except (RuntimeError, AssertionError) as error:
         reason = str(error).partition("\n")[0].partition(". ")[0]
-        return f"CUDA can't use the GPU: {reason}. Update the NVIDIA driver, or {_OLDER_BUILD}."
+        return f"CUDA can't use the GPU: {reason}. Update the NVIDIA driver."
     major, minor = torch.cuda.get_device_capability(number)
     if torch.version.cuda is None or _has_kernels(major, minor):
         return None
     name = torch.cuda.get_device_name(number)
     return (
         f"This build of PyTorch doesn't support {name}, of compute capability {major}.{minor}. "
-        f"To use it, {_OLDER_BUILD}."
+        "Install a build that does."
     )
 
 
@@ -124,7 +123,7 @@ def full_float32() -> Iterator[None]:
             torch.set_float32_matmul_precision(products)
 
 
-def _chosen(read: Callable[[], Setting], full: Setting) -> Setting:
+def _chosen[Setting](read: Callable[[], Setting], full: Setting) -> Setting:
     """Read a precision setting; ``full`` if it was set with PyTorch's newer API and must stay."""
     try:
         return read()

@@ -132,7 +132,7 @@ def from_module(
 
 
 def _trace(
-    function: "_FrameFunction", src: Tensor, initial: InitialState, with_fgr: bool
+    function: _FrameFunction, src: Tensor, initial: InitialState, with_fgr: bool
 ) -> FrameGraph:
     """Trace a copy of the function. On failure, retry with known values of its buffers."""
     try:
@@ -157,7 +157,7 @@ def _trace(
 
 
 def _trace_batch(
-    function: "_FrameFunction", src: Tensor, initial: InitialState, with_fgr: bool
+    function: _FrameFunction, src: Tensor, initial: InitialState, with_fgr: bool
 ) -> FrameGraph:
     """Trace a copy of the function with a dynamic batch size, or else with batch size 1."""
 

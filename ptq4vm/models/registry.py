@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -17,7 +17,6 @@ from ptq4vm.models.download import WEIGHTS, Report, fetch_weights
 from ptq4vm.models.weights import load_weights
 from ptq4vm.settings.choices import Choice
 
-Factory = TypeVar("Factory", bound=Callable[..., MattingModel])
 _FACTORIES: dict[str, Callable[..., MattingModel]] = {}
 _TRAINED: dict[str, tuple[MattingModel, Choice]] = {}
 """Networks that a function of the user has returned with their weights, and that function."""
@@ -27,7 +26,7 @@ _CUSTOM_NETWORK = (
 )
 
 
-def register_model(name: str) -> Callable[[Factory], Factory]:
+def register_model[Factory: Callable[..., MattingModel]](name: str) -> Callable[[Factory], Factory]:
     """Return a decorator that registers a model factory for :func:`create_model`.
 
     The decorated class or function must return a :class:`MattingModel`. It replaces an earlier

@@ -18,7 +18,7 @@ def print_device(device: torch.device, runtime: str = "") -> None:
     console.print(f"device      {name}, {runtime}", soft_wrap=True)
 
 
-def print_processes(trainer: "L.Trainer") -> None:
+def print_processes(trainer: L.Trainer) -> None:
     """Print a trainer's devices and processes."""
     device, processes = trainer.strategy.root_device, trainer.world_size
     count = "1 process" if processes == 1 else f"{processes} processes"

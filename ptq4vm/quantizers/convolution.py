@@ -20,7 +20,7 @@ class ConvGeometry(NamedTuple):
 def conv2d(x: Tensor, weight: Tensor, bias: Tensor | None, geometry: ConvGeometry) -> Tensor:
     """Compute ``F.conv2d``, with a faster input gradient for dilated depthwise kernels.
 
-    On CPU that gradient is 15 times faster than torch's (measured with torch 2.14).
+    On CPU that gradient is 4 to 6 times as fast as torch's.
 
     Args:
         x: (B, C_in, h, w).

@@ -22,7 +22,7 @@ def round_ste(x: Tensor) -> Tensor:
 def clamp_ste(x: Tensor, low: float, high: float) -> Tensor:
     """Clamp, with a straight-through gradient.
 
-    torch's own clamp also blocks the gradient of values at the bounds (seen in torch 2.14).
+    torch's own clamp also blocks the gradient of values at the bounds.
     """
     return x + (x.clamp(low, high) - x).detach()
 

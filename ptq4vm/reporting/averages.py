@@ -1,7 +1,5 @@
 """Means and deviations over seeds, as a table for the terminal, CSV or LaTeX."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Lists and comparisons of run folders, for the terminal."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from itertools import chain

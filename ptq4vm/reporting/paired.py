@@ -1,7 +1,5 @@
 """Differences between two methods or two fits, paired by seed, with confidence intervals."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from statistics import mean, stdev

@@ -1,7 +1,5 @@
 """Which runs repeat one experiment with other seeds, and which of their scores can be compared."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

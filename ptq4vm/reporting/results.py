@@ -1,15 +1,11 @@
 """Results of models: scores, rows of a table and speeds, and their JSON files."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
-
-from typing_extensions import TypedDict
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypedDict
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, read_stored

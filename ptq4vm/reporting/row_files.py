@@ -1,7 +1,5 @@
 """Files of a run's rows: scores by frame, losses, speeds and errors of layers."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re

@@ -14,8 +14,6 @@ An old run has its settings in ``settings.json``, and the files of its rows in a
 its bits. For today's runs, see :mod:`ptq4vm.reporting.run_index`.
 """
 
-from __future__ import annotations
-
 import csv
 import os
 import platform
@@ -27,9 +25,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NotRequired
-
-from typing_extensions import TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from ptq4vm import __version__
 from ptq4vm.errors import PTQ4VMError

@@ -1,7 +1,5 @@
 """Summary of a run in three figures: speed, file size and difference to the float model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Tables of results, for the terminal and the report."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Callable, Iterable, Sequence

@@ -5,8 +5,7 @@ import posixpath
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from ptq4vm.migrations.formats import NUMBER, latest, read_stored
 from ptq4vm.settings.scoring import Coverage

@@ -57,6 +57,6 @@ def _parse(
         parser.add_argument("--value", type=kind)
         argv = [f"--config={json.dumps({'value': value})}" for value in values]
         return parser, parser.parse_args(argv)
-    except (ArgumentError, TypeError, ValueError):  # annotations are often inexact
+    except ArgumentError, TypeError, ValueError:  # annotations are often inexact
         warnings.warn(f"The network's {name} is no {kind}, and is passed as it is.", stacklevel=1)
         return None

@@ -59,7 +59,7 @@ class Coverage(NamedTuple):
     """Number of the scored clips that were calibration data too."""
     has_one_size: bool = True
 
-    def joined(self, other: "Coverage") -> "Coverage":
+    def joined(self, other: Coverage) -> Coverage:
         """Return the coverage of a score on both sets of clips, under this name."""
         counts = ("clips", "frames", "all_clips", "all_frames", "calibrated")
         sums = {name: getattr(self, name) + getattr(other, name) for name in counts}

@@ -9,16 +9,13 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor, distributed
 from torch.utils._pytree import tree_map_only
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.processes import is_running, parent_process, process_id, this_process
-
-Result = TypeVar("Result")
-Items = TypeVar("Items", bound=Sequence[Any])
 
 _BROKEN = ("gloo", "NCCL", "Connection closed by peer", "Connection reset by peer", "Broken pipe")
 """Substrings that identify a broken connection in the message of a generic RuntimeError."""
@@ -50,12 +47,12 @@ def rank() -> int:
     return distributed.get_rank() if world_size() > 1 else 0
 
 
-def shard(items: Items) -> Items:
+def shard[Items: Sequence[Any]](items: Items) -> Items:
     """Return this rank's shard, a strided slice. Shards differ in length by at most one."""
     return items[rank() :: world_size()]  # type: ignore[return-value]
 
 
-def gather(value: Result) -> list[Result]:
+def gather[Result](value: Result) -> list[Result]:
     """Gather the values of all processes, in order of rank; a collective call.
 
     Tensors in lists, tuples and dictionaries arrive on the CPU, since processes use different
@@ -68,18 +65,18 @@ def gather(value: Result) -> list[Result]:
     return values
 
 
-def gather_shards(items: Sequence[Result]) -> list[Result]:
+def gather_shards[Result](items: Sequence[Result]) -> list[Result]:
     """Undo :func:`shard`: gather all items in their original order; a collective call."""
     shares = gather(list(items))
     return [own[turn] for turn in range(len(shares[0])) for own in shares if turn < len(own)]
 
 
-def merge(values: Mapping[str, Result]) -> dict[str, Result]:
+def merge[Result](values: Mapping[str, Result]) -> dict[str, Result]:
     """Merge the dictionaries of all ranks; a collective call."""
     return {name: value for shard in gather(values) for name, value in shard.items()}
 
 
-def run_on_all_ranks(work: Callable[[], Result]) -> Result:
+def run_on_all_ranks[Result](work: Callable[[], Result]) -> Result:
     """Run ``work`` on every rank. If one rank fails, raise on all ranks to avoid a deadlock.
 
     Raises:
@@ -105,7 +102,7 @@ def run_on_main(work: Callable[..., Any], *arguments: Any) -> None:
     run_on_all_ranks(lambda: work(*arguments) if rank() == 0 else None)
 
 
-def broadcast_from_main(work: Callable[..., Result], *arguments: Any) -> Result:
+def broadcast_from_main[Result](work: Callable[..., Result], *arguments: Any) -> Result:
     """Run ``work`` on rank 0 and broadcast its result. See :func:`run_on_all_ranks` for errors.
 
     Use this to check for files that rank 0 writes. An NFS client caches a failed lookup for up to a
@@ -115,7 +112,7 @@ def broadcast_from_main(work: Callable[..., Result], *arguments: Any) -> Result:
     return gather(result)[0]  # type: ignore[return-value]
 
 
-def main_process_first(work: Callable[[], Result]) -> Result:
+def main_process_first[Result](work: Callable[[], Result]) -> Result:
     """Run ``work`` on rank 0 first, so that the other ranks can reuse the files it writes.
 
     See :func:`run_on_all_ranks` for errors.

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 from uuid import uuid4
 
 from filelock import FileLock, Timeout
@@ -72,7 +72,7 @@ def atomic_write(path: Path) -> Iterator[Path]:
     Raises:
         OutputError: the file can't be written.
     """
-    path = Path(os.path.realpath(path))  # unlike resolve, accepts loops of links
+    path = Path(path).resolve()
     part = temporary_path(path)
     with _writing(path):
         try:
@@ -157,7 +157,7 @@ def _is_abandoned(entry: os.DirEntry[str], owner: str) -> bool:
 
 
 def _remove(path: Path) -> None:
-    with suppress(OSError):  # is_dir too raises at a name that is too long
+    with suppress(OSError):
         if path.is_dir():
             shutil.rmtree(path, ignore_errors=True)
         else:
@@ -285,7 +285,7 @@ def read_json(
 def validate(value: Any, kind: Any, expected: str, where: Path | str, remedy: str) -> Any:
     """Check the type of a value as :func:`parsed` does, and return it unchanged.
 
-    A ``typing_extensions.TypedDict`` allows further keys.
+    A ``TypedDict`` allows further keys.
     """
     parsed(value, kind, expected, where, remedy)
     return value
@@ -342,7 +342,7 @@ def check_fields(settings: Any) -> None:
     """
     use_builtin_fields_(settings)
     for name, kind in get_type_hints(type(settings)).items():
-        leaves = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
+        leaves = get_args(kind) if isinstance(kind, UnionType) else (kind,)
         if all(leaf in _LEAVES or get_origin(leaf) is Literal for leaf in leaves):
             value, where = {name: getattr(settings, name)}, type(settings).__name__
             validate(value, dict[str, kind], "a value", where, "Correct it.")  # type: ignore[valid-type]

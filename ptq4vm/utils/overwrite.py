@@ -29,7 +29,7 @@ def require_not_inputs(outputs: Paths, inputs: Paths) -> None:
     """
     places: dict[Path, str | Path] = {}
     for output in filter(None, outputs):
-        place = Path(os.path.realpath(output))
+        place = Path(output).resolve()
         if place in places:
             raise OutputError(f"{output} is named for two outputs. Choose another name.", output)
         if place.suffix == ".py" and place.is_file():  # which networks and sources are made from
@@ -48,7 +48,7 @@ def require_not_inputs(outputs: Paths, inputs: Paths) -> None:
             continue
         if same := existing.get(identity):
             raise OutputError(f"{same} is an input. Choose another output.", same)
-        for folder in Path(os.path.realpath(source)).parents if replaces_folders else ():
+        for folder in Path(source).resolve().parents if replaces_folders else ():
             if around := existing.get(_identity(folder)):
                 message = f"{around} holds the input {Path(source).name}. Choose another output."
                 raise OutputError(message, around)
@@ -58,10 +58,10 @@ def _identity(path: str | Path) -> tuple[int, int | str] | None:
     """Return what all names of a file have in common; None if it doesn't exist."""
     try:
         status = Path(path).stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     # Some network drives have no inode numbers.
-    return status.st_dev, status.st_ino or os.path.realpath(path)
+    return status.st_dev, status.st_ino or Path(path).resolve()
 
 
 def is_recorded(path: Path) -> bool:
@@ -108,7 +108,7 @@ def check_output(
     Raises:
         OutputError: the file is the user's.
     """
-    target = Path(os.path.realpath(path))
+    target = Path(path).resolve()
     if overwrite or not os.path.exists(target):  # noqa: PTH110  # Path raises at too long names
         return
     if not target.is_file() or (target.stat().st_size > 0 and not is_ours(target)):
@@ -126,7 +126,7 @@ def recorded_write(path: Path, overwrite: bool = False) -> Iterator[Path]:
     Raises:
         OutputError: the file can't be written, or :func:`check_output` refuses it.
     """
-    path = Path(os.path.realpath(path))
+    path = Path(path).resolve()
     with atomic_write(path) as part:
         yield part
         check_output(path, overwrite)

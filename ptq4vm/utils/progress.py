@@ -124,7 +124,7 @@ class WorkBar:
 
 
 @contextmanager
-def measured(device: "torch.device | None" = None) -> Iterator[dict[str, float]]:
+def measured(device: torch.device | None = None) -> Iterator[dict[str, float]]:
     """Measure time and peak memory of the context's body.
 
     Args:

@@ -68,7 +68,7 @@ def load_plain(path: Path, expected: str, remedy: str, map_location: Any = "cpu"
             warnings.simplefilter("ignore")
             return torch.load(path, map_location=map_location, weights_only=True)
     except _DAMAGE as error:
-        if "zipfile format" in str(error) and _has_old_format(path):  # from PyTorch 2.16 on
+        if "zipfile format" in str(error) and _has_old_format(path):
             raise PTQ4VMError(
                 f"{path} was saved by PyTorch before 1.6, which this PyTorch can't read. Convert "
                 f"it in an environment with torch<2.16: {_CONVERT} {path} converted.pth"

@@ -125,7 +125,7 @@ def _read_palette(data: NDArray[np.uint8]) -> NDArray[np.uint8]:
     with open_image(BytesIO(data.tobytes())) as image:
         picture = np.asarray(image.convert("RGBA"))
         is_grey = (picture[..., :3] == picture[..., :1]).all()
-        has_alpha = image.palette is not None and image.palette.mode == "RGBA"  # since Pillow 13.1
+        has_alpha = image.palette is not None and image.palette.mode == "RGBA"
         if is_grey or has_alpha or "transparency" in image.info:
             return picture
         labels = np.asarray(image)

@@ -168,7 +168,7 @@ class _Loop:
 
 def open_background(
     background: str | Path, size: tuple[int, int], rate: Fraction, first: int = 0
-) -> Generator[Frame, None, None]:
+) -> Generator[Frame]:
     """Open an endless stream of backgrounds, one per frame of a source at a constant rate.
 
     Args:

@@ -102,7 +102,7 @@ class CutDetector:
         self._views.append(view)
         return is_cut
 
-    def _begins_shot(self, view: "_View") -> bool:
+    def _begins_shot(self, view: _View) -> bool:
         if len(self._differences) < 2:
             return False
         newest_first = list(reversed(self._views))
@@ -150,19 +150,19 @@ class _View:
         pixels = [self.pixels[:, None]]
         return cv2.calcHist(pixels, [0, 1, 2], None, [8] * 3, [0, 256] * 3) / _SIDE**2
 
-    def difference(self, other: "_View") -> float:
+    def difference(self, other: _View) -> float:
         """Return the mean absolute difference in 0…255."""
         return float(np.abs(self.pixels - other.pixels).mean())
 
-    def recoloring(self, other: "_View") -> float:
+    def recoloring(self, other: _View) -> float:
         """Return half the L1 distance of the histograms: the share of pixels to recolor."""
         return float(np.abs(self.histogram - other.histogram).sum() / 2)
 
-    def darkening(self, other: "_View") -> float:
+    def darkening(self, other: _View) -> float:
         """Return the share of pixels that are darker than the other's by more than noise."""
         return float((self.pixels.mean(1) < other.pixels.mean(1) - _NOISE).mean())
 
-    def unexplained(self, other: "_View") -> float:
+    def unexplained(self, other: _View) -> float:
         """Return the share of variance not explained by the other, maximal over channels."""
         shares = []
         for channel, other_channel in zip(self.pixels.T, other.pixels.T, strict=True):
@@ -235,7 +235,7 @@ class CutList:
         return len(self._frames) + len(self._times)
 
     @classmethod
-    def read(cls, path: str | Path) -> "CutList":
+    def read(cls, path: str | Path) -> CutList:
         """Read a list of cuts.
 
         Args:

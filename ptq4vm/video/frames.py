@@ -1,6 +1,5 @@
 """Base classes of frame readers and writers."""
 
-import os
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
@@ -172,7 +171,7 @@ class FrameWriter(ABC):
     def __init__(
         self, path: str | Path, size: tuple[int, int], first: int = 0, overwrite: bool = False
     ) -> None:
-        self.path = Path(os.path.realpath(path))  # Path.resolve raises at loops of links
+        self.path = Path(path).resolve()
         self.size = size
         self.num_frames = 0
         self._first = first

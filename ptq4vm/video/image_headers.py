@@ -80,7 +80,7 @@ def read_opacity(path: Path) -> NDArray[np.uint8] | None:
     """Return the alpha of an upright image, (H, W); None if no pixel is transparent."""
     # By its path, Pillow would map a TIFF into memory, and mix up the sides of a turned one.
     with contextlib.suppress(*UNREADABLE), path.open("rb") as file, open_image(file) as image:
-        # Since Pillow 13.1, a palette may hold transparency that `info` doesn't name.
+        # A palette may hold transparency that `info` doesn't name.
         if {"A", "a", "P"} & {*image.getbands()} or "transparency" in image.info:
             image.load()  # which turns a TIFF upright
             upright = ImageOps.exif_transpose(image).convert("RGBA")

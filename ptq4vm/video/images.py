@@ -281,7 +281,7 @@ def read_mark(folder: Path) -> str | None:
     """Return the comment of a folder that :class:`FolderWriter` wrote; None if it has none."""
     try:
         return (folder / _MARK).read_text(encoding="utf-8") or None
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
 
 

@@ -197,7 +197,7 @@ class Folder:
         """The images that form a video; see :func:`~ptq4vm.video.sequences.find_frames`."""
         return find_frames(self.images, self.sizes)
 
-    def walk(self) -> Iterator["Folder"]:
+    def walk(self) -> Iterator[Folder]:
         """Yield this folder and all below it, in natural order."""
         yield self
         for folder in sorted(self.folders.values(), key=lambda folder: natural_key(folder.path)):

@@ -55,7 +55,7 @@ class Sound:
         self._packets = self._convert()
         self._next: Any = None
 
-    def _add_tracks(self, path: Path, target: Any) -> "dict[int, _CopiedTrack | _EncodedTrack]":
+    def _add_tracks(self, path: Path, target: Any) -> dict[int, _CopiedTrack | _EncodedTrack]:
         """Add the tracks to the target, and return them by their number in the source."""
         tracks: dict[int, _CopiedTrack | _EncodedTrack] = {}
         if find_video(self._source) is None:

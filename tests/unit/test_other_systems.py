@@ -43,7 +43,7 @@ def take_away():
         for name in names.split():
             delattr(owner, name)
     sys.modules |= {"fcntl": None, "resource": None}
-    shutil._win_path_needs_curdir = lambda *_: True  # Python 3.12 and later ask Windows
+    shutil._win_path_needs_curdir = lambda *_: True  # it would ask Windows
     sys.platform = "win32"
     os.kill = kill
     Path.exists = lambda path, **options: "/proc" not in str(path) and exists(path, **options)

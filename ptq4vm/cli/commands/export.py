@@ -204,7 +204,7 @@ def _print_lines(lines: Mapping[str, str]) -> None:
 
 
 def _export_any_size(
-    network: "MattingModel",
+    network: MattingModel,
     checkpoint: Path,
     out: Path,
     target: TargetName | None,

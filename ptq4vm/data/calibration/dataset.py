@@ -122,7 +122,7 @@ def build_sequences(
     folder: Path,
     progress: Progress | None = None,
     files: CheckedFiles | None = None,
-) -> "CalibrationSet":
+) -> CalibrationSet:
     """Write the missing or damaged sequences to the cache, and return the calibration set.
 
     Each sequence is composed, passed through the teacher and the flow estimator, and written

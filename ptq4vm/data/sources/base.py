@@ -34,14 +34,14 @@ class SourceSettings(ABC):
     """Base class of the settings dataclasses that the datamodule accepts as ``source``."""
 
     @abstractmethod
-    def open(self, settings: "DataSettings") -> "ClipSource":
+    def open(self, settings: DataSettings) -> ClipSource:
         """Return the source with its clips listed, ready to be read.
 
         Raises:
             PTQ4VMError: Files are missing or don't match.
         """
 
-    def resolve(self, settings: "DataSettings") -> "DataSettings":
+    def resolve(self, settings: DataSettings) -> DataSettings:
         """Return the settings with the final sources. Only `Auto` expands into other sources."""
         return settings
 
@@ -144,7 +144,7 @@ class DataSettings:
             "Name one, e.g. in CutOuts, or leave out held_out and score_held_out."
         )
 
-    def resolved(self) -> "DataSettings":
+    def resolved(self) -> DataSettings:
         """Return the settings with ``Auto`` replaced by the sources found in the root."""
         return self.sources[0].resolve(replace(self, _inventory=self.inventory))
 

@@ -120,7 +120,7 @@ def fetch_public_data(
     Raises:
         PTQ4VMError: A file can't be fetched, the folder holds something else or can't be written.
     """
-    folder = Path(os.path.realpath(Path(folder).expanduser()))
+    folder = Path(folder).expanduser().resolve()
     cache = cache_folder() if cache_dir is None else Path(cache_dir).expanduser()
     return _write_folder(folder, _read_list(Path(files)), address, cache, report)
 

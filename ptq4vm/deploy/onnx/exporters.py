@@ -7,7 +7,6 @@ has it. The one based on ``torch.export`` takes its place otherwise.
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -113,7 +112,11 @@ def _by_torch_export(
     options: ExportOptions,
     constant: Sequence[str],
 ) -> None:
-    _require_torch_export(options)
+    if options.opset is not None and options.opset < _FIRST_OPSET:
+        raise PTQ4VMError(
+            f"PyTorch {torch.__version__} can't write opset {options.opset}. Choose "
+            f"{_FIRST_OPSET} or later."
+        )
     sizes = [name for name, x in zip(inputs, example, strict=True) if x.dtype == torch.int64]
     arguments = []
     open_sides: list[dict[int, Any] | None] = []
@@ -143,7 +146,7 @@ def _by_torch_export(
         reason = error.__cause__ if isinstance(error.__cause__, Exception) else error
         raise PTQ4VMError(
             f"PyTorch can't export this model to ONNX. {describe_error(reason)}. Rewrite this "
-            "operation, or install PyTorch 2.14, which has another exporter."
+            "operation."
         ) from error
     model = program.model_proto
     _drop_notes(model)
@@ -151,19 +154,6 @@ def _by_torch_export(
     _copy_shared_vectors(model)
     model.ir_version = find_min_ir_version_for(model.opset_import, ignore_unknown=True)
     onnx.save(model, path)
-
-
-def _require_torch_export(options: ExportOptions) -> None:
-    if find_spec("onnxscript") is None:
-        raise PTQ4VMError(
-            f"PyTorch {torch.__version__} needs onnxscript to export models. Install it with pip "
-            "install onnxscript."
-        )
-    if options.opset is not None and options.opset < _FIRST_OPSET:
-        raise PTQ4VMError(
-            f"PyTorch {torch.__version__} can't write opset {options.opset}. Choose "
-            f"{_FIRST_OPSET} or later, or install PyTorch 2.14."
-        )
 
 
 @contextmanager

@@ -48,7 +48,7 @@ def _store_packed(
     packed = store(model, f"{name}_packed", (16 * high + low).astype(np.uint8))
     shape = store(model, f"{name}_shape", np.array(codes.shape, np.int64))
     offset = store(model, f"{name}_lowest", lowest)
-    # In int32, since ONNX Runtime 1.19 adds no int8.
+    # In int32, since apps may have ONNX Runtime 1.19 or older, which adds no int8.
     return [
         make_node("Cast", [packed], [f"{name}_bytes"], to=TensorProto.INT32),
         make_node("Gather", [_TABLE, f"{name}_bytes"], [f"{name}_pairs"]),

@@ -48,7 +48,7 @@ class FrameGraph:
         """Return the module that a node calls, None if it is no such call."""
         return self.root.get_submodule(str(node.target)) if node.op == "call_module" else None
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "FrameGraph":
+    def __deepcopy__(self, memo: dict[int, Any]) -> FrameGraph:
         return self  # never changed
 
 

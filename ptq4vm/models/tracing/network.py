@@ -43,7 +43,7 @@ class ModuleNetwork(MattingModel):
         name: str,
         traced: FrameGraph,
         initial: Callable[[Tensor], RecurrentState],
-        pieces: "tuple[Piece, ...]",
+        pieces: tuple[Piece, ...],
         example_size: tuple[int, int],
         weights: Callable[[dict[str, Tensor]], dict[str, Tensor]] = dict,
         mask: MaskUse | None = None,
@@ -167,7 +167,7 @@ def _drop_unused(traced: FrameGraph) -> set[str]:
     return names_before - set(traced.root.state_dict())
 
 
-def _make_blocks(traced: FrameGraph, pieces: "Sequence[Piece]") -> tuple[Block, ...]:
+def _make_blocks(traced: FrameGraph, pieces: Sequence[Piece]) -> tuple[Block, ...]:
     """Return the blocks of the pieces; their functions take the network first."""
     src = traced.placeholders[0]
     pha, fgr, _ = traced.results
@@ -201,7 +201,7 @@ def _make_blocks(traced: FrameGraph, pieces: "Sequence[Piece]") -> tuple[Block, 
 
 
 def _function(
-    traced: FrameGraph, piece: "Piece", inputs: list[fx.Node], outputs: list[fx.Node]
+    traced: FrameGraph, piece: Piece, inputs: list[fx.Node], outputs: list[fx.Node]
 ) -> Callable[..., tuple[Tensor, ...]]:
     """Return a function of the network, the inputs and the state, if there is one.
 
@@ -276,7 +276,7 @@ def _is_clamp(node: fx.Node) -> bool:
     return node.target in bounds and tuple(node.args[1:]) in ((0, 1), (0.0, 1.0))
 
 
-def _titles(pieces: "Sequence[Piece]") -> list[str]:
+def _titles(pieces: Sequence[Piece]) -> list[str]:
     """Name each block after its module, or after its first and last layer."""
     titles: list[str] = []
     for piece in pieces:
@@ -295,7 +295,7 @@ def _titles(pieces: "Sequence[Piece]") -> list[str]:
     return titles
 
 
-def _common_module(layers: "Sequence[str]") -> str:
+def _common_module(layers: Sequence[str]) -> str:
     """Return the name of the innermost module that has all layers, empty for the network."""
     common = layers[0].split(".")
     for layer in layers[1:]:

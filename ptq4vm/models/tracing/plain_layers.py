@@ -172,7 +172,7 @@ class PlainWeights:
                 tensors[key] = tensor
         return tensors
 
-    def __deepcopy__(self, memo: dict[int, object]) -> "PlainWeights":
+    def __deepcopy__(self, memo: dict[int, object]) -> PlainWeights:
         return self  # Tensors of _net are loaded at each call.
 
 

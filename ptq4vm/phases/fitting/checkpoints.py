@@ -102,7 +102,6 @@ class AtomicCheckpointIO(TorchCheckpointIO):
             self._copy_last_good(Path(path))
             return
         # Serialize in memory, because torch.save reports a full disk with its own exception type.
-        # Avoid getbuffer(): with it, Python 3.12.1 crashes if the write fails.
         with atomic_write(Path(path)) as part:
             part.write_bytes(in_memory(checkpoint).getvalue())
         if "optimizer_states" in checkpoint:

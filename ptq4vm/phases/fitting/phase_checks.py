@@ -1,7 +1,5 @@
 """Checks that a Trainer suits a phase, before any work starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

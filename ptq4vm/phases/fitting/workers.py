@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 import lightning.pytorch as L
 
-_ORIGINALS: WeakValueDictionary[str, "ReportingCallback"] = WeakValueDictionary()
+_ORIGINALS: WeakValueDictionary[str, ReportingCallback] = WeakValueDictionary()
 """Callbacks created in this process, keyed by a token that their worker copies share."""
 
 

@@ -1,7 +1,5 @@
 """Record a fit: its settings and scores, which `ptq4vm runs`, `compare` and `report` read."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Score a finished fit, reusing the results of its last validation and of the score cache."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice

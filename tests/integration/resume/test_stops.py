@@ -140,7 +140,7 @@ def other_rank(process):
 def runs(process_id):
     try:
         return "State:\tZ" not in Path(f"/proc/{process_id}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

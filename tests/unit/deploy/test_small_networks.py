@@ -46,8 +46,6 @@ def test_a_scale_that_keeps_the_size_still_moves_pixels():
 @torch.no_grad()
 def test_few_channels_are_resized_quickly_for_any_frame(exporter, tmp_path, monkeypatch):
     if exporter == "torch.export":
-        pytest.importorskip("onnxscript")
-        pytest.importorskip("torch", minversion="2.14")
         monkeypatch.delattr(torch.onnx, "register_custom_op_symbolic", raising=False)
     net = nn.Sequential(
         nn.Conv2d(3, 2, 4, 4),

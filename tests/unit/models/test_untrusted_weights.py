@@ -15,9 +15,6 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import load_weights
 from ptq4vm.utils.torch_files import load_plain
 
-# Later versions refuse a file that isn't zipped, without looking into it.
-READS_OLD_FORMAT = torch.__version__ < "2.16"
-
 
 @pytest.fixture
 def tiny():
@@ -74,8 +71,7 @@ def test_pickled_code_is_not_run(tiny, tmp_path, zipped):
         torch.save({"weight": harmful}, path)
     else:
         path.write_bytes(pickle.dumps(harmful, protocol=2))
-    is_read = zipped or READS_OLD_FORMAT
-    with pytest.raises(PTQ4VMError, match="more than tensors" if is_read else "is damaged"):
+    with pytest.raises(PTQ4VMError, match="more than tensors" if zipped else "is damaged"):
         load_weights(tiny, path)
     assert not (tmp_path / "ran").exists()
 
@@ -120,7 +116,7 @@ def test_a_legacy_file_that_claims_more_than_it_holds(tiny, tmp_path):
     assert content.count(b"K\x03") == 2  # sizes of the storage and of the tensor
     path.write_bytes(content.replace(b"K\x03", b"J" + (1 << 29).to_bytes(4, "little")))
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with pytest.raises(PTQ4VMError, match="is damaged" if READS_OLD_FORMAT else "Convert it"):
+    with pytest.raises(PTQ4VMError, match="Convert it"):
         load_weights(tiny, path)
     # In KiB; the file claims 8 times as much.
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 1 << 18
@@ -206,14 +202,9 @@ def test_onnx_of_other_types(tiny, tmp_path, weight, message):
         load_weights(tiny, save_graph(tmp_path / "weights.onnx", weight))
 
 
-def test_weights_in_the_old_format_come_with_a_command_that_converts(tmp_path, monkeypatch):
+def test_weights_in_the_old_format_come_with_a_command_that_converts(tmp_path):
     old = tmp_path / "old.pth"
     torch.save({"weight": torch.ones(2)}, old, _use_new_zipfile_serialization=False)
-
-    def refuse(*_, **__):  # as PyTorch 2.16 does
-        raise RuntimeError("only the zipfile format can be loaded with weights_only")
-
-    monkeypatch.setattr(torch, "load", refuse)
     with pytest.raises(PTQ4VMError, match=r"torch<2\.16: python -c .*old\.pth converted\.pth"):
         load_plain(old, "weights", "")
     old.write_text("no weights")

@@ -115,7 +115,9 @@ def test_observers_of_shares_merge_into_one_of_all():
             whole.observe(value[None])
             shares[index % 2].observe(value[None])  # the third observer gets no values
         merged = merge_observers(shares)
-        assert all(map(torch.equal, merged.calculate_qparams(), whole.calculate_qparams()))
+        assert all(
+            map(torch.equal, merged.calculate_qparams(), whole.calculate_qparams(), strict=True)
+        )
     with pytest.raises(PTQ4VMError, match="No calibration frame"):
         merge_observers([Observer(spec)]).calculate_qparams()
 

@@ -1,10 +1,9 @@
 """Tests of validating JSON from external files."""
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict
 
 import pytest
-from typing_extensions import TypedDict
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.utils.files import parse_json, parse_number, read_json, validate

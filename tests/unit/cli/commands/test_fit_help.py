@@ -19,5 +19,5 @@ def test_the_full_help_lists_the_settings_of_each_phase(capsys):
         execute("fit --help=all")
     text = capsys.readouterr().out
     for name in ("qconfig.bits", "target", "rounding_lr", "checkpoint", "flow_weight", "widths"):
-        assert re.search(f"--model.{name}[ ,]", text)  # Python 3.13 lists a second name
+        assert re.search(f"--model.{name}[ ,]", text)  # a second name may follow
     assert "--data.num_sequences " in text

@@ -361,8 +361,6 @@ def test_export_chooses_litert_by_the_suffix(tmp_path, capsys):
 @pytest.mark.slow
 @pytest.mark.stress
 def test_torch_export_gives_a_graph_that_can_be_written_too(tmp_path, monkeypatch):
-    pytest.importorskip("onnxscript")
-    pytest.importorskip("torch", minversion="2.14")
     monkeypatch.delattr(torch.onnx, "register_custom_op_symbolic", raising=False)
     network = calibrated_network(scaled=True, placement="full", depthwise_granularity="per_tensor")
     network.downsample_ratio = 0.6

@@ -16,8 +16,6 @@ from ptq4vm.models import from_module
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.targets import find_target
 
-pytest.importorskip("onnxscript")
-pytest.importorskip("torch", minversion="2.14")
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not has_torchscript_exporter(), reason="nothing to compare with"),
@@ -52,8 +50,11 @@ def test_same_alpha_of_a_traced_network_with_deformable_convolutions(compare):
     compare(lambda path: export_any_size(network, path, "onnxruntime"), [SIZE, (37, 51)])
 
 
-@pytest.mark.parametrize(("target", "is_quantized"), [("openvino", True), ("onnxruntime", False)])
-@pytest.mark.stress
+# One case isn't for stress alone: a release of PyTorch can make this exporter the only one.
+@pytest.mark.parametrize(
+    ("target", "is_quantized"),
+    [("openvino", True), pytest.param("onnxruntime", False, marks=pytest.mark.stress)],
+)
 def test_same_alpha_and_integer_layers_of_rvm_at_every_size(compare, target, is_quantized):
     placement = "full" if find_target(target).output_grids else "deploy"
     network = calibrated_network(placement=placement) if is_quantized else random_network()
@@ -65,9 +66,6 @@ def test_what_the_exporter_lacks_is_named(tmp_path, monkeypatch):
     monkeypatch.delattr(torch.onnx, "register_custom_op_symbolic")
     with pytest.raises(PTQ4VMError, match="opset 13"):
         export_onnx(Small(), *SIZE, tmp_path / "a.onnx", ExportOptions(opset=13))
-    monkeypatch.setitem(sys.modules, "onnxscript", None)
-    with pytest.raises(PTQ4VMError, match="pip install onnxscript"):
-        export_onnx(Small(), *SIZE, tmp_path / "a.onnx")
 
 
 def test_export_is_imported_without_the_torchscript_exporter():

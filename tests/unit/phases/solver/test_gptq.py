@@ -18,7 +18,9 @@ def _seeded():
 def test_moments_of_uneven_batches_are_the_covariances(inputs):
     x, e = torch.randn(2, 30, inputs).double() + 3, torch.randn(2, 30, 2).double() - 1
     sizes = [1, 20, 9]
-    moments = gptq.add_moments(map(gptq.measure_moments, x.split(sizes, 1), e.split(sizes, 1)))
+    moments = gptq.add_moments(
+        map(gptq.measure_moments, x.split(sizes, 1), e.split(sizes, 1), strict=True)
+    )
     expected = 29 * np.cov(x[1].T, e[1].T)
     np.testing.assert_allclose(moments.hessian[1], expected[:inputs, :inputs], atol=1e-9)
     np.testing.assert_allclose(moments.xe[1], expected[:inputs, inputs:], atol=1e-9)

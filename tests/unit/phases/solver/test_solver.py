@@ -44,7 +44,7 @@ def correlated(groups, samples, inputs):
 
 def test_moments_of_batches_give_plain_least_squares():
     x, e = torch.randn(2, 90, 6) + 100, torch.randn(2, 90, 3)
-    moments = add_moments(map(measure_moments, x.split(40, 1), e.split(40, 1)))
+    moments = add_moments(map(measure_moments, x.split(40, 1), e.split(40, 1), strict=True))
     for group, correction in enumerate(fit_correction(moments, damping=0.0)):
         with_bias = np.c_[x[group].numpy(), np.ones(90)]
         expected = np.linalg.lstsq(with_bias, e[group].numpy(), rcond=None)[0]
@@ -68,7 +68,9 @@ def test_rounding_is_that_of_a_plain_loop():
     x, weight = correlated(1, 200, 70), torch.randn(1, 3, 70)
     hessian = damped(x.mT @ x, 0.01)
     grid = WeightGrid(torch.tensor([0.2, 0.3, 0.4]), torch.tensor([8.0, 7, 6]), 0, 15)
-    expected = map(round_plainly, weight[0], [hessian[0]] * 3, grid.scale, grid.zero_point)
+    expected = map(
+        round_plainly, weight[0], [hessian[0]] * 3, grid.scale, grid.zero_point, strict=True
+    )
     assert torch.equal(gptq_round(weight, hessian, grid)[0], torch.stack(list(expected)))
 
 
