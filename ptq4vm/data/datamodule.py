@@ -33,7 +33,7 @@ from ptq4vm.settings.defaults import AUTO, PLAIN_DATA, AutoFloat, AutoInt, Value
 from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
 from ptq4vm.utils import distributed
-from ptq4vm.utils.annotations import PathOption
+from ptq4vm.utils.annotations import PathOption, QuotesAnnotations
 from ptq4vm.utils.files import cache_folder
 from ptq4vm.utils.values import to_builtin
 
@@ -48,7 +48,7 @@ _CHOSEN_ARGS = (
 """Those of its arguments that may be left out."""
 
 
-class VideoMattingDataModule(pl.LightningDataModule):
+class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
     """Calibration sequences, cached on disk, and evaluation clips, read in chunks.
 
     The calibration set is sampled by seed and then fixed. The LightningModules call :meth:`attach`,

@@ -3,7 +3,6 @@
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ from ptq4vm.data.sources.base import DataSettings, SourceSettings
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.configs import upgrade_data, with_public_paths
 from ptq4vm.settings.choices import find_imported
+from ptq4vm.utils.annotations import user_signature
 from ptq4vm.utils.torch_files import load_plain
 
 
@@ -32,7 +32,7 @@ def plain_arguments(arguments: Mapping[str, Any], settings: DataSettings) -> dic
 
 def _describe(source: SourceSettings) -> dict[str, Any]:
     kind = type(source)
-    names = signature(kind).parameters
+    names = user_signature(kind).parameters
     arguments = {name: value for name, value in vars(source).items() if name in names}
     is_public = kind.__module__.startswith("ptq4vm.") and kind.__name__ in data.__all__
     module = data.__name__ if is_public else kind.__module__

@@ -1,11 +1,13 @@
 """Choice of the number of DataLoader workers, limited by cores and shared memory."""
 
 import gc
+import multiprocessing
 import os
 import shutil
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -69,6 +71,22 @@ def worker_options(
             _warn_of_shared_memory(count)
         count = min(count, fitting)
     return {"num_workers": count, "multiprocessing_context": "fork" if count else None}
+
+
+@contextmanager
+def forked_workers() -> Iterator[None]:
+    """Fork the workers of the user's DataLoaders too, unless they name a start method.
+
+    Python's default on Linux, the fork server, runs a script without a main guard again, with all
+    its fits.
+    """
+    before = multiprocessing.get_start_method()
+    if before == "forkserver":
+        multiprocessing.set_start_method("fork", force=True)
+    try:
+        yield
+    finally:
+        multiprocessing.set_start_method(before, force=True)
 
 
 @cache

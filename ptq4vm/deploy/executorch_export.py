@@ -17,6 +17,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
 from ptq4vm.matting.description import METADATA
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.devices import full_float32
 from ptq4vm.quantizers import QuantizedLayer
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import target_options
@@ -85,6 +86,7 @@ _ATEN: Any = torch.ops.aten
 _LAYERS = ("aten.conv", "aten.linear")
 
 
+@full_float32()
 def export_program(
     network: MattingModel, height: int, width: int, path: str | Path, options: ExportOptions
 ) -> Path:

@@ -11,6 +11,7 @@ from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonabl
 from ptq4vm.phases.recording.folder import read_if_intact
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, read_record
+from ptq4vm.settings.phases import without_unused_flow
 from ptq4vm.settings.sources import Source
 
 _GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
@@ -151,7 +152,8 @@ def list_fits(root: str | Path) -> dict[Path, Record]:
 def identify(record: Mapping[str, Any]) -> dict[str, Any]:
     """Return all of a record that decides the model and its scores, wherever the clips are."""
     settings = record["settings"]
-    return {**settings, "data": settings["data"] | {"root": None, "files": record.get("files")}}
+    data = settings["data"] | {"root": None, "files": record.get("files")}
+    return without_unused_flow({**settings, "data": data})
 
 
 def can_skip(record: Record) -> bool:

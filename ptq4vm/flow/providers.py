@@ -18,7 +18,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow.functional import forward_backward_mask, photometric_mask
 from ptq4vm.settings.phases import FlowName
 from ptq4vm.types import FlowEstimator
-from ptq4vm.utils.torch_files import load_plain, load_safetensors
+from ptq4vm.utils.torch_files import load_safetensors, load_training_file, name_tensors
 
 RaftArch = Literal["auto", "large", "small"]
 
@@ -177,13 +177,15 @@ def _read(path: Path) -> dict[str, Tensor]:
             raise PTQ4VMError(
                 f"Expected RAFT's weights, got {path}, which is damaged: {error}. {_REMEDY}"
             ) from error
-    state = load_plain(path, "RAFT's weights", _REMEDY)
-    if not isinstance(state, dict) or not all(isinstance(v, Tensor) for v in state.values()):
+    state = name_tensors(load_training_file(path, "RAFT's weights", _REMEDY))
+    # Training checkpoints and wrappers put a prefix before the names.
+    prefixes = [name.removesuffix(_FIRST_CONV) for name in state if name.endswith(_FIRST_CONV)]
+    if len(prefixes) != 1:
         raise PTQ4VMError(
-            f"Expected a plain dictionary of tensors in {path}, got {type(state).__name__}. "
-            f"{_REMEDY}"
+            f"Expected one set of RAFT's weights in {path}, got {len(prefixes)}. {_REMEDY}"
         )
-    return state
+    (prefix,) = prefixes
+    return {name.removeprefix(prefix): x for name, x in state.items() if name.startswith(prefix)}
 
 
 def _detect(state: dict[str, Tensor], path: Path) -> str:

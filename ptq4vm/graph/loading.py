@@ -36,7 +36,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described, origin_of
 from ptq4vm.quantizers import ROUNDINGS, AdaRound, LearnedCodes, QConfig, QuantizedLayer, Rounding
 from ptq4vm.settings.choices import find_imported
-from ptq4vm.utils.torch_files import load_plain
+from ptq4vm.utils.torch_files import load_training_file
 
 _KEY = "ptq4vm_network"
 """Key of the network's description in a Lightning checkpoint."""
@@ -133,7 +133,7 @@ def load_checkpoint(path: str | Path) -> MattingModel | None:
     """
     path = Path(path)
     remedy = "Use another checkpoint, or run the fit again."
-    checkpoint = load_plain(path, "a checkpoint", remedy)
+    checkpoint = load_training_file(path, "a checkpoint", remedy)
     if not isinstance(checkpoint, dict) or not isinstance(checkpoint.get("state_dict"), dict):
         return None
     tensors = {

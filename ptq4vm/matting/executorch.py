@@ -3,6 +3,8 @@
 import importlib
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import redirect_stderr
+from io import StringIO
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -21,7 +23,8 @@ _METHODS: WeakKeyDictionary[ProgramSession, Any] = WeakKeyDictionary()
 def read_constant(path: Path, name: str) -> str:
     """Return a constant of an ExecuTorch program."""
     package = import_runtime("executorch")
-    with naming_model(path, "executorch"):
+    # ExecuTorch logs that a text is no tensor.
+    with naming_model(path, "executorch"), redirect_stderr(StringIO()):
         (constant,) = package.Runtime.get().load_program(path).load_method(name).execute([])
     return str(constant)
 
@@ -61,7 +64,8 @@ class ProgramSession:
         pool = importlib.import_module("executorch.extension.pybindings.portable_lib")
         if pool._threadpool_get_thread_count() != self._threads:
             _METHODS.clear()
-            pool._unsafe_reset_threadpool(self._threads)
+            with redirect_stderr(StringIO()):  # it logs each reset
+                pool._unsafe_reset_threadpool(self._threads)
         if self not in _METHODS:
             program = self._package.Runtime.get().load_program(self._content)
             _METHODS[self] = program.load_method("forward")

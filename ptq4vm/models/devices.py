@@ -2,15 +2,12 @@
 
 import re
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import torch
 
 from ptq4vm.errors import PTQ4VMError
-
-Setting = TypeVar("Setting")
 
 
 def default_device() -> torch.device:
@@ -102,30 +99,19 @@ def _has_kernels(major: int, minor: int) -> bool:
 
 @contextmanager
 def full_float32() -> Iterator[None]:
-    """Disable TF32 inside the context, so that GPUs compute in full float32.
+    """Compute in full float32 inside the context, whatever precision the caller has set.
 
-    By default PyTorch rounds the inputs of convolutions to the 11 bits of TF32. This also works as
-    a decorator.
+    By default PyTorch rounds the inputs of convolutions on a GPU to the 11 bits of TF32. This also
+    works as a decorator.
     """
-    cudnn = torch.backends.cudnn
-    convolutions = _chosen(lambda: cudnn.allow_tf32, full=False)
-    products = _chosen(torch.get_float32_matmul_precision, full="highest")
-    if convolutions:
-        cudnn.allow_tf32 = False
-    if products != "highest":
-        torch.set_float32_matmul_precision("highest")
+    backends = torch.backends
+    # The public getters don't tell a value that was set from one that is inherited.
+    before = backends._get_fp32_precision_state()
+    # Lightning and torch.export read the older flags, which raises unless the newer ones agree.
+    full = dict.fromkeys(before, "none")
+    full |= {"float32_matmul_precision": "highest", "cudnn_allow_tf32": False}
+    backends._set_fp32_precision_state(full)
     try:
         yield
     finally:
-        if convolutions:
-            cudnn.allow_tf32 = True
-        if products != "highest":
-            torch.set_float32_matmul_precision(products)
-
-
-def _chosen[Setting](read: Callable[[], Setting], full: Setting) -> Setting:
-    """Read a precision setting; ``full`` if it was set with PyTorch's newer API and must stay."""
-    try:
-        return read()
-    except RuntimeError:
-        return full
+        backends._set_fp32_precision_state(before)

@@ -1,7 +1,6 @@
 """A matting network from any PyTorch network that ``torch.export`` can trace."""
 
 import copy
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -26,6 +25,7 @@ from ptq4vm.models.tracing.plain_layers import PlainWeights, add_layers, plain_c
 from ptq4vm.models.tracing.states import InitialState, find_states, initial_state, state_at
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.types import RecurrentState
+from ptq4vm.utils.annotations import user_signature
 from ptq4vm.video.frames import require_size
 
 _MORE_SIZES = ((64, 32), (5, 3))
@@ -278,7 +278,7 @@ def _reason(
     net: nn.Module, inputs: tuple[Tensor, ...], states: RecurrentState, error: Exception
 ) -> str:
     """Describe in a few words what a network takes instead of a frame and its states."""
-    signature = inspect.signature(net.forward)
+    signature = user_signature(net.forward)
     try:
         signature.bind(*inputs, *states)
     except TypeError:

@@ -16,6 +16,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.download import WEIGHTS, Report, fetch_weights
 from ptq4vm.models.weights import load_weights
 from ptq4vm.settings.choices import Choice
+from ptq4vm.utils.annotations import user_signature
 
 _FACTORIES: dict[str, Callable[..., MattingModel]] = {}
 _TRAINED: dict[str, tuple[MattingModel, Choice]] = {}
@@ -145,7 +146,7 @@ def create_model(
     factory = _FACTORIES[name]
     try:
         # Before the call, so that a TypeError inside the factory isn't taken for a wrong name.
-        inspect.signature(factory).bind(**kwargs)
+        user_signature(factory).bind(**kwargs)
     except TypeError as error:
         raise PTQ4VMError(
             f"{name} can't be created with the arguments {', '.join(kwargs)}: {error}. Correct the "

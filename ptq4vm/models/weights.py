@@ -2,9 +2,8 @@
 
 import hashlib
 import re
-from collections.abc import Iterator, Set
+from collections.abc import Set
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import onnx
@@ -15,7 +14,7 @@ from torch import Tensor, nn
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel
-from ptq4vm.utils.torch_files import load_plain, load_safetensors
+from ptq4vm.utils.torch_files import load_safetensors, load_training_file, name_tensors
 
 _SAVE_ALONE = (
     "Save only the weights with `torch.save(model.state_dict(), path)`, or use a .safetensors or "
@@ -23,6 +22,8 @@ _SAVE_ALONE = (
 )
 _TRAINING_COPY = "current_model_state."
 """Where Lightning's WeightAveraging keeps the raw weights; ``state_dict`` has their average."""
+_WRAPPERS = {"module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"}
+"""Names that DataParallel, torch.compile, activation checkpointing and FSDP give their content."""
 _FLOATS = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 _WHOLE_NUMBERS = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
@@ -40,10 +41,10 @@ def load_weights(network: nn.Module, path: str | Path) -> None:
     ``.safetensors`` contains a state dict alone. ``.onnx`` is the FP32 export of RVM's authors
     (:func:`read_onnx`). All other files, such as ``.pth``, ``.ckpt`` and ``.bin``, contain a state
     dict, alone or in a training checkpoint. PyTorch reads them without running pickled code, as
-    with ``weights_only=True``. Names may have a
-    prefix, such as a wrapper's ``module.``. A file with several different sets of weights is
-    refused. If the network's refiner has no parameters, the refiner in the file is
-    ignored. Counters and indices may be floats, as in averaged or halved checkpoints.
+    with ``weights_only=True``; other objects in them are ignored. Names may have a prefix, and
+    the parts that wrappers add, such as ``module`` and ``_orig_mod``. A file with several different
+    sets of weights is refused. If the network's refiner has no parameters, the refiner in the file
+    is ignored. Counters and indices may be floats, as in averaged or halved checkpoints.
 
     Args:
         network: Changed in place; unchanged if an error is raised.
@@ -103,8 +104,8 @@ def _read(path: Path, network: nn.Module) -> dict[str, Tensor]:
             raise PTQ4VMError(
                 f"{path} isn't a valid safetensors file: {error}. Download it again."
             ) from error
-    content = load_plain(path, "a PyTorch state dict", _SAVE_ALONE)
-    state = dict(_tensors(content))
+    content = load_training_file(path, "a PyTorch state dict", _SAVE_ALONE)
+    state = name_tensors(content)
     if not state:
         keys = ", ".join(map(str, list(content)[:5])) if isinstance(content, dict) else ""
         inside = f"a dict of {keys}" if keys else type(content).__name__
@@ -112,16 +113,16 @@ def _read(path: Path, network: nn.Module) -> dict[str, Tensor]:
     return state
 
 
-def _tensors(content: Any, prefix: str = "") -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors of nested dicts and lists with dotted names."""
-    if isinstance(content, list | tuple):
-        content = dict(enumerate(content))
-    if not isinstance(content, dict):
-        return
-    for key, value in content.items():
-        if isinstance(value, Tensor) and isinstance(key, str):
-            yield prefix + key, value
-        yield from _tensors(value, f"{prefix}{key}.")
+def _unwrapped(stored: dict[str, Tensor], expected: Set[str]) -> dict[str, Tensor]:
+    """Remove what wrappers around parts of a network add to names, unless the network has it."""
+    own = {part for name in expected for part in name.split(".")}
+    added = _WRAPPERS - own
+    renamed: dict[str, Tensor] = {}
+    for name, tensor in stored.items():
+        first, *others = name.split(".")  # a wrapper around the whole network is a prefix
+        renamed[".".join([first, *(part for part in others if part not in added)])] = tensor
+    # Equal names would hide one of two sets of weights.
+    return renamed if len(renamed) == len(stored) else stored
 
 
 def _select(
@@ -174,6 +175,7 @@ def _behind(
         for name, tensor in stored.items()
         if name.startswith(prefix)
     }
+    state = _unwrapped(state, expected)
     if isinstance(network, MattingModel):
         state = network.rename_weights(state)
     if not any(name.startswith("refiner.") for name in expected):

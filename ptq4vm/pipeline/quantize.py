@@ -17,6 +17,7 @@ from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, on_cpu
+from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
 from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
 from ptq4vm.pipeline.export import choose_size, export_and_benchmark
@@ -137,6 +138,7 @@ def quantize(
 @quiet_lightning()
 @short_warnings()
 @isolated_seed()
+@full_float32()
 def run_rows(
     loader: RowLoader,
     bits: Sequence[str],

@@ -11,6 +11,7 @@ from ptq4vm.errors import differences, flat_settings
 from ptq4vm.reporting.coverage import SCORED
 from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder
 from ptq4vm.reporting.short_settings import chosen_names, join_mappings, without_chosen
+from ptq4vm.settings.phases import without_unused_flow
 
 Group = Sequence[RunFolder]
 """Runs that differ only in their seed."""
@@ -52,7 +53,7 @@ def _start_settings(start: Mapping[str, Any] | None) -> dict[str, Any]:
 
 def _are_same(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Compare settings. Digests of 0.10 end with a hash of variables, which doesn't count."""
-    first, second = dict(first), dict(second)
+    first, second = without_unused_flow(first), without_unused_flow(second)
     for key in filter(_CODE.match, first.keys() | second.keys()):
         is_known = key in first and key in second
         for settings in (first, second):

@@ -3,12 +3,12 @@
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from importlib import import_module
-from inspect import signature
 from pkgutil import resolve_name
 from traceback import extract_tb
 from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils.annotations import user_signature
 
 Choice = str | dict[str, Any]
 """Name of a built-in choice; or the path of a class, such as ``my_file.MyClass``, alone or as
@@ -149,7 +149,7 @@ def custom_parameters(created: type) -> set[str]:
             continue
         parameters = {
             parameter.name
-            for parameter in signature(kind).parameters.values()
+            for parameter in user_signature(kind).parameters.values()
             if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         }
         if kind.__module__.partition(".")[0] == "ptq4vm":

@@ -3,14 +3,16 @@
 import json
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from inspect import Parameter, signature
-from typing import Any
+from inspect import Parameter
+from types import SimpleNamespace
+from typing import Any, get_type_hints
 
 from jsonargparse import ArgumentError, ArgumentParser, Namespace
+from jsonargparse._postponed_annotations import get_global_vars
 
 from ptq4vm.settings.choices import Choice, import_class
 from ptq4vm.settings.sources import Source
+from ptq4vm.utils.annotations import user_signature
 
 
 def merge_network(sources: Sequence[Source]) -> Choice | None:
@@ -45,18 +47,23 @@ def _parse(
     make: Callable[..., Any], name: str, values: list[Any]
 ) -> tuple[ArgumentParser, Namespace] | None:
     """Parse successive values of an argument by its annotation; None if that is not possible."""
-    kind = Parameter.empty
-    # The argument may be in **kwargs, or its type may be imported only for type checking.
-    with suppress(KeyError, NameError):
-        kind = signature(make, eval_str=True).parameters[name].annotation
-    if kind is Parameter.empty:
+    parameter = user_signature(make).parameters.get(name)  # None for one of **kwargs
+    if parameter is None or parameter.annotation is Parameter.empty:
         return None
     parser = ArgumentParser(exit_on_error=False)
     parser.add_argument("--config", action="config")
     try:
-        parser.add_argument("--value", type=kind)
+        parser.add_argument("--value", type=_evaluate(parameter, make))
         argv = [f"--config={json.dumps({'value': value})}" for value in values]
         return parser, parser.parse_args(argv)
-    except ArgumentError, TypeError, ValueError:  # annotations are often inexact
+    except ArgumentError, NameError, TypeError, ValueError:  # annotations are often inexact
+        kind = parameter.annotation
         warnings.warn(f"The network's {name} is no {kind}, and is passed as it is.", stacklevel=1)
         return None
+
+
+def _evaluate(parameter: Parameter, make: Callable[..., Any]) -> Any:
+    """Return the type of one parameter, whatever the other annotations name."""
+    names = get_global_vars(make, None)  # with those that are imported only for type checking
+    alone = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+    return get_type_hints(alone, names, include_extras=True)[parameter.name]

@@ -1,10 +1,11 @@
 """Settings of block reconstruction and global calibration."""
 
 import warnings
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal, Self, get_args
 
-from ptq4vm.errors import PTQ4VMError
+from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.settings.choices import Choice, require_choice
 from ptq4vm.settings.defaults import AUTO, AutoBool, AutoFloat, AutoInt, Values, biq_defaults
 from ptq4vm.settings.limits import check_limits
@@ -50,6 +51,16 @@ class FlowSettings:
                 f"flow raft needs flow_weights, and dis takes none, got {got} with {self.flow}. "
                 "Correct one of them."
             )
+
+
+def without_unused_flow(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Flatten recorded settings, and leave out OpenCV's version where no loss reads its flow."""
+    flat = flat_settings(settings)
+    for key in [key for key in flat if key.endswith("flow_method")]:
+        phase = key.removesuffix("flow_method")
+        if flat.get(f"{phase}flow") == "dis" and not flat.get(f"{phase}flow_weight"):
+            del flat[key]
+    return flat
 
 
 @dataclass(frozen=True)

@@ -167,9 +167,9 @@ def end_run(status: int = 1) -> None:
         _wait_for_end(_others(), _PATIENCE)  # Give the other ranks time to print their errors.
         end_others()
     if "wandb" in sys.modules and rank() == 0:
-        # Finish W&B now. Its exit handler can't see a returned status, and the timer below would
-        # interrupt its upload.
-        sys.modules["wandb"].teardown(status)
+        # Finish the run now. W&B's exit handler can't see a returned status, and the timer below
+        # would interrupt its upload. That handler still runs, and shuts W&B down.
+        sys.modules["wandb"].finish(status)
     if world_size() == 1:
         return
     for stream in (sys.stdout, sys.stderr):

@@ -62,7 +62,8 @@ def _digest(kind: type) -> str:
     files = [_unchanged_file(base) for base in bases]
     if None in files:
         members = [member for base in bases for member in vars(base).values()]
-        return f"methods:{short_hash({'code': [*map(_describe_member, members)]})}"
+        python = sys.implementation.cache_tag  # each one compiles the same method differently
+        return f"methods-{python}:{short_hash({'code': [*map(_describe_member, members)]})}"
     is_script = any(base.__module__ in _SCRIPT or "<locals>" in base.__qualname__ for base in bases)
     digests = sorted({digest_file(file) for file in files if file is not None})
     return f"{'script' if is_script else 'module'}:{short_hash({'files': digests})}"

@@ -16,6 +16,7 @@ from ptq4vm.data.scan.inventory import Entry, Inventory
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.limits import check_limits
 from ptq4vm.types import MattingClip, Teacher
+from ptq4vm.utils.annotations import QuotesAnnotations
 from ptq4vm.utils.digests import content_digest
 from ptq4vm.video.frames import require_size
 
@@ -30,7 +31,7 @@ EVALUATION_FOLDER = "evaluation"
 Framing = Literal["whole", "center"]
 
 
-class SourceSettings(ABC):
+class SourceSettings(QuotesAnnotations, ABC):
     """Base class of the settings dataclasses that the datamodule accepts as ``source``."""
 
     @abstractmethod

@@ -21,6 +21,7 @@ from ptq4vm.deploy.onnx.missing_functions import MissingFunctions
 from ptq4vm.deploy.passes.few_channels import faster_functions
 from ptq4vm.deploy.passes.simplify import rename, set_nodes
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models.devices import full_float32
 from ptq4vm.models.tracing.export import describe_error, errors_only
 from ptq4vm.models.tracing.network import ModuleNetwork
 from ptq4vm.settings.export import ExportOptions
@@ -39,6 +40,7 @@ def in_torch_export() -> bool:
     return torch.compiler.is_exporting() and torch.onnx.is_in_onnx_export()
 
 
+@full_float32()
 def trace_to(
     path: Path,
     function: nn.Module,

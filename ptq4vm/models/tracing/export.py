@@ -17,6 +17,7 @@ from torch._subclasses import fake_tensor
 from torch.export import ExportedProgram
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models.devices import full_float32
 from ptq4vm.models.tracing.frame_graph import FrameGraph, as_number
 from ptq4vm.models.tracing.graph_passes import call_modules, finish_constants, remove_in_place
 
@@ -34,6 +35,7 @@ class Untraceable(PTQ4VMError):
     """``torch.export`` fails on the frame function."""
 
 
+@full_float32()
 def trace_frame(
     root: nn.Module, src: Tensor, states: tuple[Tensor, ...], with_fgr: bool
 ) -> FrameGraph:

@@ -9,6 +9,7 @@ from torch import Generator, Tensor
 from torchmetrics import MetricCollection
 
 from ptq4vm.data.masks import frames_for
+from ptq4vm.data.workers import forked_workers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.teacher import folded_copy
@@ -23,19 +24,22 @@ from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState
 from ptq4vm.utils import distributed
+from ptq4vm.utils.annotations import QuotesAnnotations
 
 Comparison = Literal["truth", "float", "baseline"]
 """The network against true alpha, the network against its teacher, the teacher against truth."""
 
 
-class _FullFloat32(L.Callback):
-    """Enables :func:`~ptq4vm.models.devices.full_float32` for a whole fit or test."""
+class _ProcessSettings(L.Callback):
+    """Keeps full float32 and forked loader workers, from its creation to the end of a fit or test.
+
+    ``setup`` would be too late: Lightning reads the precision when it sets up a GPU.
+    """
 
     def __init__(self) -> None:
         self._context = ExitStack()
-
-    def setup(self, *_: Any, **__: Any) -> None:
         self._context.enter_context(full_float32())
+        self._context.enter_context(forked_workers())
 
     def teardown(self, *_: Any, **__: Any) -> None:
         self._context.close()
@@ -43,7 +47,7 @@ class _FullFloat32(L.Callback):
     on_exception = teardown
 
 
-class MattingModule(L.LightningModule):
+class MattingModule(QuotesAnnotations, L.LightningModule):
     """Runs and scores a matting network, in validation, test and prediction.
 
     A batch is a chunk of an evaluation clip, or whole clips as a tensor, (B, T, 3, H, W). The
@@ -118,9 +122,10 @@ class MattingModule(L.LightningModule):
 
     def configure_callbacks(self) -> list[L.Callback]:
         """Check the GPUs before Lightning uses them, and keep them in full float32."""
-        if self._trainer is not None:
-            require_usable_gpus(self._trainer)
-        return [_FullFloat32()]
+        if self._trainer is None:
+            return []
+        require_usable_gpus(self._trainer)
+        return [_ProcessSettings()]
 
     def on_validation_epoch_start(self) -> None:
         """Forget the scores of the last epoch."""

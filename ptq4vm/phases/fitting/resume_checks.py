@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-from ptq4vm.errors import PTQ4VMError, differences, flat_settings
+from ptq4vm.errors import PTQ4VMError, differences
 from ptq4vm.graph.probe import require_same_network
 from ptq4vm.migrations.checkpoints import upgrade_layer_bits_
 from ptq4vm.migrations.formats import NUMBER, upgrade
@@ -17,6 +17,7 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, INTERRUPTED, RETRAINING, TEACHER
 from ptq4vm.phases.fitting.resume_position import resume_position
 from ptq4vm.quantizers.weights import ROUNDING_TENSORS
+from ptq4vm.settings.phases import without_unused_flow
 from ptq4vm.utils.user_code import list_edited
 
 
@@ -89,7 +90,7 @@ def require_fingerprint(
 
 def _without_code(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
     """Leave out the digests of custom classes, which have their own check."""
-    settings = flat_settings(fingerprint)
+    settings = without_unused_flow(fingerprint)
     return {key: x for key, x in settings.items() if not key.startswith(("code.", "data.code."))}
 
 

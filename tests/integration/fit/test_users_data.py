@@ -1,5 +1,7 @@
 """The user's data and subclasses get what Lightning gives any LightningModule."""
 
+import multiprocessing
+import sys
 from itertools import cycle
 
 import lightning.pytorch as L
@@ -279,3 +281,18 @@ def test_a_block_keeps_its_attributes_also_through_a_resume():
     loader = DataLoader(CLIPS)
     expected = fit(make_biq(RelativeBIQ), loader, **each_step())
     assert fit(make_biq(RelativeBIQ), loader, "saved/step=6.ckpt") == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, scripts need a main guard")
+def test_workers_of_a_loader_are_forked_so_that_a_script_needs_no_main_guard():
+    class Unpicklable(Dataset):  # only a fork can have a local class
+        def __len__(self):
+            return len(CLIPS)
+
+        def __getitem__(self, index):
+            return CLIPS[index]
+
+    before = multiprocessing.get_start_method()
+    with_worker = fit(make_biq(), DataLoader(Unpicklable(), 2, num_workers=1))
+    assert with_worker == fit(make_biq(), DataLoader(CLIPS, 2))
+    assert multiprocessing.get_start_method() == before

@@ -11,6 +11,7 @@ import torch
 import torch.nn.functional as F
 from forked import Forked, ranks
 from jobs import QUIET, SMALL, make_data, quantize, skip_report
+from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, WeightAveraging
 from pretend_device import pretend_gpus
 from safetensors.torch import load_file
@@ -116,17 +117,51 @@ def test_float32_is_full_for_a_while(precision):
         torch.set_float32_matmul_precision("highest")
 
 
-def test_a_choice_in_pytorchs_newer_interface_stays():
-    matmul = torch.backends.cuda.matmul
-    matmul.fp32_precision = "tf32"
-    try:
-        with pytest.raises(RuntimeError, match="legacy"):
-            torch.get_float32_matmul_precision()
-        with full_float32():
-            assert matmul.fp32_precision == "tf32"
-        assert matmul.fp32_precision == "tf32"
-    finally:
-        matmul.fp32_precision = "none"
+class Ampere(CPUAccelerator):
+    """The CPU, with the question that Lightning asks when it sets up a GPU with TF32."""
+
+    def setup_device(self, device):
+        torch.get_float32_matmul_precision()
+
+
+@pytest.mark.parametrize(
+    ("flag", "value"),
+    [
+        (torch.backends, "tf32"),
+        (torch.backends, "ieee"),
+        (torch.backends, "bf16"),
+        (torch.backends.cuda.matmul, "tf32"),
+        (torch.backends.cudnn, "tf32"),
+        (torch.backends.cudnn.conv, "ieee"),
+        (torch.backends.mkldnn.conv, "bf16"),
+    ],
+)
+def test_a_script_may_set_any_precision_flag(flag, value, tmp_path):
+    backends = torch.backends
+    in_use = set()
+
+    def note(*_):
+        for kernels in (backends.cudnn.conv, backends.cuda.matmul, backends.mkldnn.conv):
+            in_use.add(kernels.fp32_precision)
+
+    with full_float32():  # which also undoes this test's flag
+        flag.fp32_precision = value
+        chosen = backends._get_fp32_precision_state()
+        layers = nn.Sequential(nn.Conv2d(3, 4, 1), nn.Conv2d(4, 1, 1))
+        network = from_module(layers, (32, 48), outputs=torch.sigmoid)
+        options = {"accelerator": Ampere(), "callbacks": LambdaCallback(on_train_batch_start=note)}
+        trainer = L.Trainer(**QUIET | options, default_root_dir=tmp_path)
+        clips = torch.utils.data.DataLoader(torch.rand(2, 2, 3, 32, 48))
+        trainer.fit(BlockReconstructionModule(network), clips)
+        assert in_use == {"none"}
+        assert backends._get_fp32_precision_state() == chosen
+
+
+def test_a_later_flag_reaches_the_convolutions(monkeypatch):
+    with full_float32():
+        pass
+    monkeypatch.setattr(torch.backends, "fp32_precision", "ieee")
+    assert torch.backends.cudnn.conv.fp32_precision == "ieee"
 
 
 def test_a_gpu_reads_the_cpus_checkpoint_and_gives_the_same_mattes(jobs):

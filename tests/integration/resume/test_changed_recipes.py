@@ -62,3 +62,26 @@ def test_a_stopped_fit_resumes_by_its_saved_configuration_alone(capsys):
     (saved,) = Path("runs").rglob("config.yaml")
     assert execute(f"fit --config {saved} --ckpt_path last") == 0
     assert "after step 4" in capsys.readouterr().out
+
+
+def test_a_new_opencv_stops_only_a_fit_that_uses_its_flow(monkeypatch, capsys):
+    biq = f"fit --config fit/biq_w8a8.yaml {OPTIONS}"
+    Path("stop").touch()
+    assert execute(f"{biq} {STOP}") == 130
+    monkeypatch.setattr("cv2.__version__", "98.0")
+    assert execute(f"{biq} --ckpt_path last") == 0
+
+    gac = "fit --config fit/gac_w8a8.yaml --model.flow_weight 0.5 --data.steps_per_epoch 1 "
+    gac += " ".join(flags("data.", **SMALL))
+    Path("stop").touch()
+    assert execute(f"{gac} {STOP}") == 130
+    monkeypatch.setattr("cv2.__version__", "99.0")
+    assert "flow_method" in refused(capsys, f"{gac} --ckpt_path last")
+
+
+def test_a_finished_run_is_reused_with_a_new_opencv(monkeypatch):
+    line = f"quantize --data builtin {OPTIONS} --export false --output run"
+    assert execute(line) == 0
+    monkeypatch.setattr("cv2.__version__", "99.0")
+    assert execute(line) == 0
+    assert len(list(Path("run").rglob("run.json"))) == 1

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import tiny
 import wandb
 from jobs import NEAREST, SMALL, end_wandb, execute, flags, write_recipe
 from lightning.pytorch.loggers import WandbLogger
@@ -149,3 +150,24 @@ def test_the_documented_upload_finds_the_run(go):
     words = [sys.executable, "-m", *command.split(), "--dry-run"]
     done = subprocess.run(words, capture_output=True, text=True, check=True)
     assert "Would sync 1 run" in done.stdout + done.stderr
+
+
+STOP = """
+from lightning.pytorch import Callback
+
+class Stop(Callback):
+    def on_train_batch_start(self, *arguments):
+        raise KeyboardInterrupt
+"""
+
+
+def test_a_stopped_fit_ends_without_a_traceback_of_wandb(tmp_path, cache):
+    """In a new interpreter, since the exit handlers are the subject."""
+    (tmp_path / "stop.py").write_text(STOP)
+    weights = tiny.save_weights(tmp_path / "tiny.pth")
+    command = [sys.executable, tiny.__file__, "fit", "--config=fit/biq_w8a8.yaml"]
+    command += ["--config=logger/wandb.yaml", "--network=tiny", f"--model.weights={weights}"]
+    command += [*flags("data.", **SMALL, cache_dir=cache), "--trainer.callbacks+=stop.Stop"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 130, done.stderr
+    assert "Traceback" not in done.stderr

@@ -146,6 +146,14 @@ def test_a_program_still_runs_after_another_was_opened_with_other_threads(tmp_pa
         assert pool._threadpool_get_thread_count() == threads
 
 
+def test_opening_a_program_prints_nothing(tmp_path, capfd):
+    path = export_program(gated(), *SIZE, tmp_path / "gated.pte", OPTIONS)
+    capfd.readouterr()
+    for threads in (1, 2):
+        open_model(path).open(SIZE, threads=threads)
+    assert capfd.readouterr() == ("", "")
+
+
 def test_what_is_no_program_of_ours_is_refused(tmp_path):
     path = export_program(gated(), *SIZE, tmp_path / "gated.pte", OPTIONS)
     with pytest.raises(PTQ4VMError, match=r"gated\.pte .*openvino"):

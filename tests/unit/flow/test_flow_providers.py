@@ -124,13 +124,18 @@ def test_refuses_unreadable_weights(tmp_path, name):
         create_flow("raft", tmp_path / name)
 
 
+def test_takes_weights_from_a_training_checkpoint(tmp_path, raft_weights):
+    state = {f"module.{name}": x for name, x in torch.load(raft_weights).items()}
+    torch.save({"model": state, "data": tmp_path}, tmp_path / "trained.pth")
+    clip = torch.rand(2, 3, 32, 32)
+    flow, _ = create_flow("raft", tmp_path / "trained.pth").forward(clip)
+    assert torch.equal(flow, create_flow("raft", raft_weights).forward(clip)[0])
+
+
 def test_refuses_weights_of_another_network(tmp_path, raft_weights):
     path = tmp_path / "other.pth"
     torch.save(torch.nn.Linear(2, 2).state_dict(), path)
-    with pytest.raises(PTQ4VMError, match="large"):
-        create_flow("raft", path)
-    torch.save({"state_dict": torch.load(raft_weights, weights_only=True)}, path)
-    with pytest.raises(PTQ4VMError, match="plain dictionary"):
+    with pytest.raises(PTQ4VMError, match="one set of RAFT's weights"):
         create_flow("raft", path)
     state = torch.load(raft_weights, weights_only=True)
     first_bias = next(name for name in state if name.endswith("bias"))

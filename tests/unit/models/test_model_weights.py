@@ -2,9 +2,16 @@
 
 import copy
 import warnings
+from argparse import Namespace
+from collections import defaultdict, deque
+from datetime import date
+from functools import partial
+from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
+from lightning.pytorch.utilities import AttributeDict
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from weight_files import NAME, save
@@ -47,6 +54,18 @@ CONTENTS = {
     },
     "equal sets": {"model": stored(), "ema": stored()},
     "Lightning's average": {"current_model_state": stored("", 1.0), "state_dict": stored()},
+    "wrapped parts": {
+        name.replace("0.", "0._orig_mod.").replace("1.", "1._checkpoint_wrapped_module.module."): x
+        for name, x in stored().items()
+    },
+    "among objects": {
+        "state_dict": stored(),
+        "hyper_parameters": AttributeDict(root=Path("clips"), loss=nn.L1Loss(), act=nn.ReLU),
+        "options": Namespace(root=Path("clips"), day=date(2026, 1, 1), make=partial(int, "1")),
+        "best": np.mean([1.0, 2.0]),
+        "history": defaultdict(list, loss=[np.ones(2)], last=deque([1.0], maxlen=3)),
+    },
+    "a whole module": {"model": make_network(2.0)},
     "deep": {"trainer": {"student": stored("module.net.")}, "epoch": 3},
 }
 
@@ -65,6 +84,7 @@ def test_weights_are_found(tmp_path, content, name):
     [
         ({"ema": stored(), "state_dict": stored("", 1.0)}, "ema, state_dict"),
         ({"model": stored(), "state_dict": stored("", 1.0)}, "model, state_dict"),
+        ({"model": stored(), "ema": Namespace(shadow=make_network(1.0))}, "model, ema.shadow"),
         (stored("online_model.", 1.0) | stored("ema_model."), "online_model, ema_model"),
     ],
 )
@@ -72,6 +92,13 @@ def test_different_sets_of_weights_are_refused(tmp_path, content, names):
     torch.save(content, tmp_path / "weights.pth")
     with pytest.raises(PTQ4VMError, match=names):
         value_in(tmp_path / "weights.pth")
+
+
+def test_options_that_refer_to_their_parents(tmp_path):
+    options = Namespace()
+    options.data = Namespace(parent=options)
+    torch.save({"options": options, "model": stored()}, tmp_path / "weights.pth")
+    assert value_in(tmp_path / "weights.pth") == 2.0
 
 
 def test_safetensors(tmp_path):

@@ -71,14 +71,33 @@ def test_pickled_code_is_not_run(tiny, tmp_path, zipped):
         torch.save({"weight": harmful}, path)
     else:
         path.write_bytes(pickle.dumps(harmful, protocol=2))
-    with pytest.raises(PTQ4VMError, match="more than tensors" if zipped else "is damaged"):
+    with pytest.raises(PTQ4VMError, match="a dict of weight" if zipped else "is damaged"):
         load_weights(tiny, path)
     assert not (tmp_path / "ran").exists()
 
 
-def save_module(path):
-    torch.save(torch.nn.Conv2d(1, 1, 1), path)
-    return "a pickled torch.nn.modules.conv.Conv2d"
+def test_weights_next_to_pickled_code_load_without_it(tiny, tmp_path):
+    weight = torch.ones(2, 3, 1, 1)
+    torch.save({"model": {"0.weight": weight}, "hook": Harmful(tmp_path / "ran")}, tmp_path / "a")
+    load_weights(tiny, tmp_path / "a")
+    assert torch.equal(tiny[0].weight, weight)
+    assert not (tmp_path / "ran").exists()
+    with pytest.raises(PTQ4VMError, match="more than tensors"):  # the stand-ins are gone again
+        load_plain(tmp_path / "a", "weights", "")
+
+
+class Layers(list):
+    pass
+
+
+def save_unknown_list(path):
+    torch.save(Layers([torch.ones(1)]), path)
+    return f"a pickled {__name__}.Layers"
+
+
+def save_new_protocol(path):
+    torch.save({"a": torch.zeros(1)}, path, pickle_protocol=4)
+    return "pickle_protocol"
 
 
 def save_program(path):
@@ -93,7 +112,9 @@ def save_plain_pickle(path):
     return "damaged"
 
 
-@pytest.mark.parametrize("save_it", [save_module, save_program, save_plain_pickle])
+@pytest.mark.parametrize(
+    "save_it", [save_unknown_list, save_new_protocol, save_program, save_plain_pickle]
+)
 def test_a_refusal_is_one_sentence_and_the_remedy(tiny, tmp_path, save_it):
     path = tmp_path / "weights.pth"
     reason = save_it(path)

@@ -52,7 +52,7 @@ def test_only_the_first_process_looks_for_a_file(monkeypatch):
 
 def test_wandb_gets_the_status_and_uploads_before_the_timer_starts(monkeypatch):
     log = []
-    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(teardown=log.append))
+    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(finish=log.append))
     monkeypatch.setattr(distributed, "world_size", lambda: 2)
     monkeypatch.setattr(distributed, "rank", lambda: 0)
     monkeypatch.setattr(distributed, "_known", [])

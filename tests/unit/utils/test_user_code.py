@@ -89,3 +89,11 @@ def test_built_in_classes_have_no_digest():
 @pytest.mark.parametrize("stored", [{}, {"Mine": "cpython-311:0123456789ab:0123456789ab"}])
 def test_a_digest_of_an_earlier_version_cannot_be_compared(stored, load):
     assert list_edited(stored, digest_classes([load()])) == ([], ["Mine"])
+
+
+def test_another_python_is_no_edit_of_a_cell(monkeypatch):
+    cell = {"__name__": "cell"}
+    exec("class Mine:\n    def loss(self): return 1", cell)
+    before = digest_classes([cell["Mine"]])
+    monkeypatch.setattr(sys.implementation, "cache_tag", "cpython-399")
+    assert list_edited(before, digest_classes([cell["Mine"]])) == ([], ["Mine"])
