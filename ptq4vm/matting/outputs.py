@@ -102,10 +102,10 @@ class MatteOutputs:
             raise PTQ4VMError(
                 "Name a file to write: --alpha, --composite, --foreground or --cutout FILE."
             )
-        written: dict[str, str] = {}
+        written: dict[Path, str] = {}
         for name, path in self.paths.items():
             require_output(path, alpha=name == "cutout")
-            if (first := written.setdefault(path.resolve(), name)) != name:
+            if (first := written.setdefault(Path(path).resolve(), name)) != name:
                 message = f"{path} is written as {first} already. Choose another file for {name}."
                 raise OutputError(message, path)
         require_not_inputs(self.paths.values(), self.input_files(source))

@@ -108,7 +108,7 @@ def full_float32() -> Iterator[None]:
     # The public getters don't tell a value that was set from one that is inherited.
     before = backends._get_fp32_precision_state()
     # Lightning and torch.export read the older flags, which raises unless the newer ones agree.
-    full = dict.fromkeys(before, "none")
+    full: dict[str, str | bool] = dict.fromkeys(before, "none")
     full |= {"float32_matmul_precision": "highest", "cudnn_allow_tf32": False}
     backends._set_fp32_precision_state(full)
     try:

@@ -54,7 +54,7 @@ def require_not_inputs(outputs: Paths, inputs: Paths) -> None:
                 raise OutputError(message, around)
 
 
-def _identity(path: str | Path) -> tuple[int, int | str] | None:
+def _identity(path: str | Path) -> tuple[int, int | Path] | None:
     """Return what all names of a file have in common; None if it doesn't exist."""
     try:
         status = Path(path).stat()

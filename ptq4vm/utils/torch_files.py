@@ -84,7 +84,7 @@ class _StandIn:
         pass
 
 
-_CONTAINERS = {"collections.defaultdict": lambda *_: {}, "collections.deque": lambda *_: []}
+_CONTAINERS: dict[str, Any] = {"collections.defaultdict": lambda *_: {}, "collections.deque": lambda *_: []}
 """Stand-ins for containers that are created with arguments, and filled afterwards."""
 
 

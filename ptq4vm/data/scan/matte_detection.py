@@ -78,7 +78,7 @@ def _are_mattes(frames: Iterable[Frame]) -> bool:
         )
         if not _is_grey(frame) or not (is_sharp or black > 0.99):
             return False
-        has_shape |= black > 0 and white > 0
+        has_shape |= bool(black > 0 and white > 0)
     return has_shape
 
 
