@@ -1,7 +1,11 @@
 """Programs and libraries that tests install, outside the project's environment."""
 
+import functools
+import inspect
 import shutil
 import subprocess
+from annotationlib import Format
+from unittest import mock
 
 import pytest
 
@@ -43,3 +47,10 @@ def _install(package, command, folder):
         pytest.skip(f"{package} couldn't be installed in {_SECONDS} s")
     if result.returncode != 0:
         pytest.skip(f"{package} couldn't be installed: {result.stderr.decode()[-300:]}")
+
+
+def import_aimet():
+    """Import AIMET, whose annotations fail when onnxscript evaluates them on Python 3.14."""
+    signature = functools.partial(inspect.signature, annotation_format=Format.STRING)
+    with mock.patch("inspect.signature", signature):
+        return pytest.importorskip("aimet_onnx.quantsim", reason="needs the extra compilers")

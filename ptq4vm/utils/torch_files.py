@@ -84,7 +84,10 @@ class _StandIn:
         pass
 
 
-_CONTAINERS: dict[str, Any] = {"collections.defaultdict": lambda *_: {}, "collections.deque": lambda *_: []}
+_CONTAINERS: dict[str, Any] = {
+    "collections.defaultdict": lambda *_: {},
+    "collections.deque": lambda *_: [],
+}
 """Stand-ins for containers that are created with arguments, and filled afterwards."""
 
 

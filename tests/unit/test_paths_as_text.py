@@ -15,6 +15,7 @@ import ptq4vm
 from ptq4vm import deploy, graph, reporting
 from ptq4vm.data import CalibrationSet, DataSettings
 from ptq4vm.pipeline import FitRecord
+from ptq4vm.utils.annotations import user_signature
 from ptq4vm.video import CutList
 
 RESULTS = ("ClipResult", "Exported", "QuantizeResult")
@@ -45,7 +46,7 @@ def test_the_signatures_allow_text():
     for name, value in public_callables():
         if isinstance(value, type) and issubclass(value, Exception):
             continue
-        for parameter in inspect.signature(value).parameters.values():
+        for parameter in user_signature(value).parameters.values():
             words = re.findall(r"\w+", str(parameter.annotation))
             if "Path" in words and "str" not in words and not is_option(value, parameter.name):
                 only_path.append(f"{name}({parameter.name})")

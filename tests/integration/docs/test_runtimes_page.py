@@ -10,6 +10,7 @@ import tiny
 import torch
 from jobs import stress
 from networks import calibrated
+from other_programs import import_aimet
 from skimage.data import astronaut
 
 from ptq4vm import QConfig, load_model
@@ -130,6 +131,8 @@ def test_a_program_for_phones(network, clip):
     ids=["aimet", "qonnx"],
 )
 def test_programs_for_compilers(network, clip, package, target, file, program):
+    if target == "aimet":
+        import_aimet()
     pytest.importorskip(package, reason="needs the extra compilers")
     quantized = calibrated(network, QConfig("W4A4"), (HEIGHT, WIDTH))
     export(quantized, HEIGHT, WIDTH, Path(file), ExportOptions(target), tolerance=2e-3)

@@ -8,6 +8,8 @@ import pytest
 import tiny
 from jobs import SMALL, execute, flags
 
+from ptq4vm.models import registry
+
 pytestmark = [pytest.mark.usefixtures("_coarse_ranges"), pytest.mark.filterwarnings("ignore")]
 CODE = """
 from dataclasses import dataclass
@@ -41,7 +43,7 @@ class Net(torch.nn.Module):
 
 def make(file: Path, sizes: Sequence[Path] = ()) -> MattingModel:
     received.update(file=file, sizes=list(sizes))
-    return from_module(Net(), (32, 48), name="checked")
+    return from_module(Net(), (32, 48), name="type_checked")
 
 
 class Phase(BlockReconstructionModule):
@@ -71,6 +73,7 @@ TINY = "--network tiny --model.weights tiny.pth"
 def mine(request, tmp_path, monkeypatch, cache):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
+    monkeypatch.setattr(registry, "_FACTORIES", dict(registry._FACTORIES))
     monkeypatch.syspath_prepend(tmp_path)
     tiny.save_weights(Path("tiny.pth"))
     Path("checked.py").write_text(request.param + CODE)

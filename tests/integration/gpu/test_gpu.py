@@ -157,11 +157,13 @@ def test_a_script_may_set_any_precision_flag(flag, value, tmp_path):
         assert backends._get_fp32_precision_state() == chosen
 
 
-def test_a_later_flag_reaches_the_convolutions(monkeypatch):
-    with full_float32():
-        pass
-    monkeypatch.setattr(torch.backends, "fp32_precision", "ieee")
-    assert torch.backends.cudnn.conv.fp32_precision == "ieee"
+def test_a_later_flag_reaches_the_convolutions():
+    with full_float32():  # which undoes this test's flags
+        torch.backends._set_fp32_precision_state({"cudnn_allow_tf32": True, "cuda.conv": "default"})
+        with full_float32():
+            pass
+        torch.backends.fp32_precision = "ieee"
+        assert torch.backends.cudnn.conv.fp32_precision == "ieee"
 
 
 def test_a_gpu_reads_the_cpus_checkpoint_and_gives_the_same_mattes(jobs):

@@ -7,6 +7,7 @@ import onnx
 import pytest
 import torch
 from networks import SIZE, Small, calibrated, calibrated_network, graph_of, open_session
+from other_programs import import_aimet
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, measure_parity
@@ -88,7 +89,7 @@ def test_qonnx_computes_what_the_layers_computed(tmp_path, weight, activation):
 @pytest.mark.parametrize("weight", WEIGHTS)
 @pytest.mark.parametrize("activation", [QuantSpec(4), QuantSpec(8, "symmetric")])
 def test_aimet_applies_the_encodings(tmp_path, weight, activation):
-    quantsim = pytest.importorskip("aimet_onnx.quantsim", reason="needs the extra compilers")
+    quantsim = import_aimet()
     model, x, expected = exported_layers(weight, activation, activation, tmp_path / "a.onnx")
     encodings = take_encodings(model)
     assert {node.domain for node in model.graph.node} == {""}
