@@ -157,6 +157,11 @@ def exported_path(checkpoint: Path) -> Path:
     return checkpoint.with_suffix(".onnx")
 
 
+def for_target(path: Path, target: str) -> Path:
+    """Return the name of a further target's file, such as ``model_onnxruntime.onnx``."""
+    return path.with_stem(f"{path.stem}_{target}")
+
+
 def refuse_slim(path: Path) -> None:
     """Say how a slim model is quantized, where a command needs other weights.
 

@@ -19,10 +19,10 @@ SIZE = 72, 128
 
 def make(folder):
     """Write an exported model with random weights."""
-    from ptq4vm.deploy.onnx.any_size import export_any_size
+    from ptq4vm import export
     from ptq4vm.models import create_model
 
-    export_any_size(create_model("rvm_mobilenetv3"), folder / "model.onnx")
+    export(create_model("rvm_mobilenetv3"), path=folder / "model.onnx")
 
 
 def run(folder):

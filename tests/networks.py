@@ -3,6 +3,7 @@
 import copy
 import functools
 
+import onnx
 import onnxruntime
 import torch
 from torch import nn
@@ -10,7 +11,9 @@ from torch.nn import functional as F
 
 from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.deploy.checked_export import export_for_matting
 from ptq4vm.graph import quantize_network, quantized_layers
+from ptq4vm.matting.runtimes import import_runtime
 from ptq4vm.models import RobustVideoMatting
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
@@ -162,3 +165,20 @@ def without_lowest_code(network):
         if layer.output_quantizer is not None:
             layer.weight.copy_(layer.weight.maximum(-127 * layer.weight_quantizer.scale))
     return network
+
+
+def open_as_users_do(path, runtime):
+    """Return a function from inputs to outputs by name, with the settings that the docs show."""
+    if runtime == "onnxruntime":
+        session = onnxruntime.InferenceSession(path)
+        names = [port.name for port in session.get_outputs()]
+        return lambda feed: dict(zip(names, session.run(None, feed), strict=True))
+    settings = {"INFERENCE_PRECISION_HINT": "f32", "INFERENCE_NUM_THREADS": 1}
+    model = import_runtime("openvino").Core().compile_model(path, "CPU", settings)
+    names = [value.name for value in onnx.load(path).graph.output]
+    return lambda feed: dict(zip(names, model(feed).to_tuple(), strict=True))
+
+
+def export_every_size(network, path, target=None, **options):
+    """Export the file that `matte` runs, and return its path."""
+    return export_for_matting(network, path, target, **options).path

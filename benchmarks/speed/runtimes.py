@@ -26,7 +26,6 @@ from benchmarks.speed import official_file, phone_quantizers
 from benchmarks.speed.side_by_side import Size, as_tensor, calibration_clips, score
 from ptq4vm.deploy import ExportOptions, choose_downsample_ratio, export, export_onnx
 from ptq4vm.deploy.checked_export import _WRITERS
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.models import float_network
@@ -137,7 +136,7 @@ def open_models(
     ours = export(quantized, *size, folder / f"ours{suffix}", options).path
     functions["**ptq4vm**"] = opened(ours)
     if TARGETS[target].reads_onnx and quantized.working_multiple is not None:
-        any_size = export_any_size(quantized, folder / "model.onnx", target)
+        any_size = export(quantized, path=folder / "model.onnx", options=ExportOptions(target)).path
         functions["ptq4vm, every size"] = opened(any_size)
     return functions
 

@@ -173,7 +173,7 @@ class ExportingBackend:
         Args:
             ratio: downsample ratio, of a network that can't be exported for all at once.
         """
-        from ptq4vm.deploy.onnx.any_size import export_any_size
+        from ptq4vm.deploy.checked_export import export_for_matting
 
         network, key = copy.copy(self._network), self._key
         if network.working_multiple is None and network.fixed_ratio is None:
@@ -182,7 +182,7 @@ class ExportingBackend:
         path = cached_path(key, self._runtime)
         if not is_exported(path):
             with one_thread():  # several wait for each other on a busy machine
-                export_any_size(network, path, self._target, self._key, overwrite=True)
+                export_for_matting(network, path, self._target, self._key, overwrite=True)
             remove_oldest_models()
         return ExportedModel(path, self._runtime)
 

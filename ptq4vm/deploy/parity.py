@@ -1,6 +1,6 @@
 """Differences between the mattes of two networks, such as PyTorch's and a runtime's."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -15,15 +15,15 @@ from ptq4vm.quantizers.fake_quantize import fake_quantize
 from ptq4vm.types import CAMERA_NOISE, FrameModel
 
 TOLERANCE = 5e-4
-"""Largest mean |Δα| between PyTorch and a runtime."""
-INVISIBLE = 1e-6
-"""Noise on frames in [0, 1] that flips as many roundings as a different summation order does."""
-NOISE_FLOOR_FACTOR = 2.0
-"""Largest accepted difference from PyTorch, in multiples of the effect of that noise."""
+"""Mean |Δα| between a model and its exported file that is always accepted."""
+_INVISIBLE = 1e-6
+"""Noise on frames in [0, 1] that changes floats as much as a different summation order does."""
+_NOISE_FACTOR = 2.0
+"""Largest further difference, in multiples of the effect of noise on the model."""
 
 
 class ParityError(PTQ4VMError):
-    """The mattes of a graph differ too much from PyTorch's."""
+    """The mattes of an exported file differ too much from those of its model."""
 
 
 def require_tolerance(tolerance: float) -> None:
@@ -49,140 +49,123 @@ class Parity(NamedTuple):
 
 @full_float32()
 @torch.inference_mode()
-def measure_parity(
-    first: FrameModel,
-    second: FrameModel,
-    src: Tensor,
-    progress: Callable[[int], None] | None = None,
-    state_scale: float | None = None,
-    noise: float = 0.0,
-) -> Parity:
+def measure_parity(first: FrameModel, second: FrameModel, src: Tensor) -> Parity:
     """Compare the alphas of two networks over a clip, each on its own device.
-
-    Where ``second`` processes several streams at once, each plays the clip from another frame on.
 
     Args:
         first: reference network.
-        second: network to compare, typically the exported graph.
+        second: network to compare, typically the exported one.
         src: clip (T, 3, H, W), RGB in [0, 1].
-        progress: callback, called with the number of frames done after each frame.
-        state_scale: scale of int8 states; the states of ``first`` are rounded to it, as the graph
-            of ``second`` does. None for float states.
-        noise: largest noise that is added to the frames of ``second``. With the same network twice
-            and noise that nobody sees, this is the best parity that any runtime can have: where one
-            rounding tips over, a quantized network may amplify it.
-
-    Returns:
-        Mean and maximum |Δα|, and the share of pixels that differ visibly.
     """
-    streams = second.fixed_batch or 1
-    starts = torch.arange(streams) * len(src) // streams
-    first_state = first.initial_state(src[starts].to(first.runs_on))
-    second_state = second.initial_state(src[starts].to(second.runs_on))
-    sums = torch.zeros(streams, dtype=torch.float64)
-    highest = torch.zeros(streams, dtype=torch.float64)
-    visible = torch.zeros(streams, dtype=torch.float64)
-    generator = torch.Generator().manual_seed(0)
-    for done in range(1, len(src) + 1):
-        frames = src[(starts + done - 1) % len(src)]
-        if second.frame_bits == 8:  # rounding itself is no difference
-            frames = (255 * frames).round() / 255
-        _, pha, first_state = first.forward_frame(frames.to(first.runs_on), first_state)
-        if second.frame_bits == 8:
-            pha = (255 * pha).round() / 255
-        if state_scale is not None:
-            scale = torch.tensor(state_scale)
-            zero_point = torch.tensor(0.0)
-            first_state = tuple(
-                fake_quantize(state, scale, zero_point, quant_min=-128, quant_max=127)
-                for state in first_state
-            )
-        if noise:
-            added_noise = 2 * torch.rand(frames.shape, generator=generator) - 1
-            frames = frames + noise * added_noise.to(frames.device)
-        _, second_pha, second_state = second.forward_frame(frames.to(second.runs_on), second_state)
-        difference = (pha.cpu() - second_pha.cpu()).abs().flatten(1)
-        sums += difference.mean(1)
-        highest = highest.maximum(difference.amax(1))
-        visible += (difference > 1 / 255).double().mean(1)
-        if progress is not None:
-            progress(done)
-    worst = sums.argmax()
-    return Parity(
-        frames=len(src),
-        mean=float(sums[worst]) / len(src),
-        highest=float(highest[worst]),
-        share=float(visible[worst]) / len(src),
-    )
+    return _difference(_play(first, src, like=second), _play(second, src, like=second))
 
 
-def measure_noise_floor(
-    network: FrameModel,
-    src: Tensor,
-    difference: float,
-    progress: Callable[[int], None] | None = None,
-) -> float:
-    """Return the mean |Δα| from invisible noise, retrying if it can't explain ``difference``.
-
-    In a small network, such noise often flips no rounding at all, and a frame stays as it is.
-    """
-    largest = 0.0
-    for noise in (INVISIBLE, -INVISIBLE, 2 * INVISIBLE, -2 * INVISIBLE):
-        largest = max(largest, measure_parity(network, network, src, progress, noise=noise).mean)
-        if difference <= NOISE_FLOOR_FACTOR * largest:
-            break
-    return largest
-
-
+@full_float32()
+@torch.inference_mode()
 def require_parity(
-    calibrated: MattingModel,
+    network: MattingModel,
     written: MattingModel,
     exported: Any,
     src: Tensor,
     tolerance: float,
     progress: Callable[[int], None] | None = None,
 ) -> Parity:
-    """Check an exported model against PyTorch, and return its difference from ``written``.
+    """Return the difference between an exported file and its network over a whole clip.
 
-    That difference may exceed ``tolerance`` only up to twice the effect of invisible noise.
-    Rewritten layers round in other places. So the difference from ``calibrated`` may exceed
-    ``tolerance`` by twice the effect of camera noise, which changes its roundings too.
+    A file rounds in other places than the calibrated model, and so does that model after a little
+    noise. So the difference may exceed ``tolerance`` by twice the effect of camera noise. For a
+    float model, which rounds nothing, the noise is far below one grey level.
 
     Args:
-        calibrated: network that was given to the export.
-        written: that network after the export's rewrites; ``calibrated`` if there are none.
-        exported: exported model, with the attributes ``runtime`` and ``state_scale``.
+        network: float or calibrated network that was given to the export.
+        written: that network after the export's rewrites, to find the cause of a difference.
+        exported: exported model, with the attribute ``runtime``.
         src: frames (T, 3, H, W), RGB in [0, 1].
         tolerance: mean |Δα| that is always accepted.
-        progress: as for :func:`measure_parity`.
+        progress: callback, called with the number of frames done.
 
     Raises:
         ParityError: alpha differs by more.
     """
-    with written.evaluating(), cached_weights(quantized_layers(written).values()):
-        parity = measure_parity(written, exported, src, progress, exported.state_scale)
-        if not parity.mean <= tolerance:
-            by_noise = measure_noise_floor(written, src, parity.mean, progress)
-            if not parity.mean <= NOISE_FLOOR_FACTOR * by_noise:
-                raise ParityError(
-                    f"The alpha of {written.name} in {exported.runtime} differs from PyTorch's by "
-                    f"{parity.mean:.2g} on average, more than {tolerance:g} ({parity.frames} "
-                    f"frames of {src.shape[2]}x{src.shape[3]}; invisible noise changes PyTorch's "
-                    f"by {by_noise:.2g}). Nothing was written. Export it for another target."
-                )
-    if written is calibrated:
+    expected = _simulate(network, src, exported, progress)
+    parity = _difference(expected, _play(exported, src, like=exported))
+    if parity.mean <= tolerance:
+        return parity
+    is_float = network.qconfig is None
+    noise = _INVISIBLE if is_float else CAMERA_NOISE / 255
+    by_noise = _difference(expected, _simulate(network, src, exported, progress, noise)).mean
+    limit = tolerance + _NOISE_FACTOR * by_noise
+    if parity.mean <= limit:
         return parity
 
-    few = src[:: max(len(src) // 3, 1)]
-    with calibrated.evaluating():
-        change = measure_parity(calibrated, exported, few, state_scale=exported.state_scale).mean
-        if change <= tolerance:
-            return parity
-        by_noise = measure_parity(calibrated, calibrated, few, noise=CAMERA_NOISE / 255).mean
-    if not change <= tolerance + NOISE_FLOOR_FACTOR * by_noise:
-        raise ParityError(
-            f"The exported alpha differs from the calibrated model's by {change:.2g} on "
-            f"average, while camera noise changes it by {by_noise:.2g}. Nothing was written. "
-            "Calibrate on more varied clips, or accept the difference with a higher --tolerance."
-        )
-    return parity
+    cause = f"{exported.runtime} computes it differently. Export it for another target."
+    if written.qconfig is not None:
+        by_rewrites = _difference(expected, _simulate(written, src, exported, progress)).mean
+        if by_rewrites > parity.mean / 2:
+            cause = (
+                "The grids that the export adds clip or round too much. Their ranges come from the "
+                "fit: fit again, with clips like this one."
+            )
+    raise ParityError(
+        f"The exported alpha of {network.name} differs from the "
+        f"{'float' if is_float else 'calibrated'} model's by {parity.mean:.2g} on average, over "
+        f"{parity.frames} frames of {src.shape[2]}x{src.shape[3]}. The limit is {limit:.2g}, since "
+        f"noise changes it by {by_noise:.2g}. Nothing was written. {cause}"
+    )
+
+
+def _simulate(
+    network: MattingModel,
+    src: Tensor,
+    like: Any,
+    progress: Callable[[int], None] | None,
+    noise: float = 0.0,
+) -> list[Tensor]:
+    """Return the alphas of :func:`_play` for a network in PyTorch."""
+    alphas = []
+    with network.evaluating(), cached_weights(quantized_layers(network).values()):
+        for alpha in _play(network, src, like, noise):
+            alphas.append(alpha)
+            if progress is not None:
+                progress(len(alphas))
+    return alphas
+
+
+def _play(network: FrameModel, src: Tensor, like: Any, noise: float = 0.0) -> Iterator[Tensor]:
+    """Yield a network's alpha for each frame, with the streams and number formats of ``like``.
+
+    Each stream plays the clip from another frame on. ``noise`` is the largest change of a color.
+    """
+    streams = like.fixed_batch or 1
+    starts = torch.arange(streams) * len(src) // streams
+    state = network.initial_state(src[starts].to(network.runs_on))
+    state_scale = None if network is like else getattr(like, "state_scale", None)
+    generator = torch.Generator().manual_seed(0)
+    for number in range(len(src)):
+        frames = src[(starts + number) % len(src)]
+        if like.frame_bits == 8:  # rounding itself is no difference
+            frames = (255 * frames).round() / 255
+        if noise:
+            colors = frames[:, :3]
+            colors += noise * (2 * torch.rand(colors.shape, generator=generator) - 1).to(colors)
+        _, pha, state = network.forward_frame(frames.to(network.runs_on), state)
+        if state_scale is not None:
+            grid = torch.tensor(state_scale), torch.tensor(0.0)
+            state = tuple(fake_quantize(x, *grid, quant_min=-128, quant_max=127) for x in state)
+        yield ((255 * pha).round() / 255 if like.frame_bits == 8 else pha).cpu()
+
+
+def _difference(first: Iterable[Tensor], second: Iterable[Tensor]) -> Parity:
+    """Compare two sequences of alphas, (streams, 1, H, W) each."""
+    rows = []
+    for one, other in zip(first, second, strict=True):
+        error = (one - other).abs().flatten(1)
+        rows.append(torch.stack([error.mean(1), error.amax(1), (error > 1 / 255).float().mean(1)]))
+    means, highest, shares = torch.stack(rows).double().permute(1, 2, 0)  # (streams, T) each
+    worst = means.mean(1).argmax()
+    return Parity(
+        frames=len(rows),
+        mean=float(means[worst].mean()),
+        highest=float(highest[worst].max()),
+        share=float(shares[worst].mean()),
+    )

@@ -43,5 +43,11 @@ def read_checked(path: Path) -> bytes:
     return content
 
 
+def is_unchanged(content: bytes) -> bool:
+    """Return whether a FlatBuffer is exactly as :func:`with_checksum` returned it."""
+    has_entry = _ENTRY.search(content) is not None
+    return has_entry and with_checksum(_with_entry(content, BLANK_CHECKSUM)) == content
+
+
 def _with_entry(content: bytes, value: str) -> bytes:
     return _ENTRY.sub(f'"checksum": "{value:24}"'.encode(), content)

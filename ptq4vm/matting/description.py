@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict, cast
 from annotated_types import Interval
 
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
-from ptq4vm.matting.checksums import require_checksum
+from ptq4vm.matting.checksums import checksum, require_checksum
 from ptq4vm.matting.protobuf import as_text, read_fields
 from ptq4vm.migrations.formats import NUMBER, upgrade
 from ptq4vm.settings.export import MAX_BATCH
@@ -41,7 +41,7 @@ class Layout:
     Args:
         states: number of recurrent states, the inputs ``r1i``, ... and the outputs ``r1o``, ...
         mattes: outputs before the states.
-        ignored: inputs after the states that don't change the mattes: the fixed downsample ratio.
+        ignored: inputs after the states that get the exported downsample ratio here.
         batch: batch size; each frame belongs to a separate stream with its own state.
         frame_bits: 32 for float frames and mattes (B, C, H, W); 8 for uint8 ones (B, H, W, C).
         short_start: accept a zero of shape (1, 1, 1, 1) as initial state.
@@ -121,6 +121,22 @@ def read_metadata(path: Path) -> tuple[str, int]:
     Raises:
         ModelError: the file isn't an ONNX model, or is damaged.
     """
+    graph, metadata, inputs = _read_outer_fields(path)
+    require_checksum(graph, metadata.get(CHECKSUM, ""), path)
+    return metadata.get(METADATA, ""), inputs
+
+
+def is_unchanged(path: Path) -> bool:
+    """Return whether an ONNX file has the graph and the metadata that ptq4vm gave it."""
+    try:
+        graph, metadata, _ = _read_outer_fields(path)
+    except ModelError:
+        return False
+    return metadata.keys() == {METADATA, CHECKSUM} and metadata[CHECKSUM] == checksum(graph)
+
+
+def _read_outer_fields(path: Path) -> tuple[memoryview, dict[str, str], int]:
+    """Return the serialized graph of an ONNX file, its metadata and its number of inputs."""
     try:
         fields = read_fields(memoryview(path.read_bytes()))
         entries = map(read_fields, fields[_METADATA_ENTRY])
@@ -128,15 +144,13 @@ def read_metadata(path: Path) -> tuple[str, int]:
         if not fields[GRAPH]:
             raise ValueError("it has no graph")
         graph = fields[GRAPH][0]
-        inputs = len(read_fields(graph)[_INPUT])
+        return graph, metadata, len(read_fields(graph)[_INPUT])
     except OSError as error:
         raise ModelError(f"Can't read {path}: {reason(error)}. Correct the path.", path) from error
     except ValueError as error:
         raise ModelError(
             f"Expected an ONNX file, got {path} ({error}). Make one with `ptq4vm export`.", path
         ) from error
-    require_checksum(graph, metadata.get(CHECKSUM, ""), path)
-    return metadata.get(METADATA, ""), inputs
 
 
 GRAPH, _METADATA_ENTRY, _INPUT = 7, 14, 11

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from ptq4vm.matting import description
+from ptq4vm.matting import checksums, description
 from ptq4vm.matting.executorch import ProgramModel
 from ptq4vm.matting.litert import LiteRTModel
 from ptq4vm.matting.model import ExportedModel
@@ -27,6 +27,13 @@ def is_exported(path: str | Path) -> bool:
     The description may be invalid. ONNX files of float weights have none.
     """
     return _flatbuffer_class(Path(path)) is not None or description.is_exported(Path(path))
+
+
+def is_unchanged_export(path: Path) -> bool:
+    """Return whether ptq4vm wrote an ONNX, LiteRT or ExecuTorch file, and nobody has edited it."""
+    if _flatbuffer_class(path) is None:
+        return description.is_unchanged(path)
+    return checksums.is_unchanged(path.read_bytes())
 
 
 def _flatbuffer_class(path: Path) -> type[LiteRTModel | ProgramModel] | None:

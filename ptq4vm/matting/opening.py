@@ -14,8 +14,14 @@ from ptq4vm.matting.description import read_metadata
 from ptq4vm.matting.exported_files import is_exported, open_exported
 from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
-from ptq4vm.matting.runtimes import Runtime
-from ptq4vm.model_files import FINAL_CHECKPOINT, MODEL_FILE, SLIM_CHECKPOINT, find_checkpoint
+from ptq4vm.matting.runtimes import Runtime, choose_runtime
+from ptq4vm.model_files import (
+    FINAL_CHECKPOINT,
+    MODEL_FILE,
+    SLIM_CHECKPOINT,
+    find_checkpoint,
+    for_target,
+)
 from ptq4vm.utils.digests import digest_file
 
 RuntimeName = Runtime | Literal["pytorch"]
@@ -119,13 +125,9 @@ def find_exported(model: Path, network: str, runtime: str | None = None) -> Path
         runtime: runtime that will run it; None for the fastest.
     """
     checkpoint = find_checkpoint(model)
-    delivered = checkpoint.with_name(MODEL_FILE)
-    if checkpoint.name in (FINAL_CHECKPOINT, SLIM_CHECKPOINT) and delivered.is_file():
-        with suppress(ModelError):  # of a file that isn't ours
-            model_file = ExportedModel(delivered, runtime)
-            is_current = model_file.description.get("source") == digest_file(checkpoint)
-            if is_current and not _gains_by_another_export(model_file):
-                return delivered
+    is_of_fit = checkpoint.name in (FINAL_CHECKPOINT, SLIM_CHECKPOINT)
+    if is_of_fit and (delivered := _find_delivered(checkpoint, runtime)) is not None:
+        return delivered
     key = cache_key(model, network)
     if key is None:
         return None
@@ -135,3 +137,15 @@ def find_exported(model: Path, network: str, runtime: str | None = None) -> Path
     with suppress(OSError):  # in a cache that can only be read
         os.utime(path)
     return path
+
+
+def _find_delivered(checkpoint: Path, runtime: str | None) -> Path | None:
+    """Return the export next to a model that suits the runtime, or else this CPU."""
+    plain, best = checkpoint.with_name(MODEL_FILE), runtime or choose_runtime("openvino")
+    for path in (for_target(plain, best), plain, for_target(plain, "onnxruntime")):
+        with suppress(ModelError):  # of a file that is missing, or isn't ours
+            model_file = ExportedModel(path, runtime)
+            is_current = model_file.description.get("source") == digest_file(checkpoint)
+            if is_current and not _gains_by_another_export(model_file):
+                return path
+    return None

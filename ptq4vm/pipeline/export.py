@@ -13,7 +13,7 @@ import torch
 
 from ptq4vm.deploy import ExportOptions, Speed, export, measure_speed
 from ptq4vm.deploy.backends import PyTorchBackend
-from ptq4vm.deploy.onnx.any_size import export_any_size
+from ptq4vm.deploy.checked_export import export_for_matting
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.graph import FINAL_CHECKPOINT, network_cost
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
@@ -77,20 +77,20 @@ def export_and_benchmark(
         The file of each exported quantized model, by bits.
 
     Raises:
-        PTQ4VMError: see :func:`~ptq4vm.deploy.onnx.any_size.export_any_size`.
+        PTQ4VMError: see :func:`ptq4vm.export`.
     """
     count = len(quantized) + 1
     progress(0, count, "exporting float")
     float_file = folder / "w32a32" / MODEL_FILE
     float_file.parent.mkdir(exist_ok=True)
-    export_any_size(float_model, float_file, target)
+    export_for_matting(float_model, float_file, target)
 
     files = {}
     for done, (bits, model) in enumerate(quantized.items(), 1):
         progress(done, count, f"exporting {bits}")
         checkpoint = folder / bits.lower() / FINAL_CHECKPOINT
         files[bits] = checkpoint.with_name(MODEL_FILE)
-        export_any_size(model, files[bits], target, digest_file(checkpoint))
+        export_for_matting(model, files[bits], target, digest_file(checkpoint))
 
     if target is not None and (for_other_programs or find_target(target).always_exported):
         for bits, model in {"W32A32": float_model, **quantized}.items():

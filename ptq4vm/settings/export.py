@@ -79,9 +79,8 @@ class ExportOptions:
             changes the mattes slightly.
         layout: inputs and outputs of the model. ``ptq4vm`` takes the frame and states, and returns
             the mattes and new states. ``rvm`` is for programs written for RVM's official ONNX file:
-            they may start with states of shape (1, 1, 1, 1), and also pass ``downsample_ratio``.
-            The model fails on another ratio than the exported one. ``obs`` is for OBS background
-            removal, with frames of 192x320.
+            they may start with states of shape (1, 1, 1, 1), and pass any ``downsample_ratio``.
+            ``obs`` is for OBS background removal, with frames of 192x320.
         outputs: ``alpha`` skips computing the foreground color. Alpha stays the same.
         batch: number of frames at a time, e.g. from several cameras. Each has its own state.
         stateful: write an OpenVINO model (FILE.xml and FILE.bin) that keeps the recurrent state

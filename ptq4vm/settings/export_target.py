@@ -1,14 +1,15 @@
 """Choice of an export's target, for the command and for Python alike."""
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.settings.export import ExportOptions, TargetName
+from ptq4vm.settings.export import ANY_SIZE_TARGETS, ExportOptions, TargetName
 from ptq4vm.settings.targets import TARGETS
 
 _BY_SUFFIX: dict[str, TargetName] = {".tflite": "litert", ".pte": "executorch"}
 _SUFFIXES = (".onnx", ".xml", *_BY_SUFFIX)
+ADD_SIZE = "Add its height and width, such as --size"
 
 
 def with_target(
@@ -38,3 +39,18 @@ def with_target(
 def suffix_of(options: ExportOptions) -> str:
     """Return the suffix of the file that an export writes."""
     return ".xml" if options.stateful else TARGETS[options.graph_target].suffix
+
+
+def require_any_size(options: ExportOptions, path: Path | None) -> None:
+    """Refuse the options and formats that the file for every frame size doesn't have."""
+    refused = []
+    for field in fields(options):
+        is_stated = getattr(options, field.name) != field.default
+        if is_stated and field.name not in ("target", "simulate"):
+            refused.append(f"--{field.name}")
+    if path is not None and path.suffix.lower() != ".onnx":
+        refused.append(f"--out {path}")
+    if options.target not in (None, *ANY_SIZE_TARGETS):
+        refused.append(f"--target {options.target}")
+    if refused:
+        raise PTQ4VMError(f"{refused[0]} needs a frame size. {ADD_SIZE} 288x512.")

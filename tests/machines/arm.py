@@ -16,8 +16,7 @@ import numpy as np
 
 from ptq4vm import cli, load_model
 from ptq4vm.deploy.backends import to_frame
-from ptq4vm.deploy.checked_export import _frames
-from ptq4vm.deploy.onnx.any_size import export_any_size
+from ptq4vm.deploy.checked_export import _frames, export_for_matting
 from ptq4vm.parsing.options import parse_size
 from ptq4vm.video import open_frames, open_writer
 
@@ -74,7 +73,7 @@ def check(options, folder):
     network = load_model(run)
     models = {"onnxruntime": folder / "model.onnx", "litert": folder / "w8a8.tflite"}
     if "onnxruntime" in options.runtimes:
-        export_any_size(network, models["onnxruntime"], "onnxruntime")
+        export_for_matting(network, models["onnxruntime"], "onnxruntime")
     ratio = f"--downsample_ratio={options.downsample_ratio}"
     clip = ["--clip", options.clip] if options.clip else []
     run_here("export", run, f"--size={options.size}", ratio, *clip, "--out", models["litert"])

@@ -12,8 +12,8 @@ from wsgiref.simple_server import WSGIRequestHandler, make_server
 import numpy as np
 import pytest
 import tiny
+from networks import export_every_size
 
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.video import open_frames
 
 PAGE = (Path(__file__).parents[2] / "docs/service.md").read_text()
@@ -33,7 +33,7 @@ def service(tmp_path, monkeypatch):
     """Run the example; return its names and a function that posts a request."""
     tiny.save_weights(tmp_path / "tiny.safetensors")
     network = tiny.TinyMatting().eval().requires_grad_(False)
-    monkeypatch.setenv("MODEL", str(export_any_size(network, tmp_path / "model.onnx")))
+    monkeypatch.setenv("MODEL", str(export_every_size(network, tmp_path / "model.onnx")))
     names = {}
     exec(EXAMPLES[0], names)
     server = make_server("127.0.0.1", 0, names["app"], handler_class=Silent)

@@ -4,17 +4,18 @@ PyTorch is imported only when a command runs, so that help and usage errors appe
 """
 
 import platform
-from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.exported_files import is_exported
+from ptq4vm.matting.description import is_exported, read_description
+from ptq4vm.matting.exported_files import is_unchanged_export
 from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
-from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint
+from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint, for_target
 from ptq4vm.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.reporting.advice import matte_command
 from ptq4vm.reporting.run_files import run_files
@@ -26,8 +27,7 @@ from ptq4vm.settings.export import (
     TargetName,
     require_target,
 )
-from ptq4vm.settings.export_target import suffix_of, with_target
-from ptq4vm.settings.frames import auto_downsample_ratio
+from ptq4vm.settings.export_target import ADD_SIZE, require_any_size, suffix_of, with_target
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.files import require_writable
@@ -36,13 +36,11 @@ from ptq4vm.utils.progress import WorkBar
 from ptq4vm.utils.terminal import format_command
 
 if TYPE_CHECKING:
+    from ptq4vm.deploy import Exported
     from ptq4vm.models.base import MattingModel
 
-_FOR_ANY_SIZE = ("model", "out", "bits", "network", "tolerance", "target", "simulate", "overwrite")
-"""Options of `export` that need no frame size."""
 _HD = (720, 1280)
 _WEB_RATIO = 0.5
-_ADD_SIZE = "Add its height and width, such as --size"
 
 
 def run_export(args: list[str]) -> None:
@@ -50,25 +48,11 @@ def run_export(args: list[str]) -> None:
     parser = make_parser(_export, "out")
     text = (
         "the ONNX file; a .tflite file for litert, .pte for executorch, .xml with --stateful; by "
-        "default next to the model, as model.onnx in the folder of a fit"
+        "default next to the model, as model.onnx in the folder of a fit, and model_TARGET.onnx "
+        "for further targets"
     )
     parser.add_argument("--out", "--output", type=Path | None, default=None, help=text)
-    given = vars(parser.parse_args(args))
-    if given["size"] is None and given["layout"] != "obs":
-        _refuse_without_size(given, vars(parser.get_defaults()))
-    _export(**given)
-
-
-def _refuse_without_size(given: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
-    """Refuse the options that the file for every frame size doesn't have."""
-    names = [name for name in given if name not in _FOR_ANY_SIZE]
-    refused = [f"--{name}" for name in names if given[name] != defaults[name]]
-    if given["target"] not in (None, *ANY_SIZE_TARGETS):
-        refused.append(f"--target {given['target']}")
-    if given["out"] is not None and given["out"].suffix.lower() != ".onnx":
-        refused.append(f"--out {given['out']}")
-    if refused:
-        raise PTQ4VMError(f"{refused[0]} needs a frame size. {_ADD_SIZE} 288x512.")
+    _export(**vars(parser.parse_args(args)))
 
 
 def _export(
@@ -80,7 +64,7 @@ def _export(
     network: str = "rvm_mobilenetv3",
     downsample_ratio: Ratio = "auto",
     clip: Path | None = None,
-    frames: int = 30,
+    frames: int | None = None,
     tolerance: float = 5e-4,
     overwrite: bool = False,
     **options: Any,
@@ -89,7 +73,7 @@ def _export(
 
     Without options, it writes one ONNX file for every frame size, for the runtime that the model
     was calibrated for. Other formats and most options need --size. The file is kept only if its
-    mattes agree with PyTorch's. It processes one frame: inputs are the frame, src, and the
+    mattes agree with the model's. It processes one frame: inputs are the frame, src, and the
     recurrent states r1i, r2i, ..., which are zeros before the first frame. Outputs are the
     foreground, fgr, alpha, pha, and the states r1o, r2o, ... for the next frame. Example for OBS
     background removal: ptq4vm export rvm_mobilenetv3 --layout obs --out rvm_mobilenetv3_fp32.onnx
@@ -104,68 +88,91 @@ def _export(
         downsample_ratio: fraction of the frame size at which the body of the model works, in
             (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
         clip: video or folder of images for the check; a built-in clip by default
-        frames: number of frames to compare, at least 30
-        tolerance: largest mean difference of alpha between PyTorch and the runtime
-        overwrite: replace the output even if it isn't an exported model
+        frames: number of frames to compare, at least 30; by default 30
+        tolerance: mean difference of alpha between the model and the file that is always accepted
+        overwrite: replace the output even if it isn't an unchanged export of ptq4vm
     """
     checkpoint = find_checkpoint(model)
-    stated = with_target(ExportOptions(**options), out, None)
+    stated = ExportOptions(**options)
     frame = parse_size(size or OBS_SIZE) if size or stated.layout == "obs" else None
+    if frame is None:
+        require_any_size(stated, out)
+        if downsample_ratio != "auto":
+            raise PTQ4VMError(f"--downsample_ratio needs a frame size. {ADD_SIZE} 288x512.")
+    stated = with_target(stated, out, None)
     if stated.target is not None:
         require_runtime(stated.target)
 
-    from ptq4vm.deploy import choose_downsample_ratio, export, require_executable, require_job
-    from ptq4vm.deploy.storage import describe_layers
+    from ptq4vm.deploy import choose_downsample_ratio, export, require_job
     from ptq4vm.graph import load_model
 
-    chosen = with_target(stated, out, _calibrated_for(checkpoint))
-    out = out or _default_out(checkpoint, frame, chosen)
+    own_target = _calibrated_for(checkpoint)
+    if frame is None and own_target not in ANY_SIZE_TARGETS:
+        own_target = None
+    chosen = with_target(stated, out, own_target)
+    is_default = out is None
+    out = out or _default_out(checkpoint, frame, chosen, own_target)
 
     # Check the arguments first, since loading the network takes seconds.
     # A run's own exported model isn't read, so it may be exported again.
     inputs = (file for file in run_files(model) if file.name != MODEL_FILE)
     require_not_inputs([out], chain([model], inputs))
-    if frame is None:
-        require_writable(out)
-        check_output(out, overwrite, is_exported)
-    else:
-        require_job(*frame, out, chosen, clip, frames, overwrite)
+    require_job(frame, out, chosen, clip, frames, overwrite)
     opened = load_model(checkpoint, network)
     if bits == 32 and opened.qconfig is not None:
         raise PTQ4VMError(
             f"{model} is quantized, but --bits 32 asks for a float model. Name the network or its "
             "weights."
         )
-    if frame is None:
-        if stated.target is not None and not chosen.simulate:
-            require_executable(opened, TARGETS[chosen.graph_target])
-        _export_any_size(opened, checkpoint, out, chosen.target, tolerance, overwrite)
-        return
-    height, width = frame
-    opened.downsample_ratio = choose_downsample_ratio(opened, downsample_ratio, height, width)
+    if is_default:
+        _move_aside(out, chosen.graph_target)
+    height, width = frame or (None, None)
+    if frame is not None:
+        opened.downsample_ratio = choose_downsample_ratio(opened, downsample_ratio, *frame)
+    elif stated.target is None:
+        chosen = replace(chosen, simulate=True)  # as `export` does for a model's own target
+    source = digest_file(checkpoint) if frame is None and checkpoint.is_file() else ""
     with WorkBar(console=console) as bar:
-        bar(0, frames, "exporting")
+        bar(0, 1, "exporting")
         exported = export(
-            opened, height, width, out, chosen, clip, frames, tolerance, bar, overwrite
+            opened, height, width, out, chosen, clip, frames, tolerance, bar, overwrite, source
         )
-    parity = exported.parity
-    target = with_target(chosen, out, opened.target).graph_target
-    lines = {
-        "file": f"{exported.path}  ({exported.size_mb:.2f} MB)",
-        "for": TARGETS[target].title,
-        "ratio": f"{opened.downsample_ratio:.4g} of {height}x{width}, baked in",
-        "inputs": ", ".join(exported.layout.inputs),
-        "outputs": ", ".join(exported.layout.outputs),
-        "executes": exported.storage,
-        "in float": describe_layers(exported.float_layers),
-        "parity": (
-            f"mean |Δα| {parity.mean:.1e}, largest {parity.highest:.1e}, "
-            f"{100 * parity.share:.2f} % of pixels more than 1/255 apart, over {parity.frames} "
-            f"frames in {exported.runtime}"
-        ),
-        "time it": "" if chosen.stateful else _timing_command(out, target, frame),
-    }
-    _print_lines(lines)
+    _print_summary(exported, opened, frame)
+
+
+def _print_summary(
+    exported: Exported, network: MattingModel, frame: tuple[int, int] | None
+) -> None:
+    from ptq4vm.deploy.storage import describe_layers
+
+    path, parity = exported.path, exported.parity
+    lines = {"file": f"{path}  ({exported.size_mb:.2f} MB)", "for": TARGETS[exported.target].title}
+    if frame is None:
+        lines["frames"] = "every size; add --size for a file with fixed shapes"
+    else:
+        use = "in the check; an input sets it" if exported.layout.short_start else "baked in"
+        lines["ratio"] = f"{network.downsample_ratio:.4g} of {frame[0]}x{frame[1]}, {use}"
+        lines["inputs"] = ", ".join(exported.layout.inputs)
+        lines["outputs"] = ", ".join(exported.layout.outputs)
+    lines["executes"] = exported.storage
+    lines["in float"] = describe_layers(exported.float_layers)
+    lines["parity"] = (
+        f"against the {'float' if network.qconfig is None else 'calibrated'} model in PyTorch: "
+        f"mean |Δα| {parity.mean:.1e}, largest {parity.highest:.1e}, "
+        f"{100 * parity.share:.2f} % of pixels more than 1/255 apart, over {parity.frames} "
+        f"frames in {exported.runtime}"
+    )
+    # ptq4vm can't time other runtimes, or a model that keeps its state.
+    if exported.target in RUNTIMES and path.suffix != ".xml":
+        height, width = frame or (network.example_size if network.working_multiple is None else _HD)
+        lines["time it"] = format_command(
+            "ptq4vm", "benchmark", path, "--size", f"{height}x{width}"
+        )
+    if frame is None:
+        lines["next"] = matte_command("VIDEO", path, network.mask)
+    for label, text in lines.items():
+        if text:
+            console.print(f"{label:12}{text}", soft_wrap=True)
 
 
 def _calibrated_for(checkpoint: Path) -> TargetName | None:
@@ -182,68 +189,39 @@ def _calibrated_for(checkpoint: Path) -> TargetName | None:
     return None
 
 
-def _default_out(checkpoint: Path, frame: tuple[int, int] | None, options: ExportOptions) -> Path:
-    """Return a file next to the model, such as ``model.onnx`` or ``model_720x1280.onnx``."""
-    out = exported_path(checkpoint)
-    if frame is None:
-        return out
-    return out.with_name(f"{out.stem}_{frame[0]}x{frame[1]}{suffix_of(options)}")
-
-
-def _timing_command(path: Path, target: str, frame: tuple[int, int]) -> str:
-    """Return the command that times a file; nothing if ptq4vm can't run it in its runtime."""
-    if target not in RUNTIMES:
-        return ""
-    return format_command("ptq4vm", "benchmark", path, "--size", f"{frame[0]}x{frame[1]}")
-
-
-def _print_lines(lines: Mapping[str, str]) -> None:
-    for label, text in lines.items():
-        if text:
-            console.print(f"{label:12}{text}", soft_wrap=True)
-
-
-def _export_any_size(
-    network: MattingModel,
+def _default_out(
     checkpoint: Path,
-    out: Path,
-    target: TargetName | None,
-    tolerance: float,
-    overwrite: bool,
-) -> None:
-    """Write and describe the file for every frame size."""
-    from ptq4vm.deploy import ExportedNetwork
-    from ptq4vm.deploy.dry_run import without_output
-    from ptq4vm.deploy.onnx.any_size import export_any_size, takes_any_size
-    from ptq4vm.deploy.onnx.rewrites import as_written
-    from ptq4vm.deploy.storage import describe_layers, describe_storage, float_layers
+    frame: tuple[int, int] | None,
+    options: ExportOptions,
+    own_target: TargetName | None,
+) -> Path:
+    """Return a file next to the model, such as ``model.onnx`` or ``model_720x1280.onnx``.
 
-    if not takes_any_size(network):
-        height, width = network.fixed_size or network.example_size
-        raise PTQ4VMError(
-            f"{network.name} can't have one file for every frame size. {_ADD_SIZE} "
-            f"{height}x{width}."
-        )
-    console.print(f"exporting   {checkpoint}", soft_wrap=True)
-    source = digest_file(checkpoint) if checkpoint.is_file() else ""
-    with without_output():
-        export_any_size(network, out, target, source, tolerance, overwrite)
-    exported = ExportedNetwork(out)
-    written_for = exported.description["target"]
-    frame = network.example_size
-    if network.working_multiple is not None:
-        frame = _HD
-        network.downsample_ratio = auto_downsample_ratio(*frame)
-    lines = {
-        "file": f"{out}  ({out.stat().st_size / 1e6:.2f} MB)",
-        "for": TARGETS[written_for].title,
-        "frames": "every size; add --size for a file with fixed shapes",
-        "executes": describe_storage(exported),
-        "in float": describe_layers(float_layers(as_written(network, written_for), written_for)),
-        "time it": _timing_command(out, written_for, frame),
-        "next": matte_command("VIDEO", out, network.mask),
-    }
-    _print_lines(lines)
+    The model's own target gets that name. So does another one, as long as it is the only one.
+    """
+    out, target = exported_path(checkpoint), options.graph_target
+    if frame is not None:
+        out = out.with_name(f"{out.stem}_{frame[0]}x{frame[1]}{suffix_of(options)}")
+    if own_target is None or not TARGETS[own_target].reads_onnx:
+        own_target = "openvino"
+    if out.suffix != ".onnx" or target == own_target:
+        return out
+    is_taken = out.exists() and _target_of(out) != target
+    return for_target(out, target) if is_taken or for_target(out, target).exists() else out
+
+
+def _move_aside(out: Path, target: str) -> None:
+    """Give the file of another target that target's name, so that it isn't replaced."""
+    if (other := _target_of(out)) not in (None, target):
+        moved = for_target(out, other)
+        check_output(moved, is_ours=is_unchanged_export)
+        out.replace(moved)
+        console.print(f"moved       the file for {TARGETS[other].title} to {moved}", soft_wrap=True)
+
+
+def _target_of(path: Path) -> Any:
+    """Return the target of an ONNX file of ptq4vm; None for any other path."""
+    return read_description(path)["target"] if is_exported(path) else None
 
 
 @command
@@ -270,7 +248,7 @@ def run_web(
         weights: weights of the float model: official, or a file; by default the weights that the
             model was made from
         clip: video or folder of images for the check; a built-in clip by default
-        tolerance: largest mean difference of alpha between PyTorch and ONNX Runtime
+        tolerance: mean difference of alpha between a model and its file that is always accepted
     """
     frame = parse_size(size)
 

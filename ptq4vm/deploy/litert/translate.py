@@ -5,7 +5,6 @@ Qualcomm's NPU. LiteRT's converters aren't used: litert-torch installs JAX and T
 and onnx2tf turns integer layers into float layers.
 """
 
-import copy
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -16,7 +15,6 @@ from typing import Any
 
 import numpy as np
 import onnx
-import torch
 
 from ptq4vm.deploy.litert.flatbuffer import Grid, TFLiteGraph
 from ptq4vm.deploy.litert.layout import (
@@ -35,13 +33,10 @@ from ptq4vm.deploy.onnx.export import export_onnx
 from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE
 from ptq4vm.deploy.onnx.saving import stored_description
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import quantized_layers
-from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
 from ptq4vm.matting.description import METADATA
 from ptq4vm.matting.runtimes import require_runtime
 from ptq4vm.models.base import MattingModel
-from ptq4vm.quantizers import QuantizedConv2d
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.files import atomic_write
 
@@ -95,20 +90,6 @@ def export_litert(
     with atomic_write(Path(path)) as temporary:
         temporary.write_bytes(with_checksum(content))
     return Path(path)
-
-
-@torch.no_grad()
-def with_written_codes(network: MattingModel) -> MattingModel:
-    """Return a network that avoids -128 in the integer weights that a .tflite file stores."""
-    if not quantized_layers(network):
-        return network
-    network = copy.deepcopy(network)
-    gates = {layer.name for layer in trace(network, example_frame(network)) if layer.pooled}
-    for name, layer in quantized_layers(network).items():
-        has_codes = layer.output_quantizer is not None or name in gates
-        if isinstance(layer, QuantizedConv2d) and has_codes:
-            layer.weight.clamp_(min=LOWEST_XNNPACK_CODE * layer.weight_quantizer.scale)
-    return network
 
 
 def _refusal(network: MattingModel, operators: str) -> PTQ4VMError:

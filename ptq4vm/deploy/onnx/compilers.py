@@ -15,9 +15,9 @@ from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.saving import save_graph, stored_description
 from ptq4vm.deploy.passes.simplify import Links, drop_unread, set_nodes
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import is_exported, read_description
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec, fake_quantize
 from ptq4vm.utils.files import write_json
+from ptq4vm.utils.overwrite import recorded_write
 
 DOMAIN = "qonnx.custom_op.general"
 ROUNDING = "ROUND"
@@ -138,20 +138,14 @@ def encodings_path(path: Path) -> Path:
     return encodings_file
 
 
-def are_exported_encodings(encodings_file: Path, path: Path) -> bool:
-    """Return whether :func:`split_encodings` wrote a file for the graph at ``path``."""
-    if not is_exported(path) or read_description(path).get("encodings") != encodings_file.name:
-        return False
-    return b'"param_encodings"' in encodings_file.read_bytes()
-
-
-def split_encodings(part: Path, path: Path) -> None:
+def split_encodings(part: Path, path: Path, overwrite: bool) -> None:
     """Move the quantization parameters of ``part`` to the encodings file next to ``path``."""
     model = onnx.load(part)
     encodings_file = encodings_path(path)
     encodings = take_encodings(model)
     save_graph(model, part, stored_description(model) | {"encodings": encodings_file.name})
-    write_json(encodings_file, encodings)
+    with recorded_write(encodings_file, overwrite) as temporary:
+        write_json(temporary, encodings)
 
 
 def take_encodings(model: onnx.ModelProto) -> dict[str, Any]:

@@ -11,14 +11,15 @@ import onnx
 import torch
 from torch import Tensor, nn
 
+from ptq4vm.deploy.onnx.any_ratio import AnyRatioFunction
 from ptq4vm.deploy.onnx.compilers import QuantNodeLayer, define_quant
 from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter, trace_to
 from ptq4vm.deploy.onnx.layout import (
     STATE_CODES,
     declare,
+    follow_ratio_input,
     make_layout,
     quantize_states,
-    require_ratio_input,
     store_pixels_as_bytes,
 )
 from ptq4vm.deploy.onnx.operators import fit_options
@@ -53,6 +54,7 @@ def export_onnx(
     width: int,
     path: str | Path,
     options: ExportOptions = ExportOptions(),  # noqa: B008  (frozen)
+    source: str = "",
 ) -> Path:
     """Export a float or quantized network as an ONNX graph over one frame.
 
@@ -60,8 +62,8 @@ def export_onnx(
     network that takes one, and the recurrent states ``r1i``, ``r2i``, ... with the shapes of
     :meth:`MattingModel.initial_state`. Outputs are ``fgr`` (B, 3, height, width), ``pha`` (B, 1,
     height, width) and the new states ``r1o``, ``r2o``, ... The options can change them, see
-    :class:`~ptq4vm.deploy.onnx.layout.Layout`. A per-frame network has no states. The downsample
-    ratio is constant and BatchNorm is folded.
+    :class:`~ptq4vm.deploy.onnx.layout.Layout`. A per-frame network has no states. BatchNorm is
+    folded, and the downsample ratio is constant except in layout ``rvm``.
     Layers of a quantized network are exported in QDQ format: QuantizeLinear and DequantizeLinear
     around the activations and DequantizeLinear behind the integer weights; γ, β and learned
     rounding are folded into the codes. For OpenVINO and ONNX Runtime, codes of up to 4 bits are
@@ -74,6 +76,7 @@ def export_onnx(
         width: frame width in pixels.
         path: file to write, atomically; parent folders are created.
         options: target, opset and storage.
+        source: as for :func:`ptq4vm.export`.
 
     Returns:
         ``path``.
@@ -90,12 +93,20 @@ def export_onnx(
     body = exportable(network, IntegerLayer if is_runtime else QuantNodeLayer, options.graph_target)
     example, layout = signature(body, height, width, options)
     description = describe(network, body, height, width, options, layout) | {"state_scale": scale}
+    if source:
+        description["source"] = source
     with explaining_exporter(options.graph_opset), atomic_write(path) as temporary:
-        _trace(temporary, body, example, layout, options)
+        if layout.short_start:
+            _trace_any_ratio(temporary, body, layout, options)
+        else:
+            names = layout.inputs[: len(example)]
+            function = FrameFunction(body, layout)
+            trace_to(temporary, function, example, names, layout.outputs, options)
         model = onnx.load(temporary)
         declare(model, layout, example, options.dynamic_size)
         if layout.short_start:
-            require_ratio_input(model, network.downsample_ratio)
+            follow_ratio_input(model)
+            options = replace(options, dynamic_size=True)
         finish_graph(model, temporary, options, description)
     return path
 
@@ -141,22 +152,22 @@ def explaining_exporter(opset: int) -> Iterator[None]:
         ) from error
 
 
-def _trace(
-    path: Path,
-    body: MattingModel,
-    example: tuple[Tensor, ...],
-    layout: Layout,
-    options: ExportOptions,
+def _trace_any_ratio(
+    path: Path, body: MattingModel, layout: Layout, options: ExportOptions
 ) -> None:
-    """Write the graph of a network's frame function."""
-    names = layout.inputs[: len(example)]
+    """Write the graph of RVM with a working size, and states that may begin as a single zero."""
+    for module in body.modules():
+        if isinstance(module, ConvGRU):
+            module.register_forward_pre_hook(_expand_state)
+    function = AnyRatioFunction(body)
+    src, *states = function.example(options.batch)
     constant: tuple[str, ...] = ()
-    if layout.short_start and not has_torchscript_exporter():
+    if not has_torchscript_exporter():
         # The other exporter would drop the expansion of a state that has its size already.
-        src, *states = example
-        example = (src, *(torch.zeros(1, 1, 1, 1) for _ in states))
-        constant = tuple(names[1:])
-    trace_to(path, FrameFunction(body, layout), example, names, layout.outputs, options, constant)
+        states[: layout.states] = [torch.zeros(1, 1, 1, 1) for _ in range(layout.states)]
+        constant, _ = state_names(layout.states)
+    options = replace(options, dynamic_size=True)
+    trace_to(path, function, (src, *states), *function.names(layout), options, constant)
 
 
 def require_batch_size(batch: int, height: int, width: int) -> None:
@@ -291,10 +302,6 @@ class FrameFunction(nn.Module):
         super().__init__()
         self.network = network
         self.layout = layout
-        if layout.short_start:
-            for module in network.modules():
-                if isinstance(module, ConvGRU):
-                    module.register_forward_pre_hook(_expand_state)
 
     def forward(self, src: Tensor, *state: Tensor) -> tuple[Tensor, ...]:
         """Return the layout's mattes and the new state of one frame."""

@@ -54,8 +54,6 @@ def make_layout(
 
 
 _FRAMES = ("src", "fgr", "pha")
-_RATIO_TOLERANCE = 1e-3
-"""Accepts 0.267 for 512 / 1920."""
 STATE_CODES = 127
 """Number of int8 codes on either side of zero."""
 
@@ -67,7 +65,7 @@ def declare(
 
     Dynamic sizes are named ``height`` and ``width``, those of state k ``rk_height`` and
     ``rk_width``; batch and channels are constants. Where an initial state may be a single zero, all
-    sizes of the input states but 1 are dynamic.
+    sizes of the input states but 1 are dynamic, and the sides of the new states follow the ratio.
     """
     src, *states = (tuple(tensor.shape) for tensor in example)
     shapes = {"src": src, "fgr": (src[0], 3, *src[2:]), "pha": (src[0], 1, *src[2:])}
@@ -81,7 +79,8 @@ def declare(
     def side(name: str, axis: str, count: int) -> str | int:
         if layout.short_start and name in input_states and count > 1:
             return f"{name}_{axis}"
-        if not dynamic_size or axis not in ("height", "width"):
+        follows_ratio = layout.short_start and name in output_states
+        if not (dynamic_size or follows_ratio) or axis not in ("height", "width"):
             return count
         return axis if name in _FRAMES else f"{name[:-1]}_{axis}"
 
@@ -95,29 +94,42 @@ def declare(
             values.append(make_tensor_value_info(name, TensorProto.FLOAT, shape))
 
 
-def require_ratio_input(model: onnx.ModelProto, ratio: float) -> None:
-    """Make a graph fail if its input ``downsample_ratio`` isn't the ratio it was traced at.
+# The 0.001 keeps a side such as 1920 × (512 / 1920) from being rounded down to 511.
+_WORKING_SIZE = """
+    ratio_shape = Shape (src)
+    ratio_sides = Gather (ratio_shape, ratio_axes)
+    ratio_float_sides = Cast <to = 1> (ratio_sides)
+    ratio_scaled = Mul (ratio_float_sides, downsample_ratio)
+    ratio_nudged = Add (ratio_scaled, ratio_nudge)
+    working_size = Cast <to = 7> (ratio_nudged)
+    working_scale = Concat <axis = 0> (downsample_ratio, downsample_ratio)
+    ratio_is_lower = Less (downsample_ratio, ratio_one)
+"""
+_MATTES_OF_RATIO = """
+    fgr, pha = If (ratio_is_lower) <
+        then_branch = refined () => (float[?, ?, ?, ?] fgr_low, float[?, ?, ?, ?] pha_low) {
+            fgr_low = Identity (fgr_refined)
+            pha_low = Identity (pha_refined)
+        },
+        else_branch = unrefined () => (float[?, ?, ?, ?] fgr_one, float[?, ?, ?, ?] pha_one) {
+            fgr_one = Identity (fgr_small)
+            pha_one = Identity (pha_small)
+        }
+    >
+"""
 
-    ONNX has no assertions. So if the ratio differs, the smallest state gets an impossible shape,
-    from a node whose name is the error message.
+
+def follow_ratio_input(model: onnx.ModelProto) -> None:
+    """Compute the working size of a graph for any ratio from its input ``downsample_ratio``.
+
+    At ratio 1, the mattes are those without the refiner, as in PyTorch.
     """
-    store(model, "traced_ratio", np.float32(ratio))
-    store(model, "ratio_tolerance", np.float32(_RATIO_TOLERANCE))
-    rename(model, {"r4i": "r4i_checked"})
-    nodes = parse_nodes("""
-        ratio_difference = Sub (downsample_ratio, traced_ratio)
-        ratio_distance = Abs (ratio_difference)
-        is_other_ratio = Greater (ratio_distance, ratio_tolerance)
-        shape_error = Cast <to = 7> (is_other_ratio)
-        r4i_shape = Shape (r4i)
-        r4i_checked_shape = Add (r4i_shape, shape_error)
-        r4i_checked = Reshape (r4i, r4i_checked_shape)
-    """)
-    nodes[-1].name = (
-        f"This file was exported for downsample_ratio {ratio:.4g}. Pass that ratio, or export "
-        "again with --downsample_ratio"
-    )
-    set_nodes(model, [*nodes, *model.graph.node])
+    store(model, "ratio_nudge", np.float32(1e-3))
+    store(model, "ratio_axes", np.array([2, 3], np.int64))
+    store(model, "ratio_one", np.float32(1))
+    rename(model, {"fgr": "fgr_refined", "pha": "pha_refined"})
+    choice = onnx.parser.parse_node(_MATTES_OF_RATIO)
+    set_nodes(model, [*parse_nodes(_WORKING_SIZE), *model.graph.node, choice])
 
 
 def quantize_states(

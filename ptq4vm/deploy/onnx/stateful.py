@@ -1,7 +1,6 @@
 """OpenVINO models that keep their recurrent state: one frame in, one matte out."""
 
 import importlib
-import re
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +13,7 @@ from ptq4vm.errors import OutputError, PTQ4VMError
 from ptq4vm.matting.description import Layout, state_names
 from ptq4vm.matting.runtimes import EXACT_FLOATS, _openvino_core, import_runtime
 from ptq4vm.types import MattingOutput, RecurrentState
-from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.overwrite import recorded_write
 
 _BLACK = 1e-3
 """Highest mean of a black frame in [0, 1]: a quarter of one of 256 levels."""
@@ -29,21 +28,6 @@ def weights_path(path: Path) -> Path:
     if path.suffix != ".xml":
         raise PTQ4VMError(f"--stateful true writes an .xml file. Name it {path.stem}.xml.")
     return path.with_suffix(".bin")
-
-
-def is_stateful_model(path: Path) -> bool:
-    """Return whether a file is a FILE.xml that :class:`StatefulModel` saved."""
-    return path.is_file() and b"pha_values" in path.read_bytes()
-
-
-def are_exported_weights(weights: Path) -> bool:
-    """Return whether a file is the FILE.bin of a FILE.xml that :class:`StatefulModel` saved."""
-    path = weights.with_suffix(".xml")
-    if not is_stateful_model(path):
-        return False
-    constants = re.findall(rb'offset="(\d+)" size="(\d+)"', path.read_bytes())
-    ends = [int(offset) + int(size) for offset, size in constants]
-    return weights.stat().st_size == max(ends, default=None)
 
 
 def fit_ffmpeg(model: onnx.ModelProto, layout: Layout) -> None:
@@ -103,9 +87,9 @@ class StatefulModel:
         manager.run_passes(self._model)
         self._request = core.compile_model(self._model, "CPU", EXACT_FLOATS).create_infer_request()
 
-    def save(self, part: Path, path: Path) -> None:
+    def save(self, part: Path, path: Path, overwrite: bool) -> None:
         """Write the model to the temporary file ``part``, and its weights next to ``path``."""
-        with atomic_write(weights_path(path)) as weights:
+        with recorded_write(weights_path(path), overwrite) as weights:
             try:
                 import_runtime("openvino").serialize(self._model, part, weights)
             except RuntimeError as error:  # which doesn't tell the system's reason

@@ -113,8 +113,12 @@ def repeat_along_rows(model: onnx.ModelProto) -> None:
     """Repeat per-channel constants for a whole row, so that one loop covers many pixels."""
     constants = Links(model).constants
     shapes = infer_shapes(model)
+    inputs = {value.name for value in model.graph.input}
     replacements = {}
     for node in (*nodes_of(model, "Mul"), *nodes_of(model, "Sub")):
+        # With open sizes, OpenVINO would compute a state's product wrongly (seen in 2026.5).
+        if node.input[0] in inputs:
+            continue
         values = constants.get(node.input[1], np.zeros(()))
         is_per_channel = values.shape[1:] == (1, 1) and _FEW <= len(values) < _MANY
         if is_per_channel and len(shape := shapes[node.input[0]]) == 4 and shape[3] != 1:

@@ -19,7 +19,10 @@ from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedLayer, QuantSpec
 
 _HEADROOM = 2.0
-"""Factor on the measured ranges, for scenes that calibration hasn't seen. IS-Net needs it."""
+"""Factor on the measured ranges, for scenes that calibration hasn't seen. IS-Net needs it.
+
+An output that no single layer reads is rounded twice, and this makes the first rounding coarse.
+"""
 _RVM_HEADROOM = 1.25
 """RVM clips little, and coarser grids would raise its error by an eighth."""
 _LEAST_SHARE = 1e-3

@@ -329,8 +329,7 @@ class BlockReconstructionModule(PTQPhase):
             self._log_block_end(soft_loss, hard_loss)
         forget_parameters_(self.trainer.optimizers, finished)
         if self.current_epoch + 1 == self.epochs:
-            frames = (clip.src for clip in self._clips)
-            self.network.output_ranges = measure_outputs(self.network, frames)
+            self.network.output_ranges = measure_outputs(self.network, self._clips)
 
     def on_train_batch_end(self, outputs: Any, batch: Tensor, batch_idx: int) -> None:
         """Set the next learning rates, as a scheduler would."""

@@ -8,7 +8,7 @@ import hashlib
 import math
 from collections.abc import Iterable, Iterator, Sized
 from operator import itemgetter
-from typing import Any
+from typing import Any, cast
 
 import lightning.pytorch as L
 import torch
@@ -19,7 +19,8 @@ from torch.utils.data import DataLoader
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.calibration.loader import ShuffledPasses, collate_calibration
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.fitting.batches import with_targets
+from ptq4vm.models.base import frame_channels
+from ptq4vm.phases.fitting.batches import checked_frames, with_targets
 from ptq4vm.phases.fitting.seeds import seeded
 from ptq4vm.types import CalibrationClip, Teacher
 from ptq4vm.utils import distributed
@@ -112,6 +113,17 @@ def read_loader(
     loop._data_source.instance = DataLoader(indices, batch_size, sampler=sampler)  # type: ignore[arg-type]
     loop._combined_loader = None
     return clips, batch_size
+
+
+def loader_clips(trainer: L.Trainer) -> Iterator[CalibrationClip | Tensor]:
+    """Yield the clips of the user's DataLoader, outside of the training loop."""
+    channels = frame_channels(trainer.lightning_module.network)  # type: ignore[arg-type]
+    for loaded in cast(Iterable[Any], trainer.train_dataloader):
+        batch = _transfer(trainer, loaded)
+        if isinstance(batch, CalibrationClip):
+            yield from _unbatch(batch)
+        else:
+            yield from checked_frames(batch, channels)
 
 
 def _batches_of_epoch(trainer: L.Trainer) -> Iterator[Any]:

@@ -13,6 +13,7 @@ from lightning.pytorch.callbacks import Callback, WeightAveraging
 from torch import Tensor
 
 from ptq4vm.calibration import make_teacher
+from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
@@ -25,7 +26,8 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.averaging import MovingAverage
 from ptq4vm.phases.fitting.batches import with_targets
-from ptq4vm.phases.fitting.calibration_clips import digest_dataset, train_dataset
+from ptq4vm.phases.fitting.calibration_clips import digest_dataset, loader_clips, train_dataset
+from ptq4vm.phases.fitting.end_of_fit import has_taken_last_step
 from ptq4vm.phases.fitting.initial_model import (
     is_solved,
     latest_checkpoint,
@@ -33,6 +35,7 @@ from ptq4vm.phases.fitting.initial_model import (
     retrained_blocks,
     with_start,
 )
+from ptq4vm.phases.fitting.seeds import seeded
 from ptq4vm.phases.gac.method import (
     begin_global_calibration,
     keep_authors_parameters_,
@@ -165,7 +168,7 @@ class GACModule(PTQPhase):
         )
         self.keep_better_start = keep_better_start
         self.checkpoint = checkpoint
-        self._trains = False
+        self._trains = self._has_ranges = False
         self._retrained = retrained_blocks(checkpoint, network)
         self._encoder_fraction = retrained_encoder(network, self._retrained)
         begin_global_calibration(
@@ -318,7 +321,24 @@ class GACModule(PTQPhase):
 
     def on_train_start(self) -> None:  # noqa: D102
         super().on_train_start()
-        self._trains = True
+        self._trains, self._has_ranges = True, False
+
+    def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
+        """Measure the output ranges after the last step, so that its checkpoint has them."""
+        if has_taken_last_step(self.trainer):
+            self._measure_outputs()
+
+    def on_train_end(self) -> None:
+        """Measure the output ranges of a fit that has stopped early."""
+        if not self._has_ranges:
+            self._measure_outputs()
+
+    def _measure_outputs(self) -> None:
+        has_loader = self.matting_data is None
+        clips = loader_clips(self.trainer) if has_loader else self._calibration_shard()
+        with seeded(self.seed):  # a DataLoader may shuffle
+            self.network.output_ranges = measure_outputs(self.network, clips)
+        self._has_ranges = True
 
     def on_fit_end(self) -> None:
         """Fold γ and β into the layers and write the quantized checkpoint."""

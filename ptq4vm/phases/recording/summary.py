@@ -42,7 +42,8 @@ def print_summary(
     # No command can open a network that only this process knows.
     if in_python and name in callers_models() and origin_of(name) is None:
         usage = f"ptq4vm.load_model({str(phase.output)!r})"
-        lines.append(f"for an app       ptq4vm.export({usage}, HEIGHT, WIDTH, 'model.onnx')")
+        size = "{}, {}, ".format(*phase.network.fixed_size) if phase.network.fixed_size else ""
+        lines.append(f"for an app       ptq4vm.export({usage}, {size}path='model.onnx')")
     else:
         network = network_option(run)
         usage = matte_command("VIDEO", fit_model(run), phase.network.mask, network)

@@ -12,7 +12,7 @@ import torch
 from jobs import execute, make_data, quantize, refused
 from skimage.data import astronaut
 
-from ptq4vm.deploy import ExportedNetwork, Parity, export, export_onnx, measure_parity
+from ptq4vm.deploy import ExportedNetwork, export, export_onnx, measure_parity
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantize_network, quantized_layers
 from ptq4vm.metrics import mad
@@ -202,26 +202,6 @@ def test_all_quantized_layers_of_rvm_run_as_integers(random_rvm, tmp_path):
     exported = ExportedNetwork(export_onnx(network, 64, 96, tmp_path / "q.onnx"))
     assert exported.layers == {"int8": 81, "float32": 7}  # three layers are split in halves
     assert measure_parity(network, exported, src).mean < 2e-3
-
-
-@pytest.mark.parametrize(("by_noise", "is_written"), [(1e-3, False), (6e-3, True)])
-def test_mattes_may_differ_as_far_as_the_network_wavers(
-    tmp_path, monkeypatch, by_noise, is_written
-):
-    of_export, of_noise = Parity(30, 1e-2, 0.5, 0.1), Parity(30, by_noise, 0.1, 0.0)
-    monkeypatch.setattr(
-        "ptq4vm.deploy.parity.measure_parity", lambda *_, noise=0: of_noise if noise else of_export
-    )
-    network = tiny.TinyMatting().eval()
-    path = tmp_path / "q.onnx"
-    if is_written:
-        assert export(network, 64, 64, path).parity.mean == 1e-2
-        assert list(tmp_path.iterdir()) == [path]
-    else:
-        with pytest.raises(PTQ4VMError, match=r"openvino .* noise .* 0\.001\b"):
-            export(network, 64, 64, path)
-        assert not list(tmp_path.iterdir())
-    assert torch.is_grad_enabled()
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,9 @@ import numpy as np
 import openvino
 import pytest
 import skimage.data
-from networks import random_network
+from networks import export_every_size, random_network
 from other_programs import from_conda_forge, from_npm, run
 
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.matting import ExportedModel
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
@@ -23,7 +22,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
     """Return the path of a model as `quantize` writes it."""
-    return export_any_size(random_network(), tmp_path_factory.mktemp("model") / "model.onnx")
+    return export_every_size(random_network(), tmp_path_factory.mktemp("model") / "model.onnx")
 
 
 def check(program, model):

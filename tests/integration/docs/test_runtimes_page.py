@@ -9,13 +9,12 @@ import pytest
 import tiny
 import torch
 from jobs import stress
-from networks import calibrated
+from networks import calibrated, export_every_size
 from other_programs import import_aimet
 from skimage.data import astronaut
 
 from ptq4vm import QConfig, load_model
 from ptq4vm.deploy import ExportOptions, export, export_onnx, export_program
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.settings.targets import find_target
 from ptq4vm.video import open_writer
 
@@ -63,7 +62,7 @@ def run(program, **values):
 
 
 def test_a_model_for_every_frame_size(network, clip):
-    export_any_size(network, Path("model.onnx"))
+    export_every_size(network, Path("model.onnx"))
     alpha = run(ANY_SIZE, frames=clip)["alpha"]
     np.testing.assert_allclose(alpha / 255, last_alpha(network, clip), atol=1 / 255)
 
@@ -98,7 +97,7 @@ def test_tensorrt_builds_an_engine_of_rvm(is_quantized, is_open):
         qconfig = find_target("tensorrt").fit(QConfig("W8A8", range_method="minmax"))
         rvm = calibrated(rvm, qconfig, (HEIGHT, WIDTH))
     if is_open:
-        export_any_size(rvm, Path("model.onnx"), "tensorrt")
+        export_every_size(rvm, Path("model.onnx"), "tensorrt")
     else:
         export_onnx(rvm, HEIGHT, WIDTH, Path("model.onnx"), ExportOptions("tensorrt"))
     values = run(TENSORRT)
@@ -135,7 +134,7 @@ def test_programs_for_compilers(network, clip, package, target, file, program):
         import_aimet()
     pytest.importorskip(package, reason="needs the extra compilers")
     quantized = calibrated(network, QConfig("W4A4"), (HEIGHT, WIDTH))
-    export(quantized, HEIGHT, WIDTH, Path(file), ExportOptions(target), tolerance=2e-3)
+    export(quantized, HEIGHT, WIDTH, Path(file), ExportOptions(target))
     src = torch.from_numpy(clip[0]).permute(2, 0, 1)[None].contiguous() / 255
     states = enumerate(quantized.initial_state(src), 1)
     feed = {"src": src.numpy(), **{f"r{number}i": state.numpy() for number, state in states}}

@@ -265,5 +265,5 @@ def test_what_is_calibrated_for_a_target_is_what_it_runs(tmp_path, go):
     network = load_model(go(tmp_path / "run", target="onnxruntime").folder)
     assert network.target == "onnxruntime"
     options = ExportOptions(target="onnxruntime")
-    exported = export(network, 64, 96, tmp_path / "q.onnx", options, tolerance=2e-3)
+    exported = export(network, 64, 96, tmp_path / "q.onnx", options)
     assert "executes 2 of 4 layers as int8" in exported.storage

@@ -17,12 +17,12 @@ from pathlib import Path
 import pytest
 import torch
 from jobs import NEAREST, execute, flags, quantize, skip_report
+from networks import export_every_size
 
 from ptq4vm import VideoMattingDataModule, evaluate
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Builtin
 from ptq4vm.deploy import ExportedNetwork
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.graph import load_model
 from ptq4vm.reporting import read_run
 
@@ -47,7 +47,7 @@ def measured(cache, tmp_path_factory):
         skip_report(patch.setattr)
         run = quantize(data, folder / "run", "rvm_mobilenetv3", recipe="quick").run
     model = folder / "model.onnx"
-    export_any_size(load_model(run.folder), model, run.target)
+    export_every_size(load_model(run.folder), model, run.target)
     data.add_references(make_teacher(load_model("rvm_mobilenetv3")))
     exported = evaluate(ExportedNetwork(model), data, accelerator="cpu")
     noise, simulated = run.noise.fidelity, run.rows[-1].fidelity

@@ -137,7 +137,7 @@ def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, ca
     monkeypatch.setattr("ptq4vm.pipeline.run_fits.run_phase", None)
     with monkeypatch.context() as patch:
         full = Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-        patch.setattr("ptq4vm.pipeline.export.export_any_size", full)
+        patch.setattr("ptq4vm.pipeline.export.export_for_matting", full)
         assert command("quantize --output run --export true") == 2
     assert result.report.is_file()
     assert not result.models

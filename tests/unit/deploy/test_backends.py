@@ -7,13 +7,12 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
-from networks import calibrated
+from networks import calibrated, export_every_size
 from pretend_device import pretend_gpus
 from tiny import TinyMatting
 
 from ptq4vm.deploy import benchmark
 from ptq4vm.deploy.backends import PyTorchBackend
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.graph import load_model, quantized_layers, save_quantized
 from ptq4vm.matting import (
     ExportedModel,
@@ -87,7 +86,7 @@ def test_a_gpu_simulates_only_the_quantized_models_that_are_asked_for_there(quan
             assert "simulates quantization" in backend.why
         assert open_model(quantized).device == "cpu"
         exported = quantized.with_name("model.onnx")
-        export_any_size(load_model(quantized), exported, source=digest_file(quantized))
+        export_every_size(load_model(quantized), exported, source=digest_file(quantized))
         assert open_model(quantized).path == exported
         assert not isinstance(open_model(quantized, device="cuda"), ExportedModel)
 

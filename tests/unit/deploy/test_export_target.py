@@ -1,18 +1,22 @@
 """The command and Python choose the same target, and replace only earlier exports."""
 
+from functools import partial
 from pathlib import Path
 
+import onnx
 import pytest
 import tiny
-from networks import calibrated
+from networks import PerFrame, calibrated
 
 from ptq4vm import cli, export, load_model
 from ptq4vm.deploy import ExportedNetwork, ExportOptions
 from ptq4vm.deploy.storage import describe_layers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers, save_quantized
+from ptq4vm.matting import open_model
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.export_target import with_target
+from ptq4vm.settings.targets import find_target
 
 SIZE = (32, 48)
 
@@ -76,3 +80,72 @@ def test_only_an_earlier_export_is_replaced_unasked(tmp_path):
     export(network, *SIZE, path, overwrite=True)
     export(network, 32, 32, path)
     assert ExportedNetwork(path).size == (32, 32)
+
+
+def edit_graph(path):
+    model = onnx.load(path)
+    model.graph.node.append(onnx.helper.make_node("Round", ["pha"], ["mask"]))
+    onnx.save(model, path)
+
+
+def add_metadata(path):
+    model = onnx.load(path)
+    model.metadata_props.add(key="author", value="me")
+    onnx.save(model, path)
+
+
+def append_bytes(path):
+    path.write_bytes(path.read_bytes() + b"    ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "options", "edited", "edit"), [
+    ("a.onnx", {}, "a.onnx", edit_graph),
+    ("a.onnx", {}, "a.onnx", add_metadata),
+    ("a.tflite", {}, "a.tflite", append_bytes),
+    ("a.pte", {}, "a.pte", append_bytes),
+    ("a.xml", {"stateful": True}, "a.xml", append_bytes),
+    ("a.xml", {"stateful": True}, "a.bin", append_bytes),
+    ("a.onnx", {"target": "aimet"}, "a.encodings", append_bytes),
+])  # fmt: skip
+def test_an_edited_export_is_kept(tmp_path, name, options, edited, edit):
+    if name == "a.pte":
+        pytest.importorskip("executorch.runtime", reason="needs the extra executorch")
+    write = partial(export, PerFrame().eval(), *SIZE, tmp_path / name, ExportOptions(**options))
+    write()
+    write()
+    edit(tmp_path / edited)
+    content = (tmp_path / edited).read_bytes()
+    with pytest.raises(PTQ4VMError, match=rf"{edited} exists.*overwrite"):
+        write()
+    assert (tmp_path / edited).read_bytes() == content
+    write(overwrite=True)
+    assert (tmp_path / edited).read_bytes() != content
+
+
+@pytest.mark.parametrize(("arguments", "message"), [
+    ({"options": ExportOptions(outputs="alpha")}, "--outputs needs a frame size"),
+    ({"options": ExportOptions("qonnx")}, "--target qonnx needs a frame size"),
+    ({"path": "a.tflite"}, "a.tflite needs a frame size"),
+    ({"height": 32}, "a height and a width"),
+    ({"height": "a.onnx"}, "path="),
+])  # fmt: skip
+def test_the_file_for_every_size_has_few_options(arguments, message):
+    with pytest.raises(PTQ4VMError, match=message):
+        export(tiny.TinyMatting().eval(), **arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("targets", [("openvino", "onnxruntime"), ("onnxruntime", "openvino")])
+def test_two_targets_get_two_files_and_matting_takes_the_right_one(tmp_path, monkeypatch, targets):
+    qconfig = find_target("openvino").fit(QConfig())
+    network = calibrated(tiny.TinyMatting().eval().requires_grad_(False), qconfig, SIZE)
+    save_quantized(network, qconfig, tmp_path / "quantized.safetensors", {})
+    for target in (*targets, *targets):
+        assert cli.main(["export", str(tmp_path), "--target", target]) == 0
+    files = {path.name: ExportedNetwork(path).runtime for path in tmp_path.glob("*.onnx")}
+    assert files == {"model.onnx": "openvino", "model_onnxruntime.onnx": "onnxruntime"}
+    assert open_model(tmp_path).path.name == "model.onnx"
+    assert open_model(tmp_path, runtime="onnxruntime").path.name == "model_onnxruntime.onnx"
+    monkeypatch.setattr("ptq4vm.matting.runtimes.is_arm", lambda: True)
+    assert open_model(tmp_path).path.name == "model_onnxruntime.onnx"

@@ -10,11 +10,10 @@ import onnxruntime
 import pytest
 import tiny
 import torch
-from networks import PerFrame, calibrated, graph_of
+from networks import PerFrame, calibrated, export_every_size, graph_of
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx, measure_parity
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.onnx.saving import save_graph, stored_description
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting import ExportedModel, cpu, open_model
@@ -53,7 +52,7 @@ def test_symmetric_activations_keep_their_integer_kernels(tmp_path, target):
     placement = "full" if target == "onnxruntime" else "deploy"
     network = calibrated(Joined(), QConfig(placement=placement, **SIGNED), SIZE)
     fixed = export_onnx(network, *SIZE, tmp_path / "fixed.onnx", ExportOptions(target))
-    for path in (fixed, export_any_size(network, tmp_path / "any.onnx", target)):
+    for path in (fixed, export_every_size(network, tmp_path / "any.onnx", target)):
         exported = ExportedNetwork(path, "openvino")
         assert difference(network, exported) < 1e-4
         assert exported.layers["int8"] >= 2

@@ -4,18 +4,16 @@ import numpy as np
 import onnx
 import pytest
 import torch
-from networks import calibrated
+from networks import calibrated, export_every_size
 from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.onnx.exact_sizes import SameSizes
-from ptq4vm.deploy.parity import INVISIBLE, measure_noise_floor, measure_parity
+from ptq4vm.deploy.parity import measure_parity
 from ptq4vm.deploy.passes.simplify import Links
 from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.models import from_module
-from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QConfig
 
 SIZE = (32, 48)
@@ -55,7 +53,7 @@ def test_few_channels_are_resized_quickly_for_any_frame(exporter, tmp_path, monk
         nn.Sigmoid(),
     )
     network = from_module(net, SIZE, own_size=True, name="two_classes")
-    exported = ExportedNetwork(export_any_size(network, tmp_path / "a.onnx", "openvino"))
+    exported = ExportedNetwork(export_every_size(network, tmp_path / "a.onnx", "openvino"))
     assert "Resize" not in operators(exported.path)
     for size in (SIZE, (75, 131), (50, 33)):
         src = torch.rand(1, 3, *size)
@@ -86,23 +84,3 @@ def test_a_small_divisor_stays():
     module.register_buffer("eps", torch.tensor(1e-20))
     zero_tiny_values_(module)
     assert module.eps > 0
-
-
-class OneRounding(MattingModel):
-    """All of alpha depends on the sign of one value."""
-
-    def blocks(self):
-        return (Block("all", ("src",), ("fgr", "pha"), self._matte),)
-
-    def _matte(self, src):
-        return src, (src[:, :1, :1, :1] > 0).float()
-
-    def initial_state(self, src):
-        return ()
-
-
-def test_noise_that_tips_no_rounding_is_tried_again():
-    network, src = OneRounding(), torch.zeros(1, 3, 2, 2)
-    assert measure_parity(network, network, src, noise=INVISIBLE).mean == 0
-    assert measure_noise_floor(network, src, difference=1.0) == 1
-    assert measure_noise_floor(network, src + 1e-4, difference=1.0) == 0

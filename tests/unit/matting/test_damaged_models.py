@@ -4,10 +4,10 @@ import numpy as np
 import onnx
 import pytest
 import tiny
+from networks import export_every_size
 from torch import nn
 
 from ptq4vm.deploy import ExportOptions, export
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.errors import ModelError
 from ptq4vm.graph import fold_batch_norm_
 from ptq4vm.matting import ExportedModel, matte, open_model
@@ -18,7 +18,7 @@ FRAMES = np.zeros((1, 36, 52, 3), np.uint8)
 @pytest.fixture(scope="module")
 def content(tmp_path_factory):
     network = tiny.TinyMatting().eval().requires_grad_(False)
-    return export_any_size(network, tmp_path_factory.mktemp("model") / "model.onnx").read_bytes()
+    return export_every_size(network, tmp_path_factory.mktemp("model") / "model.onnx").read_bytes()
 
 
 def without_checksum(content):

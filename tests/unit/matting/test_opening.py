@@ -8,7 +8,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
-from networks import Enlarged, PerFrame, calibrated
+from networks import Enlarged, PerFrame, calibrated, export_every_size
 from safetensors.torch import save_file
 
 from ptq4vm.deploy import as_network, backends, export_onnx
@@ -46,7 +46,7 @@ def alphas(backend, size, ratio=1.0, count=3):
 @pytest.mark.parametrize("runtime", ["openvino", "onnxruntime"])
 @pytest.mark.slow
 def test_one_file_serves_every_size_and_ratio(random_rvm, tmp_path, runtime):
-    model = ExportedModel(any_size.export_any_size(random_rvm, tmp_path / "model.onnx"), runtime)
+    model = ExportedModel(export_every_size(random_rvm, tmp_path / "model.onnx"), runtime)
     in_pytorch = backends.PyTorchBackend(random_rvm)
     for size, ratio in (((97, 130), 0.4), ((64, 81), 1.0), ((150, 75), 0.777)):
         expected = alphas(in_pytorch, size, ratio)
@@ -57,7 +57,7 @@ def test_a_network_is_exported_once(network, cache, monkeypatch):
     first = alphas(open_model(network), SIZE)
     in_pytorch = alphas(open_model(network, runtime="pytorch"), SIZE)
     assert np.abs(first - in_pytorch).max() <= 1
-    monkeypatch.setattr("ptq4vm.deploy.onnx.any_size.export_any_size", None)
+    monkeypatch.setattr("ptq4vm.deploy.checked_export.export_for_matting", None)
     np.testing.assert_array_equal(alphas(open_model(network), SIZE), first)
     assert len(list(cache.glob("*.onnx"))) == 1
     network.conv.bias.data += 1
@@ -78,7 +78,7 @@ def test_a_weights_file_is_exported_once(random_rvm, cache, tmp_path, monkeypatc
 
 def test_a_network_that_only_pytorch_runs_stays_there(network, monkeypatch):
     failure = Mock(side_effect=RuntimeError("of the exporter\nin several lines"))
-    monkeypatch.setattr("ptq4vm.deploy.onnx.any_size.export_any_size", failure)
+    monkeypatch.setattr("ptq4vm.deploy.checked_export.export_for_matting", failure)
     with pytest.warns(UserWarning, match=r"PyTorch runs enlarged\. of the exporter$"):
         alphas(open_model(network), SIZE)
     with pytest.raises(RuntimeError, match="of the exporter"):
@@ -116,15 +116,15 @@ def test_a_model_with_other_mattes_is_never_written(network, tmp_path, monkeypat
         network.conv.bias.data -= 0.1
 
     monkeypatch.setattr(any_size, "trace_to", trace_another)
-    with pytest.raises(ParityError, match="differs from PyTorch's by 0"):
-        any_size.export_any_size(network, tmp_path / "model.onnx")
+    with pytest.raises(ParityError, match=r"float model's by 0.* openvino computes"):
+        export_every_size(network, tmp_path / "model.onnx")
     assert not list(tmp_path.glob("*.onnx"))
 
 
 def test_weights_whose_sums_would_saturate_run_as_floats(tmp_path, monkeypatch, cache):
     qconfig = QConfig(range_method="minmax", weight_range="full")
     network = calibrated(PerFrame(), qconfig, SIZE)
-    path = any_size.export_any_size(network, tmp_path / "model.onnx", "openvino")
+    path = export_every_size(network, tmp_path / "model.onnx", "openvino")
     layers = []
     for instructions in ("AVX2", "VNNI"):
         monkeypatch.setattr(cpu, "integer_instructions", lambda name=instructions: name)
@@ -170,7 +170,7 @@ assert not heavy, heavy
 
 
 def test_matting_with_an_exported_model_imports_no_pytorch(network, video, tmp_path):
-    path = any_size.export_any_size(network, tmp_path / "model.onnx")
+    path = export_every_size(network, tmp_path / "model.onnx")
     command = [sys.executable, "-c", MATTE, path, video, tmp_path / "alpha.mp4"]
     subprocess.run(list(map(str, command)), check=True)
 

@@ -8,8 +8,8 @@ from threading import Barrier
 import numpy as np
 import pytest
 import tiny
+from networks import export_every_size
 
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting import ExportedModel
 from ptq4vm.matting.runtimes import OpenVINOSession
@@ -22,7 +22,7 @@ FRAME = np.random.default_rng(0).integers(0, 255, (*SIZE, 3), np.uint8)
 def path(tmp_path_factory):
     tiny.save_weights(tmp_path_factory.mktemp("weights") / "tiny.safetensors")
     network = tiny.TinyMatting().eval().requires_grad_(False)
-    return str(export_any_size(network, tmp_path_factory.mktemp("model") / "model.onnx"))
+    return str(export_every_size(network, tmp_path_factory.mktemp("model") / "model.onnx"))
 
 
 @pytest.fixture

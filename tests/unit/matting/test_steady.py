@@ -4,9 +4,9 @@ from threading import Event
 
 import numpy as np
 import pytest
+from networks import export_every_size
 
 from ptq4vm.deploy.backends import ExportingBackend
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.matting import ExportedModel, matte_live
 from ptq4vm.matting.live import _SCREENS, _Meter
 from ptq4vm.matting.steady import SIDES, SideChooser, SteadyModel, resize_state
@@ -81,7 +81,7 @@ def test_states_are_resized():
 
 @pytest.fixture
 def exported(random_rvm, tmp_path):
-    return ExportedModel(export_any_size(random_rvm, tmp_path / "model.onnx"))
+    return ExportedModel(export_every_size(random_rvm, tmp_path / "model.onnx"))
 
 
 @pytest.mark.slow

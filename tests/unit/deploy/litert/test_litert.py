@@ -15,10 +15,11 @@ from torch.nn import functional as F
 from torchvision.ops import Permute
 
 from ptq4vm import cli
-from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, measure_parity
 from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.deploy.litert.translate import export_litert
+from ptq4vm.deploy.onnx.rewrites import as_written
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting import open_model
@@ -289,17 +290,21 @@ def test_the_file_keeps_the_specification_and_suits_gpus_and_npus(name, bits, tm
 ])  # fmt: skip
 def test_the_default_calibration_runs_as_integers_on_phones(name, package, tmp_path):
     pytest.importorskip(package)
-    exported = export(calibrated(tiny_network(), QConfig("W8A8"), SIZE), *SIZE, tmp_path / name)
-    assert exported.parity.mean < 1e-4
+    network = calibrated(tiny_network(), QConfig("W8A8"), SIZE)
+    exported = export(network, *SIZE, tmp_path / name)
+    written, src = as_written(network, exported.target), torch.rand(30, 3, *SIZE)
+    assert measure_parity(written, ExportedNetwork(exported.path), src).mean < 1e-4
     assert ExportedNetwork(exported.path).layers == {"int8": 2, "float32": 2}
     assert len(exported.float_layers) == 2
 
 
 @pytest.mark.slow
-def test_parity_is_measured_with_the_weights_that_are_written(tmp_path):
+def test_only_the_lowest_code_is_written_as_another(tmp_path):
     config = QConfig("W8A8", placement="full", depthwise_granularity="per_tensor")
     network = calibrated(tiny_network(), config, SIZE)
-    assert export(network, *SIZE, tmp_path / "a.tflite", OPTIONS).parity.mean < 1e-6
+    exported = ExportedNetwork(export(network, *SIZE, tmp_path / "a.tflite", OPTIONS).path)
+    src = torch.rand(30, 3, *SIZE)
+    assert measure_parity(without_lowest_code(network), exported, src).mean < 1e-6
 
 
 def test_an_app_finds_bytes_with_channels_last_by_their_names(path):

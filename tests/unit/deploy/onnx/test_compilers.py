@@ -113,7 +113,11 @@ def test_export_writes_a_float_graph_and_its_encodings(tmp_path):
     network = calibrated(Small(), QConfig("W4A4", weight_grid="affine"), SIZE)
     exported = export(network, *SIZE, tmp_path / "a.onnx", ExportOptions("aimet"))
     assert exported.storage == "W4A4 for a compiler that reads AIMET; onnxruntime simulates it"
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.encodings", "a.onnx"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        ".ptq4vm.sha256",
+        "a.encodings",
+        "a.onnx",
+    ]
     encodings = json.loads((tmp_path / "a.encodings").read_text())
     assert encodings["version"] == "1.0.0"
     tensors = {tensor.name: tensor for tensor in onnx.load(exported.path).graph.initializer}

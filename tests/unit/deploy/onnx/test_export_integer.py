@@ -10,6 +10,7 @@ from networks import (
     Small,
     calibrated,
     calibrated_network,
+    export_every_size,
     graph_of,
     observe,
     open_session,
@@ -19,7 +20,6 @@ from onnx import TensorProto, numpy_helper
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx, measure_parity
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.passes import simplify
 from ptq4vm.errors import PTQ4VMError
@@ -166,7 +166,7 @@ def test_states_of_8_bits(tmp_path, dynamic_size):
         for codes, values in zip(state, expected_state, strict=True):
             assert codes.dtype == torch.int8
             torch.testing.assert_close(codes * scale, values, rtol=0, atol=1.01 * scale)
-        assert measure_parity(network, exported, src, state_scale=scale).mean < 2e-3
+        assert measure_parity(network, exported, src).mean < 2e-3
 
 
 def test_states_without_a_bound_stay_float(tmp_path, monkeypatch):
@@ -274,7 +274,7 @@ def test_a_model_for_tensorrt_mattes_with_signed_codes_after_a_concatenation(tmp
     # With safe weights, a CPU without VNNI would use its integer kernels too.
     qconfig = QConfig(activation_grid="symmetric", weight_range="safe")
     network = calibrated(Joined(), qconfig, SIZE)
-    exported = ExportedNetwork(export_any_size(network, tmp_path / "q.onnx", "tensorrt"))
+    exported = ExportedNetwork(export_every_size(network, tmp_path / "q.onnx", "tensorrt"))
     assert measure_parity(network, exported, torch.rand(2, 3, *SIZE)).mean < 1e-4
 
 

@@ -5,11 +5,10 @@ import sys
 
 import pytest
 import torch
-from networks import SIZE, Small, calibrated, calibrated_network, random_network
+from networks import SIZE, Small, calibrated, calibrated_network, export_every_size, random_network
 from windows import WindowMatting
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import from_module
@@ -47,7 +46,7 @@ def test_same_alpha_and_integer_layers_at_one_size(compare, target):
 @pytest.mark.stress
 def test_same_alpha_of_a_traced_network_with_deformable_convolutions(compare):
     network = from_module(WindowMatting().eval(), (40, 56), name="windows", own_size=True)
-    compare(lambda path: export_any_size(network, path, "onnxruntime"), [SIZE, (37, 51)])
+    compare(lambda path: export_every_size(network, path, "onnxruntime"), [SIZE, (37, 51)])
 
 
 # One case isn't for stress alone: a release of PyTorch can make this exporter the only one.
@@ -59,7 +58,7 @@ def test_same_alpha_and_integer_layers_of_rvm_at_every_size(compare, target, is_
     placement = "full" if find_target(target).output_grids else "deploy"
     network = calibrated_network(placement=placement) if is_quantized else random_network()
     network.downsample_ratio = 0.7
-    compare(lambda path: export_any_size(network, path, target), [(75, 101)])
+    compare(lambda path: export_every_size(network, path, target), [(75, 101)])
 
 
 def test_what_the_exporter_lacks_is_named(tmp_path, monkeypatch):

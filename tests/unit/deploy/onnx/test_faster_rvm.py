@@ -7,14 +7,16 @@ import onnx
 import pytest
 import tiny
 import torch
+from networks import export_every_size, open_as_users_do
 from torch.nn import functional as F
 
 from ptq4vm import QConfig, load_model
 from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.calibration.refiner import measure_refiner
+from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
 from ptq4vm.deploy.onnx import rvm_refiner, rvm_tail
-from ptq4vm.deploy.onnx.any_size import _moving_portrait, export_any_size
+from ptq4vm.deploy.onnx.any_size import write_any_size
 from ptq4vm.deploy.onnx.dead_channels import _choose_channels
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.rewrites import exportable
@@ -27,6 +29,14 @@ from ptq4vm.phases.biq.method import find_ranges
 from ptq4vm.phases.solver.input_scales import choose_input_scales, set_input_scales
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair
 from ptq4vm.settings.targets import find_target
+
+
+def _moving_portrait(height, width):
+    """Return two frames of a person in front of a moving camera, (2, 3, height, width)."""
+    name, bust = next(iter(PORTRAITS["test"].items()))
+    wide = F.interpolate(read_bundled(name)[bust][None], (height, width + 1), mode="bilinear")
+    return torch.cat([wide[..., :-1], wide[..., 1:]])
+
 
 FRAMES = _moving_portrait(96, 128)
 
@@ -103,7 +113,7 @@ def test_the_refiner_of_a_stored_model_runs_as_integers(
     network = for_openvino if placement == "deploy" else quantized_rvm(placement)
     network.downsample_ratio = 1.0
     save_quantized(network, network.qconfig, tmp_path / "a.safetensors", {})
-    path = export_any_size(load_model(tmp_path / "a.safetensors"), tmp_path / "a.onnx", target)
+    path = export_every_size(load_model(tmp_path / "a.safetensors"), tmp_path / "a.onnx", target)
     opened = open_model(path).open((192, 256), 0.5)
     splits = sum("_from_0" in node.name for node in onnx.load(path).graph.node) // 3
     assert (splits > 0) == (target == "openvino")
@@ -120,7 +130,7 @@ def test_the_refiner_of_a_stored_model_runs_as_integers(
 
 @pytest.mark.slow
 def test_onnx_runtime_gets_whole_vectors_of_channels_at_any_size(for_openvino, tmp_path):
-    path = export_any_size(for_openvino, tmp_path / "a.onnx", "onnxruntime")
+    path = export_every_size(for_openvino, tmp_path / "a.onnx", "onnxruntime")
     layers = open_model(path).open((96, 128), 0.5, "alpha").session.count_layers()
     # In float: the first and the last layer, the packing of colors, 4 box filters, alpha's slope.
     assert layers == {"int8": 79, "float32": 8}
@@ -134,12 +144,34 @@ def test_onnx_runtime_gets_whole_vectors_of_channels_at_any_size(for_openvino, t
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("target", ["openvino", "onnxruntime"])
+def test_both_runtimes_agree_where_a_program_leaves_the_sizes_open(for_openvino, tmp_path, target):
+    path = tmp_path / "a.onnx"
+    write_any_size(for_openvino, path, ExportOptions(target), "")
+    feed = {"src": _moving_portrait(128, 192)[:1].numpy(), "working_size": np.array([64, 96])}
+    feed["working_scale"] = np.full(2, 0.5, np.float32)
+    alphas = []
+    for runtime in ("openvino", "onnxruntime"):
+        run = open_as_users_do(path, runtime)
+        states = {
+            f"r{n}i": np.zeros((1, channels, 64 >> n, 96 >> n), np.float32)
+            for n, channels in enumerate((16, 20, 40, 64), 1)
+        }
+        for _ in range(4):
+            outputs = run(feed | states)
+            states = {name: outputs[name.replace("i", "o")] for name in states}
+        alphas.append(outputs["pha"])
+    assert alphas[0].std() > 0.1
+    assert np.abs(alphas[0] - alphas[1]).mean() < 0.01
+
+
+@pytest.mark.slow
 @pytest.mark.stress
 def test_an_export_notices_a_wrong_rewrite(for_openvino, tmp_path, monkeypatch):
     halved = (torch.tensor(rvm_tail._UPSAMPLING) / 2).tolist()
     monkeypatch.setattr(rvm_tail, "_UPSAMPLING", halved)
     with pytest.raises(ParityError, match="calibrated model"):
-        export_any_size(for_openvino, tmp_path / "any.onnx", "openvino")
+        export_every_size(for_openvino, tmp_path / "any.onnx", "openvino")
     with pytest.raises(ParityError, match="calibrated model"):
         export(for_openvino, 64, 96, tmp_path / "one.onnx", ExportOptions("openvino"))
     assert not list(tmp_path.iterdir())

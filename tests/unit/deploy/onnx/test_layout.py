@@ -4,12 +4,18 @@ import numpy as np
 import onnx
 import pytest
 import torch
-from networks import SIZE, calibrated_network, graph_of, open_session, random_network
+from networks import (
+    SIZE,
+    calibrated_network,
+    graph_of,
+    open_as_users_do,
+    open_session,
+    random_network,
+)
 from torch import nn
 
-from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx, measure_parity
+from ptq4vm.deploy import ExportOptions, export_onnx, measure_parity
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting import runtimes
 from ptq4vm.models import create_model, from_module
 from ptq4vm.types import MattingOutput
 
@@ -75,16 +81,20 @@ def test_programs_for_the_official_file_take_ours(tmp_path, official_weights, ra
 
 @pytest.mark.parametrize("runtime", ["onnxruntime", "openvino"])
 @pytest.mark.slow
-def test_another_ratio_than_the_exported_one_fails(tmp_path, runtime):
+def test_a_program_may_pass_any_ratio(tmp_path, runtime):
+    """With the runtime's own defaults, and one thread: there OpenVINO would hide an error."""
     network = random_network(downsample_ratio=0.5)
-    options = ExportOptions(runtime, layout="rvm", dynamic_size=True)
-    path = export_onnx(network, *SIZE, tmp_path / "q.onnx", options)
-    assert measure_parity(network, ExportedNetwork(path), torch.rand(2, 3, *SIZE)).mean < 1e-5
-    feed = dict.fromkeys(OFFICIAL[0][1:5], np.zeros([1, 1, 1, 1], np.float32))
-    feed["src"] = np.zeros((1, 3, *SIZE), np.float32)
-    feed["downsample_ratio"] = np.array([0.25], np.float32)
-    with pytest.raises(Exception, match=r"exported for downsample_ratio 0\.5"):
-        runtimes.open_session(path, runtime, threads=1).run(feed)
+    path = export_onnx(network, *SIZE, tmp_path / "q.onnx", ExportOptions(runtime, layout="rvm"))
+    run = open_as_users_do(path, runtime)
+    src = torch.rand(2, 1, 3, *SIZE)
+    for ratio in (0.5, 0.3, 1.0):
+        network.downsample_ratio = ratio
+        state = [np.zeros([1, 1, 1, 1], np.float32)] * 4
+        for frame in src:
+            values = [frame.numpy(), *state, np.array([ratio], np.float32)]
+            _, pha, *state = run(dict(zip(OFFICIAL[0], values, strict=True))).values()
+        expected = network.unroll(src.transpose(0, 1)).pha[:, -1]
+        np.testing.assert_allclose(pha, expected.detach(), rtol=0, atol=1e-3)
 
 
 @pytest.mark.parametrize(("make", "settings", "rows"), [

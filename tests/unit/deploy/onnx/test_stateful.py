@@ -22,7 +22,11 @@ def test_one_frame_in_one_matte_out(tmp_path, frame_bits, tolerance):
     network = tiny.TinyMatting().eval()
     options = ExportOptions(stateful=True, frame_bits=frame_bits)
     exported = export(network, *SIZE, tmp_path / "matte.xml", options)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["matte.bin", "matte.xml"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        ".ptq4vm.sha256",
+        "matte.bin",
+        "matte.xml",
+    ]
     assert (exported.layout.inputs, exported.layout.outputs) == (("src",), ("pha",))
 
     in_float32 = {"INFERENCE_PRECISION_HINT": "f32"}  # newer CPUs take bfloat16 by default

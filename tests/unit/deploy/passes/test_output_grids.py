@@ -56,7 +56,9 @@ def alpha(network, src):
     return network.forward_frame(src, ()).pha
 
 
-def test_ranges_are_the_extremes_of_the_output_channels(network):
+def test_ranges_are_the_extremes_of_the_output_channels(network, monkeypatch):
+    monkeypatch.setattr("ptq4vm.calibration.output_ranges._SENSOR_NOISE", ())
+    monkeypatch.setattr(network, "output_ranges", None)
     clips = torch.rand(3, 2, 3, *SIZE)
     before, random_state = deepcopy(network.state_dict()), torch.get_rng_state()
     ranges = measure_outputs(network, clips)
@@ -66,6 +68,18 @@ def test_ranges_are_the_extremes_of_the_output_channels(network):
     values = network.expand(network.first(clips.flatten(0, 1)))
     expected = torch.stack([values.amin((0, 2, 3)), values.amax((0, 2, 3))])
     torch.testing.assert_close(torch.tensor(ranges["expand"]), expected, rtol=5e-3, atol=0)
+
+
+def test_ranges_cover_a_noisy_camera_and_an_earlier_phase(network, monkeypatch):
+    earlier = torch.tensor(network.output_ranges["first"])
+    flat = torch.full((6, 2, 3, *SIZE), 0.5)
+    torch.testing.assert_close(torch.tensor(measure_outputs(network, flat)["first"]), earlier)
+    monkeypatch.setattr(network, "output_ranges", None)
+    low, high = torch.tensor(measure_outputs(network, flat)["first"])
+    noise = torch.randn(1, 3, *SIZE, generator=torch.Generator().manual_seed(9))
+    values = network.first(0.5 + 10 / 255 * noise)
+    assert (low < values.amin((0, 2, 3))).all()
+    assert (high > values.amax((0, 2, 3))).all()
 
 
 @pytest.mark.parametrize("qconfig", [QConfig("W4A4"), QConfig(placement="full")])

@@ -4,12 +4,11 @@ import numpy as np
 import onnx
 import pytest
 import torch
-from networks import SIZE, PerFrame, calibrated, open_session
+from networks import SIZE, PerFrame, calibrated, export_every_size, open_session
 from onnx import numpy_helper
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.targets import find_target
@@ -46,7 +45,7 @@ def test_packed_model_is_smaller_with_the_same_integer_layers_and_alpha(
 
     def write(path):
         if any_size:
-            return ExportedNetwork(export_any_size(network, path, target))
+            return ExportedNetwork(export_every_size(network, path, target))
         return ExportedNetwork(export_onnx(network, *SIZE, path, ExportOptions(target)))
 
     packed = write(tmp_path / "packed.onnx")

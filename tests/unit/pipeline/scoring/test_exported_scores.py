@@ -5,9 +5,9 @@ import numpy as np
 import pytest
 import tiny
 import torch
+from networks import export_every_size
 
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.deploy.onnx.any_size import export_any_size
 from ptq4vm.phases.fitting.matting_module import add_noise
 from ptq4vm.pipeline.scoring.exported import evaluate_exports
 from ptq4vm.reporting.camera_noise import mean_ratio
@@ -24,7 +24,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
     torch.manual_seed(0)
     teacher, other = tiny.TinyMatting().eval(), tiny.TinyMatting().eval()
     teacher.head.weight.data *= 8  # so that noise changes alpha by whole grey levels
-    files = [export_any_size(network, tmp_path / name / "model.onnx") for name, network in
+    files = [export_every_size(network, tmp_path / name / "model.onnx") for name, network in
              (("float", teacher), ("other", other))]  # fmt: skip
     data = VideoMattingDataModule(tmp_path / "clips", cache_dir=tmp_path / "cache")
     data.setup("test")
