@@ -39,6 +39,10 @@ class ModelError(PTQ4VMError):
     """A model can't be opened or run."""
 
 
+class LimitError(PTQ4VMError):
+    """An exported file is further from the float model than the user allows."""
+
+
 def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Describe changed settings for an error message; empty if there are none.
 

@@ -100,8 +100,7 @@ def skip_report(replace=setattr):
 
 def skip_export(replace=setattr):
     """Let `quantize` end without exported models and their speed."""
-    replace(JOB, "export_and_benchmark", lambda *_, **__: {})
-    replace(JOB, "evaluate_exports", lambda *_: None)
+    replace(JOB, "release_models", lambda *_: [])
 
 
 def program_without_report(*args):

@@ -129,7 +129,7 @@ def run_peers(network: MattingModel, seed: int, folder: Path, args: Namespace) -
 
 def calibration_clips(network: MattingModel, seed: int, args: Namespace) -> Iterator[Tensor]:
     """Return the sequences of the last recipe, at the size at which the network is scored."""
-    *_, row = read_recipe(find_recipe(args.recipes[-1])).values()
+    *_, row = read_recipe(find_recipe(args.recipes[-1])).rows.values()
     height, width = network.own_size or USUAL_SIZE
     options = {"network": network, "seed_everything": seed, "data.root": args.root}
     options |= {"data.height": height, "data.width": width}

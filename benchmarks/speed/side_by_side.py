@@ -14,7 +14,7 @@ import torch
 from benchmarks.common import measured
 from ptq4vm.matting import MatteFunction
 from ptq4vm.phases.fitting.matting_module import add_noise
-from ptq4vm.pipeline.scoring.exported import ClipErrors, to_bytes
+from ptq4vm.pipeline.scoring.judge import ClipErrors, to_bytes
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips

@@ -15,7 +15,7 @@ from types import FrameType
 
 from ptq4vm import __version__
 from ptq4vm.cli.memory import explain_memory
-from ptq4vm.errors import PTQ4VMError, remedy
+from ptq4vm.errors import LimitError, PTQ4VMError, remedy
 from ptq4vm.parsing.argv import (
     LIGHTNING_COMMANDS,
     did_you_mean,
@@ -91,8 +91,8 @@ def main(args: list[str] | None = None) -> int:
             expected to exit next, and a signal during interpreter shutdown causes no traceback.
 
     Returns:
-        Exit status: 0; 2 after an error; 130, 143 or 129 after SIGINT, SIGTERM or SIGHUP; 141 if
-        standard output was closed by its reader.
+        Exit status: 0; 2 after an error; 3 if a file fails ``--max_difference``; 130, 143 or 129
+        after SIGINT, SIGTERM or SIGHUP; 141 if standard output was closed by its reader.
     """
     is_program = args is None
     args = _begin_program() if args is None else args
@@ -111,7 +111,7 @@ def main(args: list[str] | None = None) -> int:
             if status is None:
                 raise
             if message:
-                _tell(message, "bold red" if status == _ERROR else "")
+                _tell(message, "bold red" if status in (_ERROR, _FAILED) else "")
             return status
     return 0 if args else _ERROR
 
@@ -171,7 +171,7 @@ def _run(args: list[str]) -> None:
 # ---- exit status ---------------------------------------------------------------------------------
 
 
-_ERROR = 2
+_ERROR, _FAILED = 2, 3
 _RESEND_DELAY = 0.05
 """Delay in seconds before a signal lost in a finalizer is sent again."""
 
@@ -251,6 +251,8 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
         # The interpreter flushes standard output again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 141, ""  # 128 + SIGPIPE, which Windows lacks
+    if isinstance(end, LimitError):
+        return _FAILED, str(end)
     if isinstance(end, OSError):
         return _ERROR, f"{end}. {remedy(end)}"
     if isinstance(end, ModuleNotFoundError) and find_spec("torch") is None:

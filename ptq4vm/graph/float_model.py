@@ -10,7 +10,7 @@ from ptq4vm.graph.probe import PROBE, Probe, require_same_network, take_probe
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.download import are_official
-from ptq4vm.models.registry import origin_of
+from ptq4vm.models.registry import list_models, origin_of
 
 FLOAT_MODEL = "float_model"
 """Key of the float model's description in the header of a checkpoint or an exported model."""
@@ -55,6 +55,11 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
     Raises:
         PTQ4VMError: The recorded weights are unknown, missing or changed, and none are given.
     """
+    if name not in list_models():
+        raise PTQ4VMError(
+            f"The network {name!r} is unknown here. Name its function with --network my_file.make, "
+            "or give the config.yaml of its fit with --config."
+        )
     if not isinstance(recorded, Mapping):
         return weights or "official"
     stored = recorded.get("weights")

@@ -109,7 +109,9 @@ class Description(TypedDict):
     mask: NotRequired[MaskUse]
     """Which frames need a mask of the people, as the fourth channel of ``src``."""
     source: NotRequired[str]
-    """Identifier of the model that this file was exported from."""
+    """Digest of the file that this one was exported from."""
+    model: NotRequired[str]
+    """Checksum of the weights that it was exported from."""
 
 
 def read_metadata(path: Path) -> tuple[str, int]:

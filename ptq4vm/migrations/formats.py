@@ -29,7 +29,7 @@ _MIGRATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     "run": (runs.run_settings,),
     "scores": (runs.scores,),
     "sensitivity": (runs.sensitivity,),
-    "verdict": (dict,),  # format 2 adds fog
+    "verdict": (dict, runs.verdict_of_one_file),  # format 2 adds fog
 }
 """For each kind of file, the migrations from format 1 to 2, from 2 to 3, and so on."""
 

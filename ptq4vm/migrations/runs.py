@@ -147,3 +147,8 @@ def sensitivity(file: Content) -> dict[str, Any]:
         return dict(file)
     qconfig = current_qconfig(settings["qconfig"]) | {"small_layers": 0.0, "weight_range": "auto"}
     return {**file, "settings": {**settings, "calibration": None, "qconfig": qconfig}}
+
+
+def verdict_of_one_file(verdict: Mapping[str, Any]) -> dict[str, Any]:
+    """Format 2 to 3: a folder had one verdict, on its file for every frame size."""
+    return {"files": [{"file": "model.onnx", "clips": verdict["clips"]}]}

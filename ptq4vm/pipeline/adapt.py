@@ -11,9 +11,10 @@ from ptq4vm.data.sources.videos import working_size
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.graph import find_checkpoint, load_quantized
+from ptq4vm.pipeline.export import Release
 from ptq4vm.pipeline.quantize import QuantizeResult, run_rows
 from ptq4vm.pipeline.row_loader import RowLoader
-from ptq4vm.pipeline.rows import Row
+from ptq4vm.pipeline.rows import Recipe, Row
 from ptq4vm.recipes import recipes_folder
 
 DEFAULT_STEPS = 90
@@ -74,8 +75,8 @@ def adapt(
     given = PythonOptions(options)
     rows = {"adapted": Row(str(recipes_folder().with_name("adapt.yaml")))}
     try:
-        loader = RowLoader(rows, given.argv, given, _data(Path(clip)))
-        return run_rows(loader, [qconfig.bits], output, Path("runs/adapt"))
+        loader = RowLoader(Recipe(rows), given.argv, given, _data(Path(clip)))
+        return run_rows(loader, [qconfig.bits], output, Path("runs/adapt"), Release())
     except ClipsTooShort as error:
         raise PTQ4VMError(
             f"{clip} is too short to adapt to: it needs {_FRAMES} frames without a cut, and has at "

@@ -1,7 +1,7 @@
 """`quantize`: run the fits of a recipe, then export the result and write its report."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import chain, count
@@ -15,25 +15,26 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.python_options import PythonOptions
-from ptq4vm.model_files import MODEL_FILE
+from ptq4vm.model_files import FITS, MODEL_FILE
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
 from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
-from ptq4vm.pipeline.export import choose_size, export_and_benchmark
+from ptq4vm.pipeline.export import Release, release_models
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.row_loader import RowLoader
-from ptq4vm.pipeline.rows import read_recipe
+from ptq4vm.pipeline.rows import canonical_label, read_recipe
 from ptq4vm.pipeline.run_fits import FolderTaken, RecipeFits
-from ptq4vm.pipeline.scoring.exported import evaluate_exports
+from ptq4vm.pipeline.timing import choose_size
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
 from ptq4vm.reporting.page import REPORT, PlayedClip
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.run_index import read_finished_run, read_index, write_index
 from ptq4vm.reporting.summary import summary_lines
+from ptq4vm.reporting.verdict import VERDICT, Verdict, read_verdicts
 from ptq4vm.settings.defaults import AUTO
-from ptq4vm.settings.export import TargetName
-from ptq4vm.settings.qconfig import canonical_bits
+from ptq4vm.settings.export import TargetName, require_target
+from ptq4vm.settings.qconfig import bits_of, stored_weight_bits
 from ptq4vm.utils import distributed
 from ptq4vm.utils.progress import WorkBar, print_notes
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
@@ -63,6 +64,22 @@ class QuantizeResult:
         return {bits: self.folder / name for bits, name in read_index(self.folder).exported.items()}
 
     @property
+    def verdicts(self) -> list[Verdict]:
+        """The scores and speed of each exported file."""
+        return self.run.all_verdicts()
+
+    @property
+    def smallest(self) -> str | None:
+        """The smallest bits whose files all pass ``max_difference``; None if there are none."""
+        return self.run.smallest_passing
+
+    @property
+    def passed(self) -> bool | None:
+        """Whether there are such bits; None without a limit."""
+        has_limit = any(verdict.passed is not None for verdict in self.verdicts)
+        return self.smallest is not None if has_limit else None
+
+    @property
     def report(self) -> Path:
         """The report, an HTML file."""
         return self.folder / REPORT
@@ -80,7 +97,8 @@ def quantize(
     *,
     recipe: str | Path = DEFAULT_RECIPE,
     bits: str | Sequence[str] | None = None,
-    target: TargetName | None = None,
+    target: TargetName | Sequence[TargetName] | None = None,
+    max_difference: float | None = None,
     size: tuple[int, int] | None = None,
     export: bool = True,
     output: str | Path | None = None,
@@ -97,7 +115,9 @@ def quantize(
         recipe: name of a recipe, such as ``quick``, or a YAML file.
         bits: one or more of W8A8, W4A8, W4A4, ...; by default those of the recipe. ``auto`` chooses
             the bits of each layer by its sensitivity, at the total cost of W4A4.
-        target: runtime of the result; by default OpenVINO.
+        target: one or more runtimes, each of which gets a file; by default OpenVINO.
+        max_difference: limit on each file's difference to float, in multiples of camera noise. Of
+            several bits, the smallest go first, and the run ends with the first that pass.
         size: frame height and width for the speed benchmark. Defaults to 720x1280, or to the clip
             size if the model doesn't downsample frames. An explicit size also exports fixed-size
             models for other programs.
@@ -116,10 +136,15 @@ def quantize(
     """
     if size is not None:
         require_size(*size)
-        if not export:
-            raise PTQ4VMError("size is for exported models. Leave it out, or set export to true.")
+    if not export and (size is not None or max_difference is not None):
+        name = "max_difference" if size is None else "size"
+        raise PTQ4VMError(f"{name} is for exported models. Leave it out, or set export to true.")
+    release = Release(_list_targets(target), size, max_difference)
+    if not export and len(release.targets) > 1:
+        raise PTQ4VMError("Several targets need an export. Give one, or set export to true.")
     datamodule = data if isinstance(data, VideoMattingDataModule) else None
-    named = {"network": network, "model.target": target, "data.root": None if datamodule else data}
+    root = None if datamodule else data
+    named = {"network": network, "model.target": release.fit_target, "data.root": root}
     given: dict[str, Any] = {key: value for key, value in named.items() if value is not None}
     objects = PythonOptions({**given, **options} if isinstance(options, Mapping) else given)
     argv = objects.argv if isinstance(options, Mapping) else [*objects.argv, *options]
@@ -131,8 +156,10 @@ def quantize(
     seed = fit_seed(datamodule) % SEEDS if is_seeded else None
     path = find_recipe(recipe)
     loader = RowLoader(read_recipe(path), argv, objects, datamodule, seed)
-    labels = _list_bits(loader.default_bits() if bits is None else bits)
-    return run_rows(loader, labels, output, Path("runs", path.stem), export, size)
+    labels = _list_bits(loader.default_bits() if bits is None else bits, loader.bits)
+    if max_difference is not None:
+        labels.sort(key=lambda label: _file_size(label, loader.bits.get(label, {})))
+    return run_rows(loader, labels, output, Path("runs", path.stem), release if export else None)
 
 
 @quiet_lightning()
@@ -144,16 +171,24 @@ def run_rows(
     bits: Sequence[str],
     output: str | Path | None,
     default: Path,
-    export: bool = True,
-    size: tuple[int, int] | None = None,
+    release: Release | None,
 ) -> QuantizeResult:
     """Fit, export and report in ``output``, or else in a numbered folder like ``default``."""
     numbered = chain([default], (default.with_name(f"{default.name}_{n}") for n in count(2)))
-    fits, threads = RecipeFits(loader, bits, export, size), torch.get_num_threads()
+    fits, threads = RecipeFits(loader, bits, release), torch.get_num_threads()
+
+    def passes(folder: Path, cli: PhaseCLI, label: str) -> bool:
+        if fits.release is None or fits.release.max_difference is None:
+            return False
+        with distributed.alone():
+            _release(folder, [label], fits.release, *_teacher_and_data(cli))
+        verdicts = read_verdicts(folder / label.lower())
+        return all(verdict.passed is not False for verdict in verdicts)
+
     for folder in numbered if output is None else [Path(output).expanduser()]:
         with ExitStack() as held:
             try:
-                cli = fits.run(folder, held)
+                cli = fits.run(folder, held, passes)
             except FolderTaken:
                 if output is not None:
                     raise
@@ -164,55 +199,71 @@ def run_rows(
             distributed.leave()
             if is_first:
                 torch.set_num_threads(threads)  # Lightning has split them among the ranks
-                _export_and_report(folder, cli, export, size)
+                _export_and_report(folder, cli, fits.release)
             break
     return QuantizeResult(folder)
 
 
-def _list_bits(bits: str | Sequence[str]) -> list[str]:
+def _list_targets(target: str | Sequence[str] | None) -> tuple[TargetName, ...]:
+    given = [target] if isinstance(target, str) else target
+    if given is not None and (not given or len(set(given)) < len(given)):
+        raise PTQ4VMError(f"Expected at least one target, each once, got {list(given)}.")
+    return tuple(map(require_target, given or ()))
+
+
+def _list_bits(bits: str | Sequence[str], of_recipe: Collection[str]) -> list[str]:
     given = [bits] if isinstance(bits, str) else bits
-    labels = [name if name == AUTO else canonical_bits(name) for name in given]
+    labels = [canonical_label(name) for name in given]
     if not labels or len(set(labels)) < len(labels):
         raise PTQ4VMError(f"Expected at least one of bits, each once, got {list(given)}.")
+    for label in labels:
+        if label != bits_of(label) and label not in of_recipe:
+            raise PTQ4VMError(f"The recipe has no bits named {label}. Choose e.g. W8A8 or W4A8.")
     return labels
 
 
-def _export_and_report(
-    folder: Path, cli: PhaseCLI, export: bool, size: tuple[int, int] | None
-) -> None:
-    """Make the exported models and the report, unless the folder has them."""
-    index, result = read_index(folder), QuantizeResult(folder)
-    has_files = bool(result.models) and all(path.is_file() for path in result.models.values())
-    needs_export = export and not (has_files and size in (None, index.size))
-    if not needs_export and result.report.is_file():
-        return
+def _file_size(label: str, options: Mapping[str, Any]) -> tuple[int, float]:
+    """Return a key that orders bits by the size of their files."""
+    if label == AUTO:  # some layers have 8 bits
+        return 4, 1.0
+    return stored_weight_bits(bits_of(label)), options.get("model.qconfig.small_layers", 0.0)
+
+
+def _teacher_and_data(cli: PhaseCLI) -> tuple[MattingModel, VideoMattingDataModule]:
     teacher, data = on_cpu(cli.model.teacher), cli.datamodule
     data.attach(make_teacher(teacher))  # a reused fit hasn't done that
-    networks = load_networks(result.run)
-    played: list[PlayedClip] = []
-    try:
-        if needs_export:
-            print_notes(["export      exporting the models and measuring their speed"])
-            played = _export(folder, networks, teacher, data, size)
-    finally:  # the report of the fits is useful after a failed export too
-        write_report(result.run, data, teacher, networks, played)
+    return teacher, data
 
 
-def _export(
+def _release(
     folder: Path,
-    networks: dict[str, MattingModel],
+    bits: Sequence[str],
+    release: Release,
     teacher: MattingModel,
     data: VideoMattingDataModule,
-    size: tuple[int, int] | None,
 ) -> list[PlayedClip]:
-    """Export, time and score the models. Return the clips that were matted for the report."""
-    target: Any = read_finished_run(folder).target
-    timed = size or choose_size(teacher, data.size)
     with WorkBar(transient=True) as bar:
-        files = export_and_benchmark(
-            folder, networks, teacher, target, timed, bar, for_other_programs=size is not None
-        )
-        played = evaluate_exports(files, folder / "w32a32" / MODEL_FILE, teacher, data, bar)
-    exported = {bits: path.relative_to(folder).as_posix() for bits, path in files.items()}
-    write_index(folder, replace(read_index(folder), exported=exported, size=timed))
-    return played
+        return release_models(folder, bits, release, teacher, data, bar)
+
+
+def _export_and_report(folder: Path, cli: PhaseCLI, release: Release | None) -> None:
+    """Make the exported models and the report, unless the folder has them."""
+    index = read_index(folder)
+    teacher, data = _teacher_and_data(cli)
+    played: list[PlayedClip] = []
+    try:
+        if release is not None:
+            played = _release(folder, [*index.fits], release, teacher, data)
+            exported = {bits: f"{bits.lower()}/{MODEL_FILE}" for bits in index.fits}
+            size = release.size or index.size or choose_size(teacher, data.size)
+            if (exported, size) != (index.exported, index.size):
+                write_index(folder, replace(index, exported=exported, size=size))
+    finally:  # the report of the fits is useful after a failed export too
+        if not _has_current_report(folder):
+            run = read_finished_run(folder)
+            write_report(run, data, teacher, load_networks(run), played)
+
+
+def _has_current_report(folder: Path) -> bool:
+    report, sources = folder / REPORT, [folder / FITS, *folder.glob(f"*/{VERDICT}")]
+    return report.is_file() and all(x.stat().st_mtime <= report.stat().st_mtime for x in sources)

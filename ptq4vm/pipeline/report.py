@@ -12,7 +12,8 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
-from ptq4vm.deploy import as_network, is_exported
+from ptq4vm.deploy import as_network
+from ptq4vm.deploy.onnx.any_size import choose_target
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
@@ -23,6 +24,7 @@ from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.registry import origin_of
+from ptq4vm.pipeline.export import is_export_of, judge_found_files
 from ptq4vm.reporting.layers import describe_layers, learned_blocks, measure_signal
 from ptq4vm.reporting.page import (
     PLAYED_CLIPS,
@@ -36,10 +38,12 @@ from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.run_index import read_finished_run
 from ptq4vm.reporting.summary import rank_clips
+from ptq4vm.settings.export import ANY_SIZE_TARGETS
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import FrameModel, MattingClip
 from ptq4vm.utils.overwrite import check_output, require_not_inputs
+from ptq4vm.utils.progress import WorkBar
 from ptq4vm.video.listing import media_files
 
 _MEASURED = 4
@@ -50,6 +54,8 @@ def report_run(
     folder: str | Path, out: str | Path | None = None, overwrite: bool = False
 ) -> tuple[Path, str | None]:
     """Write the report of a finished run from its folder and some frames of its evaluation clips.
+
+    Exported files next to the model are timed and scored first, if they haven't been.
 
     Args:
         folder: folder of a run or of a fit.
@@ -82,6 +88,10 @@ def report_run(
         clips = play_clips(data, run, teacher, networks)
     except PTQ4VMError as error:  # data or float weights were moved; report the rest
         problem = str(error)
+    else:
+        with WorkBar(transient=True) as bar:
+            for bits, network in networks.items():
+                judge_found_files(run.files_folder(bits), network, teacher, data, bar)
     inside = analyze_layers(networks, teacher, clips)
     check_output(path, overwrite, _is_report)
     write_page(run, clips, inside, path, problem)
@@ -126,7 +136,7 @@ def load_networks(run: RunFolder) -> dict[str, MattingModel]:
 def _open_exported(folder: Path, bits: str, network: MattingModel) -> FrameModel:
     """Return the run's exported model (several times faster) if it exists, else ``network``."""
     path = folder / bits.lower() / MODEL_FILE
-    if not is_exported(path):
+    if not is_export_of(network, path):
         return network
     return as_network(open_model(path), network.downsample_ratio)
 
@@ -188,11 +198,18 @@ def analyze_layers(
 
 def _find_runtimes(network: MattingModel) -> dict[str, str | None]:
     """Map each runtime to the reason it can't run the model in integers, or to None if it can."""
+    default = network.target if network.target in ANY_SIZE_TARGETS else choose_target(network)
     problems: dict[str, str | None] = {}
     for target in TARGETS.values():
         if target.is_runtime:
             problem = next(target_violations(network, target), None)
-            problems[target.title] = None if problem is None else f"not as it is: {problem}"
+            if problem is not None and target.name == default:
+                problem = (
+                    "runs the file for every frame size, with the same result in wider arithmetic"
+                )
+            elif problem is not None:
+                problem = f"not as it is: {problem}"
+            problems[target.title] = problem
     return problems
 
 

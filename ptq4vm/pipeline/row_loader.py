@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.parsing.argv import normalize_arguments, split_options
-from ptq4vm.pipeline.rows import Row
+from ptq4vm.pipeline.rows import Recipe, Row
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.qconfig import QConfig
@@ -34,7 +35,7 @@ class RowLoader:
     class has that argument, and every other option to all rows.
 
     Args:
-        rows: the recipe.
+        recipe: the rows, and the options of its bits.
         argv: the user's files and options.
         objects: those of the options that are Python objects.
         data: a datamodule that replaces the data settings of every row.
@@ -43,13 +44,13 @@ class RowLoader:
 
     def __init__(
         self,
-        rows: Mapping[str, Row],
+        recipe: Recipe,
         argv: Sequence[str],
         objects: PythonOptions,
         data: VideoMattingDataModule | None = None,
         seed: int | None = None,
     ) -> None:
-        self.rows, self.seed = rows, seed
+        self.rows, self.bits, self.seed = recipe.rows, recipe.bits, seed
         self._objects, self._data = objects, data
         self._of_models, self._of_all = split_options(argv, "--model")
         typed = {arg.partition("=")[0].removeprefix("--") for arg in argv}
@@ -59,8 +60,8 @@ class RowLoader:
             raise PTQ4VMError(
                 "The datamodule has all settings of the data. Leave their options out."
             )
-        self._classes = {name: self._find_class(row) for name, row in rows.items()}
-        if self.is_slim([*rows][-1]):
+        self._classes = {name: self._find_class(row) for name, row in self.rows.items()}
+        if self.is_slim([*self.rows][-1]):
             raise PTQ4VMError("The last row gives a float model. Add a row that quantizes it.")
 
     def is_slim(self, name: str) -> bool:
@@ -71,8 +72,12 @@ class RowLoader:
         """Return whether a row quantizes a float model, and so chooses the bits."""
         return issubclass(self._classes[name], phases.BlockReconstructionModule)
 
-    def default_bits(self) -> str:
-        """Return the bits that the files and options give the rows which quantize."""
+    def default_bits(self) -> list[str]:
+        """Return the bits of the recipe, or those that its rows and the user's options state."""
+        if self.bits:
+            if "model.qconfig.bits" in _read_settings([*self._of_all, *self._of_models]):
+                raise PTQ4VMError(f"The recipe has the bits {[*self.bits]}. Choose with --bits.")
+            return [*self.bits]
         bits = {
             str(_read_settings(self._argv(name)).get("model.qconfig.bits", QConfig.bits))
             for name in filter(self.takes_bits, self.rows)
@@ -82,10 +87,15 @@ class RowLoader:
                 f"All rows of a run have the same bits, but these state {sorted(bits) or 'none'}. "
                 "Give --bits."
             )
-        return bits.pop()
+        return [*bits]
 
     def load(
-        self, name: str, root: Path, start: Path | None, options: Mapping[str, Any] = {}
+        self,
+        name: str,
+        root: Path,
+        start: Path | None,
+        options: Mapping[str, Any] = {},
+        label: str = "",
     ) -> PhaseCLI:
         """Create the phase, the datamodule and the trainer of a row.
 
@@ -94,11 +104,12 @@ class RowLoader:
             root: the folder of its fits.
             start: the model of its ``start``.
             options: options that override all others.
+            label: the bits of the recipe whose options apply.
         """
         last = {**options, "trainer.default_root_dir": root, "model.output": None}
         if start is not None:
             last["model.slim" if start.name == SLIM_CHECKPOINT else "model.checkpoint"] = start
-        argv = [*self._argv(name), *PythonOptions(last).argv]
+        argv = [*self._argv(name, label), *PythonOptions(last).argv]
         argv, configurations = normalize_arguments("fit", argv)
         cli = PhaseCLI("fit", argv, configurations, self._objects)
         if self._data is not None:
@@ -108,8 +119,11 @@ class RowLoader:
             cli.model.choose_data(self._data, cli.trainer.check_val_every_n_epoch)
         return cli
 
-    def _argv(self, name: str) -> list[str]:
-        argv = [*_row_argv(self.rows[name]), *self._of_all, *self._model_argv(name)]
+    def _argv(self, name: str, label: str = "") -> list[str]:
+        row = self.rows[name]
+        if self.takes_bits(name):
+            row = replace(row, options=row.options | self.bits.get(label, {}))
+        argv = [*_row_argv(row), *self._of_all, *self._model_argv(name)]
         if self.seed is None:
             return argv
         return [f"--config={json.dumps({'seed_everything': self.seed})}", *argv]

@@ -9,6 +9,8 @@ import yaml
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_shipped
+from ptq4vm.settings.defaults import AUTO
+from ptq4vm.settings.qconfig import bits_of, canonical_bits
 from ptq4vm.utils.files import parsed
 from ptq4vm.utils.yaml_files import read_yaml
 
@@ -30,8 +32,18 @@ class Row:
         return [self.config] if isinstance(self.config, str) else self.config
 
 
-def read_recipe(path: Path) -> dict[str, Row]:
-    """Return the rows of a recipe by name, in the order in which they run.
+@dataclass(frozen=True)
+class Recipe:
+    """The fits of a run."""
+
+    rows: dict[str, Row]
+    """By name, in the order in which they run."""
+    bits: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """Options of the rows that quantize, by a label such as ``W4A8`` or ``W4A8_mixed``."""
+
+
+def read_recipe(path: Path) -> Recipe:
+    """Read a recipe.
 
     Raises:
         PTQ4VMError: The file has other content, or names a missing file or start.
@@ -40,7 +52,7 @@ def read_recipe(path: Path) -> dict[str, Row]:
         recipe = read_yaml(path)
     except (yaml.YAMLError, ValueError) as error:  # the latter for an impossible number or date
         raise PTQ4VMError(f"{path} isn't YAML: {' '.join(str(error).split())}") from error
-    _require_keys(recipe, ("rows",), str(path))
+    _require_keys(recipe, ("rows", "bits"), str(path))
     if not isinstance(recipe.get("rows"), dict) or not recipe["rows"]:
         raise PTQ4VMError(f"{path} has no rows. List its fits below the key rows.")
     rows: dict[str, Row] = {}
@@ -54,7 +66,32 @@ def read_recipe(path: Path) -> dict[str, Row]:
             raise PTQ4VMError(f"The start of {place} is {row.start}, which is no earlier row.")
         files = [_find_file(file, path.parent) for file in row.files]
         rows[name] = Row(files, row.start, row.options)
-    return rows
+    return Recipe(rows, _read_bits(recipe.get("bits", {}), path))
+
+
+def _read_bits(values: object, path: Path) -> dict[str, dict[str, Any]]:
+    form, example = (
+        dict[str, dict[str, Any] | None],
+        "W4A8_mixed: {model.qconfig.small_layers: 0.1}",
+    )
+    stated = parsed(values, form, "options by bits", path, f"Below bits, write `{example}`.")
+    bits = {canonical_label(label): options or {} for label, options in stated.items()}
+    if len({label.lower() for label in bits}) < len(stated):
+        raise PTQ4VMError(f"Two bits of {path} differ only in case. Rename one: they name folders.")
+    return bits
+
+
+def canonical_label(label: str) -> str:
+    """Return a label with its bits in upper case: ``w4a8_mixed`` -> ``W4A8_mixed``.
+
+    Raises:
+        PTQ4VMError: It doesn't start with bits, or can't name a folder.
+    """
+    bits = bits_of(label)
+    canonical = (bits if label == AUTO else canonical_bits(bits)) + label.removeprefix(bits)
+    if not label.isidentifier():
+        raise PTQ4VMError(f"Name {label!r} with letters, digits and _ alone: it names a folder.")
+    return canonical
 
 
 def _require_keys(values: object, known: tuple[str, ...], place: str) -> None:

@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run
 from ptq4vm.pipeline.auto_bits import choose_layer_bits
-from ptq4vm.pipeline.export import require_target_runtime
+from ptq4vm.pipeline.export import Release, require_target_runtime
 from ptq4vm.pipeline.row_loader import RowLoader
 from ptq4vm.reporting.page import REPORT
 from ptq4vm.reporting.run_folder import SETTINGS, SPEED
@@ -26,7 +27,10 @@ from ptq4vm.reporting.run_index import RunIndex, read_index, write_index
 from ptq4vm.reporting.verdict import VERDICT
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import ExportOptions
+from ptq4vm.settings.qconfig import bits_of, parse_bits
+from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils import distributed
+from ptq4vm.utils.digests import sha256_of
 from ptq4vm.utils.files import atomic_write, locked, remove_abandoned
 from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
@@ -45,24 +49,25 @@ class RecipeFits:
     Args:
         loader: loads the rows.
         bits: such as ``W8A8``, or ``auto``.
-        export: check before the quantization that the models can be exported.
-        size: the frame size of that export.
+        release: the files to export, which are checked before the quantization; None for none.
     """
 
-    def __init__(
-        self, loader: RowLoader, bits: Sequence[str], export: bool, size: tuple[int, int] | None
-    ) -> None:
-        self._loader, self._export, self._size = loader, export, size
+    def __init__(self, loader: RowLoader, bits: Sequence[str], release: Release | None) -> None:
+        self._loader, self.release = loader, release
         self._plan = {label: list(loader.rows) for label in bits}
         self._first: tuple[PhaseCLI, Path] | None = None
         """The first fit and its place in a run, as it was loaded for an earlier folder."""
 
-    def run(self, folder: Path, held: ExitStack) -> PhaseCLI:
+    def run(
+        self, folder: Path, held: ExitStack, suffices: Callable[[Path, PhaseCLI, str], bool]
+    ) -> PhaseCLI:
         """Run the fits that the folder lacks. All ranks call this.
 
         Args:
             folder: gets the fits, their index, and the last row's model for each of the bits.
             held: receives the lock on the folder.
+            suffices: rank 0 calls it with the folder, the last fit and the bits that have just
+                finished. If it returns True, later bits are left out.
 
         Returns:
             The last row's fit, which has the float model and the clips.
@@ -72,37 +77,41 @@ class RecipeFits:
         """
         if self._first is not None:  # this tells most other runs apart without drawing clips again
             _on_main_or_taken(_find_earlier, *self._first, folder)
-        places = {
-            (label, name): Path((_FLOAT if self._loader.is_slim(name) else label).lower(), name)
-            for label, names in self._plan.items()
-            for name in names
-        }
         models: dict[Path, Path] = {}
-        for (label, name), place in places.items():
-            if place in models:  # all bits share a slim model
-                continue
-            start = self._loader.rows[name].start
-            start_model = None if start is None else models[places[label, start]]
-            cli, sensitivity = self._load(name, label, folder / place, start_model)
-            if not models:
-                self._first = cli, place
-                held.enter_context(requeue_on_signal(vars(cli.config_init.trainer)))
-                _on_main_or_taken(_claim, folder, self._plan, cli, held)
-            models[place] = _fit_or_reuse(cli, place, folder)
-            self._first = None  # frees its networks
-            if sensitivity is not None:
-                distributed.run_on_main(_copy, sensitivity, folder / AUTO / _SENSITIVITY)
-        by_row = {row: models[place] for row, place in places.items()}
-        distributed.run_on_main(_write_result, folder, self._plan, by_row)
+        fits: dict[str, dict[str, Path]] = {}
+        for label, names in self._plan.items():
+            fits[label] = {}
+            for name in names:
+                place = Path((_FLOAT if self._loader.is_slim(name) else label).lower(), name)
+                if place not in models:  # all bits share a slim model
+                    start = fits[label].get(self._loader.rows[name].start or "")
+                    cli, sensitivity = self._load(name, label, folder / place, start)
+                    if not models:
+                        self._first = cli, place
+                        held.enter_context(requeue_on_signal(vars(cli.config_init.trainer)))
+                        _on_main_or_taken(_claim, folder, self._plan, cli, held)
+                    models[place] = _fit_or_reuse(cli, place, folder)
+                    self._first = None  # frees its networks
+                    if sensitivity is not None:
+                        distributed.run_on_main(_copy, sensitivity, folder / AUTO / _SENSITIVITY)
+                fits[label][name] = models[place]
+            distributed.run_on_main(_copy_result, folder, label, fits[label][names[-1]])
+            is_last = len(fits) == len(self._plan)
+            if not is_last and distributed.broadcast_from_main(suffices, folder, cli, label):
+                break
+        distributed.run_on_main(_mark_finished, folder, self._plan, fits)
         return cli
 
     def _load(
         self, name: str, label: str, root: Path, start: Path | None
     ) -> tuple[PhaseCLI, Path | None]:
         """Load a row. Also return the file of sensitivities, if they have chosen its bits."""
-        bits, takes_bits = BASE_BITS if label == AUTO else label, self._loader.takes_bits(name)
+        bits, takes_bits = (
+            BASE_BITS if label == AUTO else bits_of(label),
+            self._loader.takes_bits(name),
+        )
         options: dict[str, object] = {"model.qconfig.bits": bits} if takes_bits else {}
-        cli = self._loader.load(name, root, start, options)
+        cli = self._loader.load(name, root, start, options, label)
         if is_fast_dev_run(cli.trainer) or not cli.trainer.limit_val_batches:
             raise PTQ4VMError(
                 "quantize needs the model and the scores of each fit. Leave out "
@@ -112,8 +121,10 @@ class RecipeFits:
             raise PTQ4VMError(
                 f"The row {name} has {cli.model.model_bits}, but the run has {label}."
             )
-        if self._export and takes_bits and label == next(iter(self._plan)):
-            _require_exportable(cli, self._size)
+        if self.release is not None and takes_bits and label == next(iter(self._plan)):
+            if not self.release.targets and (target := cli.model.hparams.get("target")):
+                self.release = replace(self.release, targets=(target,))
+            _require_exportable(cli, self.release, [*self._plan])
         start_ranks(cli)
         if runs_command_in_each_rank(cli.trainer):
             cli.trainer.strategy.setup_environment()  # so that rank 0 can decide for all
@@ -123,13 +134,19 @@ class RecipeFits:
         if label != AUTO or not takes_bits:
             return cli, None
         options["model.qconfig.layer_bits"], sensitivity = choose_layer_bits(cli)
-        return self._loader.load(name, root, start, options), sensitivity
+        return self._loader.load(name, root, start, options, label), sensitivity
 
 
-def _require_exportable(cli: PhaseCLI, size: tuple[int, int] | None) -> None:
-    target = cli.model.hparams.get("target")
-    require_target_runtime(target, size)
-    check_exportable(cli.model.teacher, ExportOptions(target))
+def _require_exportable(cli: PhaseCLI, release: Release, labels: Sequence[str]) -> None:
+    narrow = [label for label in labels if label == AUTO or parse_bits(bits_of(label))[1] < 8]
+    for target in release.targets or (None,):
+        if narrow and target is not None and not TARGETS[target].reads_onnx:
+            raise PTQ4VMError(
+                f"{TARGETS[target].title} needs activations of 8 bits, which {narrow[0]} lacks. "
+                "Choose bits such as W8A8 or W4A8."
+            )
+        require_target_runtime(target, release.size)
+        check_exportable(cli.model.teacher, ExportOptions(target))
 
 
 def _on_main_or_taken(work: Callable[..., Any], *arguments: Any) -> Any:
@@ -196,8 +213,11 @@ def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path) -> Path:
 
 def _find_earlier(cli: PhaseCLI, place: Path, folder: Path) -> tuple[Path | None, Path | None]:
     """Return the model of the row's finished fit, or else the checkpoint of its stopped fit."""
-    records = list_fits(folder / place)
+    records, has_result = list_fits(folder / place), _has_result(folder, place)
     if not records:
+        if has_result:  # a new fit would replace the only copy of its model
+            problem = f"{folder} has a finished run, but its row {place.as_posix()} is gone"
+            raise FolderTaken(f"{problem}. Choose another --output.")
         return None, None
     identity = identify_fit(cli)
     same = [fit for fit, record in records.items() if identify(record) == identity]
@@ -209,28 +229,45 @@ def _find_earlier(cli: PhaseCLI, place: Path, folder: Path) -> tuple[Path | None
     model, record = same[0] / cli.model.output_name, records[same[0]]
     if can_skip(record) and model.is_file():
         return model, None
-    if (folder / FITS).is_file() and read_index(folder).fits:
+    if has_result:
         reason = "your classes may have changed" if model.is_file() else f"{model} is gone"
         raise FolderTaken(f"{folder} has a finished run, but {reason}. Choose another --output.")
     checkpoints = [] if record.get("finished") else list_saved(folder / place, "last", "hpc")
     return None, next((path for path in checkpoints if path.parents[1] in same), None)
 
 
-def _write_result(
-    folder: Path, plan: dict[str, list[str]], models: dict[tuple[str, str], Path]
-) -> None:
-    """Copy the last row's model for each of the bits, and mark the run as finished."""
-    was_finished = bool(read_index(folder).fits)
-    for label, names in plan.items():
-        result = folder / label.lower() / FINAL_CHECKPOINT
-        if not was_finished or not result.is_file():
-            _copy(models[label, names[-1]], result)
-    if was_finished:
+def _has_result(folder: Path, place: Path) -> bool:
+    """Return whether a finished run still has a model that was made by or from this row."""
+    finished = read_index(folder).fits if (folder / FITS).is_file() else {}
+    for label, fits in finished.items():
+        has_row = any(Path(fit).is_relative_to(place) for fit in fits.values())
+        if has_row and (folder / label.lower() / FINAL_CHECKPOINT).is_file():
+            return True
+    return False
+
+
+def _copy_result(folder: Path, label: str, model: Path) -> None:
+    """Make the last row's model the result of these bits."""
+    result = folder / label.lower() / FINAL_CHECKPOINT
+    if result.is_file() and sha256_of(result) == sha256_of(model):
         return
-    fits: dict[str, dict[str, str]] = {label: {} for label in plan}
-    for (label, name), model in models.items():
-        fits[label][name] = model.parent.resolve().relative_to(folder.resolve()).as_posix()
-    write_index(folder, RunIndex(plan, fits))
+    if result.is_file() and label in read_index(folder).fits:
+        raise PTQ4VMError(
+            f"{result} is not the model of its fit in {model.parent}. Move it away, and repeat the "
+            "command."
+        )
+    _copy(model, result)
+
+
+def _mark_finished(
+    folder: Path, plan: dict[str, list[str]], models: dict[str, dict[str, Path]]
+) -> None:
+    fits: dict[str, dict[str, str]] = {label: {} for label in models}
+    for label, by_row in models.items():
+        for name, model in by_row.items():
+            fits[label][name] = model.parent.resolve().relative_to(folder.resolve()).as_posix()
+    if list(fits.items()) != list(read_index(folder).fits.items()):
+        write_index(folder, RunIndex(plan, fits))
 
 
 def _copy(source: Path, target: Path) -> None:

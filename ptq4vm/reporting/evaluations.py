@@ -12,9 +12,10 @@ from ptq4vm.utils.files import read_json
 
 
 def read_evaluations(path: Path) -> list[RunFolder]:
-    """Return the scores in a file of ``evaluate --json``: one result for each data set.
+    """Return the scores in a file of ``evaluate --json``: one result for each data set or file.
 
-    The results are named after the file. Models whose fits differ only in their seed get equal
+    The results are named after the JSON file, or after each of several exported files.
+    Models whose fits differ only in their seed get equal
     settings, and are averaged.
 
     Raises:
@@ -27,17 +28,20 @@ def read_evaluations(path: Path) -> list[RunFolder]:
     rows = read_rows(path)
     if "conditions" not in meta:
         return [_as_run(path, row, meta) for row in rows]
+    if "suite" not in meta:  # several files
+        return [_as_run(path, row, meta | meta["conditions"][row.name], row.name) for row in rows]
     totals = [row for row in rows if "/" not in row.name]
     return [_as_run(path, row, meta | meta["conditions"][row.name]) for row in totals or rows]
 
 
-def _as_run(path: Path, row: ResultRow, meta: Mapping[str, Any]) -> RunFolder:
+def _as_run(path: Path, row: ResultRow, meta: Mapping[str, Any], file: str = "") -> RunFolder:
+    title = file or path.stem
     origin = meta.get("origin") or {}
     plan = row.bits.partition(" ")[0]
-    model, runtime = origin.get("experiment") or str(path.resolve()), meta.get("runtime")
+    model, runtime = origin.get("experiment") or f"{path.resolve()}{file}", meta.get("runtime")
     settings = {
         "bits": [plan],
-        "rows": {"fit": {"title": path.stem}},
+        "rows": {"fit": {"title": title}},
         "data": {"root": None, "seed": origin.get("seed")},
         # Results that differ in `content` aren't averaged, but it gets no columns in the table.
         "content": {"model": model, "runtime": runtime, "ratio": meta.get("downsample_ratio")},
@@ -45,6 +49,6 @@ def _as_run(path: Path, row: ResultRow, meta: Mapping[str, Any]) -> RunFolder:
     }
     clips = meta.get("scored_clips") or meta.get("content", {}).get("evaluation")
     coverage = read_coverage(meta, path)
-    row = row._replace(name=path.stem, method="fit", plan=plan, noise_ratio=meta.get("noise_ratio"))
+    row = row._replace(name=title, method="fit", plan=plan, noise_ratio=meta.get("noise_ratio"))
     record = {"scored_clips": clips}
     return RunFolder(path.with_suffix(""), settings, record, (row,), coverage=coverage)

@@ -29,9 +29,9 @@ from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_losses, read_timings, row_files, values_by_frame
 from ptq4vm.reporting.run_folder import SHEET, RunFolder
-from ptq4vm.reporting.summary import next_command, summarise_run
+from ptq4vm.reporting.summary import next_command, summarise_run, table_rows
 from ptq4vm.reporting.tables import format_number, ratio, speed_cells, table_cells
-from ptq4vm.reporting.verdict import read_verdict
+from ptq4vm.reporting.verdict import clip_cells, verdict_cells
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import CAMERA_NOISE
 from ptq4vm.utils.files import atomic_write
@@ -118,7 +118,8 @@ def write_page(
     )
     rows = row_files(run)
     several = len(run.bits) > 1
-    headings, body = table_cells(run.rows, run.noise)
+    headings, body = table_cells(table_rows(run), run.noise)
+    verdicts = run.all_verdicts()
     bold_rows = (run.rows[0], *run.final.values())
     curve_legend, curve_charts = curves(rows, several)
     losses = [fit for fit in map(read_losses, rows[1:]) if fit is not None]
@@ -139,7 +140,8 @@ def write_page(
         clips=shorten([_pictures(clip) for clip in clips]),
         videos=[_encode_video(clip) for clip in clips],
         sheet=_encode_file(run.fit_of(run.rows[-1]).folder / SHEET),
-        verdicts={bits: read_verdict(run.folder / bits.lower()) for bits in run.bits},
+        files=verdict_cells(verdicts) if verdicts else None,
+        clips_of_files={verdict.file: clip_cells(verdict) for verdict in verdicts},
         video_rate=_VIDEO_RATE,
         problem=problem,
         error_max=_ERROR_MAX,

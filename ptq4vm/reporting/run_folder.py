@@ -35,6 +35,7 @@ from ptq4vm.reporting.camera_noise import noise_ratio, worst_first
 from ptq4vm.reporting.cells import escape_csv, unescape_csv
 from ptq4vm.reporting.coverage import SCORED, read_coverage
 from ptq4vm.reporting.results import START, ResultRow, Scores, read_rows, read_scores
+from ptq4vm.reporting.verdict import Verdict, read_verdicts
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.digests import digest_file
@@ -220,6 +221,11 @@ class RunFolder:
         return list(self.settings["bits"])
 
     @property
+    def has_several_bits(self) -> bool:
+        """Whether the run was asked for several bits, even if the first have passed its limit."""
+        return len(self.record.get("planned_bits", self.bits)) > 1
+
+    @property
     def target(self) -> str | None:
         """Runtime that the model was calibrated for; None without one, or if it isn't recorded."""
         return self.record.get("target") or self.settings.get("target")
@@ -261,6 +267,30 @@ class RunFolder:
             return self.folder / bits.lower() / FINAL_CHECKPOINT
         usual = self.folder / (SLIM_CHECKPOINT if bits == "W32A32" else FINAL_CHECKPOINT)
         return usual if usual.is_file() else Path(self.record.get("model", usual))
+
+    def files_folder(self, bits: str) -> Path:
+        """Return the folder with the exported files of these bits, and the verdicts on them."""
+        return self.folder if self.is_fit else self.folder / bits.lower()
+
+    def verdicts(self, bits: str) -> list[Verdict]:
+        """Return the verdicts on the exported files of the final model with these bits."""
+        return read_verdicts(self.files_folder(bits))
+
+    @property
+    def smallest_passing(self) -> str | None:
+        """The first bits whose files all pass their limit; None without a limit, or if none do."""
+        for bits in self.bits:
+            if {each.passed for each in self.verdicts(bits)} - {None} == {True}:
+                return bits
+        return None
+
+    def all_verdicts(self) -> list[Verdict]:
+        """Return the verdicts on all exported files, named relative to the folder."""
+        verdicts = []
+        for bits in self.bits:
+            prefix = "" if self.is_fit else f"{bits.lower()}/"
+            verdicts += [replace(each, file=prefix + each.file) for each in self.verdicts(bits)]
+        return verdicts
 
     def fit_of(self, row: ResultRow) -> RunFolder:
         """Return the folder that has the scores and the record of a row."""

@@ -3,7 +3,7 @@
 * ``fits.json``: the index, a :class:`RunIndex`
 * ``BITS/ROW/``: the fits of a row, as ``ptq4vm fit`` writes them
 * ``BITS/quantized.safetensors``: a copy of the last row's model
-* ``BITS/model.onnx``, ``BITS/verdict.json``, ``speed.json``: its export, scores and speed
+* ``BITS/model.onnx``, ``BITS/verdict.json``, ``speed.json``: its exports, scores and speed
 """
 
 from dataclasses import asdict, dataclass, field
@@ -23,7 +23,10 @@ class RunIndex:
     rows: dict[str, list[str]]
     """Names of the rows, by bits."""
     fits: dict[str, dict[str, str]] = field(default_factory=dict)
-    """Folder of each row's fit, by bits and name; empty until all have finished."""
+    """Folder of each row's fit, by bits and name; empty until all have finished.
+
+    Bits that a limit has made unnecessary are missing.
+    """
     exported: dict[str, str] = field(default_factory=dict)
     """Exported model by bits; empty until the export has succeeded."""
     size: tuple[int, int] | None = None
@@ -74,7 +77,7 @@ def read_finished_run(folder: Path) -> RunFolder:
         "bits": list(index.fits),
         "rows": {row.method: {"title": row.name} for row in rows},
     }
-    record = {**last.record, "exported": index.exported}
+    record = {**last.record, "exported": index.exported, "planned_bits": [*index.rows]}
     if index.exported:
         record["size"] = index.size
     else:

@@ -1,9 +1,13 @@
 """Summary of a run in three figures: speed, file size and difference to the float model."""
 
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.matting.description import is_exported, read_description
+from ptq4vm.matting.runtimes import RUNTIMES
+from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.reporting.advice import (
     better_start,
     checkpoint_of,
@@ -11,13 +15,14 @@ from ptq4vm.reporting.advice import (
     matte_command,
     network_option,
 )
-from ptq4vm.reporting.camera_noise import fog_without_people, mean_ratio, worst_first
+from ptq4vm.reporting.camera_noise import fog_without_people, worst_first
 from ptq4vm.reporting.clip_change import SETS, ClipChange
 from ptq4vm.reporting.results import ResultRow
-from ptq4vm.reporting.row_files import read_latencies, values_by_frame
+from ptq4vm.reporting.row_files import read_latencies, timing_of, values_by_frame
 from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
 from ptq4vm.reporting.tables import format_number, ratio
-from ptq4vm.reporting.verdict import describe_verdict, read_verdict
+from ptq4vm.reporting.verdict import VERDICT, Timing, Verdict, verdict_lines
+from ptq4vm.settings.qconfig import parse_bits, stored_weight_bits
 from ptq4vm.video.listing import is_video
 
 if TYPE_CHECKING:  # run folders are read without torch
@@ -36,24 +41,54 @@ class Fact(NamedTuple):
 
 
 def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
-    """Describe the final model of a finished run for each of its bits."""
+    """Describe the final model of a finished run for each of its bits, by its first file."""
     speeds = read_latencies(run)
-    float_model = speeds.get("w32a32")
+    on_gpu = next((speed for speed in speeds if Path(speed.model).parent.name == GPU), None)
     summary = {}
     for bits, row in run.final.items():
-        quantized = speeds.get(bits.lower())
+        verdicts = run.verdicts(bits)
+        file = _first_file(run, row, verdicts, speeds)
         summary[bits] = [
+            _difference(run, row, file),
+            *_limit(verdicts),
             *_mixed_bits(row),
-            _speed(run, quantized, float_model),
-            *_no_faster(run, quantized, float_model),
-            *_speed_on_gpu(quantized, speeds.get(GPU)),
-            _file_size(run, row, quantized, float_model),
-            _difference(run, row),
-            *_fog(run, row),
+            _speed(run, file.timing),
+            *_no_faster(run, file),
+            *_speed_on_gpu(file.timing, on_gpu),
+            _file_size(run, row, file),
+            *_fog(run, row, file),
             *_changes(run.fit_of(row)),
             *_no_gain(run.fit_of(row), row),
         ]
     return summary
+
+
+def _first_file(
+    run: RunFolder, row: ResultRow, verdicts: Sequence[Verdict], speeds: Sequence[Speed]
+) -> Verdict:
+    """Return the verdict that the summary leads with; one without clips if there is none."""
+    file = verdicts[0] if verdicts else Verdict(MODEL_FILE, [])
+    is_outdated = not verdicts and (run.files_folder(row.plan) / VERDICT).is_file()
+    if file.sha256 or is_outdated:
+        return file
+    # Up to 0.11, times and sizes are only in speed.json.
+    timed = {Path(speed.model).parent.name: speed for speed in speeds}
+    if not {row.plan.lower(), "w32a32"} <= timed.keys():
+        return file
+    own, twin = timed[row.plan.lower()], timed["w32a32"]
+    timing = timing_of(speeds, Path(own.model), Path(twin.model), run.record.get("size"))
+    return replace(file, file=Path(own.model).name, size_mb=own.size_mb, timing=timing)
+
+
+def _limit(verdicts: Sequence[Verdict]) -> list[Fact]:
+    limited = [verdict for verdict in verdicts if verdict.passed is not None]
+    if not limited:
+        return []
+    failed = ", ".join(verdict.file for verdict in limited if not verdict.passed)
+    limit = f"{limited[0].max_difference:g} times camera noise"
+    return [
+        Fact("limit", "fail", f"{failed} above {limit}") if failed else Fact("limit", "pass", limit)
+    ]
 
 
 def _mixed_bits(row: ResultRow) -> list[Fact]:
@@ -61,31 +96,30 @@ def _mixed_bits(row: ResultRow) -> list[Fact]:
     return [Fact("bits", figure, detail)] if "mixed" in figure else []
 
 
-def _speed(run: RunFolder, quantized: Speed | None, float_model: Speed | None) -> Fact:
-    if quantized is None or float_model is None:
+def _speed(run: RunFolder, timing: Timing | None) -> Fact:
+    if timing is None:
         return Fact("speed", "not measured", _why_not_measured(run))
-    faster = float_model.median_ms / quantized.median_ms
-    height, width = run.record.get("size", ("?", "?"))
-    times = f"{quantized.median_ms:.0f} ms per frame, float {float_model.median_ms:.0f} ms"
-    times += f" in {float_model.precision}"
+    size = "" if timing.size is None else f"{timing.size[0]}x{timing.size[1]} "
+    times = f"{timing.ms:.0f} ms per frame, float {timing.float_ms:.0f} ms"
     return Fact(
         "speed",
-        f"{faster:.2f} times as fast as float",
-        f"{times}; {height}x{width} in {quantized.runtime} on this CPU",
+        f"{timing.float_ms / timing.ms:.2f} times as fast as float",
+        f"{times} in {timing.float_precision}; {size}in {timing.runtime} on this CPU",
     )
 
 
-def _no_faster(run: RunFolder, quantized: Speed | None, float_model: Speed | None) -> list[Fact]:
+def _no_faster(run: RunFolder, file: Verdict) -> list[Fact]:
     """Name the float export if quantization gains no speed, and say what it still saves."""
-    if quantized is None or float_model is None:
+    timing = file.timing
+    if timing is None or timing.float_ms >= _CLEARLY_FASTER * timing.ms:
         return []
-    if float_model.median_ms >= _CLEARLY_FASTER * quantized.median_ms:
-        return []
-    path = run.folder / "w32a32" / Path(float_model.model).name
-    saved = float_model.size_mb - quantized.size_mb
+    twin = (
+        "a float export" if run.is_fit else f"the float export {run.folder / 'w32a32' / file.file}"
+    )
+    saved = timing.float_mb - (file.size_mb or 0.0)
     saving = f"still saves {format_number(saved)} MB of" if saved > 0 else "saves no"
-    place = " at OpenVINO's default precision" if float_model.precision == "bfloat16" else ""
-    detail = f"for speed, use the float export {path}{place}; quantization {saving} file size"
+    place = " at OpenVINO's default precision" if timing.float_precision == "bfloat16" else ""
+    detail = f"for speed, use {twin}{place}; quantization {saving} file size"
     return [Fact("advice", "the quantized model is no faster than float on this CPU", detail)]
 
 
@@ -95,44 +129,48 @@ def _why_not_measured(run: RunFolder) -> str:
         return str(run.record["not_exported"])
     if "exported" not in run.record:
         return "there is no exported model"
-    if target == "executorch":
-        return "ExecuTorch needs a program for one frame size: add --size"
+    if target is None or target in RUNTIMES:
+        return "rerun the command to export and time the model"
     return f"ptq4vm runs no models in {target}"
 
 
-def _speed_on_gpu(quantized: Speed | None, float_model: Speed | None) -> list[Fact]:
+def _speed_on_gpu(timing: Timing | None, float_model: Speed | None) -> list[Fact]:
     """Say whether the float model is faster on the GPU; nothing if that wasn't measured."""
-    if quantized is None or float_model is None:
+    if timing is None or float_model is None:
         return []
     times = f"{float_model.median_ms:.0f} ms per frame, {float_model.runtime}"
-    if float_model.median_ms < quantized.median_ms:
+    if float_model.median_ms < timing.ms:
         return [Fact("GPU", "the float model is faster there", f"{times}; matte without --model")]
     return [Fact("GPU", "the quantized model is faster on the CPU", f"float {times}")]
 
 
-def _file_size(
-    run: RunFolder, row: ResultRow, quantized: Speed | None, float_model: Speed | None
-) -> Fact:
+def _file_size(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
     """Describe the size of the exported model, or of the checkpoint if there is none."""
-    if quantized is None or float_model is None:
-        size = row.cost.size_mb
+    name, size, float_size = file.file, file.size_mb, file.timing.float_mb if file.timing else None
+    if size is None:
+        name, size = run.checkpoint(row.plan).name, row.cost.size_mb
         float_size = run.rows[0].cost.size_mb
-    else:
-        size = quantized.size_mb
-        float_size = float_model.size_mb
-    smaller = ratio(float_size, size)
-    detail = "" if smaller is None else f"{smaller:.1f} times smaller than float"
-    return Fact("file size", f"{format_number(size)} MB", detail)
+    details = [name]
+    if (smaller := ratio(float_size, size)) is not None:
+        is_smaller = smaller > 1.05
+        details.append(
+            f"{smaller:.1f} times smaller than float" if is_smaller else "no smaller than float"
+        )
+    bits = row.bits.partition(" ")[0]
+    stored = stored_weight_bits(bits) if Path(name).suffix not in (".tflite", ".pte") else 8
+    if stored > parse_bits(bits)[0]:
+        details.append(f"as large as with {stored}-bit weights")
+    return Fact("file size", f"{format_number(size)} MB", "; ".join(details))
 
 
-def _difference(run: RunFolder, row: ResultRow) -> Fact:
+def _difference(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
     """Compare the exported model with camera noise; without one, the checkpoint."""
-    clips = [clip for clip in read_verdict(run.folder / row.plan.lower()) if clip.fog is None]
-    times = mean_ratio(clip.difference for clip in clips)
+    clips = [clip for clip in file.clips if clip.fog is None]
+    times = file.difference
     mad = row.fidelity and row.fidelity.mad
     if times is not None:
         frames = sum(clip.frames for clip in clips)
-        scored = f"exported model, {_count(frames, len(clips))}"
+        scored = f"{file.file if file.sha256 else 'exported model'}, {_count(frames, len(clips))}"
     else:
         times = row.noise_ratio
         if row.held_out is not None and _judged_by(run, row) == HELD_OUT_FRAMES:
@@ -146,13 +184,10 @@ def _difference(run: RunFolder, row: ResultRow) -> Fact:
     if times is None:
         figure = "not measured" if mad is None else f"{format_number(mad / 10)} % of alpha"
         return Fact("difference", figure, scored)
-    of_worst = ""
     if ratios:
         name, worst = next(iter(ratios.items()))
-        of_worst = f", {format_number(worst)} on the worst clip, {name.rpartition('/')[2]}"
-    compared = "less than" if times < 1 else "more than"
-    detail = f"{format_number(times)} times its effect on alpha{of_worst}; {scored}"
-    return Fact("difference", f"{compared} camera noise", detail)
+        scored = f"{format_number(worst)} on the worst clip, {name.rpartition('/')[2]}; {scored}"
+    return Fact("difference", f"{format_number(times)} times camera noise", scored)
 
 
 def _judged_by(run: RunFolder, row: ResultRow) -> str:
@@ -162,20 +197,18 @@ def _judged_by(run: RunFolder, row: ResultRow) -> str:
 
 def rank_clips(run: RunFolder, row: ResultRow) -> dict[str, float]:
     """Return the difference of a final model in times camera noise by clip, the worst first."""
-    verdict = read_verdict(run.folder / row.plan.lower())
-    if verdict:
-        verdict.sort(key=lambda clip: -(clip.difference or 0.0))
-        return {clip.name: clip.difference or 0.0 for clip in verdict}
+    if verdicts := run.verdicts(row.plan):
+        clips = sorted(verdicts[0].clips, key=lambda clip: -(clip.difference or 0.0))
+        return {clip.name: clip.difference or 0.0 for clip in clips}
     suffix = _judged_by(run, row)
     errors = values_by_frame(run.row_path(row), suffix)
     return worst_first(errors, values_by_frame(run.noise_path(row), suffix))
 
 
-def _fog(run: RunFolder, row: ResultRow) -> list[Fact]:
+def _fog(run: RunFolder, row: ResultRow, file: Verdict) -> list[Fact]:
     """Say how much alpha the model has in clips without people; nothing without such clips."""
-    clips = read_verdict(run.folder / row.plan.lower())
-    fog = {clip.name: clip.fog for clip in clips if clip.fog is not None}
-    if not clips:
+    fog = {clip.name: clip.fog for clip in file.clips if clip.fog is not None}
+    if not file.clips:
         fog = fog_without_people(
             values_by_frame(run.row_path(row)), values_by_frame(run.noise_path(row))
         )
@@ -235,32 +268,45 @@ def _count(frames: int, clips: int) -> str:
     return f"1 frame {of_clips}" if frames == 1 else f"{frames} frames {of_clips}"
 
 
+def table_rows(run: RunFolder) -> list[ResultRow]:
+    """Return the rows of a run's table. With exported files, sizes are in the table of those."""
+    if not any(verdict.size_mb for verdict in run.all_verdicts()):
+        return list(run.rows)
+    return [row._replace(cost=row.cost._replace(size_mb=None)) for row in run.rows]
+
+
 def summary_lines(run: RunFolder) -> list[str]:
     """Return the summary of a finished run for the terminal, with the next command to type."""
     lines = []
     for bits, facts in summarise_run(run).items():
-        if len(run.bits) > 1:
+        if run.has_several_bits:
             lines.append(f"model       {run.folder / bits.lower()}")
         for fact in facts:
             detail = f" ({fact.detail})" if fact.detail else ""
             lines.append(f"{fact.name:11} {fact.figure}{detail}")
+    verdicts = run.all_verdicts()
+    if len(verdicts) > 1:
+        lines += ["", *verdict_lines(verdicts), ""]
     lines += [f"scored      {coverage}" for coverage in run.coverage.values()]
-    if verdict := read_verdict(run.folder / run.bits[0].lower()):
-        lines.append(f"            the exported model on {describe_verdict(verdict)}")
+    for coverage in dict.fromkeys(verdict.coverage for verdict in verdicts):
+        lines.append(f"            exported files on {coverage}")
+    if run.has_several_bits and run.smallest_passing is not None:
+        lines.append(f"smallest    {run.folder / run.smallest_passing.lower()} passes the limit")
     lines.append(f"report      {run.folder / 'report.html'}")
     lines.append(f"next        {next_command(run)}")
     return lines
 
 
 def next_command(run: RunFolder) -> str:
-    """Return the command that mattes one of the run's clips with its first model."""
-    model = run.folder if len(run.bits) == 1 else run.folder / run.bits[0].lower()
-    row = run.final.get(run.bits[0])
+    """Return the command that mattes one of the run's clips with the first model that passes."""
+    bits = run.smallest_passing or run.bits[0]
+    model = run.folder / bits.lower() if run.has_several_bits else run.folder
+    row = run.final.get(bits)
     if row is not None and (start := better_start(run, row)) is not None:
         model = Path(str(checkpoint_of(run, start)))
     if run.is_fit:
         model = fit_model(run)
-    path = run.folder / run.record.get("exported", {}).get(run.bits[0], "")
+    path = run.folder / run.record.get("exported", {}).get(bits, "")
     mask = read_description(path).get("mask") if is_exported(path) else run.record.get("mask")
     return matte_command(_example_clip(run), model, mask, network_option(run))
 

@@ -313,3 +313,13 @@ def canonical_bits(bits: str) -> str:
     """
     weight_bits, activation_bits = parse_bits(bits)
     return f"W{weight_bits}A{activation_bits}"
+
+
+def stored_weight_bits(bits: str) -> int:
+    """Return the bits in which an ONNX file stores weights: it has no widths but 4 and 8."""
+    return 4 if parse_bits(bits)[0] <= 4 else 8
+
+
+def bits_of(label: str) -> str:
+    """Return the bits of a recipe's label: ``W4A8_mixed`` -> ``W4A8``."""
+    return label.partition("_")[0]

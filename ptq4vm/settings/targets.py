@@ -31,8 +31,6 @@ class Target:
     """Options of :class:`ExportOptions` that this target doesn't support."""
     suffix: str = ".onnx"
     """File extension of exported models."""
-    always_exported: bool = False
-    """True if ``quantize`` exports a fixed-size model even if no size is given."""
 
     @property
     def name(self) -> str:
@@ -85,13 +83,7 @@ TARGETS: Mapping[str, Target] = {
         "TensorRT", channel_grids=False, zero_points=False, refused=REFUSED["tensorrt"]
     ),
     # XNNPACK, like ONNX Runtime, multiplies integers only between quantized tensors.
-    "litert": Target(
-        "LiteRT",
-        output_grids=True,
-        refused=REFUSED["litert"],
-        suffix=".tflite",
-        always_exported=True,
-    ),
+    "litert": Target("LiteRT", output_grids=True, refused=REFUSED["litert"], suffix=".tflite"),
     "executorch": Target(
         "ExecuTorch", output_grids=True, refused=REFUSED["executorch"], suffix=".pte"
     ),

@@ -7,8 +7,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any
 
 from torch import Tensor, distributed
@@ -29,17 +30,23 @@ _GRACE = 5.0
 _joint = 0
 """Number of active runs, fits and tests that need all ranks to stay alive ("joint work")."""
 
+_is_alone = ContextVar("is_alone", default=False)
+
 _known: list[str] = []
 """Names of all processes of this run by rank, from :func:`ptq4vm.utils.processes.this_process`."""
 
 
 def world_size() -> int:
-    """Return the number of processes."""
-    return (
-        distributed.get_world_size()
-        if distributed.is_available() and distributed.is_initialized()
-        else 1
-    )
+    """Return the number of processes that work together."""
+    has_group = distributed.is_available() and distributed.is_initialized()
+    return distributed.get_world_size() if has_group and not _is_alone.get() else 1
+
+
+@contextmanager
+def alone() -> Iterator[None]:
+    """Let rank 0 do all of a job that ranks would otherwise share, while the others wait."""
+    with _is_alone.set(True):
+        yield
 
 
 def rank() -> int:

@@ -12,12 +12,14 @@ def _make_parser() -> ArgumentParser:
     parser = ArgumentParser(
         prog="ptq4vm evaluate",
         description="Score mattes against ground truth, or on videos without it against the float "
-        "model.",
+        "model. Exported files are also judged at the clips' own size, each in its runtime.",
     )
     parser.add_argument(
-        "model",
-        help="name, run folder, checkpoint, weights file or exported model; or a folder of mattes, "
-        "laid out as --alpha writes them",
+        "models",
+        nargs="+",
+        metavar="model",
+        help="one or more exported files; or a name, run folder, checkpoint or weights file; or a "
+        "folder of mattes, laid out as --alpha writes them",
     )
     parser.add_argument(
         "--data",
@@ -25,6 +27,13 @@ def _make_parser() -> ArgumentParser:
         required=True,
         help="folder <set>/<clip>/{com,pha,fgr}/<frame>, a folder of videos, or one video; of "
         "the data folder of a fit, the test set or the held-out clips are scored",
+    )
+    parser.add_argument(
+        "--max_difference",
+        type=float | None,
+        default=None,
+        help="limit on each exported file's difference to float, in multiples of camera noise; the "
+        "exit status is 3 if a file fails",
     )
     parser.add_argument(
         "--suite",

@@ -1,10 +1,13 @@
 """Execution of `ptq4vm evaluate`."""
 
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
+from statistics import fmean
+from typing import Any, NamedTuple, cast
 
 from jsonargparse import Namespace
 
@@ -14,16 +17,17 @@ from ptq4vm.data.coverage import describe_clips
 from ptq4vm.data.inputs import scored_part
 from ptq4vm.data.sources.image_folders import advise_on_cutouts, find_suite
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
-from ptq4vm.errors import PTQ4VMError
+from ptq4vm.errors import OutputError, PTQ4VMError
 from ptq4vm.graph import load_model, network_facts
-from ptq4vm.graph.float_model import find_weights
+from ptq4vm.graph.checkpoint import is_quantized_checkpoint, read_header
+from ptq4vm.graph.float_model import FLOAT_MODEL, find_weights
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import open_model
 from ptq4vm.matting.model import ExportedModel
 from ptq4vm.model_files import find_fitted, original_model
 from ptq4vm.models import float_network, weights_checksum
-from ptq4vm.models.base import MattingModel, at_scoring_ratio, scoring_ratio
+from ptq4vm.models.base import MattingModel, at_scoring_ratio, on_cpu, scoring_ratio
 from ptq4vm.parsing.devices import print_device, trainer_device
 from ptq4vm.parsing.options import console
 from ptq4vm.phases import MattingModule
@@ -31,23 +35,23 @@ from ptq4vm.phases.callbacks import AlphaWriter
 from ptq4vm.phases.fitting.saved_mattes import require_matte_folders
 from ptq4vm.phases.recording.score_cache import mean_scores
 from ptq4vm.pipeline.evaluation import cache_noise, score_frames
+from ptq4vm.pipeline.scoring.judge import judge
 from ptq4vm.pipeline.scoring.stored_mattes import StoredMattes, holds_mattes
 from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
 from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio
 from ptq4vm.reporting.coverage import SCORED, coverage_values
 from ptq4vm.reporting.repetitions import without_seed
-from ptq4vm.reporting.results import Scores, read_scores, row_values
+from ptq4vm.reporting.results import Fidelity, Scores, read_scores, row_values
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import (
-    SETTINGS,
     RunFolder,
     describe_start,
     now,
     read_calibration_files,
     read_run,
-    read_run_settings,
     values_by_frame,
 )
+from ptq4vm.reporting.verdict import Verdict, require_limit, require_passed, verdict_lines
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash
@@ -69,18 +73,15 @@ class _Scored(NamedTuple):
 
 
 def run_job(config: Namespace) -> None:
-    """Score a model or its mattes on an image folder dataset, on videos, or on a suite."""
-    places: dict[str, Path] = {str(config.model): Path(config.data)}
-    missing: list[str] = []
+    """Score models or mattes on an image folder dataset, on videos, or on a suite."""
+    _check_options(config)
+    places, missing = {name: Path(config.data) for name in config.models}, list[str]()
     if config.suite is not None:
         places, missing = find_suite(Path(config.data), config.suite)
-    if config.json is not None:
-        model = Path(config.model)
-        media = chain(media_files(Path(config.data)), media_files(model))
-        require_not_inputs([config.json], chain(media, run_files(model), [config.weights]))
-        require_writable(config.json)
-        check_output(config.json, config.overwrite)
-    method = _Mattes(config) if holds_mattes(Path(config.model)) else _Model(config)
+    methods = {
+        name: _Mattes(name, config) if holds_mattes(Path(name)) else _Model(name, config)
+        for name in config.models
+    }
     opened = {}
     for name, folder in places.items():
         data = open_clips(folder, {"eval_clips": config.clips, "eval_frames": config.frames})
@@ -88,20 +89,90 @@ def run_job(config: Namespace) -> None:
         if config.alpha is not None:
             require_matte_folders(_alpha_folder(config, name), data.evaluation_set)
         opened[name] = data
+
+    models = [method for method in methods.values() if isinstance(method, _Model)]
+    # Skip the float model for a suite, which is slow and is compared with published figures.
+    for model in models if config.suite is None else ():
+        model.load_reference(data.evaluation_set.has_true_alpha)
+    verdicts = _judge([model for model in models if is_exported(model.name)], data, config)
     scored = []
     for name, data in opened.items():
         if config.suite is not None:
             console.print(f"data set    {name}")
-        scored.append(method.score(name, data))
+        method = methods[config.models[0] if config.suite is not None else name]
+        scored.append(method.score(name, data, verdicts.get(name)))
     if config.suite is not None:
         scored += _totals(scored)
-    render_table([scores.row for scores in scored], console, noise=scored[0].noise)
-    for scores in scored:
-        console.print(f"scored      {scores.coverage}", soft_wrap=True)
+
+    if measured := [scores for scores in scored if scores.per_frame]:
+        render_table([scores.row for scores in measured], console, noise=measured[0].noise)
+        _print_coverage(scores.coverage for scores in measured)
     if missing:
         console.print(f"not found   {', '.join(missing)}")
+    judged = list(verdicts.values())
+    if judged:
+        console.print("\n".join(verdict_lines(judged, by_clip=True)), soft_wrap=True)
+        _print_coverage(verdict.coverage for verdict in judged)
     if config.json is not None:
-        _write_json(config, scored, method.describe(), missing)
+        facts = {name: method.describe() for name, method in methods.items()}
+        _write_json(config, scored, facts, judged, missing)
+    require_passed(judged)
+
+
+def _check_options(config: Namespace) -> None:
+    require_limit(config.max_difference)
+    others = [name for name in config.models if not is_exported(name)]
+    if len(set(config.models)) < len(config.models):
+        raise PTQ4VMError(f"Expected each file once, got {config.models}.")
+    for needs_files, what in (
+        (len(config.models) > 1, "Several models"),
+        (config.max_difference is not None, "Models with --max_difference"),
+    ):
+        if needs_files and others:
+            raise PTQ4VMError(
+                f"{what} must be exported files, and {others[0]} is none. Write one with "
+                "`ptq4vm export`, and name that."
+            )
+        if needs_files and config.suite is not None:
+            raise PTQ4VMError(f"{what} can't be scored with --suite. Leave it out.")
+    if len(config.models) > 1 and config.alpha is not None:
+        raise PTQ4VMError("--alpha takes the mattes of one model. Name one file.")
+    if config.json is not None:
+        inputs = [media_files(Path(config.data)), [config.weights]]
+        for model in map(Path, config.models):
+            inputs += [media_files(model), run_files(model)]
+        require_not_inputs([config.json], chain.from_iterable(inputs))
+        require_writable(config.json)
+        check_output(config.json, config.overwrite)
+
+
+def _print_coverage(coverages: Iterable[Coverage]) -> None:
+    for coverage in dict.fromkeys(coverages):
+        console.print(f"scored      {coverage}", soft_wrap=True)
+
+
+def _judge(
+    files: Sequence[_Model], data: VideoMattingDataModule, config: Namespace
+) -> dict[str, Verdict]:
+    """Return the verdict on each exported file whose float model is known, by the file's name."""
+    by_float = defaultdict(list)
+    for file in files:
+        if file.reference is not None:
+            by_float[weights_checksum(file.reference)].append(file)
+    verdicts = {}
+    for group in by_float.values():
+        teacher = on_cpu(cast(MattingModel, group[0].reference))
+        backends = [cast(ExportedModel, file.backend) for file in group]
+        with WorkBar(console=console, transient=True) as bar:
+            data.attach(make_teacher(teacher), progress=bar)
+            if teacher.mask is not None:  # the masks are stored with the float mattes
+                data.add_references(make_teacher(teacher), progress=bar)
+            options = {"ratio": config.downsample_ratio, "threads": config.threads}
+            judged, _ = judge(backends, teacher, data, **options, progress=bar)
+        for file, verdict in zip(group, judged, strict=True):
+            limit = config.max_difference
+            verdicts[file.name] = replace(verdict, file=file.name, max_difference=limit)
+    return {file.name: verdicts[file.name] for file in files if file.name in verdicts}
 
 
 def _alpha_folder(config: Namespace, name: str) -> Path:
@@ -135,21 +206,46 @@ def _totals(parts: list[_Scored]) -> list[_Scored]:
 
 
 def _write_json(
-    config: Namespace, scored: list[_Scored], method: dict[str, Any], missing: list[str]
+    config: Namespace,
+    scored: list[_Scored],
+    facts: dict[str, dict[str, Any]],
+    verdicts: Sequence[Verdict],
+    missing: list[str],
 ) -> None:
-    meta = {"data": config.data, "scoring": config.scoring, **method}
-    meta["start"] = describe_start(now())
+    meta = {"data": config.data, "scoring": config.scoring, "start": describe_start(now())}
+    meta["verdicts"] = [verdict.values() for verdict in verdicts]
     conditions = {}
     for scores in scored:
-        conditions[scores.row.name] = scores.conditions | coverage_values({SCORED: scores.coverage})
-    if config.suite is None:
-        row, noise = scored[0].row, scored[0].noise
-        meta |= conditions[row.name]
-        meta |= {"noise": noise and row_values(noise), "noise_ratio": row.noise_ratio}
-    else:
+        row, noise = scores.row, scores.noise
+        conditions[row.name] = scores.conditions | coverage_values({SCORED: scores.coverage})
+        if config.suite is None:
+            conditions[row.name] |= facts[row.name] | {"noise_ratio": row.noise_ratio}
+            conditions[row.name]["noise"] = noise and row_values(noise)
+    if config.suite is not None:
+        meta |= facts[config.models[0]]
         meta |= {"suite": config.suite, "conditions": conditions, "not_found": missing}
+    else:
+        meta |= {"conditions": conditions} if len(scored) > 1 else conditions[config.models[0]]
     with recorded_write(config.json, config.overwrite) as part:
         write_metrics(part, [scores.row for scores in scored], meta)
+
+
+def _from_verdict(row: ResultRow, verdict: Verdict, data: VideoMattingDataModule) -> _Scored:
+    """Return the scores of a verdict in the form that `compare` reads."""
+    coverage, clips = verdict.coverage, verdict.clips
+    moving = [clip for clip in clips if clip.dtssd is not None]
+    mad = fmean([clip.mad or 0.0 for clip in clips], [clip.frames for clip in clips])
+    changes = [clip.dtssd or 0.0 for clip in moving], [clip.frames - 1 for clip in moving]
+    fidelity = Fidelity(mad, fmean(*changes) if moving else None)
+    content = {"clips": data.unscaled_clips().fingerprint(), "sizes": [x.size for x in clips]}
+    conditions = {
+        "protocol": None,
+        "downsample_ratio": min(coverage.ratios, default=None),
+        "settings": data.settings(),
+        "scored_clips": short_hash(content),
+    }
+    row = row._replace(fidelity=fidelity, noise_ratio=verdict.difference)
+    return _Scored(row, {}, coverage, conditions)
 
 
 def _summarize(
@@ -176,16 +272,16 @@ def _require_true_alpha(data: VideoMattingDataModule, reason: str) -> None:
 class _Mattes:
     """A folder of mattes to score."""
 
-    def __init__(self, config: Namespace) -> None:
-        self.config, self.folder = config, Path(config.model)
-        for name, default in _MODEL_OPTIONS.items():
-            if config[name] != default:
-                raise PTQ4VMError(f"{self.folder} has mattes, not a model. Leave --{name} out.")
+    def __init__(self, name: str, config: Namespace) -> None:
+        self.config, self.folder = config, Path(name)
+        for option, default in _MODEL_OPTIONS.items():
+            if config[option] != default:
+                raise PTQ4VMError(f"{self.folder} has mattes, not a model. Leave --{option} out.")
 
     def describe(self) -> dict[str, Any]:
         return {"weights_checksum": None}
 
-    def score(self, name: str, data: VideoMattingDataModule) -> _Scored:
+    def score(self, name: str, data: VideoMattingDataModule, verdict: Verdict | None) -> _Scored:
         config, clips = self.config, data.evaluation_set
         _require_true_alpha(data, "the mattes ")
         # With --suite, --alpha writes a subfolder for each data set.
@@ -201,10 +297,10 @@ class _Mattes:
 class _Model:
     """A model to score, in the runtime that the options choose."""
 
-    def __init__(self, config: Namespace) -> None:
-        self.config = config
+    def __init__(self, name: str, config: Namespace) -> None:
+        self.name, self.config = name, config
         device = None if config.accelerator == "auto" else str(trainer_device(config.accelerator))
-        model = find_fitted(config.model)  # also if an old fit calls its start better
+        model = find_fitted(name)  # also if an old fit calls its start better
         # Always score a float model in float32, even if `matte` would use float16 on this GPU.
         self.backend = open_model(str(model), config.network, config.runtime, device, "float32")
         self.described = _describe(model, config.network)
@@ -220,6 +316,7 @@ class _Model:
             self.described.downsample_ratio = self.ratio
         self.file = model.resolve()
         self.run = _find_run(self.file)
+        self.reference: MattingModel | None = None
 
     def describe(self) -> dict[str, Any]:
         """Return the facts for a JSON file. By ``origin``, `compare` finds the seeds of a fit."""
@@ -231,13 +328,38 @@ class _Model:
         origin = {"seed": self.run.record.get("seed"), "experiment": experiment}
         return facts | {"origin": origin}
 
-    def score(self, name: str, data: VideoMattingDataModule) -> _Scored:
+    def load_reference(self, has_true_alpha: bool) -> None:
+        """Load the float model. Only scores against true alpha can do without it."""
+        config = self.config
+        try:
+            self.reference = _float_network(self.described, self.run, config)
+        except PTQ4VMError as error:
+            is_asked_for = config.max_difference is not None or config.weights is not None
+            if is_asked_for or not has_true_alpha or isinstance(error, OutputError):
+                raise
+            console.print(f"not compared with the float network: {error}", style="yellow")
+
+    def score(self, name: str, data: VideoMattingDataModule, verdict: Verdict | None) -> _Scored:
+        """Return the scores against true alpha if possible, and else against the float model."""
+        clips = data.evaluation_set
+        size = self.backend.description["size"] if isinstance(self.backend, ExportedModel) else None
+        has_truth = clips.has_true_alpha and (size is None or set(clips.sizes) == {size})
+        if verdict is None or has_truth:
+            return self._test(name, data)
+        if self.config.alpha is not None:
+            self._test(name, data)
+        if clips.has_true_alpha:
+            console.print(f"{name} isn't scored against true alpha, which has another frame size.")
+        return _from_verdict(
+            _row(name, self.described, self.file, *clips.largest_size), verdict, data
+        )
+
+    def _test(self, name: str, data: VideoMattingDataModule) -> _Scored:
         config, described, source = self.config, self.described, data.evaluation_set.source
         if isinstance(described, ExportedNetwork) and isinstance(source, Videos):
             source.kept_size = described.description["size"]
         source.downsample_ratio = self.ratio or source.downsample_ratio
-        # Skip the float model for a suite, which is slow and is compared with published figures.
-        reference = None if config.suite is not None else _float_network(described, config)
+        reference = self.reference
         if reference is None:
             _require_true_alpha(data, "")
         else:
@@ -310,30 +432,37 @@ def _checksum(described: FrameModel) -> str:
     return weights_checksum(described)  # type: ignore[arg-type]
 
 
-def _float_network(network: FrameModel, config: Namespace) -> MattingModel | None:
-    """Return the float network behind a quantized or slim network; None if it is unavailable."""
+def _float_network(
+    network: FrameModel, run: RunFolder | None, config: Namespace
+) -> MattingModel | None:
+    """Return the float network behind a quantized or slim network; None for a float network."""
     if isinstance(network, MattingModel) and network.qconfig is None and not network.relearned:
         return None
-    model = Path(config.model)
-    runs = [folder for folder in (model, *model.parents[:2]) if (folder / SETTINGS).is_file()]
     recorded = getattr(network, "float_model", None)
-    try:
-        weights = config.weights
-        if weights is None and runs and not (recorded and recorded.get("weights")):
-            weights = read_run_settings(runs[0])["weights"]
-            if weights is None and recorded is None:
-                raise PTQ4VMError("its run was given one in memory. Name a file with --weights.")
-        weights = find_weights(network.name, recorded, weights)
-        reference = float_network(network.name, weights, network.downsample_ratio)
-    except PTQ4VMError as error:
-        console.print(f"not compared with the float network: {error}", style="yellow")
-        return None
+    weights = config.weights
+    if weights is None and run is not None and not (recorded and recorded.get("weights")):
+        weights, recorded = run.settings["weights"], _with_path(recorded, run)
+        if weights is None and recorded is None:
+            raise PTQ4VMError("Its run was given one in memory. Name a file with --weights.")
+    weights = find_weights(network.name, recorded, weights)
     require_not_inputs([config.json], [weights])
+    reference = float_network(network.name, weights, network.downsample_ratio)
     return reference.to(trainer_device(config.accelerator))
+
+
+def _with_path(recorded: Any, run: RunFolder) -> Any:
+    """Add the path of the float weights, which exported files lack, from the run's own model."""
+    checkpoint = run.checkpoint(run.bits[0])
+    if recorded is None or not checkpoint.is_file() or not is_quantized_checkpoint(checkpoint):
+        return recorded
+    of_run = read_header(checkpoint).get(FLOAT_MODEL) or {}
+    return of_run if of_run.get("checksum") == recorded.get("checksum") else recorded
 
 
 def _row(name: str, network: FrameModel, file: Path, height: int, width: int) -> ResultRow:
     facts = network_facts(network, height, width)
     placement = facts.placement if facts.runtime == "torch" else facts.runtime
     cost = Cost.of(facts, file if file.is_file() else None)
+    if isinstance(network, ExportedNetwork) and network.description["size"] is None:
+        cost = Cost(cost.size_mb)  # it stores the operations of a size that isn't the scored one
     return ResultRow(name, facts.bits, placement, metrics={}, cost=cost)

@@ -20,6 +20,7 @@ from ptq4vm.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.reporting.advice import matte_command
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import is_run, read_run
+from ptq4vm.reporting.verdict import verdict_lines
 from ptq4vm.settings.export import (
     ANY_SIZE_TARGETS,
     OBS_SIZE,
@@ -237,7 +238,8 @@ def run_web(
 ) -> None:
     """Write a web page that mattes the camera or a video in the browser.
 
-    The page has the quantized model and the float model.
+    The page has the quantized model and the float model. Their difference is measured in ONNX
+    Runtime, on the clip of the check.
 
     Args:
         model: run folder, quantized checkpoint or slim model
@@ -258,6 +260,7 @@ def run_web(
     from ptq4vm.graph.slim_checkpoint import is_slim_checkpoint, load_slim
     from ptq4vm.models import float_network
     from ptq4vm.models.download import are_official
+    from ptq4vm.pipeline.scoring.judge import judge_page
 
     path = find_checkpoint(model)
     quantized = load_slim(path) if is_slim_checkpoint(path) else load_quantized(path)[0]
@@ -272,8 +275,13 @@ def run_web(
     with WorkBar(console=console) as bar:
         is_official = are_official(weights)
         graphs = write_web_page(networks, *frame, out, clip, tolerance, bar, say, is_official)
+        verdict = judge_page(
+            graphs[bits].path, graphs["float"].path, networks["float"], frame, clip
+        )
     for title, graph in graphs.items():
         console.print(f"{title:12}{graph.size_mb:.2f} MB, mean |Δα| {graph.parity.mean:.1e}")
+    say("\n".join(verdict_lines([verdict])))
+    say(f"scored      {verdict.coverage}")
     say(f"page        {out}")
     serve = format_command("python", "-m", "http.server", "--directory", out)
     say(f"try it      {serve}, then open http://localhost:8000")

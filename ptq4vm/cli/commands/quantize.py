@@ -3,6 +3,7 @@
 import argparse
 import re
 import sys
+from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.parsing.options import console, parse_size
@@ -21,7 +22,10 @@ recipe, exports the result, and writes a report. Run the same command to resume 
   --data CLIPS      a video, a folder of videos or of frames, or builtin for a first try
   --recipe NAME     one of those below, or a file of your own; by default {DEFAULT_RECIPE}
   --bits [W8A8]     bits of weights (W) and activations (A), 2 to 8 each; one or more, or auto
-  --target RUNTIME  runtime: openvino (default), onnxruntime, tensorrt, litert, executorch
+  --target [NAME]   one or more of openvino (default), onnxruntime, litert, executorch; or tensorrt
+  --max_difference X
+                    limit on each file's difference to float, in multiples of camera noise; exit
+                    status 3 if it fails. Of several bits, find the smallest that pass
   --size HxW        frame size for which speed is measured; by default 720x1280
   --export false    no exported models, and no speed
   --output DIR      run folder; by default a new one in runs/
@@ -41,6 +45,7 @@ def run_quantize(args: list[str]) -> None:
     parser = argparse.ArgumentParser("ptq4vm quantize", _USAGE, add_help=False, allow_abbrev=False)
     for name in ("data", "bits", "target", "size", "output"):
         parser.add_argument(f"--{name}")
+    parser.add_argument("--max_difference", type=float)
     parser.add_argument("--recipe", default=DEFAULT_RECIPE)
     parser.add_argument("--export", default="true")
     parser.add_argument("--help", "-h", action="store_true")
@@ -52,20 +57,22 @@ def run_quantize(args: list[str]) -> None:
     if named.export.lower() not in ("true", "false"):
         raise PTQ4VMError(f"Expected --export true or false, got {named.export!r}.")
     network = options.pop(0) if options and not options[0].startswith("-") else None
-    bits = None if named.bits is None else re.findall(r"[^][,'\"\s]+", named.bits)
     size = None if named.size is None else parse_size(named.size)
     find_recipe(named.recipe)  # fail before the slow imports
 
     from ptq4vm.pipeline import quantize
     from ptq4vm.reporting import render_table
+    from ptq4vm.reporting.summary import table_rows
+    from ptq4vm.reporting.verdict import require_passed
     from ptq4vm.utils import distributed
 
     result = quantize(
         network,
         named.data,
         recipe=named.recipe,
-        bits=bits,
-        target=named.target,
+        bits=_as_list(named.bits),
+        target=_as_list(named.target),
+        max_difference=named.max_difference,
         size=size,
         export=named.export.lower() == "true",
         output=named.output,
@@ -74,5 +81,11 @@ def run_quantize(args: list[str]) -> None:
     if distributed.is_main_process():
         run = result.run
         if len(run.fits) > 1:
-            render_table(run.rows, console, noise=run.noise)
+            render_table(table_rows(run), console, noise=run.noise)
         console.print(str(result), soft_wrap=True)
+        if not result.passed:
+            require_passed(result.verdicts)
+
+
+def _as_list(text: str | None) -> Any:
+    return None if text is None else re.findall(r"[^][,'\"\s]+", text)

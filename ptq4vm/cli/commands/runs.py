@@ -12,6 +12,7 @@ from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run
 from ptq4vm.reporting.run_index import read_finished_run
+from ptq4vm.reporting.verdict import verdict_lines
 from ptq4vm.utils.overwrite import require_not_inputs
 
 # PyTorch takes seconds to import, so it is imported inside the functions that need it.
@@ -52,6 +53,8 @@ def run_adapt(
 def run_report(run: Path, *, out: Path | None = None, overwrite: bool = False) -> None:
     """Write the report of a finished run or fit, with frames of its evaluation clips.
 
+    Files that `ptq4vm export` has written into its folder are timed and scored too.
+
     Args:
         run: folder of a run or fit; if it contains several, the last to finish is used
         out: HTML file; by default RUN/report.html
@@ -65,6 +68,8 @@ def run_report(run: Path, *, out: Path | None = None, overwrite: bool = False) -
     path, problem = report_run(run, out, overwrite)
     if problem is not None:
         console.print(f"no frames   {problem}", style="yellow", soft_wrap=True)
+    if verdicts := read_finished_run(run).all_verdicts():
+        console.print("\n".join(verdict_lines(verdicts)), soft_wrap=True)
     console.print(f"report      {path}", soft_wrap=True)
 
 

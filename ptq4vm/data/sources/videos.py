@@ -162,7 +162,7 @@ class Videos(ClipSource):
         self.root, self.used_entries, self.cache = root, clips, settings.cache_dir
         self.names = [clip.name for clip in clips]  # type: ignore[assignment]  # no longer patterns
         self.own_sizes = False  # if True, resize each clip to its working size, not to ``size``
-        self.kept_size: tuple[int, int] | None = None  # clips of this size aren't resized
+        self.kept_size: tuple[int, int] | None = None  # the only size that a model takes
         self.flatten: Flatten = over_grey
         self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
         self._readers: dict[int, VideoReader] = {}
@@ -258,8 +258,8 @@ class Videos(ClipSource):
 
     def _resize(self, src: Tensor) -> Tensor:
         size = src.shape[-2], src.shape[-1]
-        if size == self.kept_size:
-            return src
+        if self.kept_size is not None:
+            return cover_crop_clip(src, self.kept_size)
         return cover_crop_clip(src, working_size(*size)) if self.own_sizes else self.fit(src)
 
     def files(self, index: int, start: int, stop: int) -> list[tuple[str, Path]]:

@@ -35,6 +35,7 @@ from ptq4vm.graph.float_model import without_path
 from ptq4vm.matting.description import FORMAT_VERSION, Layout, state_names
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.rvm_layers import ConvGRU
+from ptq4vm.models.weights import weights_checksum
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.targets import find_target
 from ptq4vm.utils.files import atomic_write
@@ -245,6 +246,7 @@ def describe(
         | {
             "format_version": FORMAT_VERSION - 1 if network.mask is None else FORMAT_VERSION,
             "network": network.name,
+            "model": weights_checksum(network),
             "float_model": without_path(network.float_model),
             "downsample_ratio": network.downsample_ratio,
             "arguments": dict(network.arguments),

@@ -151,7 +151,7 @@ class FitScores(NamedTuple):
         compared = "" if times is None else f", {format_number(times)} times camera noise"
         if self.held_out and (times := noise_ratio(*self._held_out_scores(model))) is not None:
             compared += f"; on held-out people {format_number(times)} times"
-        return f"{_mad(scores):.2f} (×10³){compared}"
+        return f"{_mad(scores):.2f}×10⁻³{compared}"
 
 
 def _mad(scores: Scores) -> float | None:

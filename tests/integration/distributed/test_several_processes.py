@@ -14,7 +14,7 @@ from jobs import program_without_report as program
 from safetensors.torch import load_file
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.pipeline import export as delivery
+from ptq4vm.pipeline import timing
 from ptq4vm.reporting.run_index import read_finished_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -124,7 +124,7 @@ def test_a_script_goes_on_with_another_job(folder):
 
 def without_speed(*args):
     """Run a command that measures no speed and writes no report."""
-    delivery.measure_speed = lambda *_, **__: []
+    timing.measure_speed = lambda *_, **__: []
     JOB.write_report = lambda *_: None
     return forked.program(*args)
 
@@ -142,6 +142,14 @@ def test_quantize_starts_a_second_process_and_then_exports(folder, tmp_path):
     (fit,) = read_finished_run(tmp_path / "run").fits.values()
     assert fit.settings["fit"]["processes"] == 2
     assert (tmp_path / "run/w8a8/model.onnx").is_file()
+
+
+def test_two_processes_end_the_search_with_the_first_bits_that_pass(folder, tmp_path):
+    words = [*arguments(folder), "--bits=[W8A8,W4A8]", "--max_difference=1e6", "--output=run"]
+    job = Forked(without_speed, tiny.__file__, *words, folder=tmp_path)
+    _, errors = job.communicate()
+    assert job.returncode == 0, errors
+    assert read_finished_run(tmp_path / "run").bits == ["W4A8"]
 
 
 def test_launched_processes_take_the_seed_of_each_row(folder, tmp_path):

@@ -87,7 +87,7 @@ def test_compare_shows_what_gac_did_and_the_report_what_the_file_holds(moved, ca
     assert "no frames" not in capsys.readouterr().out
     page = (moved / FIT / "report.html").read_text()
     assert "the model is the start of this fit" in page
-    assert f"{start.noise_ratio:.2f} times its effect" in page
+    assert f"{start.noise_ratio:.2f} times camera noise" in page
 
 
 @pytest.mark.parametrize("keep_better_start", [True, False])

@@ -58,7 +58,8 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     assert exported.description["bits"].startswith("W4A8")
     assert load_model(run).qconfig.bits == "W4A8"
     speeds = json.loads((run / "speed.json").read_text())["rows"]
-    assert len(speeds) == 2 + has_bfloat16()
+    assert len(speeds) == 2 * (2 + has_bfloat16())  # for every size, and for one
+    speeds = [row for row in speeds if row["model"].endswith("model.onnx")]
     fastest = min((row for row in speeds if row["bits"] == "W32A32"), key=itemgetter("median_ms"))
     precision = "bfloat16" if "bfloat16" in fastest["layers"] else "float32"
     summary = " ".join(output.split())
@@ -67,6 +68,6 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     assert "w4a8/model.onnx" in (run / "report.html").read_text()
 
     monkeypatch.setattr("ptq4vm.pipeline.run_fits.run_phase", None)
-    monkeypatch.setattr("ptq4vm.pipeline.export.measure_speed", None)
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", None)
     assert execute(line, *flags("data.", **data)) == 0
     assert "times as fast as float" in capsys.readouterr().out

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import lightning.pytorch as L
 import pytest
 import torch
-from jobs import JOB, ROWS, SMALL, contents, execute, quantize, refused, write_recipe
+from jobs import ROWS, SMALL, contents, execute, quantize, refused, write_recipe
 from layouts import shot, write_all
 from safetensors.torch import load_file
 
@@ -129,7 +129,7 @@ def test_a_stopped_run_has_no_model_and_resumes(command, monkeypatch, capsys):
 
 
 def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, capsys):
-    monkeypatch.setattr("ptq4vm.pipeline.export.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
     assert command("quantize --output run") == 0
     assert "--export true" in capsys.readouterr().out
     result = QuantizeResult(Path("run"))
@@ -144,7 +144,7 @@ def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, ca
 
     assert command("quantize --output run --export true") == 0
     assert result.models["W8A8"].is_file()
-    monkeypatch.setattr(JOB, "export_and_benchmark", None)
+    monkeypatch.setattr("ptq4vm.pipeline.export.export_for_matting", None)
     before = contents(result.folder)
     assert command("quantize --output run --export true") == 0
     assert contents(result.folder) == before

@@ -102,8 +102,7 @@ def test_a_requeued_fit_continues_its_run_in_wandb(be_task):
 
 
 @pytest.mark.parametrize(
-    "place",
-    [(VideoMattingDataModule, "attach"), (record, "score_fit"), (JOB, "export_and_benchmark")],
+    "place", [(VideoMattingDataModule, "attach"), (record, "score_fit"), (JOB, "release_models")]
 )
 def test_quantize_is_requeued_outside_of_its_fits(place, be_task):
     def send(*_, **__):

@@ -131,7 +131,7 @@ def test_the_rows_of_a_recipe_run_as_recorded(recipe, weights):
     rows = read_recipe(find_recipe(recipe))
     loader = RowLoader(rows, ["--trainer.accelerator=cpu"], PythonOptions({}))
     record = {}
-    for name in rows:
+    for name in loader.rows:
         cli = loader.load(name, Path(name), Path("start", RVM) if "gac" in name else None)
         record[name] = describe_fit(cli.model, cli.trainer, cli.datamodule)
     if recipe in ("w8a8", "w4a8", "w4a4"):

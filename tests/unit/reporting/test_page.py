@@ -13,7 +13,7 @@ from ptq4vm.reporting import Fidelity, write_speeds
 from ptq4vm.reporting.page import write_page
 from ptq4vm.reporting.results import Scores, write_scores
 from ptq4vm.reporting.run_folder import read_run
-from ptq4vm.reporting.verdict import ClipScore, write_verdict
+from ptq4vm.reporting.verdict import ClipScore, Verdict, write_verdicts
 from ptq4vm.video import open_frames
 
 
@@ -74,7 +74,7 @@ def test_distances_to_float_stand_beside_that_by_camera_noise(tmp_path):
     write_frames(run / "noise", 3.5)
     html = unescape(page(run, bits=["W8A8"]))
     for text in (
-        f"{(7 + (FRAMES - 1) / 2) / (3.5 + (FRAMES - 1) / 2):.2f} times its effect",
+        f"{(7 + (FRAMES - 1) / 2) / (3.5 + (FRAMES - 1) / 2):.2f} times camera noise",
         "2.00 times in first frames",
         "1.54 times in flicker",
         "50% of",
@@ -143,7 +143,7 @@ def test_a_row_of_another_run_is_refused(tmp_path):
         page(run)
 
 
-def test_the_report_begins_with_speed_size_and_difference(tmp_path):
+def test_the_report_begins_with_difference_speed_and_size(tmp_path):
     run = write_run(tmp_path / "run", bits=("W8A8",))
     write_scores(run / "noise.json", Scores({}, Fidelity(4.0, 1.0), None), "0123456789abcdef")
     write_frames(run / "noise", 14.0)
@@ -154,9 +154,9 @@ def test_the_report_begins_with_speed_size_and_difference(tmp_path):
     write_speeds(run / "speed.json", speeds, {"size": "720x1280"})
     html = unescape(page(run, bits=["W8A8"]))
     figures = re.findall(r"<dd>(.*?)</dd>", html)
-    assert "1.50 times" in figures[0]
-    assert "3.80 MB" in figures[1]
-    assert "less than camera noise" in figures[2]
+    assert figures[0] == "0.58 times camera noise"
+    assert "1.50 times" in figures[1]
+    assert "3.80 MB" in figures[2]
     assert f"{2 * FRAMES} frames of 2 clips" in html
     assert "ptq4vm matte CLIP --model run " in html
     assert str(run.parent) not in html
@@ -177,14 +177,16 @@ def test_each_clip_has_a_video_of_all_models_side_by_side(tmp_path):
 
 def test_a_single_photograph_counts_as_one_frame(tmp_path):
     run = write_run(tmp_path / "run", bits=("W8A8",))
-    write_verdict(run / "w8a8", [ClipScore("anna.jpg", 1, (4, 4), 1.35, None)])
+    photograph = ClipScore("anna.jpg", 1, (4, 4), 1.35, None)
+    write_verdicts(run / "w8a8", [Verdict("model.onnx", [photograph])])
     assert "1 frame of 1 clip" in page(run, bits=["W8A8"])
 
 
 def test_fog_in_a_clip_without_people_is_reported_and_does_not_count(tmp_path):
     run = write_run(tmp_path / "run", bits=("W8A8",))
     room = ClipScore("room.mp4", 9, (4, 4), None, None, fog=25.0)
-    write_verdict(run / "w8a8", [ClipScore("anna.mp4", 9, (4, 4), 1.35, 1.0), room])
+    anna = ClipScore("anna.mp4", 9, (4, 4), 1.35, 1.0)
+    write_verdicts(run / "w8a8", [Verdict("model.onnx", [anna, room])])
     html = page(run, bits=["W8A8"])
-    for text in ("1.35 times its effect", "9 frames of 1 clip", "2.50 % of alpha", "in room.mp4"):
+    for text in ("1.35 times camera noise", "9 frames of 1 clip", "2.50 % of alpha", "in room.mp4"):
         assert text in html

@@ -47,7 +47,7 @@ def test_figures_of_several_models_follow_the_name_of_each(tmp_path):
     run = read_run(write_run(tmp_path / "run", ["W8A8", "W4A8"]))
     lines = [line.split() for line in summary_lines(run)]
     names = [words[0] for words in lines]
-    assert names == ["model", "speed", "file", "difference"] * 2 + ["report", "next"]
+    assert names == ["model", "difference", "speed", "file"] * 2 + ["report", "next"]
     models = [words[1] for words in lines if words[0] == "model"]
     assert models == [str(tmp_path / "run/w8a8"), str(tmp_path / "run/w4a8")]
 
@@ -66,7 +66,7 @@ def write_speeds_of(run, **milliseconds):
 def test_the_summary_says_what_is_faster_on_a_machine_with_a_gpu(tmp_path, on_gpu, faster):
     run = write_run(tmp_path / "run", ["W8A8"])
     write_speeds_of(run, w8a8=20.0, w32a32=40.0, gpu=on_gpu)
-    speed, gpu, *_ = summary_lines(read_run(run))
+    _, speed, gpu, *_ = summary_lines(read_run(run))
     assert "2.00 times as fast as float" in speed
     assert faster in gpu
 
@@ -75,18 +75,18 @@ def test_the_summary_says_what_is_faster_on_a_machine_with_a_gpu(tmp_path, on_gp
 def test_a_model_that_is_no_faster_gets_the_float_export_named(tmp_path, milliseconds, warns):
     run = write_run(tmp_path / "run", ["W8A8"])
     write_speeds_of(run, w8a8=milliseconds, w32a32=10.0)
-    line = summary_lines(read_run(run))[1]
+    line = summary_lines(read_run(run))[2]
     assert ("no faster than float" in line and str(run / "w32a32/model.onnx") in line) == warns
 
 
 def test_a_speed_in_another_runtime_than_the_chosen_one_is_not_told(tmp_path):
     run = write_run(tmp_path / "run", ["W8A8"], target="tensorrt")
     record_facts(run, {"exported": {"W8A8": "w8a8/model.onnx"}, "size": [64, 96]})
-    assert "no models in tensorrt" in summary_lines(read_run(run))[0]
+    assert "no models in tensorrt" in summary_lines(read_run(run))[1]
 
 
 @pytest.mark.parametrize(("clip", "warns"), [("builtin_test/0000", True), ("eat.mkv", False)])
 def test_one_photograph_does_not_rank_methods(tmp_path, monkeypatch, clip, warns):
     run = read_run(write_run(tmp_path / "run", ["W4A4"]))
     monkeypatch.setattr(summary, "values_by_frame", lambda *_: {clip: {"mad_to_float": [1.0]}})
-    assert ("too little to rank" in summary_lines(run)[2]) == warns
+    assert ("too little to rank" in summary_lines(run)[0]) == warns

@@ -8,10 +8,11 @@ import torch
 from networks import export_every_size
 
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.matting import open_model
 from ptq4vm.phases.fitting.matting_module import add_noise
-from ptq4vm.pipeline.scoring.exported import evaluate_exports
+from ptq4vm.pipeline.scoring.judge import judge
 from ptq4vm.reporting.camera_noise import mean_ratio
-from ptq4vm.reporting.verdict import ClipScore, describe_verdict, read_verdict
+from ptq4vm.reporting.verdict import ClipScore
 
 
 @pytest.mark.slow
@@ -29,7 +30,7 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
     data = VideoMattingDataModule(tmp_path / "clips", cache_dir=tmp_path / "cache")
     data.setup("test")
     data.evaluation_set.source.own_sizes = False
-    (played,) = evaluate_exports({"other": files[1]}, files[0], teacher, data)
+    (verdict,), (played,) = judge([open_model(files[1])], teacher, data, files[0])
 
     src = torch.from_numpy(frames).permute(0, 3, 1, 2)[None] / 255
     with torch.no_grad():
@@ -40,10 +41,10 @@ def test_the_verdict_is_that_of_a_plain_loop(tmp_path):
         error = alpha - target
         return torch.stack([error.abs().mean(), error.diff(dim=0).flatten(1).norm(dim=1).mean()])
 
-    (clip,) = read_verdict(tmp_path / "other")
+    (clip,) = verdict.clips
     assert (clip.name, clip.frames, clip.size) == ("clips/b", 8, (40, 32))
-    assert str(describe_verdict([clip])) == "clips: 1 clip, 8 frames, 32×40, downsample ratio 1"
-    assert abs(played.quantized["other"].mean() - alpha.mean() / 255) < 0.005
+    assert str(verdict.coverage) == "clips: 1 clip, 8 frames, 32×40, downsample ratio 1"
+    assert abs(played.quantized[verdict.file].mean() - alpha.mean() / 255) < 0.005
     expected = (errors(alpha) / errors(noisy)).tolist()
     assert [clip.difference, clip.flicker] == pytest.approx(expected, rel=0.01)
 

@@ -1,0 +1,21 @@
+biq:
+  model:
+    scale_inputs: true
+    rounding: solved
+    drop_prob: 0.0
+  qconfig:
+    weight_range: safe
+    depthwise_granularity: per_channel
+  data:
+    num_sequences: 48
+    seq_length: 2
+    height: 144
+    width: 256
+    enlarge: 2.0
+    settle: 3
+    steps_per_epoch: 4
+    eval_frames: 8
+    colored_light: 0.3
+    val_clips: 3
+    global_batch_size: 2
+  epochs: one for each block

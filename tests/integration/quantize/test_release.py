@@ -1,0 +1,171 @@
+"""Files for several runtimes from one fit, the verdicts on them, and the limit."""
+
+import hashlib
+import json
+import shutil
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+import tiny
+import torch
+import yaml
+from jobs import ROWS, SMALL, contents, execute, quantize, refused
+from layouts import shot, write_all
+
+from ptq4vm.pipeline import QuantizeResult
+from ptq4vm.reporting.evaluations import read_evaluations
+
+pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.slow]
+RELEASE = "quantize --data clips --output run --export true"
+RUN = QuantizeResult(Path("run"))
+
+
+@pytest.fixture(autouse=True)
+def _clips(command, monkeypatch):
+    monkeypatch.setattr("ptq4vm.pipeline.timing._ROUNDS", 1)
+    torch.manual_seed(0)
+    network = tiny.TinyMatting()
+    network.head.weight.data *= 8  # so that noise changes alpha by whole grey levels
+    torch.save(network.state_dict(), "tiny.pth")
+    write_all(Path("clips/a"), shot(0, 4, 32, 48))
+    write_all(Path("clips/held_out/wide"), shot(1, 3, 64, 576))
+    write_all(Path("clips/held_out/tall"), shot(2, 3, 48, 32))
+
+
+@pytest.fixture
+def _no_speed(monkeypatch):
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
+
+
+def test_each_target_gets_a_judged_file_and_a_later_one_reuses_the_fit(
+    command, monkeypatch, capsys
+):
+    assert command(RELEASE, "--target=[openvino, onnxruntime]") == 0
+    assert RUN.passed is None
+    monkeypatch.setattr("ptq4vm.pipeline.run_fits.run_phase", None)
+    assert command(RELEASE, "--target=litert", "--data.eval_clips=1") == 0
+    said = capsys.readouterr().out
+    runtimes = {verdict.file: verdict.runtime for verdict in RUN.verdicts}
+    assert runtimes == {
+        "w8a8/litert_32x48.tflite": "litert",
+        "w8a8/model.onnx": "openvino",
+        "w8a8/model_onnxruntime.onnx": "onnxruntime",
+    }
+    assert len({verdict.difference for verdict in RUN.verdicts}) == 3
+    for verdict in RUN.verdicts:
+        assert verdict.sha256 == hashlib.sha256(Path("run", verdict.file).read_bytes()).hexdigest()
+        assert verdict.timing.runtime.startswith(verdict.runtime)
+        assert verdict.file in said
+        assert verdict.file in RUN.report.read_text()
+
+
+@pytest.mark.usefixtures("_no_speed")
+def test_a_failed_limit_has_its_own_status_and_keeps_the_files(command, capsys):
+    assert command(RELEASE, "--max_difference=0.001") == 3
+    assert "w8a8/model.onnx has" in capsys.readouterr().err
+    assert (RUN.passed, RUN.smallest) == (False, None)
+    assert ">fail<" in RUN.report.read_text()
+    written = RUN.models["W8A8"].stat().st_mtime_ns
+    assert command(RELEASE, "--max_difference=1000") == 0
+    assert (RUN.passed, RUN.smallest) == (True, "W8A8")
+    assert ">fail<" not in RUN.report.read_text()
+    assert RUN.models["W8A8"].stat().st_mtime_ns == written
+
+
+@pytest.mark.usefixtures("_no_speed")
+def test_the_search_goes_upward_and_ends_with_the_first_that_passes():
+    bits = {"W8A8": None, "W2A8_mixed": {"model.qconfig.small_layers": 0.5}, "W2A8": None}
+    Path("mine.yaml").write_text(yaml.safe_dump({"bits": bits, "rows": {"biq": ROWS["biq"]}}))
+
+    def search(limit):
+        options = {f"data.{name}": value for name, value in SMALL.items()}
+        settings = {"recipe": "mine.yaml", "export": True, "max_difference": limit}
+        return quantize("clips", "run", "tiny", "tiny.pth", options=options, **settings)
+
+    result = search(1000.0)
+    assert (result.smallest, [*result.checkpoints]) == ("W2A8", ["W2A8"])
+    assert not Path("run/w8a8").exists()
+    assert "as large as with 4-bit weights" in str(result)
+
+    result = search(0.001)
+    assert (result.passed, [*result.checkpoints]) == (False, ["W2A8", "W2A8_mixed", "W8A8"])
+    assert "mixed" in result.run.final["W2A8_mixed"].bits
+    *others, best = (verdict.difference for verdict in result.verdicts)
+    result = search((best + min(others)) / 2)
+    assert [verdict.passed for verdict in result.verdicts] == [False, False, True]
+    assert f"--model {Path('run/w8a8')}" in str(result)
+
+
+@pytest.mark.usefixtures("_no_speed")
+def test_a_run_shows_only_what_belongs_to_its_fit(command, capsys):
+    assert command(RELEASE) == 0
+    (verdict,) = RUN.verdicts
+    RUN.models["W8A8"].unlink()
+    assert not RUN.verdicts
+    assert command(RELEASE) == 0
+    assert RUN.verdicts[0].difference == verdict.difference
+
+    assert command("quantize --output other --bits W4A8") == 0
+    shutil.copyfile("other/w4a8/quantized.safetensors", RUN.checkpoints["W8A8"])
+    assert command(RELEASE) == 2
+    assert "is not the model of its fit" in " ".join(capsys.readouterr().err.split())
+
+    shutil.rmtree("run/w8a8/biq")
+    before = contents(RUN.folder)
+    assert command(RELEASE, "--data.seed=1") == 2
+    assert contents(RUN.folder) == before
+
+    Path("run/w8a8/quantized.safetensors").unlink()
+    assert command(RELEASE, "--data.seed=1") == 0
+    assert RUN.verdicts[0].model != verdict.model
+
+
+def test_evaluate_and_the_report_judge_the_files_of_a_fit(command, capsys):
+    assert command("fit --config fit/biq_w8a8.yaml --data.root clips --data.eval_clips 2") == 0
+    (fit,) = Path("runs").glob("*/*/version_0")
+    assert execute("export", fit) == execute("export --target onnxruntime --size 32x48", fit) == 0
+    files = sorted(fit.glob("*.onnx"))
+    evaluate = "evaluate --data clips --frames 2 --json scores.json"
+    capsys.readouterr()
+    assert execute(evaluate, *files, "--max_difference=0.001") == 3
+    assert capsys.readouterr().out.count("held_out/wide") == 2
+    content = json.loads(Path("scores.json").read_text())
+    every, one = content["meta"]["verdicts"]
+    assert [clip["size"] for clip in every["clips"]] == [[48, 32], [64, 576]]
+    assert [clip["size"] for clip in one["clips"]] == [[32, 48], [32, 48]]
+    assert (one["runtime_version"], one["passed"]) == (version("onnxruntime"), False)
+    assert [row["cost"]["bit_operations"] is None for row in content["rows"]] == [True, False]
+    rows = [run.rows[0] for run in read_evaluations(Path("scores.json"))]
+    assert [row.noise_ratio for row in rows] == [every["difference"], one["difference"]]
+    assert execute("compare scores.json") == 0
+    assert execute(evaluate, files[1], "--max_difference=1000", "--alpha=mattes") == 0
+    assert len([*Path("mattes").rglob("*.png")]) == 4
+
+    assert execute("report", fit) == 0
+    verdicts = QuantizeResult(fit).verdicts
+    assert [verdict.file for verdict in verdicts] == [file.name for file in files]
+    assert verdicts[1].difference == pytest.approx(one["difference"], rel=1e-3)
+    assert verdicts[1].timing.size == (32, 48)
+    assert "model_32x48.onnx, clip by clip" in (fit / "report.html").read_text()
+
+    assert "must be exported files" in refused(capsys, evaluate, fit, "--max_difference=1")
+    assert "positive" in refused(capsys, evaluate, files[0], "--max_difference=-1")
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ("--target [openvino,openvino]", "each once"),
+        ("--target [openvino,tensorrt]", "calibration of its own"),
+        ("--target litert --bits [W8A8,W4A4]", "activations of 8 bits"),
+        ("--max_difference 0", "positive"),
+        ("--max_difference 1 --export false", "is for exported models"),
+        ("--bits W4A8_mine", "no bits named"),
+        ("--recipe smallest --model.qconfig.bits W4A8", "Choose with --bits"),
+    ],
+)
+def test_impossible_releases_are_refused_before_the_fit(command, capsys, options, cause):
+    assert command(f"{RELEASE} {options}") == 2
+    assert cause in " ".join(capsys.readouterr().err.split())
+    assert not Path("run").exists()
