@@ -85,7 +85,7 @@ gpu: $(VENV)/installed
 paper: $(VENV)/installed
 	@test -n "$(DATA)" || { echo "Name the data folder: make paper DATA=FOLDER [SCALE=1/200]"; exit 2; }
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(BIN)/python -m benchmarks.study.paper --root "$(DATA)" --scale "$(or $(SCALE),1)" \
+	$(BIN)/python -m benchmarks.study.paper --root "$(DATA)" --scale "$(or $(SCALE),1)" --seeds $(or $(SEEDS),0) \
 		$(if $(EVALUATION),--evaluation "$(EVALUATION)")
 
 python:

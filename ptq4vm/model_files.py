@@ -10,6 +10,7 @@ from typing import Any
 
 from ptq4vm.errors import ModelError
 from ptq4vm.utils.terminal import format_command
+from ptq4vm.utils.walk import find_below
 
 CONFIG = "config.yaml"
 FINAL_CHECKPOINT = "quantized.safetensors"
@@ -22,6 +23,7 @@ START_CHECKPOINT = "start.safetensors"
 """In fits up to 0.10: name of the copy of the start, if the fit made the model worse."""
 RECORD = "run.json"
 """Name of the record of a fit or run."""
+REPORT = "report.html"
 FITS = "fits.json"
 """Name of the index of a run of `quantize`, which lists its fits."""
 
@@ -143,7 +145,7 @@ def list_results(folder: Path, name: str) -> list[Path]:
     """Return the models below a folder. A run has one result, so skip its rows' models."""
     around = folder.absolute().parent  # the run, if this is its bits folder
     models = []
-    for model in sorted(folder.rglob(name)):
+    for model in sorted(find_below(folder, name)):
         runs = [run for run in model.absolute().parents[2:] if run.is_relative_to(around)]
         if not any((run / FITS).is_file() for run in runs):
             models.append(model)

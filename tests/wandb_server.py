@@ -8,6 +8,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 _PROJECT = {"id": "project", "name": "ptq4vm", "entity": {"id": "team", "name": "team"}}
 
+_ARTIFACT = {
+    "id": "model", "artifactSequence": {"name": "model", "project": None}, "versionIndex": 0,
+    "artifactType": {"name": "model"}, "description": None, "metadata": "{}", "tags": [],
+    "ttlDurationSeconds": 0, "ttlIsInherited": True, "historyStep": None, "state": "COMMITTED",
+    "size": 1, "digest": "0", "commitHash": "0", "fileCount": 1, "createdAt": "", "updatedAt": "",
+}  # fmt: skip
+
 
 class _Handler(BaseHTTPRequestHandler):
     def do_POST(self):
@@ -36,7 +43,15 @@ class _Handler(BaseHTTPRequestHandler):
             return {"upsertBucket": {"bucket": bucket}}
         if "createArtifact(" in query:  # as if the server had its files already
             artifact = {"id": "model", "state": "COMMITTED", "artifactSequence": {}}
+            self.server.artifacts.append(variables["input"])
             return {"createArtifact": {"artifact": artifact}}
+        if "query ArtifactByID" in query:
+            return {"artifact": _ARTIFACT}
+        if "useArtifact(" in query:
+            used = variables["input"]
+            self.server.runs[used["runName"]].setdefault("inputs", []).append(used["artifactID"])
+            artifact = {"id": "model", "state": "COMMITTED"}
+            return {"useArtifact": {"artifact": artifact}}
         if "createRunFiles" in query:  # without an address to upload them to
             return {"createRunFiles": {"runID": variables["run"], "uploadHeaders": [], "files": []}}
         if "viewer" in query:
@@ -56,10 +71,13 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def wandb_server():
-    """Serve on loopback; yield the variables that lead W&B there, and the runs by their IDs."""
+def wandb_server(artifacts=None):
+    """Serve on loopback; yield the variables that lead W&B there, and the runs by their IDs.
+
+    The list ``artifacts`` receives the requests that create one.
+    """
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
-        server.runs = {}
+        server.runs, server.artifacts = {}, [] if artifacts is None else artifacts
         threading.Thread(target=server.serve_forever, daemon=True).start()
         variables = {
             "WANDB_BASE_URL": f"http://127.0.0.1:{server.server_port}",

@@ -4,7 +4,7 @@ For each width, runs of `ptq4vm quantize` have the paper's rows, from the recipe
 same rows on the grids that our recipes have; and our method. All have the paper's calibration set,
 steps, epochs and batches, times `--scale`. Several run side by side, each with its log in the run's
 folder. A killed run continues with the same command. The table of all finished runs is printed, and
-written to `table.md` in the folder of this scale and seed.
+written to `table.md` in the folder of this scale and these seeds, with means over them.
 
     python -m benchmarks.study.paper --root ROOT --scale 1/200
 """
@@ -20,7 +20,7 @@ from contextlib import suppress
 from fractions import Fraction
 from itertools import product
 from pathlib import Path
-from statistics import harmonic_mean
+from statistics import fmean, harmonic_mean
 from typing import Any
 
 import torch
@@ -31,7 +31,7 @@ from benchmarks.common import CONSOLE, CORES, QUANTIZE, make_parser, markdown
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_recipe, read_settings, recipes_folder
 from ptq4vm.reporting.coverage import caption
-from ptq4vm.reporting.results import ResultRow
+from ptq4vm.reporting.results import Fidelity, ResultRow
 from ptq4vm.reporting.run_index import read_finished_run
 from ptq4vm.reporting.tables import format_number
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
@@ -94,11 +94,11 @@ def main() -> None:
     for name in COUNTS:
         if getattr(args, name) is not None:
             data[name] = getattr(args, name)
-    data |= {"root": str(args.root), "seed": args.seed}
+    data |= {"root": str(args.root)}
     data["evaluation"] = args.evaluation or "evaluation"
     named = {name: getattr(args, name) for name in FOLDERS if getattr(args, name)}
     data["source"] = {"class_path": "ptq4vm.data.Composites", "init_args": named}
-    folder = args.output / f"{str(args.scale).replace('/', '-')}-{args.seed}"
+    folder = args.output / "-".join([*str(args.scale).split("/"), *map(str, args.seeds)])
     jobs = product(FAMILIES[::-1], args.bits)  # the longest runs first
     with ThreadPoolExecutor(args.jobs) as pool:
         runs = [pool.submit(run, bits, family, data, args, folder) for family, bits in jobs]
@@ -109,7 +109,7 @@ def main() -> None:
     for bits, family in product(WIDTHS, FAMILIES):
         with suppress(PTQ4VMError):  # these bits haven't been run
             finished = read_finished_run(run_folder(folder, bits, family))
-            table += finished.rows[1:] if table else finished.rows
+            table += [*([] if table else finished.rows[:1]), *mean_rows(finished.rows[1:])]
             scored = caption(finished.coverage)
     conditions = (
         f"Scale {args.scale}, {data['num_sequences']} calibration sequences of "
@@ -138,7 +138,7 @@ def arguments() -> Namespace:
         f"of {SMALL_BELOW} {small.format(**SMALL)}."
     )
     parser.add_argument("--bits", nargs="+", default=WIDTHS, choices=WIDTHS, help="widths")
-    parser.add_argument("--seed", type=int, default=0, help="seed of sequences and order")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="of sequences and order")
     parser.add_argument("--output", type=Path, default=Path("runs/paper"), help="folder of runs")
     jobs = 1 if torch.accelerator.is_available() else min(CORES, len(WIDTHS) * len(FAMILIES))
     parser.add_argument(
@@ -167,7 +167,7 @@ def run(bits: str, family: str, data: dict[str, Any], args: Namespace, folder: P
     for row in rows.values():
         row["options"] |= {f"data.{name}": value for name, value in data.items()}
     with atomic_write(recipe) as part:
-        part.write_text(yaml.safe_dump({"rows": rows}, sort_keys=False))
+        part.write_text(yaml.safe_dump({"seeds": args.seeds, "rows": rows}, sort_keys=False))
     CONSOLE.print(f"{output}: see {log}", soft_wrap=True)
     options = [f"--recipe={recipe}", f"--bits={bits}", f"--output={output}", "--export=false"]
     environment = {**os.environ, "OMP_NUM_THREADS": str(max(1, CORES // args.jobs))}
@@ -228,6 +228,20 @@ def list_rows(bits: str, family: str, scale: Fraction) -> dict[str, dict[str, An
     if family == FAMILIES[-1]:
         rows["our_BIQ"] = {"config": "fit/biq_w8a8.yaml", "options": of_biq | grids}
     return rows
+
+
+def mean_rows(rows: Sequence[ResultRow]) -> list[ResultRow]:
+    """Return a row for each method, with the mean scores of its seeds."""
+    by_method: dict[str, list[ResultRow]] = {}
+    for row in rows:
+        by_method.setdefault(row.method.rpartition("_seed")[0], []).append(row)
+    means = []
+    for method, seeds in by_method.items():
+        numbers = [row.numbers() for row in seeds]
+        mean = {name: fmean(each[name] for each in numbers) for name in numbers[0]}
+        fidelity = Fidelity(mean.get("mad_to_float"), mean.get("dtssd_to_float"))
+        means.append(seeds[0]._replace(method=method, metrics=mean, fidelity=fidelity))
+    return means
 
 
 def paper_table(rows: Sequence[ResultRow]) -> str:

@@ -186,8 +186,12 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         """Default progress callback of long operations; an argument takes precedence."""
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name in BATCH_ARGUMENTS and value != AUTO:  # scripts may assign these
-            check_numbers({name: value})
+        if name in BATCH_ARGUMENTS:  # scripts may assign these
+            stated = {key: x for key, x in vars(self).get("_stated", {}).items() if key != name}
+            if value != AUTO:
+                check_numbers({name: value})
+                stated[name] = value
+            self._stated = stated
         super().__setattr__(name, value)
 
     def choose(self, defaults: Values, network: MattingModel) -> Values:
@@ -199,9 +203,6 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
             defaults: the phase's defaults; see :func:`ptq4vm.settings.defaults.choose_data`.
             network: its float network.
         """
-        for name in BATCH_ARGUMENTS:  # a script may have assigned them
-            if getattr(self, name) != self._values[name]:
-                self._stated = {**self._stated, name: getattr(self, name)}
         values = choose_data(defaults, self._stated, network)
         self._use(values)
         return {name: value for name, value in values.items() if name not in self._stated}
@@ -216,9 +217,11 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         settings = replace(self._arguments, sources=sources, size=size, **of_clips)
         if settings != self._arguments:
             self._arguments, self._prepared = settings, PreparedData(settings)
+        stated = self._stated
         self.batch_size: int = values["batch_size"]
         self.global_batch_size = choose_global_batch(self.batch_size, values["global_batch_size"])
         self.steps_per_epoch: int | None = values["steps_per_epoch"]
+        self._stated = stated  # these assignments weren't the user's
         self._val_clips: int | None = values["val_clips"]
         self._val_frames: int | None = values["val_frames"]
         self._values = values | {"global_batch_size": self.global_batch_size}

@@ -85,6 +85,8 @@ class PhaseCLI(LightningCLI):
         """Folder of the fit whose ``config.yaml`` the command names."""
         self.result: Path | None = None
         """The model that ``saved_fit`` produced, if the command scores it."""
+        # A subclass keeps the arguments of its `base`. jsonargparse 5 will need to be told that.
+        warnings.filterwarnings("ignore", r"(?s).*Changing class_path", DeprecationWarning)
         super().__init__(
             PTQPhase,
             VideoMattingDataModule,

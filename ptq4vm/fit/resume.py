@@ -10,11 +10,13 @@ from ptq4vm.phases.fitting.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.phases.recording.folder import read_if_intact
 from ptq4vm.recipes import recipes_folder
-from ptq4vm.reporting.run_folder import RECORD, Record, read_record
+from ptq4vm.reporting.run_folder import RECORD, Record, custom_modules, read_record
 from ptq4vm.settings.phases import without_unused_flow
 from ptq4vm.settings.sources import Source
+from ptq4vm.utils.user_code import list_edited
+from ptq4vm.utils.walk import find_below
 
-_GLOBS = {"last": "**/last*.ckpt", "hpc": f"**/{REQUEUED}"}
+_GLOBS = {"last": "last*.ckpt", "hpc": REQUEUED}
 """Pattern below ``default_root_dir`` for each of Lightning's special checkpoint names."""
 _GROUPS = ("model", "data", "network", "seed_everything", "optimizer", "lr_scheduler")
 _TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
@@ -117,7 +119,7 @@ def remove_requeued(root: str | Path, options: Options, resumed: str | Path | No
 
 def list_saved(root: str | Path, *names: str) -> Saved:
     """Return the checkpoints below ``root`` with these special names: ``last``, ``hpc``."""
-    paths = [path for name in names for path in Path(root).glob(_GLOBS[name])]
+    paths = [path for name in names for path in find_below(root, _GLOBS[name])]
     return {path: read_if_intact(path.parent.parent) for path in newest_first(paths)}
 
 
@@ -144,7 +146,7 @@ def _with_options(saved: Saved, options: Options, data: Path | None) -> list[Pat
 
 def list_fits(root: str | Path) -> dict[Path, Record]:
     """Return the record of each fit below a folder, by the fit's folder; the newest first."""
-    folders = [path.parent for path in newest_first(Path(root).rglob(RECORD))]
+    folders = [path.parent for path in newest_first(find_below(root, RECORD))]
     records = {folder: read_if_intact(folder) for folder in folders}
     return {folder: record for folder, record in records.items() if "settings" in record}
 
@@ -162,3 +164,29 @@ def can_skip(record: Record) -> bool:
     A fit of a custom class can't, since the files that the class imports may have changed.
     """
     return bool(record.get("finished")) and "code" not in record["settings"]["fit"]
+
+
+def why_outdated(before: Mapping[str, Any], now: Mapping[str, Any], has_start: bool) -> str:
+    """Say why the user's same command can't reuse a fit; empty if it is another command.
+
+    Args:
+        before: result of :func:`identify` for the earlier fit.
+        now: the same for the new one.
+        has_start: whether the fit starts from a model of the same command.
+    """
+    old, new = before["fit"], now["fit"]
+    if has_start and any(old.get(name) != new.get(name) for name in ("start", "slim")):
+        return "its start has changed"
+    if {**before, "fit": old | {"code": None}} != {**now, "fit": new | {"code": None}}:
+        return ""
+    edited, unknown = list_edited(old.get("code", {}), new.get("code", {}))
+    return f"the code of {', '.join(edited + unknown) or 'a class'} has changed"
+
+
+def edited_modules(record: Record) -> list[str]:
+    """Return the user's imported files that have changed since a fit of a custom class began."""
+    if "code" not in record["settings"]["fit"]:
+        return []
+    before, now = record["starts"][-1].get("custom_modules", {}), custom_modules()
+    names = (before.keys() & now.keys()) - {"__main__"}  # its classes have their own digests
+    return sorted(f"{name}.py" for name in names if before[name] != now[name])

@@ -16,9 +16,8 @@ from lightning.pytorch.loggers import Logger, TensorBoardLogger, WandbLogger
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.masks import frames_for
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import FINAL_CHECKPOINT
-from ptq4vm.model_files import SLIM_CHECKPOINT
 from ptq4vm.models.base import at_scoring_ratio
+from ptq4vm.phases.artifacts import log_model, log_release, use_start
 from ptq4vm.phases.fitting.pictures import (
     PANELS,
     last_step,
@@ -27,6 +26,8 @@ from ptq4vm.phases.fitting.pictures import (
     side_by_side,
 )
 from ptq4vm.phases.fitting.saved_mattes import require_matte_folders, save_matte
+from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run
+from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
@@ -225,22 +226,32 @@ class CalibrationHistograms(L.Callback):
 
 
 class ResultLog(L.Callback):
-    """Logs quantized models as artifacts to Weights & Biases."""
+    """Logs models to Weights & Biases as artifacts, and with `quantize` the exported files."""
+
+    def on_fit_start(self, trainer: L.Trainer, pl_module: Any) -> None:
+        """Name the model that a fit starts from as its input."""
+        start = getattr(pl_module, "checkpoint", None) or getattr(pl_module, "slim", None)
+        if isinstance(start, Path):
+            for logger in _wandb_loggers(trainer):
+                use_start(logger, start)
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
-        """Log the quantized model that a fit has written."""
+        """Log the model that a fit has written."""
         output = getattr(pl_module, "output", None)
-        if stage == "fit" and trainer.is_global_zero and output and Path(output).is_file():
-            _log_model(trainer.loggers, Path(output), pl_module.model_bits)
+        if stage == "fit" and output and Path(output).is_file():
+            for logger in _wandb_loggers(trainer):
+                log_model(logger, Path(output))
 
 
-def _log_model(loggers: Sequence[Logger], path: Path, bits: str) -> None:
-    """Upload a model under its usual name; models of the same bits are versions of one artifact."""
-    for logger in loggers:
-        if isinstance(logger, WandbLogger):
-            import wandb  # optional dependency
+def log_run(trainer: L.Trainer, run: RunFolder) -> None:
+    """Log the exported files, verdicts and report of a run, if its last fit logs results."""
+    if any(isinstance(callback, ResultLog) for callback in trainer.callbacks):  # type: ignore[attr-defined]
+        name_wandb_run(trainer.loggers, f"{run.name}/export", run.name, "export")
+        continue_wandb_run(trainer.loggers, None)  # a reused fit has no open run
+        for logger in _wandb_loggers(trainer):
+            log_release(logger, run)
 
-            name = SLIM_CHECKPOINT if bits == "W32A32" else FINAL_CHECKPOINT
-            artifact = wandb.Artifact(f"{bits.lower()}-{Path(name).stem}", type="model")
-            artifact.add_file(str(path), name=name)
-            logger.experiment.log_artifact(artifact)
+
+def _wandb_loggers(trainer: L.Trainer) -> list[WandbLogger]:
+    loggers = trainer.loggers if trainer.is_global_zero else ()
+    return [logger for logger in loggers if isinstance(logger, WandbLogger)]

@@ -15,9 +15,10 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.python_options import PythonOptions
-from ptq4vm.model_files import FITS, MODEL_FILE
+from ptq4vm.model_files import FITS, MODEL_FILE, REPORT
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import full_float32
+from ptq4vm.phases.callbacks import log_run
 from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
 from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
 from ptq4vm.pipeline.export import Release, release_models
@@ -27,7 +28,7 @@ from ptq4vm.pipeline.rows import canonical_label, read_recipe
 from ptq4vm.pipeline.run_fits import FolderTaken, RecipeFits
 from ptq4vm.pipeline.timing import choose_size
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
-from ptq4vm.reporting.page import REPORT, PlayedClip
+from ptq4vm.reporting.page import PlayedClip
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.run_index import read_finished_run, read_index, write_index
 from ptq4vm.reporting.summary import summary_lines
@@ -262,6 +263,7 @@ def _export_and_report(folder: Path, cli: PhaseCLI, release: Release | None) -> 
         if not _has_current_report(folder):
             run = read_finished_run(folder)
             write_report(run, data, teacher, load_networks(run), played)
+            log_run(cli.trainer, run)
 
 
 def _has_current_report(folder: Path) -> bool:

@@ -20,20 +20,13 @@ from ptq4vm.graph import load_model
 from ptq4vm.graph.float_model import find_weights
 from ptq4vm.graph.teacher import find_people
 from ptq4vm.matting.opening import open_model
-from ptq4vm.model_files import MODEL_FILE
+from ptq4vm.model_files import MODEL_FILE, REPORT
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.registry import origin_of
 from ptq4vm.pipeline.export import is_export_of, judge_found_files
 from ptq4vm.reporting.layers import describe_layers, learned_blocks, measure_signal
-from ptq4vm.reporting.page import (
-    PLAYED_CLIPS,
-    PLAYED_FRAMES,
-    REPORT,
-    LayerReport,
-    PlayedClip,
-    write_page,
-)
+from ptq4vm.reporting.page import PLAYED_CLIPS, PLAYED_FRAMES, LayerReport, PlayedClip, write_page
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.run_index import read_finished_run

@@ -60,9 +60,28 @@ class RowLoader:
             raise PTQ4VMError(
                 "The datamodule has all settings of the data. Leave their options out."
             )
+        if recipe.seeds and "seed_everything" in _read_settings(argv):
+            raise PTQ4VMError("The recipe has seeds. Leave --seed_everything out.")
         self._classes = {name: self._find_class(row) for name, row in self.rows.items()}
         if self.is_slim([*self.rows][-1]):
             raise PTQ4VMError("The last row gives a float model. Add a row that quantizes it.")
+        self._require_starts("model.checkpoint" in typed)
+
+    def _require_starts(self, is_given: bool) -> None:
+        """Check that GAC tunes the model that the user means, and not a shipped file's example."""
+        tuning = [
+            name for name, kind in self._classes.items() if issubclass(kind, phases.GACModule)
+        ]
+        loose = [name for name in tuning if self.rows[name].start is None]
+        if is_given and tuning and not loose:
+            raise PTQ4VMError("Each row of GAC has a start. Leave --model.checkpoint out.")
+        for name in loose:
+            sources = read_sources(normalize_arguments("fit", self._argv(name))[0])
+            if all(each.is_shipped for each in sources if "model.checkpoint" in each.paths):
+                raise PTQ4VMError(
+                    f"The row {name} tunes a quantized model. Name an earlier row as its start, or "
+                    "a model with model.checkpoint in its options."
+                )
 
     def is_slim(self, name: str) -> bool:
         """Return whether a row learns a float model, which all bits share."""

@@ -1,6 +1,6 @@
 """A recipe is a list of fits, its rows. Each has its files, its start, and options of `fit`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -8,6 +8,7 @@ from typing import Any
 import yaml
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.phases.fitting.seeds import SEEDS
 from ptq4vm.recipes import find_shipped
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.qconfig import bits_of, canonical_bits
@@ -40,6 +41,8 @@ class Recipe:
     """By name, in the order in which they run."""
     bits: dict[str, dict[str, Any]] = field(default_factory=dict)
     """Options of the rows that quantize, by a label such as ``W4A8`` or ``W4A8_mixed``."""
+    seeds: Sequence[int] = ()
+    """The seeds that the rows are repeated for."""
 
 
 def read_recipe(path: Path) -> Recipe:
@@ -52,7 +55,7 @@ def read_recipe(path: Path) -> Recipe:
         recipe = read_yaml(path)
     except (yaml.YAMLError, ValueError) as error:  # the latter for an impossible number or date
         raise PTQ4VMError(f"{path} isn't YAML: {' '.join(str(error).split())}") from error
-    _require_keys(recipe, ("rows", "bits"), str(path))
+    _require_keys(recipe, ("rows", "bits", "seeds"), str(path))
     if not isinstance(recipe.get("rows"), dict) or not recipe["rows"]:
         raise PTQ4VMError(f"{path} has no rows. List its fits below the key rows.")
     rows: dict[str, Row] = {}
@@ -66,7 +69,31 @@ def read_recipe(path: Path) -> Recipe:
             raise PTQ4VMError(f"The start of {place} is {row.start}, which is no earlier row.")
         files = [_find_file(file, path.parent) for file in row.files]
         rows[name] = Row(files, row.start, row.options)
-    return Recipe(rows, _read_bits(recipe.get("bits", {}), path))
+    bits = _read_bits(recipe.get("bits", {}), path)
+    if "seeds" not in recipe:
+        return Recipe(rows, bits)
+    seeds = _read_seeds(recipe["seeds"], path)
+    return Recipe(_for_each_seed(rows, seeds), bits, seeds)
+
+
+def _read_seeds(seeds: Any, path: Path) -> list[int]:
+    are_seeds = isinstance(seeds, list) and all(type(x) is int and 0 <= x < SEEDS for x in seeds)
+    if not are_seeds or not seeds or len(set(seeds)) < len(seeds):
+        raise PTQ4VMError(f"Expected different seeds such as [0, 1, 2] in {path}, got {seeds!r}.")
+    return list(seeds)
+
+
+def _for_each_seed(rows: Mapping[str, Row], seeds: Sequence[int]) -> dict[str, Row]:
+    """Repeat the rows seed by seed, so that a stopped study has whole pairs."""
+    repeated = {}
+    for seed in seeds:
+        for name, row in rows.items():
+            if "seed_everything" in row.options:
+                raise PTQ4VMError(f"The recipe has seeds. Leave seed_everything out of {name}.")
+            start = row.start and f"{row.start}_seed{seed}"
+            options = row.options | {"seed_everything": seed}
+            repeated[f"{name}_seed{seed}"] = Row(row.config, start, options)
+    return repeated
 
 
 def _read_bits(values: object, path: Path) -> dict[str, dict[str, Any]]:

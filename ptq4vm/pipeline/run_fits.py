@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ptq4vm.calibration.sensitivity import BASE_BITS
 from ptq4vm.deploy.dry_run import check_exportable
@@ -13,16 +13,22 @@ from ptq4vm.errors import OutputError, PTQ4VMError, differences
 from ptq4vm.fit.command import has_same_network, identify_fit, run_phase, start_ranks
 from ptq4vm.fit.launch import runs_command_in_each_rank
 from ptq4vm.fit.phase_cli import PhaseCLI
-from ptq4vm.fit.resume import can_skip, identify, list_fits, list_saved
-from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD
+from ptq4vm.fit.resume import (
+    can_skip,
+    edited_modules,
+    identify,
+    list_fits,
+    list_saved,
+    why_outdated,
+)
+from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD, REPORT
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run
 from ptq4vm.pipeline.auto_bits import choose_layer_bits
 from ptq4vm.pipeline.export import Release, require_target_runtime
 from ptq4vm.pipeline.row_loader import RowLoader
-from ptq4vm.reporting.page import REPORT
-from ptq4vm.reporting.run_folder import SETTINGS, SPEED
+from ptq4vm.reporting.run_folder import SETTINGS, SPEED, Record
 from ptq4vm.reporting.run_index import RunIndex, read_index, write_index
 from ptq4vm.reporting.verdict import VERDICT
 from ptq4vm.settings.defaults import AUTO
@@ -90,7 +96,7 @@ class RecipeFits:
                         self._first = cli, place
                         held.enter_context(requeue_on_signal(vars(cli.config_init.trainer)))
                         _on_main_or_taken(_claim, folder, self._plan, cli, held)
-                    models[place] = _fit_or_reuse(cli, place, folder)
+                    models[place] = _fit_or_reuse(cli, place, folder, start is not None)
                     self._first = None  # frees its networks
                     if sensitivity is not None:
                         distributed.run_on_main(_copy, sensitivity, folder / AUTO / _SENSITIVITY)
@@ -196,44 +202,69 @@ def _remove_leftovers(rows: Path) -> None:
             lock.unlink()
 
 
-def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path) -> Path:
+class _Earlier(NamedTuple):
+    """What a row's folder offers for a fit."""
+
+    model: Path | None = None
+    """That of a finished fit."""
+    checkpoint: Path | None = None
+    """That of a stopped fit."""
+    why_not: str = ""
+    """Why an earlier fit is discarded."""
+
+
+def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path, has_start: bool) -> Path:
     """Return the model of a row: that of a finished fit with its fingerprint, or of a new fit."""
-    model, resumed = _on_main_or_taken(_find_earlier, cli, place, folder)
+    earlier: _Earlier = _on_main_or_taken(_find_earlier, cli, place, folder, has_start)
     row, trainer = place.as_posix(), cli.trainer
-    if model is not None:
-        print_notes([f"row         {row} was finished before, in {model.parent}"])
-        return model  # type: ignore[no-any-return]
-    print_notes([f"row         {row}"])
-    trainer.ckpt_path = resumed
+    if earlier.model is not None:
+        print_notes([f"row         {row} was finished before, in {earlier.model.parent}"])
+        return earlier.model
+    again = f" is fitted again: {earlier.why_not}" if earlier.why_not else ""
+    print_notes([f"row         {row}{again}"])
+    trainer.ckpt_path = earlier.checkpoint
     name_wandb_run(trainer.loggers, f"{folder.name}/{row}", folder.name, type(cli.model).__name__)
     cli.record.prints_summary = False  # its advice is for `fit`, and the run has its own
     run_phase(cli)
     return cli.model.output  # type: ignore[no-any-return]
 
 
-def _find_earlier(cli: PhaseCLI, place: Path, folder: Path) -> tuple[Path | None, Path | None]:
-    """Return the model of the row's finished fit, or else the checkpoint of its stopped fit."""
-    records, has_result = list_fits(folder / place), _has_result(folder, place)
-    if not records:
-        if has_result:  # a new fit would replace the only copy of its model
-            problem = f"{folder} has a finished run, but its row {place.as_posix()} is gone"
-            raise FolderTaken(f"{problem}. Choose another --output.")
-        return None, None
+def _find_earlier(cli: PhaseCLI, place: Path, folder: Path, has_start: bool = False) -> _Earlier:
+    """Find a row's fit with these settings. A finished run is never changed."""
+    records = list_fits(folder / place)
+    earlier = _choose_earlier(cli, records, folder, has_start) if records else _Earlier()
+    if not _has_result(folder, place):
+        return earlier
+    if earlier.model is None:
+        reason = earlier.why_not or f"its row {place.as_posix()} is gone"
+    elif not can_skip(records[earlier.model.parent]):
+        reason = "your classes may have changed"  # or the files that they read
+    else:
+        return earlier
+    raise FolderTaken(f"{folder} has a finished run, but {reason}. Choose another --output.")
+
+
+def _choose_earlier(
+    cli: PhaseCLI, records: dict[Path, Record], folder: Path, has_start: bool
+) -> _Earlier:
     identity = identify_fit(cli)
     same = [fit for fit, record in records.items() if identify(record) == identity]
     if not same:
-        changed = differences(identify(next(iter(records.values()))), identity)
+        newest = identify(next(iter(records.values())))
+        if reason := why_outdated(newest, identity, has_start):
+            return _Earlier(why_not=reason)
+        changed = differences(newest, identity)
         raise FolderTaken(f"{folder} has another run ({changed}). Choose another --output.")
     if not has_same_network(cli, records[same[0]]):
         raise FolderTaken(f"{folder} has a run of another network. Choose another --output.")
-    model, record = same[0] / cli.model.output_name, records[same[0]]
-    if can_skip(record) and model.is_file():
-        return model, None
-    if has_result:
-        reason = "your classes may have changed" if model.is_file() else f"{model} is gone"
-        raise FolderTaken(f"{folder} has a finished run, but {reason}. Choose another --output.")
-    checkpoints = [] if record.get("finished") else list_saved(folder / place, "last", "hpc")
-    return None, next((path for path in checkpoints if path.parents[1] in same), None)
+    current = [fit for fit in same if not edited_modules(records[fit])]
+    if not current:
+        return _Earlier(why_not=f"{', '.join(edited_modules(records[same[0]]))} has changed")
+    model = current[0] / cli.model.output_name
+    if records[current[0]].get("finished"):
+        return _Earlier(model) if model.is_file() else _Earlier(why_not=f"{model} is gone")
+    saved = list_saved(cli.trainer.default_root_dir, "last", "hpc")
+    return _Earlier(checkpoint=next((x for x in saved if x.parents[1] in current), None))
 
 
 def _has_result(folder: Path, place: Path) -> bool:

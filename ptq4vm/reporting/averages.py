@@ -28,9 +28,22 @@ COLUMN_HEADINGS = {
     "worst_clip": "worst clip ×noise",
     "size_mb": "MB",
 }
-"""Headings of the columns that LaTeX shows."""
-MAIN_COLUMNS = ("held_out_noise_ratio", "worst_clip", "mad_to_float", "mad", "dtssd", "size_mb")
-"""Columns that fit into a terminal."""
+"""Headings by the key of a mean."""
+_TIMES_NOISE = ("held_out_noise_ratio", "noise_ratio")
+_MAIN_COLUMNS = (
+    _TIMES_NOISE,
+    ("worst_clip",),
+    ("mad_to_float",),
+    ("mad",),
+    ("dtssd", "dtssd_to_float"),
+    ("size_mb",),
+)
+"""Columns that fit into a terminal. Of alternatives, it shows the first that is known."""
+_SHRINK = (
+    r"{\providecommand{\resizebox}[3]{#3}%",
+    r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
+)
+"""Opens two groups around a LaTeX table."""
 _WIDEST_SETTING = 16
 """Characters that those columns leave for a setting."""
 
@@ -123,6 +136,25 @@ def describe_groups(groups: Sequence[Group]) -> list[str]:
 
 
 # ---- tables --------------------------------------------------------------------------------------
+
+
+def main_columns(rows: Sequence[AverageRow]) -> list[str]:
+    """Return the keys of the means that a terminal shows."""
+    return [key for keys in _MAIN_COLUMNS if (key := _first_known(keys, rows))]
+
+
+def _first_known(keys: Sequence[str], rows: Sequence[AverageRow]) -> str:
+    return next((key for key in keys if any(key in row.means for row in rows)), "")
+
+
+def best_rows(rows: Sequence[AverageRow]) -> list[AverageRow]:
+    """Return the row that is closest to float, among each set of rows with equal bits and clips."""
+    key = _first_known(_TIMES_NOISE, rows)
+    rivals = defaultdict(list)
+    for row in rows:
+        if key in row.means:
+            rivals[row.bits.partition(" ")[0], row.clips].append(row)
+    return [min(each, key=lambda row: row.means[key]) for each in rivals.values() if len(each) > 1]
 
 
 def average_cells(
@@ -258,22 +290,33 @@ def csv_table(rows: Sequence[AverageRow]) -> str:
 
 
 def latex_table(rows: Sequence[AverageRow]) -> str:
-    """Return a ``tabular`` environment, which needs the package booktabs."""
+    """Return a ``tabular`` for the package booktabs. With graphicx, it shrinks to fit the line."""
     rows = _without_paths(rows)
-    headings, body = average_cells(rows, sign=r"\pm ")
+    best = [row in best_rows(rows) for row in rows]
+    if len({(row.name, row.bits) for row in rows}) == len(rows):  # no reader needs the classes
+        rows = [
+            x._replace(settings={k: v for k, v in x.settings.items() if k != "class"}) for x in rows
+        ]
+    to_truth = [key for key in HEADINGS if _first_known([key], rows)]
+    to_float = ["mad_to_float", _first_known(_TIMES_NOISE, rows)]
+    if not to_truth:
+        to_float += ["worst_clip", "dtssd_to_float"]
+    headings, body = average_cells(rows, filter(None, [*to_truth, *to_float, "size_mb"]), r"\pm ")
     names = headings[: headings.index("bits") + 1]
     alignment = "l" * len(names) + "r" * (len(headings) - len(names))
-    lines = [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
+    lines = [*_SHRINK, rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
     settings = _setting_names(rows)
     titles = [escape_latex(name) if name in settings else name.capitalize() for name in names]
     titles += [escape_latex(heading) for heading in headings[len(names) :]]
     lines.append(" & ".join(titles) + r" \\")
     bits = ""
-    for row, cells in zip(rows, body, strict=True):
+    for row, cells, is_best in zip(rows, body, best, strict=True):
         if row.bits != bits:
             lines.append(r"\midrule")
             bits = row.bits
         texts = [escape_latex(cell) for cell in cells[: len(names)]]
+        if is_best:
+            texts[names.index("method")] = rf"\textbf{{{texts[names.index('method')]}}}"
         for number in cells[len(names) :]:
             texts.append(f"${number}$" if r" \pm " in number else escape_latex(number))
         lines.append(" & ".join(texts) + r" \\")
@@ -281,7 +324,7 @@ def latex_table(rows: Sequence[AverageRow]) -> str:
     for caption in captions(rows):  # as notes: the user's table environment has the \caption
         note = rf"\footnotesize {escape_latex(caption)}"
         lines.append(rf"\multicolumn{{{len(headings)}}}{{l}}{{{note}}} \\")
-    lines += [r"\end{tabular}", ""]
+    lines += [r"\end{tabular}}}", ""]
     return "\n".join(lines)
 
 

@@ -13,25 +13,22 @@ from rich.text import Text
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.reporting.averages import (
     COLUMN_HEADINGS,
-    MAIN_COLUMNS,
-    average_cells,
     average_runs,
     captions,
     compared_numbers,
     csv_table,
-    describe_groups,
     latex_table,
-    settings_cells,
 )
 from ptq4vm.reporting.coverage import coverage_values
-from ptq4vm.reporting.paired import pair_fits, pair_rows, paired_tables
 from ptq4vm.reporting.private_paths import PathShortener
-from ptq4vm.reporting.repetitions import Group, group_by_settings, is_same_phase, list_caveats
+from ptq4vm.reporting.repetitions import group_by_settings, is_same_phase, list_caveats
 from ptq4vm.reporting.results import ResultRow, row_values
 from ptq4vm.reporting.run_files import run_files
-from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, find_runs, read_run, require_finished
+from ptq4vm.reporting.run_folder import FIT_TITLE, RunFolder, read_run, require_finished
+from ptq4vm.reporting.run_index import find_fits
 from ptq4vm.reporting.short_settings import join_mappings
-from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, render_cells, table_cells
+from ptq4vm.reporting.study import change_tables, means_table, print_tables
+from ptq4vm.reporting.tables import NOTHING, STYLE, format_number, table_cells
 from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
 from ptq4vm.utils.terminal import plain_console
 
@@ -48,7 +45,7 @@ def list_runs(folder: str | Path, console: Console | None = None) -> None:
         PTQ4VMError: there is no run folder.
     """
     folder = Path(folder)
-    folders = find_runs(folder)
+    folders = find_fits(folder)
     if not folders:
         raise PTQ4VMError(
             f"There are no runs of `ptq4vm quantize` or `fit` in {folder}. Name another folder."
@@ -56,7 +53,7 @@ def list_runs(folder: str | Path, console: Console | None = None) -> None:
     table = Table(**STYLE)
     for heading in ("run", "network", "bits"):
         table.add_column(heading, overflow="fold")
-    for heading in ("MAD\n×10³", "dtSSD\n×10²", "MAD to\nfloat", "MB"):
+    for heading in ("MAD\n×10³", "dtSSD\n×10²", "MAD to\nfloat", "×noise", "MB"):
         table.add_column(heading, justify="right", no_wrap=True)
     for heading in ("when (UTC)", "state"):
         table.add_column(heading, overflow="fold")
@@ -80,7 +77,7 @@ def _list_run(run: RunFolder, name: str) -> list[list[str]]:
     network = str(run.settings["network"])
     if not run.rows:
         bits = " ".join(run.bits)
-        no_numbers = [NOTHING] * 4
+        no_numbers = [NOTHING] * 5
         return [
             [
                 name,
@@ -93,7 +90,8 @@ def _list_run(run: RunFolder, name: str) -> list[list[str]]:
         ]
     cells = []
     for row in run.final.values():
-        numbers = [*_listed(row), format_number(row.cost.size_mb)]
+        times = row.held_out_noise_ratio or row.noise_ratio
+        numbers = [*_listed(row), format_number(times), format_number(row.cost.size_mb)]
         cells.append([name, network, row.bits, *numbers, run.when, "finished"])
     return cells
 
@@ -135,15 +133,11 @@ def compare_runs(
     if len(groups) == len(runs) <= _SIDE_BY_SIDE and not any(run.is_evaluation for run in runs):
         _print_side_by_side(runs, console)
     else:
-        seeds = sorted({len(group) for group in groups})
-        title = f"Mean ± standard deviation over {' or '.join(map(str, seeds))} seeds"
-        cells = average_cells(averages, MAIN_COLUMNS, joins_settings=True)
-        names = cells[0].index("bits") + 1
-        render_cells(cells, console, None if seeds == [1] else title, names)
-        _, notes = settings_cells([row.settings for row in averages])
-        for note in notes:
-            console.print(note, highlight=False, markup=False, soft_wrap=True)
-    _print_pairs(groups, console)
+        print_tables([means_table(groups, averages)], console)
+    changes, unpaired = change_tables(groups)
+    print_tables(changes, console)
+    for line in unpaired:
+        console.print(line, style="yellow", highlight=False, markup=False, soft_wrap=True)
     for line in captions(averages):
         console.print(line, highlight=False, markup=False, soft_wrap=True)
     for caveat in list_caveats(groups):
@@ -164,19 +158,6 @@ def _write(path: str | Path, text: str, overwrite: bool) -> None:
         part.write_text(text, encoding="utf-8", errors="backslashreplace")
 
 
-def _print_pairs(groups: Sequence[Group], console: Console) -> None:
-    """Print how each method changes the scores of its baselines, and what has no partner."""
-    pairings, unpaired = pair_fits(groups)
-    for name, group in zip(describe_groups(groups), groups, strict=True):
-        pairings += pair_rows(group, prefix=f"{name}: " if len(groups) > 1 else "")
-    for clips, cells in paired_tables(pairings).items():
-        title = f"Change in % on {clips}, paired by seed (with 95 % interval)"
-        console.print(title, highlight=False, soft_wrap=True)
-        render_cells(cells, console)
-    for line in unpaired:
-        console.print(line, style="yellow", highlight=False, markup=False, soft_wrap=True)
-
-
 def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
     """Print the resulting rows, the settings that differ, and all rows."""
     names = _run_names(runs)
@@ -185,7 +166,7 @@ def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
         rows = run.rows[-1:] if run.is_fit else run.final.values()
         final_rows += [row._replace(name=f"{name}: {row.name}") for row in rows]
     headings, body = table_cells(final_rows)
-    for key in ("worst_clip", "held_out_noise_ratio"):
+    for key in ("worst_clip", "noise_ratio", "held_out_noise_ratio"):
         ratios = [compared_numbers(row).get(key) for row in final_rows]
         if any(ratios):
             headings.insert(3, COLUMN_HEADINGS[key])  # after name, bits and placement

@@ -29,6 +29,7 @@ from ptq4vm.reporting.private_paths import PathShortener
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_losses, read_timings, row_files, values_by_frame
 from ptq4vm.reporting.run_folder import SHEET, RunFolder
+from ptq4vm.reporting.study import study_tables
 from ptq4vm.reporting.summary import next_command, summarise_run, table_rows
 from ptq4vm.reporting.tables import format_number, ratio, speed_cells, table_cells
 from ptq4vm.reporting.verdict import clip_cells, verdict_cells
@@ -37,7 +38,6 @@ from ptq4vm.types import CAMERA_NOISE
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.video import open_writer
 
-REPORT = "report.html"
 _ERROR_MAX = 0.25
 """Error in alpha at the upper end of the heat maps' color scale."""
 _LONGEST_SIDE = 640
@@ -133,6 +133,7 @@ def write_page(
         export_command=export,
         settings=shorten(run.effective_settings),
         noise_details={bits: _compare_with_noise(run, row) for bits, row in run.final.items()},
+        study=study_tables(run),
         headings=headings,
         body=body,
         bold=[index for index, row in enumerate(run.rows) if row in bold_rows],

@@ -91,7 +91,7 @@ def _baselines(
 
 
 def pair_fits(groups: Sequence[Group]) -> tuple[list[Pairing], list[str]]:
-    """Pair each fit with its start, and with the first fit.
+    """Pair each fit with its start, with the first fit, and with the first fit of that start.
 
     Args:
         groups: rows of the comparison, each with runs that differ only in their seed.
@@ -104,11 +104,11 @@ def pair_fits(groups: Sequence[Group]) -> tuple[list[Pairing], list[str]]:
     pairings, unpaired = [], []
     for name, group in fits:
         start_name, start_group = _find_start(group, fits)
-        first_name, first_group = fits[0]
+        siblings = [x for x in fits if start_group and _find_start(x[1], fits)[1] is start_group]
         baselines = []
-        if group is not first_group and start_group is not first_group:
-            partners = [_same_seed(fit, first_group) for fit in group]
-            baselines.append((first_name, partners))
+        for other_name, others in dict([fits[0], *siblings[:1]]).items():
+            if others is not group and others is not start_group:
+                baselines.append((other_name, [_same_seed(fit, others) for fit in group]))
         if start_group or group[0].start:
             partners = [fit.start or _start_among(fit, start_group) for fit in group]
             baselines.append((start_name, partners))

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ptq4vm.model_files import FITS, RECORD
+from ptq4vm.utils.walk import find_below
 
 _PATTERNS = (
     "*.safetensors", "*.ckpt", "config.yaml", "hparams.yaml", "run.json", "settings.json",
@@ -20,6 +21,6 @@ def run_files(place: str | Path) -> Iterator[Path]:
     parents = path.absolute().parents[:2]
     around = [folder for folder in parents for name in (RECORD, FITS) if (folder / name).is_file()]
     for folder in [path, *around] if path.is_dir() else around:
-        for file in folder.rglob("*"):
+        for file in find_below(folder, "*"):
             if any(map(file.match, _PATTERNS)):
                 yield file

@@ -42,6 +42,7 @@ from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.files import atomic_write, parsed, read_json, validate, write_json
 from ptq4vm.utils.processes import run_program
 from ptq4vm.utils.terminal import format_command
+from ptq4vm.utils.walk import find_below
 
 if TYPE_CHECKING:  # run folders are read without torch
     from ptq4vm.data import VideoMattingDataModule
@@ -437,9 +438,9 @@ def is_run(folder: Path) -> bool:
 
 def find_runs(folder: Path) -> list[Path]:
     """Return the folders of all runs and fits below a folder."""
-    runs = {path.parent for path in Path(folder).rglob(SETTINGS)}
+    runs = {path.parent for path in find_below(folder, SETTINGS)}
     folders = set(runs)
-    for path in Path(folder).rglob(RECORD):
+    for path in find_below(folder, RECORD):
         with suppress(PTQ4VMError):  # a damaged record of a run is told when the run is read
             is_row = not runs.isdisjoint(path.parents[2:3])  # RUN/BITS/ROW
             if "settings" in read_record(path.parent) and not is_row:
@@ -513,7 +514,7 @@ def record_start(folder: Path, facts: dict[str, Any], time: str) -> None:
 def describe_start(time: str) -> dict[str, Any]:
     """Return commit, versions, machine and command of this process, which began at ``time``."""
     start = {"time": time, "git": _git(), "machine": platform.platform(), "versions": _versions()}
-    start["custom_modules"] = _custom_modules()
+    start["custom_modules"] = custom_modules()
     if Path(sys.argv[0]).stem in ("ptq4vm", "__main__"):  # and not a script, or a notebook
         start["command"] = format_command("ptq4vm", *sys.argv[1:])
     return start
@@ -537,7 +538,7 @@ def _versions() -> dict[str, str]:
     return versions
 
 
-def _custom_modules() -> dict[str, str]:
+def custom_modules() -> dict[str, str]:
     """Return the digests of all imported Python files that belong to no installed package.
 
     These are the user's: classes that a configuration names, and a script that calls ptq4vm.

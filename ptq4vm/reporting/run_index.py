@@ -6,13 +6,14 @@
 * ``BITS/model.onnx``, ``BITS/verdict.json``, ``speed.json``: its exports, scores and speed
 """
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, latest, read_stored
-from ptq4vm.model_files import FITS
-from ptq4vm.reporting.run_folder import RunFolder, read_run, require_finished
+from ptq4vm.model_files import FITS, RECORD, newest_first
+from ptq4vm.reporting.run_folder import RunFolder, find_runs, read_run, require_finished
 from ptq4vm.utils.files import parsed, write_json
 
 
@@ -51,6 +52,33 @@ def read_index(folder: Path) -> RunIndex:
     if not all(name.isidentifier() for name in (*index.rows, *index.fits)):  # they name folders
         raise PTQ4VMError(f"{path} is damaged: it has invalid bits. {remedy}")
     return index
+
+
+def find_fits(folder: Path) -> list[Path]:
+    """Return the runs and fits below a folder. A run of `quantize` has one for each row, in order.
+
+    A row that was fitted again also has discarded fits, which no table may count.
+    """
+    by_run: dict[Path, list[Path]] = {}
+    for fit in find_runs(folder):
+        run = next((above for above in fit.absolute().parents if (above / FITS).is_file()), fit)
+        by_run.setdefault(run, []).append(fit)
+    found = []
+    for run, fits in by_run.items():
+        found += _one_for_each_row(run, fits) if (run / FITS).is_file() else fits
+    return found
+
+
+def _one_for_each_row(run: Path, fits: Sequence[Path]) -> list[Path]:
+    index = read_index(run)
+    named = {run / fit for of_bits in index.fits.values() for fit in of_bits.values()}
+    newest = [record.parent for record in newest_first(fit / RECORD for fit in fits)]
+    by_row: dict[tuple[str, ...], Path] = {}
+    for fit in sorted(newest, key=lambda fit: fit.absolute() not in named):
+        by_row.setdefault(fit.absolute().relative_to(run).parts[:2], fit)
+    order = [(bits.lower(), name) for bits, names in index.rows.items() for name in names]
+    ranks = {row: order.index(row) if row in order else -1 for row in by_row}  # slim rows first
+    return [by_row[row] for row in sorted(by_row, key=lambda row: (ranks[row], row))]
 
 
 def read_finished_run(folder: Path) -> RunFolder:

@@ -20,9 +20,11 @@ from ptq4vm.reporting.clip_change import SETS, ClipChange
 from ptq4vm.reporting.results import ResultRow
 from ptq4vm.reporting.row_files import read_latencies, timing_of, values_by_frame
 from ptq4vm.reporting.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
+from ptq4vm.reporting.study import print_tables, study_tables
 from ptq4vm.reporting.tables import format_number, ratio
 from ptq4vm.reporting.verdict import VERDICT, Timing, Verdict, verdict_lines
 from ptq4vm.settings.qconfig import parse_bits, stored_weight_bits
+from ptq4vm.utils.terminal import plain_console
 from ptq4vm.video.listing import is_video
 
 if TYPE_CHECKING:  # run folders are read without torch
@@ -51,6 +53,7 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
         summary[bits] = [
             _difference(run, row, file),
             *_limit(verdicts),
+            *_result_row(run, row),
             *_mixed_bits(row),
             _speed(run, file.timing),
             *_no_faster(run, file),
@@ -89,6 +92,12 @@ def _limit(verdicts: Sequence[Verdict]) -> list[Fact]:
     return [
         Fact("limit", "fail", f"{failed} above {limit}") if failed else Fact("limit", "pass", limit)
     ]
+
+
+def _result_row(run: RunFolder, row: ResultRow) -> list[Fact]:
+    if sum(bits == row.plan for bits, _ in run.fits) < 2:
+        return []
+    return [Fact("result", row.name, "the last fit of the recipe, which these figures describe")]
 
 
 def _mixed_bits(row: ResultRow) -> list[Fact]:
@@ -277,7 +286,10 @@ def table_rows(run: RunFolder) -> list[ResultRow]:
 
 def summary_lines(run: RunFolder) -> list[str]:
     """Return the summary of a finished run for the terminal, with the next command to type."""
-    lines = []
+    console = plain_console()
+    with console.capture() as captured:
+        print_tables(study_tables(run), console)
+    lines = captured.get().splitlines()
     for bits, facts in summarise_run(run).items():
         if run.has_several_bits:
             lines.append(f"model       {run.folder / bits.lower()}")

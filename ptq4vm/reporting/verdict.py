@@ -10,7 +10,7 @@ from typing import Any, TypedDict
 from ptq4vm.errors import LimitError, PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, latest, read_stored
 from ptq4vm.reporting.camera_noise import mean_ratio
-from ptq4vm.reporting.tables import NOTHING, Cells, format_number
+from ptq4vm.reporting.tables import Cells, format_number
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.digests import sha256_of
 from ptq4vm.utils.files import parsed, write_json
@@ -168,24 +168,30 @@ def _describes(verdict: Verdict, file: Path) -> bool:
 # ---- tables --------------------------------------------------------------------------------------
 
 
+def verdict_row(verdict: Verdict) -> dict[str, Any]:
+    """Return the values of a file by their headings; None where they are unknown."""
+    timing = verdict.timing
+    return {
+        "file": verdict.file,
+        "runtime": verdict.runtime or None,
+        "MB": verdict.size_mb,
+        "ms": timing.ms if timing else None,
+        "×float speed": timing.float_ms / timing.ms if timing else None,
+        "difference": verdict.difference,
+        "worst clip": verdict.worst_clip.difference,
+        "flicker": verdict.flicker,
+        "limit": {None: None, True: "pass", False: "fail"}[verdict.passed],
+    }
+
+
 def verdict_cells(verdicts: Sequence[Verdict]) -> Cells:
     """Return a table with a row for each file. Columns without a value are left out."""
-    rows = []
-    for verdict in verdicts:
-        timing = verdict.timing
-        numbers = {
-            "MB": verdict.size_mb,
-            "ms": timing.ms if timing else None,
-            "×float speed": timing.float_ms / timing.ms if timing else None,
-            "difference": verdict.difference,
-            "worst clip": verdict.worst_clip.difference,
-            "flicker": verdict.flicker,
-        }
-        row = {"file": verdict.file, "runtime": verdict.runtime or NOTHING}
-        row |= {heading: format_number(number) for heading, number in numbers.items()}
-        rows.append(row | {"limit": {None: NOTHING, True: "pass", False: "fail"}[verdict.passed]})
-    headings = [heading for heading in rows[0] if any(row[heading] != NOTHING for row in rows)]
-    return headings, [[row[heading] for heading in headings] for row in rows]
+    rows = [verdict_row(verdict) for verdict in verdicts]
+    headings = [heading for heading in rows[0] if any(row[heading] is not None for row in rows)]
+    values = [[row[heading] for heading in headings] for row in rows]
+    return headings, [
+        [x if isinstance(x, str) else format_number(x) for x in row] for row in values
+    ]
 
 
 def clip_cells(verdict: Verdict) -> Cells:

@@ -2,15 +2,17 @@
 
 A digest has the form ``KIND:HASH``. That of a class in a module hashes the files of the class and
 of its custom bases, but not the files that these import. A class without such a file, as in a
-notebook, has a digest of its compiled methods.
+notebook, has a digest of its compiled methods and its constants.
 """
 
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum
+from functools import cached_property
 from inspect import unwrap
-from pathlib import Path
-from types import CodeType
+from pathlib import Path, PurePath
+from types import CodeType, FunctionType
 
 from ptq4vm.utils.digests import digest_file, short_hash
 
@@ -18,6 +20,14 @@ _LIBRARIES = ("ptq4vm", "torch", "lightning", "builtins", "abc", "typing")
 """These are never custom code, even if they are installed from a clone."""
 _SCRIPT = ("__main__", "__mp_main__")
 """Names of the running script, in its own process and in one that it has spawned."""
+_BOOKKEEPING = (
+    "__module__",
+    "__doc__",
+    "__firstlineno__",
+    "__annotations_cache__",
+    "__slotnames__",
+)
+"""Attributes that Python gives a class, some of them later, and that change no result."""
 _STARTED = time.time()
 """A file that was edited after this time may not be the one that Python has read."""
 
@@ -61,9 +71,14 @@ def _digest(kind: type) -> str:
     bases = list(filter(is_custom, kind.__mro__))
     files = [_unchanged_file(base) for base in bases]
     if None in files:
-        members = [member for base in bases for member in vars(base).values()]
+        members = [
+            [name, *_describe_member(member)]
+            for base in bases
+            for name, member in vars(base).items()
+            if name not in _BOOKKEEPING
+        ]
         python = sys.implementation.cache_tag  # each one compiles the same method differently
-        return f"methods-{python}:{short_hash({'code': [*map(_describe_member, members)]})}"
+        return f"members-{python}:{short_hash({'code': sorted(members)})}"
     is_script = any(base.__module__ in _SCRIPT or "<locals>" in base.__qualname__ for base in bases)
     digests = sorted({digest_file(file) for file in files if file is not None})
     return f"{'script' if is_script else 'module'}:{short_hash({'files': digests})}"
@@ -79,12 +94,24 @@ def _unchanged_file(kind: type) -> Path | None:
 
 
 def _describe_member(member: object) -> list[str]:
-    """Return the compiled code of a method, or the value of a constant, as texts."""
-    if isinstance(member, int | float):
+    """Return the compiled code and the defaults of a method, or a constant's value, as texts."""
+    if isinstance(member, int | float | str | bytes | PurePath | Enum | None):
         return [repr(member)]
-    function = unwrap(getattr(member, "fget", member))  # type: ignore[arg-type]
-    code = getattr(function, "__code__", None)
-    return [] if code is None else list(_describe_code(code))
+    if isinstance(member, set | frozenset):
+        return sorted(str(_describe_member(part)) for part in member)
+    if isinstance(member, dict):
+        return _describe_member([*member.items()])
+    if isinstance(member, list | tuple):
+        return [str(_describe_member(part)) for part in member]
+    if isinstance(member, property):
+        return _describe_member([member.fget, member.fset])
+    if isinstance(member, cached_property):
+        return _describe_member(member.func)
+    function = unwrap(member)  # type: ignore[arg-type]
+    if not isinstance(function, FunctionType):
+        return [member.__qualname__] if isinstance(member, type) else []
+    defaults = _describe_member([function.__defaults__, function.__kwdefaults__])
+    return [*_describe_code(function.__code__), *defaults]
 
 
 def _describe_code(code: CodeType) -> Iterator[str]:

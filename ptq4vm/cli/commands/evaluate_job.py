@@ -15,6 +15,7 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.coverage import describe_clips
 from ptq4vm.data.inputs import scored_part
+from ptq4vm.data.sources.base import HELD_OUT_FOLDER
 from ptq4vm.data.sources.image_folders import advise_on_cutouts, find_suite
 from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
 from ptq4vm.errors import OutputError, PTQ4VMError
@@ -94,7 +95,8 @@ def run_job(config: Namespace) -> None:
     # Skip the float model for a suite, which is slow and is compared with published figures.
     for model in models if config.suite is None else ():
         model.load_reference(data.evaluation_set.has_true_alpha)
-    verdicts = _judge([model for model in models if is_exported(model.name)], data, config)
+    files = [model for model in models if is_exported(model.name) and model.reference is not None]
+    verdicts = _judge(files, _judged_clips(data, config), config) if files else {}
     scored = []
     for name, data in opened.items():
         if config.suite is not None:
@@ -151,14 +153,21 @@ def _print_coverage(coverages: Iterable[Coverage]) -> None:
         console.print(f"scored      {coverage}", soft_wrap=True)
 
 
+def _judged_clips(data: VideoMattingDataModule, config: Namespace) -> VideoMattingDataModule:
+    """Prefer the held-out videos to a test set beside them, as `quantize` does."""
+    held_out = Path(config.data, HELD_OUT_FOLDER)
+    if data.evaluation_set.has_true_alpha and held_out.is_dir():
+        return open_clips(held_out, {"eval_clips": config.clips, "eval_frames": config.frames})
+    return data
+
+
 def _judge(
     files: Sequence[_Model], data: VideoMattingDataModule, config: Namespace
 ) -> dict[str, Verdict]:
-    """Return the verdict on each exported file whose float model is known, by the file's name."""
+    """Return the verdict on each exported file, by its name."""
     by_float = defaultdict(list)
     for file in files:
-        if file.reference is not None:
-            by_float[weights_checksum(file.reference)].append(file)
+        by_float[weights_checksum(cast(MattingModel, file.reference))].append(file)
     verdicts = {}
     for group in by_float.values():
         teacher = on_cpu(cast(MattingModel, group[0].reference))
@@ -172,7 +181,7 @@ def _judge(
         for file, verdict in zip(group, judged, strict=True):
             limit = config.max_difference
             verdicts[file.name] = replace(verdict, file=file.name, max_difference=limit)
-    return {file.name: verdicts[file.name] for file in files if file.name in verdicts}
+    return {file.name: verdicts[file.name] for file in files}
 
 
 def _alpha_folder(config: Namespace, name: str) -> Path:
@@ -237,7 +246,10 @@ def _from_verdict(row: ResultRow, verdict: Verdict, data: VideoMattingDataModule
     mad = fmean([clip.mad or 0.0 for clip in clips], [clip.frames for clip in clips])
     changes = [clip.dtssd or 0.0 for clip in moving], [clip.frames - 1 for clip in moving]
     fidelity = Fidelity(mad, fmean(*changes) if moving else None)
-    content = {"clips": data.unscaled_clips().fingerprint(), "sizes": [x.size for x in clips]}
+    content = {
+        "clips": data.unscaled_clips().fingerprint(),
+        "sizes": [(x.name, x.size) for x in clips],
+    }
     conditions = {
         "protocol": None,
         "downsample_ratio": min(coverage.ratios, default=None),

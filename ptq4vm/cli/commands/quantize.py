@@ -62,6 +62,7 @@ def run_quantize(args: list[str]) -> None:
 
     from ptq4vm.pipeline import quantize
     from ptq4vm.reporting import render_table
+    from ptq4vm.reporting.study import study_tables
     from ptq4vm.reporting.summary import table_rows
     from ptq4vm.reporting.verdict import require_passed
     from ptq4vm.utils import distributed
@@ -80,7 +81,7 @@ def run_quantize(args: list[str]) -> None:
     )
     if distributed.is_main_process():
         run = result.run
-        if len(run.fits) > 1:
+        if len(run.fits) > 1 and not study_tables(run):  # which the summary has
             render_table(table_rows(run), console, noise=run.noise)
         console.print(str(result), soft_wrap=True)
         if not result.passed:

@@ -10,8 +10,8 @@ from ptq4vm.reporting import compare_runs, list_runs, read_run
 from ptq4vm.reporting.evaluations import read_evaluations
 from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_files import run_files
-from ptq4vm.reporting.run_folder import RunFolder, find_runs, is_run
-from ptq4vm.reporting.run_index import read_finished_run
+from ptq4vm.reporting.run_folder import RunFolder, is_run
+from ptq4vm.reporting.run_index import find_fits, read_finished_run
 from ptq4vm.reporting.verdict import verdict_lines
 from ptq4vm.utils.overwrite import require_not_inputs
 
@@ -95,7 +95,7 @@ def run_compare(
 
     Runs that differ only in their seed count as one, with mean and standard deviation. The table
     shows the settings that differ between rows, and says if they were scored on different clips.
-    Fits are paired by seed with their start and with the first fit, on held-out people first.
+    Fits are paired by seed with their start, with the first fit, and with the first of that start.
 
     Args:
         runs: run folders, folders of fits, folders with several of them, or JSON files of
@@ -126,7 +126,7 @@ def _read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder
     chosen: dict[Path, RunFolder] = {}
     others = []
     for folder in folders:
-        below = [] if is_run(folder) else [read_run(path) for path in find_runs(folder)]
+        below = [] if is_run(folder) else [read_run(path) for path in find_fits(folder)]
         finished = [run for run in below if run.rows]
         others += [run for run in below if not run.rows]
         # If no run is finished, return one anyway, so that the caller can report why.

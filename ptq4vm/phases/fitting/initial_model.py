@@ -27,6 +27,7 @@ from ptq4vm.phases.fitting.requeue import slurm_job
 from ptq4vm.quantizers import QConfig
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.walk import find_below
 
 SearchPaths = str | Path | Sequence[str | Path]
 """A quantized checkpoint or a folder of fits, or several of them."""
@@ -203,7 +204,7 @@ def latest_slim(path: str | Path, seed: Seed | None = None, checksum: str | None
         PTQ4VMError: no slim model is found.
     """
     path = Path(path).resolve()
-    files = [path] if path.is_file() else list(path.rglob(SLIM_CHECKPOINT))
+    files = [path] if path.is_file() else list(find_below(path, SLIM_CHECKPOINT))
     if not files:
         raise PTQ4VMError(
             f"No slim model in {path}. Run fit/slim.yaml first, or correct `slim` (--model.slim)."

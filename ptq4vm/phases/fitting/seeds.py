@@ -1,9 +1,11 @@
 """Contexts that keep a seed from leaking into later work."""
 
 import os
+import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import numpy as np
 import torch
 from lightning.pytorch.utilities.seed import isolate_rng
 
@@ -14,9 +16,11 @@ _NAMES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Seed PyTorch inside this context, and restore the CPU's generators afterwards."""
+    """Seed PyTorch, NumPy and Python, and restore the CPU's generators afterwards."""
     with isolate_rng(include_cuda=False):
         torch.manual_seed(seed)
+        np.random.seed(seed % SEEDS)
+        random.seed(seed)
         yield
 
 

@@ -8,6 +8,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from ptq4vm.model_files import newest_first, record_of
 from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
+from ptq4vm.utils.walk import find_below
 
 _LAST = "last.ckpt"
 
@@ -47,7 +48,7 @@ class LastCheckpoint(ModelCheckpoint):
         # With this callback, Lightning asks for "last" in every fit, also in a new one.
         savers = trainer.checkpoint_callbacks
         is_implicit = any(isinstance(saver, OnExceptionCheckpoint) for saver in savers)
-        for path in newest_first(Path(trainer.default_root_dir).rglob(f"checkpoints/{_LAST}")):
+        for path in newest_first(find_below(trainer.default_root_dir, f"checkpoints/{_LAST}")):
             record = record_of(path)
             if is_implicit and record.get("finished"):
                 continue

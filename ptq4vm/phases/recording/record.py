@@ -1,5 +1,6 @@
 """Record a fit: its settings and scores, which `ptq4vm runs`, `compare` and `report` read."""
 
+import math
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -14,6 +15,7 @@ from ptq4vm.data.coverage import cost_on
 from ptq4vm.data.sources.roles import fingerprint_files
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import bits_label, read_header
+from ptq4vm.graph.lineage import Lineage, write_lineage
 from ptq4vm.graph.probe import PROBE
 from ptq4vm.model_files import original_model
 from ptq4vm.models import weights_checksum
@@ -30,7 +32,7 @@ from ptq4vm.phases.recording.folder import (
 )
 from ptq4vm.phases.recording.last_checkpoint import direct_checkpoints_
 from ptq4vm.phases.recording.scores import FitScores
-from ptq4vm.phases.recording.scoring import describe_scoring, score_fit
+from ptq4vm.phases.recording.scoring import cache_result, describe_scoring, score_fit
 from ptq4vm.phases.recording.summary import (
     advise_resuming,
     print_coverage,
@@ -173,6 +175,10 @@ class FitRecord(ReportingCallback):
             record_facts(folder, {"made": read_header(pl_module.output)["made"]})
         if is_recorded and trainer.limit_val_batches and pl_module.matting_data is not None:
             self.scores = score_fit(trainer, pl_module)
+        if is_recorded and not pl_module.kept_start:  # a copy of the start has its own lineage
+            distributed.run_on_main(_add_lineage, folder, pl_module, self.scores)
+        if is_recorded and self.scores is not None:
+            cache_result(trainer, pl_module, self.scores)
         if stage == "predict" or not trainer.is_global_zero:
             return
 
@@ -295,6 +301,27 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
             start |= {"seed": run.record.get("seed"), "settings": settings, "target": run.target}
             return {**start, "chosen": run.record.get("chosen", {}), **earlier}
     return start
+
+
+def _add_lineage(folder: Path, phase: PTQPhase, scores: FitScores | None) -> None:
+    settings, path = read_record(folder)["settings"], Path(phase.output or "")
+    logged = {} if scores is None else scores.logged()
+    lineage = Lineage(
+        network=settings["network"],
+        phase=type(phase).__name__,
+        bits=phase.model_bits,
+        seed=settings["data"]["seed"],
+        data=settings["content"]["calibration"],
+        float_model=settings[_ROW]["float_network"],
+        start=settings[_ROW].get("start") or settings[_ROW].get("slim"),
+        model=weights_checksum(phase.network),
+        scores={
+            name.removeprefix("result/"): value
+            for name, value in logged.items()
+            if name.startswith("result/") and math.isfinite(value)
+        },
+    )
+    write_lineage(path, lineage)
 
 
 def _log_scores(phase: PTQPhase, trainer: L.Trainer, scores: FitScores) -> None:

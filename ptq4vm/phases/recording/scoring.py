@@ -79,6 +79,21 @@ def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
     return scores
 
 
+def cache_result(trainer: L.Trainer, phase: PTQPhase, scores: FitScores) -> None:
+    """Cache the scores of the written model, since the next fit starts from it; on all ranks."""
+    if phase.fit_clips is None:
+        return
+    written = distributed.broadcast_from_main(digest_file, phase.output)
+    sets = (
+        (phase.fit_clips.evaluation, scores.per_frame),
+        (phase.fit_clips.held_out, scores.held_out),
+    )
+    for clips, per_frame in sets:
+        if clips is not None:
+            path = cache_path(clips, written, phase.scoring, trainer.strategy.root_device)
+            measure_once(path, partial(per_frame.__getitem__, "result"))
+
+
 def describe_scoring(trainer: L.Trainer, phase: PTQPhase, stage: str) -> dict[str, Coverage]:
     """Return what the scores of a fit, a validation or a test cover, by their name in records.
 
@@ -156,9 +171,6 @@ class _Scorer:
                 per_frame[model] = measure()
             else:
                 per_frame[model] = {}
-        # Cache the result's scores too, since the next fit starts from this model.
-        written = distributed.broadcast_from_main(digest_file, self.phase.output)
-        measure_once(cache_path(clips, written, scoring, device), lambda: per_frame["result"])
         return per_frame
 
     def _measure(self, model: str, clips: EvaluationChunks) -> PerFrameScores:

@@ -264,3 +264,11 @@ def test_highlights_may_overshoot_as_after_resizing(start):
     for phase, clips in zip(phases, (CLIPS * 1.1, (CLIPS * 1.1).clamp(0, 1)), strict=True):
         L.Trainer(**QUIET, max_epochs=1).fit(phase, DataLoader(clips))
     assert weights_checksum(phases[0].network) == weights_checksum(phases[1].network)
+
+
+def test_an_assigned_batch_size_counts_even_if_it_is_the_placeholder():
+    plain, assigned = VideoMattingDataModule(), VideoMattingDataModule()
+    assigned.batch_size = 1
+    for data in (plain, assigned):
+        make_biq().choose_data(data, 1)
+    assert (plain.local_batch_size, assigned.local_batch_size) == (8, 1)

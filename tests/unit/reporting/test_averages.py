@@ -51,7 +51,7 @@ def test_the_table_for_a_paper_takes_one_command(tmp_path, capsys):
     assert [row["method"] for row in rows] == ["float", "BIQ", "BIQ + <GAC>"]
     assert float(rows[1]["mad_std"]) == pytest.approx(stdev(MADS))
     text = latex.read_text()
-    assert text.startswith("\\begin{tabular}")
+    assert "\n\\begin{tabular}" in text
     assert r"BIQ & W8A8 & $6.83 \pm 1.04$ & 1.00 &" in text
     assert r"BIQ + \textless{}GAC\textgreater{}" in text
 

@@ -97,3 +97,25 @@ def test_another_python_is_no_edit_of_a_cell(monkeypatch):
     before = digest_classes([cell["Mine"]])
     monkeypatch.setattr(sys.implementation, "cache_tag", "cpython-399")
     assert list_edited(before, digest_classes([cell["Mine"]])) == ([], ["Mine"])
+
+
+SETTINGS = """
+from functools import cached_property
+class Mine:
+    mode, sizes, weights = "a201", (202, 1), {"edge": [203]}
+    def __init__(self, factor=204, *, shift=205): pass
+    @cached_property
+    def table(self): return 206
+"""
+
+
+def digest_of(cell):
+    names = {"__name__": "a_notebook"}
+    exec(cell, names)
+    return digest_classes([names["Mine"]])
+
+
+@pytest.mark.parametrize("value", range(201, 207))
+def test_defaults_and_constants_of_a_cell_count_but_its_lines_do_not(value):
+    assert digest_of(SETTINGS.replace(str(value), "7")) != digest_of(SETTINGS)
+    assert digest_of(f"import math\n{SETTINGS}") == digest_of(SETTINGS)
