@@ -16,7 +16,7 @@ from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, IterableDataset
 
 from ptq4vm import QConfig, load_model
-from ptq4vm.data import EvaluationTree
+from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
