@@ -7,7 +7,7 @@
 # `make bench MODEL=folder [DATA=folder]` measures speed and error of a W8A8 model in OpenVINO and ONNX Runtime.
 # `make study [DATA=folder]` tests the paper's claims and scores the full fits. It takes many hours; rerun it to resume.
 # `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
-# `make paper DATA=folder [SCALE=1/200] [EVALUATION=subfolder]` runs the paper's comparison, at a share of the published lengths.
+# `make paper DATA=folder [SCALE=1/200] [SEEDS="0 1 2"] [EVALUATION=subfolder]` runs the paper's comparison, at a share of the published lengths.
 # `make docs` builds the documentation into site/, and fails on any warning.
 VERSION := $(shell cat .python-version)
 PYTHON ?= python$(VERSION)
