@@ -112,10 +112,8 @@ class RecipeFits:
         self, name: str, label: str, root: Path, start: Path | None
     ) -> tuple[PhaseCLI, Path | None]:
         """Load a row. Also return the file of sensitivities, if they have chosen its bits."""
-        bits, takes_bits = (
-            BASE_BITS if label == AUTO else bits_of(label),
-            self._loader.takes_bits(name),
-        )
+        bits = BASE_BITS if label == AUTO else bits_of(label)
+        takes_bits = self._loader.takes_bits(name)
         options: dict[str, object] = {"model.qconfig.bits": bits} if takes_bits else {}
         cli = self._loader.load(name, root, start, options, label)
         if is_fast_dev_run(cli.trainer) or not cli.trainer.limit_val_batches:
@@ -232,7 +230,7 @@ def _fit_or_reuse(cli: PhaseCLI, place: Path, folder: Path, has_start: bool) -> 
 def _find_earlier(cli: PhaseCLI, place: Path, folder: Path, has_start: bool = False) -> _Earlier:
     """Find a row's fit with these settings. A finished run is never changed."""
     records = list_fits(folder / place)
-    earlier = _choose_earlier(cli, records, folder, has_start) if records else _Earlier()
+    earlier = _choose_earlier(cli, records, folder, place, has_start) if records else _Earlier()
     if not _has_result(folder, place):
         return earlier
     if earlier.model is None:
@@ -245,7 +243,7 @@ def _find_earlier(cli: PhaseCLI, place: Path, folder: Path, has_start: bool = Fa
 
 
 def _choose_earlier(
-    cli: PhaseCLI, records: dict[Path, Record], folder: Path, has_start: bool
+    cli: PhaseCLI, records: dict[Path, Record], folder: Path, place: Path, has_start: bool
 ) -> _Earlier:
     identity = identify_fit(cli)
     same = [fit for fit, record in records.items() if identify(record) == identity]
@@ -263,7 +261,7 @@ def _choose_earlier(
     model = current[0] / cli.model.output_name
     if records[current[0]].get("finished"):
         return _Earlier(model) if model.is_file() else _Earlier(why_not=f"{model} is gone")
-    saved = list_saved(cli.trainer.default_root_dir, "last", "hpc")
+    saved = list_saved(folder / place, "last", "hpc")
     return _Earlier(checkpoint=next((x for x in saved if x.parents[1] in current), None))
 
 

@@ -114,7 +114,9 @@ def run_job(config: Namespace) -> None:
     judged = list(verdicts.values())
     if judged:
         console.print("\n".join(verdict_lines(judged, by_clip=True)), soft_wrap=True)
-        _print_coverage(verdict.coverage for verdict in judged)
+        # The rows that come from verdicts also count calibration clips.
+        counted = {scores.row.name: scores.coverage for scores in scored if not scores.per_frame}
+        _print_coverage(counted.get(verdict.file, verdict.coverage) for verdict in judged)
     if config.json is not None:
         facts = {name: method.describe() for name, method in methods.items()}
         _write_json(config, scored, facts, judged, missing)
@@ -239,9 +241,11 @@ def _write_json(
         write_metrics(part, [scores.row for scores in scored], meta)
 
 
-def _from_verdict(row: ResultRow, verdict: Verdict, data: VideoMattingDataModule) -> _Scored:
+def _from_verdict(
+    row: ResultRow, verdict: Verdict, coverage: Coverage, data: VideoMattingDataModule
+) -> _Scored:
     """Return the scores of a verdict in the form that `compare` reads."""
-    coverage, clips = verdict.coverage, verdict.clips
+    clips = verdict.clips
     moving = [clip for clip in clips if clip.dtssd is not None]
     mad = fmean([clip.mad or 0.0 for clip in clips], [clip.frames for clip in clips])
     changes = [clip.dtssd or 0.0 for clip in moving], [clip.frames - 1 for clip in moving]
@@ -362,9 +366,12 @@ class _Model:
             self._test(name, data)
         if clips.has_true_alpha:
             console.print(f"{name} isn't scored against true alpha, which has another frame size.")
-        return _from_verdict(
-            _row(name, self.described, self.file, *clips.largest_size), verdict, data
-        )
+        row = _row(name, self.described, self.file, *clips.largest_size)
+        calibrated = describe_clips(clips, None, self._calibration_files()).calibrated
+        return _from_verdict(row, verdict, verdict.coverage._replace(calibrated=calibrated), data)
+
+    def _calibration_files(self) -> set[Path]:
+        return set() if self.run is None else read_calibration_files(self.run.folder)
 
     def _test(self, name: str, data: VideoMattingDataModule) -> _Scored:
         config, described, source = self.config, self.described, data.evaluation_set.source
@@ -387,8 +394,7 @@ class _Model:
         callbacks = [] if config.alpha is None else [AlphaWriter(_alpha_folder(config, name))]
         per_frame = score_frames(module, data, config.accelerator, callbacks)
 
-        calibration = set() if self.run is None else read_calibration_files(self.run.folder)
-        coverage = describe_clips(clips, described, calibration, config.protocol)
+        coverage = describe_clips(clips, described, self._calibration_files(), config.protocol)
         with at_scoring_ratio(described, clips.downsample_ratio(*clips.largest_size)):
             row = _row(name, described, self.file, *clips.largest_size)
         scores = _summarize(row, per_frame, coverage, data)

@@ -84,7 +84,7 @@ def run_quantize(args: list[str]) -> None:
         if len(run.fits) > 1 and not study_tables(run):  # which the summary has
             render_table(table_rows(run), console, noise=run.noise)
         console.print(str(result), soft_wrap=True)
-        if not result.passed:
+        if named.max_difference is not None and not result.passed:
             require_passed(result.verdicts)
 
 

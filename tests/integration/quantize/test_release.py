@@ -142,6 +142,9 @@ def test_evaluate_and_the_report_judge_the_files_of_a_fit(command, capsys):
     assert execute(evaluate, files[1], "--max_difference=1000", "--alpha=mattes") == 0
     assert len([*Path("mattes").rglob("*.png")]) == 4
 
+    assert execute("evaluate --data clips/a", files[0]) == 0
+    assert "includes 1 calibration clip" in capsys.readouterr().out
+
     assert execute("report", fit) == 0
     verdicts = QuantizeResult(fit).verdicts
     assert [verdict.file for verdict in verdicts] == [file.name for file in files]
