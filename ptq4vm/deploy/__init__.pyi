@@ -1,6 +1,6 @@
 from .backends import as_network, choose_downsample_ratio
 from .benchmark import Speed, measure_speed
-from .checked_export import Exported, ExportOptions, export, require_job
+from .checked_export import Exported, ExportOptions, export
 from .executorch_export import export_program
 from .exported import ExportedNetwork, is_exported
 from .onnx.export import export_onnx, require_exportable
@@ -24,6 +24,5 @@ __all__ = [
     "measure_speed",
     "require_executable",
     "require_exportable",
-    "require_job",
     "write_web_page",
 ]

@@ -1,5 +1,6 @@
 """The full fits, the demo and the README's Python, with the tiny network on the smallest clips."""
 
+import csv
 import re
 import sys
 from functools import partial
@@ -9,7 +10,7 @@ import layouts
 import pytest
 import tiny
 from forked import Forked, program, ranks
-from jobs import SMALL, end_wandb, execute, flags
+from jobs import SMALL, end_wandb, execute, flags, skip_report
 from tiny_parts import use_tiny_parts
 from wandb_runs import read_history
 
@@ -145,10 +146,23 @@ def test_the_new_loss_of_the_docs_is_learned_and_compared(cache, monkeypatch):
     Path("edge.yaml").write_text(re.search(r"```yaml\n(.*?)```", section, re.DOTALL)[1])
     short = flags("data.", **SMALL, steps_per_epoch=2, cache_dir=cache)
     assert execute("fit --config fit/qdrop_w4a4.yaml", *short) == 0
-    for config in ("fit/gac_ofa_w4a4.yaml", "edge.yaml"):
-        line = f"fit --config {config} --config logger/csv.yaml --trainer.max_epochs 1"
-        assert execute(line, *short) == 0
-    (curves,) = Path("runs/csv/version_1").glob("metrics.csv")
+    assert (
+        execute("fit --config edge.yaml --config logger/csv.yaml --trainer.max_epochs 1", *short)
+        == 0
+    )
+    (curves,) = Path("runs/csv/version_0").glob("metrics.csv")
     assert "gac/edge" in curves.read_text()
+
+    Path("seeds.yaml").write_text(re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)[1])
+    short += ["--network=tiny", f"--model.weights={tiny.save_weights(Path('tiny.pth'))}"]
+    study = re.search(r"ptq4vm quantize --data data/ (.*)", section)[1]
+    skip_report(monkeypatch.setattr)
+    assert execute(f"quantize {study}", *short) == 0
     assert execute(re.search(r"ptq4vm (compare .*)", section)[1]) == 0
-    assert "EdgeGAC" in Path("table.tex").read_text()
+    assert "edge" in Path("table.tex").read_text()
+    rows = csv.DictReader(Path("table.csv").read_text().splitlines())
+    assert [(row["method"], row["seeds"]) for row in rows][1:] == [
+        ("qdrop", "3"),
+        ("gac", "3"),
+        ("edge", "3"),
+    ]

@@ -104,7 +104,8 @@ def _export(
     if stated.target is not None:
         require_runtime(stated.target)
 
-    from ptq4vm.deploy import choose_downsample_ratio, export, require_job
+    from ptq4vm.deploy import choose_downsample_ratio, export
+    from ptq4vm.deploy.checked_export import require_job
     from ptq4vm.graph import load_model
 
     own_target = _calibrated_for(checkpoint)
