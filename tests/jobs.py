@@ -96,6 +96,7 @@ def skip_report(replace=setattr):
     """Let `quantize` end without exported models and a report: most of a short run's time."""
     skip_export(replace)
     replace(JOB, "write_report", lambda *_: None)
+    replace(JOB, "log_run", lambda *_: None)
 
 
 def skip_export(replace=setattr):

@@ -13,11 +13,12 @@ from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, custom_modules, read_record
 from ptq4vm.settings.phases import without_unused_flow
 from ptq4vm.settings.sources import Source
-from ptq4vm.utils.user_code import list_edited
 from ptq4vm.utils.walk import find_below
 
 _GLOBS = {"last": "last*.ckpt", "hpc": REQUEUED}
 """Pattern below ``default_root_dir`` for each of Lightning's special checkpoint names."""
+_CODE = "fit.code."
+"""Start of the keys of the digests of custom classes."""
 _GROUPS = ("model", "data", "network", "seed_everything", "optimizer", "lr_scheduler")
 _TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
 _NODE_LOCAL = ("data.root", "data.cache_dir", "data.num_workers")
@@ -174,13 +175,14 @@ def why_outdated(before: Mapping[str, Any], now: Mapping[str, Any], has_start: b
         now: the same for the new one.
         has_start: whether the fit starts from a model of the same command.
     """
-    old, new = before["fit"], now["fit"]
-    if has_start and any(old.get(name) != new.get(name) for name in ("start", "slim")):
+    changed = {key for key in before.keys() | now.keys() if before.get(key) != now.get(key)}
+    if has_start and changed & {"fit.start", "fit.slim"}:
         return "its start has changed"
-    if {**before, "fit": old | {"code": None}} != {**now, "fit": new | {"code": None}}:
+    if not all(key.startswith(_CODE) for key in changed):
         return ""
-    edited, unknown = list_edited(old.get("code", {}), new.get("code", {}))
-    return f"the code of {', '.join(edited + unknown) or 'a class'} has changed"
+    return (
+        f"the code of {', '.join(sorted(key.removeprefix(_CODE) for key in changed))} has changed"
+    )
 
 
 def edited_modules(record: Record) -> list[str]:

@@ -31,10 +31,9 @@ COLUMN_HEADINGS = {
 """Headings by the key of a mean."""
 _TIMES_NOISE = ("held_out_noise_ratio", "noise_ratio")
 _MAIN_COLUMNS = (
-    _TIMES_NOISE,
+    (*_TIMES_NOISE, "mad_to_float"),
     ("worst_clip",),
-    ("mad_to_float",),
-    ("mad",),
+    ("mad", "mad_to_float"),
     ("dtssd", "dtssd_to_float"),
     ("size_mb",),
 )
@@ -140,7 +139,7 @@ def describe_groups(groups: Sequence[Group]) -> list[str]:
 
 def main_columns(rows: Sequence[AverageRow]) -> list[str]:
     """Return the keys of the means that a terminal shows."""
-    return [key for keys in _MAIN_COLUMNS if (key := _first_known(keys, rows))]
+    return [*dict.fromkeys(key for keys in _MAIN_COLUMNS if (key := _first_known(keys, rows)))]
 
 
 def _first_known(keys: Sequence[str], rows: Sequence[AverageRow]) -> str:

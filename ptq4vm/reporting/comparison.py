@@ -53,7 +53,7 @@ def list_runs(folder: str | Path, console: Console | None = None) -> None:
     table = Table(**STYLE)
     for heading in ("run", "network", "bits"):
         table.add_column(heading, overflow="fold")
-    for heading in ("MAD\n×10³", "dtSSD\n×10²", "MAD to\nfloat", "×noise", "MB"):
+    for heading in ("MAD\n×10³", "dtSSD\n×10²", "MAD to\nfloat,\n×noise", "MB"):
         table.add_column(heading, justify="right", no_wrap=True)
     for heading in ("when (UTC)", "state"):
         table.add_column(heading, overflow="fold")
@@ -77,7 +77,7 @@ def _list_run(run: RunFolder, name: str) -> list[list[str]]:
     network = str(run.settings["network"])
     if not run.rows:
         bits = " ".join(run.bits)
-        no_numbers = [NOTHING] * 5
+        no_numbers = [NOTHING] * 4
         return [
             [
                 name,
@@ -90,8 +90,10 @@ def _list_run(run: RunFolder, name: str) -> list[list[str]]:
         ]
     cells = []
     for row in run.final.values():
-        times = row.held_out_noise_ratio or row.noise_ratio
-        numbers = [*_listed(row), format_number(times), format_number(row.cost.size_mb)]
+        *to_truth, to_float = _listed(row)
+        if row.noise_ratio is not None:  # below it, since the names need the terminal's width
+            to_float += f"\n×{format_number(row.noise_ratio)}"
+        numbers = [*to_truth, to_float, format_number(row.cost.size_mb)]
         cells.append([name, network, row.bits, *numbers, run.when, "finished"])
     return cells
 

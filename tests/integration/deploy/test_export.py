@@ -157,7 +157,7 @@ def test_videos_are_scored_by_the_distance_to_float(tree, tmp_path, monkeypatch,
     weights.unlink()
     assert execute(line, tree) == 0
     assert "not compared with the float network" in " ".join(capsys.readouterr().out.split())
-    assert "no true alpha" in refused(capsys, line, video)
+    assert "Put their file back" in refused(capsys, line, video)
 
 
 def test_an_exported_network_is_scored_and_matted_with(scored, tree, tmp_path, capsys):

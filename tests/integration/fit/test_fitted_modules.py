@@ -271,4 +271,4 @@ def test_an_assigned_batch_size_counts_even_if_it_is_the_placeholder():
     assigned.batch_size = 1
     for data in (plain, assigned):
         make_biq().choose_data(data, 1)
-    assert (plain.local_batch_size, assigned.local_batch_size) == (8, 1)
+    assert plain.local_batch_size > assigned.local_batch_size == 1

@@ -162,7 +162,7 @@ def test_twelve_fits_are_twelve_rows_with_their_settings(capsys, monkeypatch):
         Path(folder, "run.json").write_text(json.dumps(record))
     rows, text = table(capsys, "sweep")
     assert sorted(int(row["scale_lr"]) for row in rows) == list(range(1, 13))
-    assert len(re.findall(r"biq_w4a8/version_\d+ +scale_lr=\d+ +W4A4", text)) == 12
+    assert len(re.findall(r"biq_w4a8/version_\d+ [ *]*scale_lr=\d+ +W4A4", text)) == 12
 
 
 # ---- one score for one model ---------------------------------------------------------------------

@@ -61,16 +61,23 @@ def stop(line):
     assert execute(line) == 130
 
 
-@pytest.mark.parametrize(
-    ("line", "option"), [(FIT, "--ckpt_path=last"), (f"{QUANTIZE} --output run", "")]
-)
-def test_a_stopped_job_resumes_only_with_the_same_code(line, option, write, capsys):
-    stop(line)
+def test_a_stopped_fit_resumes_only_with_the_same_code(write, capsys):
+    stop(FIT)
     write(0.8)
-    assert "Shrunk" in refused(capsys, f"{line} {option}")
+    assert "Shrunk" in refused(capsys, f"{FIT} --ckpt_path=last")
     write()
-    assert execute(f"{line} {option}") == 0
+    assert execute(f"{FIT} --ckpt_path=last") == 0
     assert "Resuming from" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_stopped_row_resumes_only_with_the_same_code(is_edited, write, capsys):
+    stop(f"{QUANTIZE} --output run")
+    write(0.8 if is_edited else 0.9)
+    assert execute(f"{QUANTIZE} --output run") == 0
+    said = " ".join("".join(capsys.readouterr()).split())
+    assert ("is fitted again: the code of Shrunk has changed" in said) == is_edited
+    assert ("Resuming from" in said) != is_edited
 
 
 @pytest.mark.usefixtures("write")

@@ -37,10 +37,10 @@ def test_the_list_has_every_run_and_tells_its_state(tmp_path):
     eight_bits, four_bits, unfinished = (
         line.split() for line in lines if "rvm_mobilenetv3" in line
     )
-    figures = "W8A8 7.00 3.50 2.00 – 3.90 2026-01-02 03:04 finished"
+    figures = "W8A8 7.00 3.50 2.00 3.90 2026-01-02 03:04 finished"
     assert " ".join(eight_bits) == f"deep/one rvm_mobilenetv3 {figures}"
     assert four_bits[2:4] == ["W4A8", "9.00"]
-    figures = "W8A8 W4A8 – – – – – 2026-01-02 03:04 unfinished"
+    figures = "W8A8 W4A8 – – – – 2026-01-02 03:04 unfinished"
     assert " ".join(unfinished) == f"two rvm_mobilenetv3 {figures}"
     damaged = [line for line in lines if line.startswith("damaged")]
     assert len(damaged) == 2

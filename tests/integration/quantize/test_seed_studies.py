@@ -12,6 +12,7 @@ from jobs import SMALL, end_wandb, execute, flags, program_without_report
 from safetensors import safe_open
 from wandb_server import wandb_server
 
+from ptq4vm import GACModule
 from ptq4vm.matting import open_model
 from ptq4vm.pipeline import QuantizeResult
 
@@ -158,3 +159,20 @@ def test_unclear_studies_are_refused(command, capsys, monkeypatch, old, new, opt
     Path("study.yaml").write_text(STUDY.replace(old, new).partition("  mine: {config: mine")[0])
     assert command(f"quantize --recipe study.yaml {option}") == 2
     assert cause in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_a_row_follows_its_start_into_a_new_fit(monkeypatch, capsys):
+    def interrupt(phase, _):
+        if phase.seed == 1:
+            raise KeyboardInterrupt
+
+    Path("study.yaml").write_text(STUDY.partition("  mine")[0])
+    with monkeypatch.context() as patch:
+        patch.setattr(GACModule, "on_before_backward", interrupt)
+        assert execute(" ".join(WORDS), "--output=run") == 130
+    # As on a GPU, where a repeated fit gives another model.
+    first, second = sorted(Path("run").glob("w8a8/biq_*/*/*/quantized.safetensors"))
+    first.write_bytes(second.read_bytes())
+    assert execute(" ".join(WORDS), "--output=run") == 0
+    assert "gac_seed0 is fitted again: its start has changed" in capsys.readouterr().err
