@@ -179,7 +179,7 @@ def export_for_matting(
     ``options`` are further arguments of :func:`export`.
     """
     height, width = only_size(network) or (None, None)
-    chosen = ExportOptions(_onnx_target(network, target), simulate=True)
+    chosen = ExportOptions(onnx_target(network, target), simulate=True)
     return export(network, height, width, path, chosen, source=source, **options)
 
 
@@ -199,10 +199,10 @@ def _for_any_size(network: MattingModel, options: ExportOptions, path: Path) -> 
     require_any_size(options, path)
     if options.target is not None:
         return options
-    return ExportOptions(_onnx_target(network, None), simulate=True)
+    return ExportOptions(onnx_target(network, None), simulate=True)
 
 
-def _onnx_target(network: MattingModel, target: TargetName | None) -> TargetName:
+def onnx_target(network: MattingModel, target: TargetName | None) -> TargetName:
     """Return the target, or else the network's, or else the fastest that takes every size."""
     if not isinstance(network, MattingModel):
         return "openvino"  # the writer refuses it

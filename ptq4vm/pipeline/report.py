@@ -13,7 +13,7 @@ from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
 from ptq4vm.deploy import as_network
-from ptq4vm.deploy.onnx.any_size import choose_target
+from ptq4vm.deploy.checked_export import onnx_target
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
@@ -31,7 +31,6 @@ from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.reporting.run_index import read_finished_run
 from ptq4vm.reporting.summary import rank_clips
-from ptq4vm.settings.export import ANY_SIZE_TARGETS
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import FrameModel, MattingClip
@@ -191,7 +190,7 @@ def analyze_layers(
 
 def _find_runtimes(network: MattingModel) -> dict[str, str | None]:
     """Map each runtime to the reason it can't run the model in integers, or to None if it can."""
-    default = network.target if network.target in ANY_SIZE_TARGETS else choose_target(network)
+    default = onnx_target(network, None)
     problems: dict[str, str | None] = {}
     for target in TARGETS.values():
         if target.is_runtime:

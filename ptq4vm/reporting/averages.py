@@ -291,7 +291,8 @@ def csv_table(rows: Sequence[AverageRow]) -> str:
 def latex_table(rows: Sequence[AverageRow]) -> str:
     """Return a ``tabular`` for the package booktabs. With graphicx, it shrinks to fit the line."""
     rows = _without_paths(rows)
-    best = [row in best_rows(rows) for row in rows]
+    winners = best_rows(rows)
+    best = [row in winners for row in rows]
     if len({(row.name, row.bits) for row in rows}) == len(rows):  # no reader needs the classes
         rows = [
             x._replace(settings={k: v for k, v in x.settings.items() if k != "class"}) for x in rows
