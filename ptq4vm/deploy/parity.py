@@ -23,7 +23,7 @@ _NOISE_FACTOR = 2.0
 
 
 class ParityError(PTQ4VMError):
-    """The mattes of an exported file differ too much from those of its model."""
+    """An exported file's mattes differ too much from its model's."""
 
 
 def require_tolerance(tolerance: float) -> None:

@@ -156,7 +156,7 @@ def _print_coverage(coverages: Iterable[Coverage]) -> None:
 
 
 def _judged_clips(data: VideoMattingDataModule, config: Namespace) -> VideoMattingDataModule:
-    """Prefer the held-out videos to a test set beside them, as `quantize` does."""
+    """Use the held-out videos even if the folder also has a test set, as `quantize` does."""
     held_out = Path(config.data, HELD_OUT_FOLDER)
     if data.evaluation_set.has_true_alpha and held_out.is_dir():
         return open_clips(held_out, {"eval_clips": config.clips, "eval_frames": config.frames})
