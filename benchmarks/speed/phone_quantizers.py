@@ -70,7 +70,7 @@ def through_executorch(network: MattingModel, feeds: Sequence[Feed], folder: Pat
 
     body = exportable(network, IntegerLayer)
     height, width = feeds[0]["src"].shape[2:]
-    example, layout = signature(body, height, width, ExportOptions("executorch"))
+    example, layout = signature(body, height, width, ExportOptions("executorch", outputs="alpha"))
     program = torch.export.export(FrameFunction(body, layout).eval(), example)
     config = xnnpack_quantizer.get_symmetric_quantization_config(is_per_channel=True)
     tool = xnnpack_quantizer.XNNPACKQuantizer().set_global(config)
@@ -87,7 +87,7 @@ def through_executorch(network: MattingModel, feeds: Sequence[Feed], folder: Pat
     def matte(frame: Frame, state: Any) -> tuple[Frame, Frame, Any]:
         src = frame.transpose(2, 0, 1)[None].astype(np.float32, order="C") / np.float32(255)
         state = state or [zeros.numpy() for zeros in example[1:]]
-        _, alpha, *state = session.run(dict(zip(layout.inputs, [src, *state], strict=True)))
+        alpha, *state = session.run(dict(zip(layout.inputs, [src, *state], strict=True)))
         return frame, to_bytes(alpha[0, 0]), state
 
     return matte

@@ -102,7 +102,7 @@ def open_models(
     root: Path,
     folder: Path,
 ) -> dict[str, MatteFunction]:
-    """Export and open the models of a runtime. All but ExecuTorch's compute alpha alone."""
+    """Export and open the models of a runtime. All compute alpha alone."""
 
     def opened(path: Path) -> MatteFunction:
         return open_model(path).open(size, outputs="alpha", threads=1)
@@ -116,7 +116,7 @@ def open_models(
         graph, _ = official_file.for_openvino(ratio, clips[:1])
         functions["RVM's file"] = official_file.in_openvino(graph, default_precision=True)
 
-    options = ExportOptions(target, outputs="both" if target == "executorch" else "alpha")
+    options = ExportOptions(target, outputs="alpha")
     suffix = TARGETS[target].suffix
     write = _WRITERS.get(target, export_onnx)  # without the parity check, which takes long
     floats = write(network, *size, folder / f"float{suffix}", options)

@@ -12,7 +12,8 @@ from torch.nn import functional as F
 
 from ptq4vm.deploy.onnx.export import FrameFunction, describe, require_exportable, signature
 from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLayer, like
-from ptq4vm.deploy.onnx.rewrites import as_written, exportable
+from ptq4vm.deploy.onnx.rewrites import exportable
+from ptq4vm.deploy.passes.channel_factors import JoinedFactors
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
 from ptq4vm.matting.description import METADATA
@@ -50,18 +51,10 @@ class DecomposedLayer(IntegerLayer):
     their weight in float, since a layer that it doesn't execute would interrupt its delegate.
     """
 
-    grid = staticmethod(lambda quantizer: DecomposedGrid(IntegerGrid(quantizer)))
-
     def __init__(self, layer: QuantizedLayer) -> None:
         super().__init__(layer)
         if self.geometry is None:
             self.codes = self.codes.T.contiguous()
-        else:
-            # XNNPACK keeps the channels last only next to constants with four axes. With three, it
-            # transposes the map before and after each convolution.
-            for name in ("input_shift", "input_gain", "output_scale"):
-                if (constant := getattr(self, name)) is not None:
-                    setattr(self, name, constant[None])
         self.weight: Tensor | None = None
         if self.bias_scale is None:
             self.weight = self.codes * like(self.weight_scale, self.codes, 0)
@@ -80,6 +73,12 @@ class DecomposedLayer(IntegerLayer):
     def product(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:  # noqa: D102
         linear = self.geometry is None
         return F.linear(x, weight, bias) if linear else super().product(x, weight, bias)
+
+
+class _JoinedFunction(FrameFunction):
+    def forward(self, src: Tensor, *state: Tensor) -> tuple[Tensor, ...]:
+        with JoinedFactors():  # inside, to see each call before torch.export does
+            return super().forward(src, *state)
 
 
 _ATEN: Any = torch.ops.aten
@@ -113,13 +112,17 @@ def export_program(
     require_exportable(network, height, width, options)
     exir = importlib.import_module("executorch.exir")
     xnnpack = importlib.import_module("executorch.backends.xnnpack.partition.xnnpack_partitioner")
-    # Without a target, idle channels stay: only ONNX's layers can drop them.
-    body = exportable(as_written(network, "executorch"), DecomposedLayer)
+    configs = importlib.import_module("executorch.backends.xnnpack.utils.configs")
+    body = exportable(network, DecomposedLayer, "executorch")
+    for name, module in list(body.named_modules()):
+        if isinstance(module, IntegerGrid):
+            body.set_submodule(name, DecomposedGrid(module))
     example, layout = signature(body, height, width, options)
     try:
         with torch.no_grad():
-            exported = torch.export.export(FrameFunction(body, layout).eval(), example)
+            exported = torch.export.export(_JoinedFunction(body, layout).eval(), example)
             exported = exported.run_decompositions(_DELEGABLE)
+        _join_codes(exported.graph)
         _unshare_dequantized(exported.graph)
         layers = _count_layers([exported.graph])
         description = describe(network, body, height, width, options, layout)
@@ -127,6 +130,7 @@ def export_program(
         edge = exir.to_edge_transform_and_lower(
             exported,
             partitioner=[xnnpack.XnnpackPartitioner()],
+            compile_config=configs.get_xnnpack_edge_compile_config(),
             constant_methods={METADATA: json.dumps(description)},
         )
         modules = edge.exported_program().graph_module.children()
@@ -147,6 +151,31 @@ def export_program(
     with atomic_write(path) as temporary:
         temporary.write_bytes(with_checksum(program))
     return path
+
+
+def _join_codes(graph: fx.Graph) -> None:
+    """Quantize the parts of each quantized concatenation, in place. XNNPACK then joins bytes."""
+    quantize, dequantize = _OPERATORS.quantize_per_tensor, _OPERATORS.dequantize_per_tensor
+    for join in graph.find_nodes(op="call_function", target=_ATEN.cat.default):
+        readers = list(join.users)
+        is_quantized = [reader.target for reader in readers] == [quantize.default]
+        # XNNPACK would compute such a part as integers, which it can't between two grids.
+        if not is_quantized or any(map(_reads_only_codes, join.all_input_nodes)):
+            continue
+        grid, parts = readers[0].args[1:], []
+        with graph.inserting_before(join):
+            for part in join.args[0]:
+                codes = graph.call_function(quantize.default, (part, *grid))
+                parts.append(graph.call_function(dequantize.default, (codes, *grid)))
+                codes.meta = part.meta | {"val": part.meta["val"].to(torch.int8)}
+                parts[-1].meta = dict(part.meta)
+        join.update_arg(0, parts)
+
+
+def _reads_only_codes(node: fx.Node) -> bool:
+    dequantize = _OPERATORS.dequantize_per_tensor.default
+    sources = {source.target for source in node.all_input_nodes}
+    return node.target == dequantize or sources == {dequantize}
 
 
 def _unshare_dequantized(graph: fx.Graph) -> None:

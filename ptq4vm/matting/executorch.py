@@ -38,13 +38,14 @@ class ProgramSession:
             self._content = path.read_bytes()
             about = self._load_method().metadata
         input_names, output_names = state_names(about.num_inputs() - 1)
+        mattes = ("fgr", "pha")[len(output_names) - about.num_outputs() :]
         self.inputs: Sequence[Port] = [
             Port(name, tuple(about.input_tensor_meta(place).sizes()), "float32")
             for place, name in enumerate(("src", *input_names))
         ]
         self.outputs: Sequence[Port] = [
             Port(name, tuple(about.output_tensor_meta(place).sizes()), "float32")
-            for place, name in enumerate(("fgr", "pha", *output_names))
+            for place, name in enumerate((*mattes, *output_names))
         ]
 
     def run(self, feed: Mapping[str, Array]) -> list[Array]:

@@ -34,7 +34,7 @@ REFUSED: Mapping[TargetName, tuple[str, ...]] = {
     # TensorRT accepts packed weights only if the activations are float.
     "tensorrt": ("pack",),
     "litert": ("pack", "simulate", "state_bits", "opset", "dynamic_size", "layout", "batch"),
-    "executorch": (*_OF_RUNTIMES, "opset", "dynamic_size", "layout", "outputs", "batch"),
+    "executorch": (*_OF_RUNTIMES, "opset", "dynamic_size", "layout", "batch"),
     "qonnx": _OF_RUNTIMES,
     "aimet": _OF_RUNTIMES,
 }

@@ -18,6 +18,7 @@ from torch.export import Dim
 
 from ptq4vm.deploy.onnx.exact_sizes import ExactSizes, SameSizes
 from ptq4vm.deploy.onnx.missing_functions import MissingFunctions
+from ptq4vm.deploy.passes.channel_factors import JoinedFactors
 from ptq4vm.deploy.passes.few_channels import faster_functions
 from ptq4vm.deploy.passes.simplify import rename, set_nodes
 from ptq4vm.errors import PTQ4VMError
@@ -64,12 +65,13 @@ def trace_to(
 
 
 @contextmanager
-def _resizing(function: nn.Module, options: ExportOptions) -> Iterator[None]:
+def _faster_forms(function: nn.Module, options: ExportOptions) -> Iterator[None]:
     fixed_size = not options.dynamic_size
     with (
         ExactSizes() if fixed_size else nullcontext(),
         faster_functions(function, options),
-        SameSizes() if fixed_size else nullcontext(),  # the last one sees each call first
+        SameSizes() if fixed_size else nullcontext(),
+        JoinedFactors(),  # the last one sees each call first
     ):
         yield
 
@@ -89,7 +91,7 @@ def _by_torchscript(
         for name in (*input_maps, *outputs):
             if name not in constant:
                 axes[name] = {2: f"{name}_height", 3: f"{name}_width"}
-    with warnings.catch_warnings(), _resizing(function, options), MissingFunctions():
+    with warnings.catch_warnings(), _faster_forms(function, options), MissingFunctions():
         # Of every size made constant, and of every crop that isn't folded.
         warnings.simplefilter("ignore", torch.jit.TracerWarning)
         warnings.filterwarnings("ignore", "Constant folding", UserWarning)
@@ -181,7 +183,7 @@ class _Traced(nn.Module):
     def forward(self, *tensors: Tensor) -> tuple[Tensor, ...]:
         """Return the function's results."""
         arguments = [x.shape if x.dtype == torch.int64 else x for x in tensors]
-        with _resizing(self, self._options):
+        with _faster_forms(self, self._options):
             return self._forward(*arguments)
 
 

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy.onnx.exporters import in_torch_export
+from ptq4vm.deploy.passes.channel_factors import Factors, scale_channels
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer
 from ptq4vm.quantizers.convolution import pad_and_shift
 
@@ -63,9 +64,9 @@ class IntegerLayer(nn.Module):
     """Scale of the integer bias per channel; None if the bias is float."""
     input_shift: Tensor | None
     """Subtracted from the channels of the padded input, (C, 1, 1) or (C,); None if it is 0."""
-    input_gain: Tensor | None
+    input_gain: Factors | None
     """Factor for each input channel, shaped like ``input_shift``; None if it is 1."""
-    output_scale: Tensor | None
+    output_scale: Factors | None
     """Factor for each output channel, after its grid; None if it is 1."""
 
     grid: Callable[[LearnedScaleFakeQuantize], nn.Module] = IntegerGrid
@@ -99,8 +100,8 @@ class IntegerLayer(nn.Module):
         self.register_buffer("bias", bias)
         self.register_buffer("input_shift", layer.input_shift if layer.shifts_input else None)
         scaled_by = layer.input_scale if layer.scales_input else None
-        self.register_buffer("input_gain", None if scaled_by is None else 1 / scaled_by)
-        self.register_buffer("output_scale", layer.output_scale)
+        self.input_gain = None if scaled_by is None else (1 / scaled_by).numpy()
+        self.output_scale = None if layer.output_scale is None else layer.output_scale.numpy()
         self.input_grid = None
         if layer.input_quantizer is not None:
             self.input_grid = self.grid(layer.input_quantizer)
@@ -112,7 +113,7 @@ class IntegerLayer(nn.Module):
         if self.input_shift is not None:
             x = pad_and_shift(x, self.input_shift, self.input_padding)
         if self.input_gain is not None:
-            x = x * self.input_gain
+            x = scale_channels(x, self.input_gain)
         if self.input_grid is not None:
             x = self.input_grid(x)
         x = self.multiply(x)
@@ -120,7 +121,7 @@ class IntegerLayer(nn.Module):
             x = self.activation(x)
         if self.output_grid is not None:
             x = self.output_grid(x)
-        return x if self.output_scale is None else x * self.output_scale
+        return x if self.output_scale is None else scale_channels(x, self.output_scale)
 
     def multiply(self, x: Tensor) -> Tensor:
         """Return the convolution or matrix product of x, with the bias."""

@@ -7,11 +7,11 @@ import onnx
 from ptq4vm.deploy.onnx.dead_channels import drop_dead_channels_
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.rvm_tail import can_rewrite_tail, rewrite_tail_
-from ptq4vm.deploy.passes import channels_last, simplify
+from ptq4vm.deploy.passes import channels_last, fewer_copies, simplify
 from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
 from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
 from ptq4vm.deploy.passes.output_grids import add_output_grids_, measured_ranges
-from ptq4vm.deploy.passes.splitting import split_convolutions
+from ptq4vm.deploy.passes.tanh import replace_tanh_
 from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.deploy.targets import gets_output_grids
 from ptq4vm.graph import fold_batch_norm_, quantized_layers
@@ -55,6 +55,8 @@ def exportable(
         body.set_submodule(name, integer_layer(layer))
     if not layers:
         fold_batch_norm_(body)
+    if layers and target == "openvino":
+        replace_tanh_(body)
     if target == "onnxruntime":  # its depthwise kernel takes three times as long for other numbers
         drop_dead_channels_(body, multiple=16)
     elif target and find_target(target).is_runtime:
@@ -68,7 +70,6 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
     simplify.drop_whole_slices(model)
     simplify.unshare_constants(model)
     simplify.drop_unread_channels(model)
-    simplify.scale_before_concat(model)
     if options.graph_target == "onnxruntime":
         simplify.align_channels(model)
         simplify.repeat_sums(model)
@@ -79,6 +80,8 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
             channels_last.repeat_along_rows(model)
             channels_last.average_by_products(model)
     elif options.graph_target == "openvino":
-        split_convolutions(model)
+        fewer_copies.split_convolutions(model)
         if options.dynamic_size:
             simplify.keep_zero_biases(model)
+        elif simplify.nodes_of(model, "QuantizeLinear") and not options.stateful:
+            fewer_copies.transpose_new_states(model)

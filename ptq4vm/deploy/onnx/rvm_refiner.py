@@ -15,6 +15,8 @@ from ptq4vm.models.rvm_layers import apply_slope, gray, window_statistics
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantSpec
 
 _LEAST_RANGE = 1e-3
+_STATISTICS = 8
+"""Channels of covariances and variances, which the refiner reads before the features."""
 _STRIPS = 4
 """With the refiner's four channels, they fill a vector of AVX-512."""
 
@@ -158,11 +160,27 @@ def quantize_refiner_(network: Any, spec: QuantSpec, target: str) -> None:
     ranges = [torch.tensor(values).view(-1, 1, 1) for values in network.refiner_ranges]
     ranges = [values.clamp(min=_LEAST_RANGE) for values in ranges]
     step = network.decoder.decode0.conv
-    if target == "onnxruntime" and projection.input_quantizer and not projection.shifts_input:
-        last, _, relu = step[-3:]
-        last.activation, step[-1] = relu, nn.Identity()
-        write_for_(last, projection)
+    if target == "onnxruntime":
+        _write_for_projection_(network)
     slope = IntegerSlope(layers, ranges, projection, spec)
     network.refiner = StripRefiner(refiner.box_filter.weight, slope, spec)
     if projection.input_quantizer is not None:
         step.append(_Reading(projection))
+
+
+def read_features_unscaled_(network: Any) -> None:
+    """Let the projection and a float refiner read the last features as their layer writes them."""
+    first, projection = network.refiner.conv[0], network.project_mat.conv
+    if isinstance(first, nn.Conv2d) and _write_for_projection_(network):
+        first.weight[:, _STATISTICS:] *= projection.input_scale
+
+
+def _write_for_projection_(network: Any) -> bool:
+    """Let the last decoder layer compute the codes that the projection reads, if it can."""
+    step, projection = network.decoder.decode0.conv, network.project_mat.conv
+    if projection.input_quantizer is None or projection.shifts_input:
+        return False
+    last, _, relu = step[-3:]
+    last.activation, step[-1] = relu, nn.Identity()
+    write_for_(last, projection)
+    return True

@@ -13,11 +13,13 @@ from torch.nn import functional as F
 
 from ptq4vm.deploy.onnx.new_layers import rectified_layer
 from ptq4vm.deploy.onnx.qdq import IntegerGrid
-from ptq4vm.deploy.onnx.rvm_refiner import quantize_refiner_
+from ptq4vm.deploy.onnx.rvm_refiner import quantize_refiner_, read_features_unscaled_
+from ptq4vm.deploy.passes.channel_factors import scale_channels
 from ptq4vm.deploy.passes.output_grids import rectified_grid
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec
 
+_XNNPACK = ("litert", "executorch")
 _UPSAMPLING = ((0.75, 0.25, 0.0), (0.25, 0.75, 0.0), (0.0, 0.75, 0.25), (0.0, 0.25, 0.75))
 """Bilinear upsampling weights of the coarse pixels -1, 0 and 1 for the fine pixels -1 to 2."""
 
@@ -28,7 +30,7 @@ def can_rewrite_tail(network: MattingModel, target: str, adds_grids: bool) -> bo
         return False
     if target == "onnxruntime":
         return adds_grids or network.qconfig.placement == "full"
-    return target == "openvino" or (target == "litert" and adds_grids)
+    return target == "openvino" or (target in _XNNPACK and adds_grids)
 
 
 @torch.no_grad()
@@ -36,9 +38,12 @@ def rewrite_tail_(network: Any, target: str) -> None:
     """Give a quantized RVM on the CPU the last layers that are fastest in a target."""
     step = network.decoder.decode0.conv
     is_shifted = step[0].shifts_input or step[3].shifts_input
-    if network.qconfig.placement == "deploy" and not is_shifted:
+    # ExecuTorch would transpose the map four times to interleave its rows.
+    if network.qconfig.placement == "deploy" and not is_shifted and target != "executorch":
         network.decoder.decode0 = HalfSizeOutput(step, _weight_spec(network), target)
-    if target != "litert":  # where the float refiner is as fast
+    if target in _XNNPACK:  # where the float refiner is as fast
+        read_features_unscaled_(network)
+    else:
         quantize_refiner_(network, _weight_spec(network), target)
 
 
@@ -96,7 +101,7 @@ class HalfSizeOutput(nn.Module):
         moving = torch.eye(12).view(12, 2, 2, 3).movedim(3, 1)
         pack = rectified_layer(moving, torch.zeros(12), spec, grid, grid, stride=2)
         self.grid = IntegerGrid(grid)
-        self.gain = nn.Buffer(1 / first.input_scale[:-3])
+        self.gain = (1 / first.input_scale[:-3]).numpy()
         self.color_gain = nn.Buffer(1 / first.input_scale[-3:])
         if target == "openvino":
             second.read_from_(second.input_quantizer)
@@ -112,7 +117,7 @@ class HalfSizeOutput(nn.Module):
         rows, columns = (height + 1) // 2, (width + 1) // 2
         colors = F.pad(src, (0, width % 2, 0, height % 2))
         colors = self.pack(colors * self.color_gain)
-        x = self.grid(torch.cat([x * self.gain, colors], 1))
+        x = self.grid(torch.cat([scale_channels(x, self.gain), colors], 1))
         halves = [layer(x).permute(0, 2, 3, 1).reshape(batch, rows, 1, -1) for layer in self.rows]
         x = torch.cat(halves, 2).reshape(batch, 2 * rows, 2 * columns, -1).permute(0, 3, 1, 2)
         return self.conv(x[:, :, :height, :width])

@@ -4,21 +4,18 @@ It moves its transposes through most operators, until they cancel. These passes 
 stops them, and write operators so that they are fast in that layout.
 """
 
-from typing import Any
-
 import numpy as np
 import onnx
 from onnx import NodeProto
 
 from ptq4vm.deploy.passes.simplify import (
     Links,
+    fill_template,
     infer_shapes,
     nodes_of,
-    parse_nodes,
     rename,
     replace_nodes,
     set_nodes,
-    store,
 )
 
 _FEW = 8
@@ -86,7 +83,8 @@ def transpose_joining_maps(model: onnx.ModelProto) -> None:
                     continue
                 if name not in transposed:
                     transposed.add(name)
-                    nodes += _fill(model, _TO_LAST, name, {"map": name, "result": f"{name}_last"})
+                    names = {"map": name, "result": f"{name}_last"}
+                    nodes += fill_template(model, _TO_LAST, name, names)
                 node.input[position] = f"{name}_last"
         nodes.append(node)
     set_nodes(model, nodes)
@@ -94,7 +92,8 @@ def transpose_joining_maps(model: onnx.ModelProto) -> None:
     for name in [value.name for value in model.graph.output if value.name in are_last]:
         inner = f"{name}_inner"
         rename(model, {name: inner})
-        model.graph.node.extend(_fill(model, _TO_LAST, inner, {"map": inner, "result": name}))
+        names = {"map": inner, "result": name}
+        model.graph.node.extend(fill_template(model, _TO_LAST, inner, names))
 
 
 def average_by_products(model: onnx.ModelProto) -> None:
@@ -105,7 +104,8 @@ def average_by_products(model: onnx.ModelProto) -> None:
         x, y = node.input[0], node.output[0]
         if len(shape := shapes[x]) == 4 and shape[1] >= _FEW:
             sizes = {"rows_shape": [0, -1, shape[1]], "means_shape": [0, shape[1], 1, 1]}
-            replacements[y] = _fill(model, _AVERAGE, y, {"x": x, "y": y}, second=[1], **sizes)
+            names = {"x": x, "y": y}
+            replacements[y] = fill_template(model, _AVERAGE, y, names, second=[1], **sizes)
     replace_nodes(model, replacements)
 
 
@@ -123,20 +123,7 @@ def repeat_along_rows(model: onnx.ModelProto) -> None:
         is_per_channel = values.shape[1:] == (1, 1) and _FEW <= len(values) < _MANY
         if is_per_channel and len(shape := shapes[node.input[0]]) == 4 and shape[3] != 1:
             names = {"x": node.input[0], "values": node.input[1]}
-            nodes = _fill(model, _ROW, node.output[0], names, last=[3])
+            nodes = fill_template(model, _ROW, f"{node.output[0]}_row", names, last=[3])
             node.input[1] = nodes[-1].output[0]
             replacements[node.output[0]] = [*nodes, node]
     replace_nodes(model, replacements)
-
-
-def _fill(
-    model: onnx.ModelProto, template: str, prefix: str, names: dict[str, str], **constants: Any
-) -> list[NodeProto]:
-    """Return the nodes of a template, with these names of tensors. All others get the prefix."""
-    for name, value in constants.items():
-        store(model, f"{prefix}_{name}", value)
-    nodes = parse_nodes(template)
-    for new in nodes:
-        for side in (new.input, new.output):
-            side[:] = [names.get(name, f"{prefix}_{name}") for name in side]
-    return nodes

@@ -63,6 +63,19 @@ def store(model: onnx.ModelProto, name: str, value: Any) -> str:
     return name
 
 
+def fill_template(
+    model: onnx.ModelProto, template: str, prefix: str, names: dict[str, str], **constants: Any
+) -> list[NodeProto]:
+    """Return the nodes of a template, with these names of tensors. All others get the prefix."""
+    for name, value in constants.items():
+        store(model, f"{prefix}_{name}", value)
+    nodes = parse_nodes(template)
+    for new in nodes:
+        for side in (new.input, new.output):
+            side[:] = [names.get(name, f"{prefix}_{name}") for name in side]
+    return nodes
+
+
 def rename(model: onnx.ModelProto, names: Mapping[str, str]) -> None:
     """Rename tensors in all nodes; the graph's own inputs and outputs keep their names."""
     for node in model.graph.node:
@@ -172,40 +185,6 @@ def drop_unread_channels(model: onnx.ModelProto) -> None:
                     node.input[position] = store(model, f"{name}_read", rows)
         conv.output[:] = slicing.output
         model.graph.node.remove(slicing)
-
-
-def scale_before_concat(model: onnx.ModelProto) -> None:
-    """Move the scales of a convolution's concatenated input to the parts.
-
-    Runtimes can then quantize each part where it is computed. A part that is upsampled is scaled
-    before.
-    """
-    shapes = infer_shapes(model) if nodes_of(model, "Mul") else {}
-    links = Links(model)
-    for node in nodes_of(model, "Mul"):
-        concat = links.sole(node.input[0], "Concat")
-        scale = links.constants.get(node.input[1])
-        if concat is None or scale is None or scale.ndim != 3:
-            continue
-        ends = np.cumsum([shapes[name][1] for name in concat.input])
-        if ends[-1] != len(scale):  # 0 where not known
-            continue
-        parts = zip(concat.input, np.split(scale, ends[:-1]), strict=True)
-        for position, (name, channel_scale) in enumerate(parts):
-            reader = concat
-            input_index = position
-            while (crop := links.sole(name, "Slice")) and _is_crop(crop, links.constants):
-                name = crop.input[0]
-            if resize := links.sole(name, "Resize"):
-                reader = resize
-                input_index = 0
-            factor = store(model, f"{node.name}_{position}", channel_scale)
-            product = f"{node.output[0]}_{position}"
-            scaling = make_node("Mul", [reader.input[input_index], factor], [product], name=product)
-            reader.input[input_index] = product
-            _insert_before(model, reader, scaling)
-        concat.output[:] = node.output
-        model.graph.node.remove(node)
 
 
 def align_channels(model: onnx.ModelProto, multiple: int = 4) -> None:

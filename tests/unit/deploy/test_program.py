@@ -107,6 +107,14 @@ def test_channel_factors_cause_no_transposes(tmp_path, monkeypatch):
     assert scaled == plain
 
 
+def test_alpha_alone_is_the_same_alpha(tmp_path):
+    options = ExportOptions("executorch", outputs="alpha")
+    exported = ExportedNetwork(export_program(gated(), *SIZE, tmp_path / "alpha.pte", options))
+    assert exported.layout.outputs == ("pha", "r1o")
+    src = torch.rand(1, 3, 3, *SIZE)
+    torch.testing.assert_close(exported.unroll(src).pha, gated().unroll(src).pha)
+
+
 def test_a_quantized_rvm_reaches_the_compiler(tmp_path, monkeypatch):
     def stop(*_, **__):
         raise RuntimeError("traced")  # tracing and lowering RVM take a minute

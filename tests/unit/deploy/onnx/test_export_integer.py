@@ -199,7 +199,7 @@ def test_only_integers_and_their_scales_are_left(tmp_path):
 @pytest.mark.slow
 def test_packed_weights_are_the_same_in_half_the_room(tmp_path, weight_grid, monkeypatch):
     monkeypatch.setattr("ptq4vm.deploy.onnx.export.pack_in_bytes", lambda model: None)
-    monkeypatch.setattr("ptq4vm.deploy.onnx.rewrites.split_convolutions", lambda model: None)
+    monkeypatch.setattr("ptq4vm.deploy.passes.fewer_copies.split_convolutions", lambda model: None)
     network = calibrated_network("W4A8", weight_grid=weight_grid)
     wide = graph_of(network, tmp_path, "onnxruntime", pack=False)
     packed = graph_of(network, tmp_path, "onnxruntime", pack=True)
@@ -354,10 +354,7 @@ def test_simplification_changes_nothing(tmp_path, monkeypatch, scaled):
     network = calibrated_network(placement="full", scaled=scaled)
     options = ExportOptions("onnxruntime")
     simple = export_onnx(network, *SIZE, tmp_path / "simple.onnx", options)
-    for name in (
-        "drop_whole_slices", "scale_before_concat", "align_channels", "move_codes",
-        "unshare_constants",
-    ):  # fmt: skip
+    for name in ("drop_whole_slices", "align_channels", "move_codes", "unshare_constants"):
         monkeypatch.setattr(simplify, name, lambda model: None)
     plain = export_onnx(network, *SIZE, tmp_path / "plain.onnx", options)
     simple_kinds = [node.op_type for node in onnx.load(simple).graph.node]

@@ -14,14 +14,14 @@ from ptq4vm import QConfig, load_model
 from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
-from ptq4vm.deploy import ExportedNetwork, ExportOptions, export
+from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx
 from ptq4vm.deploy.onnx import rvm_refiner, rvm_tail
 from ptq4vm.deploy.onnx.any_size import write_any_size
 from ptq4vm.deploy.onnx.dead_channels import _choose_channels
 from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rewrites import exportable
+from ptq4vm.deploy.onnx.rewrites import as_written, exportable
 from ptq4vm.deploy.parity import ParityError
-from ptq4vm.deploy.passes.simplify import infer_shapes, nodes_of
+from ptq4vm.deploy.passes.simplify import Links, infer_shapes, nodes_of
 from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers, save_quantized
 from ptq4vm.matting import open_model
 from ptq4vm.models.rvm_layers import DeepGuidedFilter
@@ -100,6 +100,30 @@ def test_the_rewritten_tail_gives_the_same_mattes(for_openvino, size, ratio):
         rewritten, quantized, floats = (getattr(x, name) for x in (actual, expected, exact))
         by_rewrite = ((rewritten - quantized) * weight).abs().mean()
         assert by_rewrite < 0.3 * ((quantized - floats) * weight).abs().mean()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["litert", "executorch"])
+def test_the_float_refiner_reads_the_features_in_the_units_of_the_projection(for_openvino, target):
+    written = as_written(for_openvino, target)
+    assert written.decoder.decode0.conv[-3].output_scale is None
+    without_tail = deepcopy(for_openvino)
+    without_tail.refiner_ranges = None
+    models = (written, as_written(without_tail, target), for_openvino)
+    rewritten, plain, calibrated = (matte(model, FRAMES, 0.5).pha for model in models)
+    assert (rewritten - calibrated).abs().mean() < 1.2 * (plain - calibrated).abs().mean()
+
+
+@pytest.mark.slow
+def test_openvino_returns_the_same_states_with_its_faster_forms(for_openvino, tmp_path):
+    for_openvino.downsample_ratio = 1.0
+    path = export_onnx(for_openvino, 96, 128, tmp_path / "a.onnx", ExportOptions("openvino"))
+    model = onnx.load(path)
+    assert not nodes_of(model, "Tanh")
+    assert Links(model).made_by["r1o"].op_type == "Reshape"
+    states = ExportedNetwork(path).unroll(FRAMES[None]).state
+    for state, expected in zip(states, matte(for_openvino, FRAMES, 1.0).state, strict=True):
+        assert (state - expected).abs().mean() < 0.1 * expected.std()
 
 
 @pytest.mark.slow

@@ -67,8 +67,8 @@ joining (float[1, 8, H, W] x, float[1, 9, H, W] state) => (float[1, 8, H, W] y, 
     large = Resize <mode = "linear"> (features, , twice)
     size = Shape <start = 2> (state)
     cropped = Slice (large, start, size, axes)
-    joined = Concat <axis = 1> (cropped, state)
-    scaled = Mul (joined, gains)
+    gained = Mul (cropped, gains)
+    scaled = Concat <axis = 1> (gained, state)
     scaled_codes = QuantizeLinear (scaled, step, zero)
     values = DequantizeLinear (scaled_codes, step, zero)
     last_weight = DequantizeLinear (last_codes, step)
@@ -76,7 +76,6 @@ joining (float[1, 8, H, W] x, float[1, 9, H, W] state) => (float[1, 8, H, W] y, 
 }
 """
 PASSES = [
-    simplify.scale_before_concat,
     simplify.align_channels,
     simplify.move_codes,
     channels_last.transpose_joining_maps,
@@ -91,7 +90,7 @@ def test_each_pass_works_at_an_open_size_and_keeps_the_results():
     simplify.store(model, "codes", generator.integers(-9, 9, (8, 8, 1, 1), np.int8))
     simplify.store(model, "last_codes", generator.integers(-9, 9, (8, 17, 1, 1), np.int8))
     simplify.store(model, "bias_codes", generator.integers(-9, 9, 8, np.int32))
-    simplify.store(model, "gains", np.exp2(generator.integers(-2, 2, (17, 1, 1))).astype("f"))
+    simplify.store(model, "gains", np.exp2(generator.integers(-2, 2, (8, 1, 1))).astype("f"))
     feeds = {"x": generator.normal(size=(1, 8, 5, 7)), "state": generator.normal(size=(1, 9, 5, 7))}
     feeds = {name: values.astype(np.float32) for name, values in feeds.items()}
     expected = run(model, feeds)

@@ -1,17 +1,47 @@
-"""Replace a convolution and a Split with two convolutions, since OpenVINO's Split copies."""
+"""Exact passes for OpenVINO, which copies slowly around integer layers."""
 
 import onnx
 from onnx import NodeProto
 from onnx.helper import get_node_attr_value
 
-from ptq4vm.deploy.passes.simplify import Links, nodes_of, replace_nodes, store
+from ptq4vm.deploy.passes.simplify import (
+    Links,
+    fill_template,
+    nodes_of,
+    rename,
+    replace_nodes,
+    store,
+)
 
 _VECTOR = 16
 """Floats in an AVX-512 vector. Halves that don't fill a vector are slower than the copy."""
+_SLOWLY_REORDERED = range(16, 65)
+_TO_FIRST = """
+    pixels = Transpose <perm = [0, 2, 3, 1]> (x)
+    rows = Reshape (pixels, rows_shape)
+    planes = Transpose <perm = [0, 3, 1, 2]> (rows)
+    y = Reshape (planes, shape)
+"""
+
+
+def transpose_new_states(model: onnx.ModelProto) -> None:
+    """Move the channels of the new states first by a Transpose, in a graph of one size.
+
+    Integer layers have their channels last. OpenVINO's own reordering of an output with 16 to 64
+    channels takes five times as long (seen in 2026.5).
+    """
+    for value in model.graph.output:
+        shape = [side.dim_value for side in value.type.tensor_type.shape.dim]
+        if len(shape) == 4 and all(shape) and shape[1] in _SLOWLY_REORDERED:
+            inner = f"{value.name}_last"
+            rename(model, {value.name: inner})
+            names = {"x": inner, "y": value.name}
+            sizes = {"rows_shape": [shape[0], 1, -1, shape[1]], "shape": shape}
+            model.graph.node.extend(fill_template(model, _TO_FIRST, inner, names, **sizes))
 
 
 def split_convolutions(model: onnx.ModelProto) -> None:
-    """Replace an integer convolution, its activation and a Split into halves, in place."""
+    """Replace an integer convolution, its activation and a Split, which copies, by two halves."""
     links = Links(model)
     replacements: dict[str, list[NodeProto]] = {}
     for split in nodes_of(model, "Split"):
