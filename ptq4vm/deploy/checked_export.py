@@ -50,6 +50,8 @@ _ANY_SIZE, _ANY_RATIO = (288, 384), 0.6
 """Frame size and downsample ratio at which the file for every size is checked."""
 _OTHER_SIZE = (160, 224)
 """A few frames of this size show that it takes other sizes, and ratio 1."""
+_CUT_OUT_SIZE = (128, 128)
+"""Size at which the person of the built-in clip is cut out."""
 _WRITERS = {"executorch": export_program, "litert": export_litert}
 """Functions that write files for targets which don't read ONNX."""
 
@@ -287,9 +289,10 @@ def _frames(network: MattingModel, clip: Path | None, size: tuple[int, int], cou
 
     def cut_out(src: Tensor) -> Tensor:
         try:
-            return network.unroll(src).pha
+            alpha = network.unroll(interpolate(src[0], _CUT_OUT_SIZE, mode="area")[None]).pha
         except PTQ4VMError, RuntimeError:  # it takes frames of one size, and this is another
             return src[:, :, :1]
+        return interpolate(alpha[0], src.shape[-2:], mode="bilinear")[None]
 
     if clip is not None:
         loaded = list(islice(open_frames(clip), count))
