@@ -45,8 +45,7 @@ class Observer:
             rows = x.transpose(0, 1).flatten(1)
         else:
             rows = x.reshape(1, -1)
-        low, high = rows.aminmax(dim=1)
-        low, high = low.to(self.device), high.to(self.device)
+        low, high = rows.amin(1).to(self.device), rows.amax(1).to(self.device)
         self.low = low if self.low is None else torch.minimum(self.low, low)
         self.high = high if self.high is None else torch.maximum(self.high, high)
 

@@ -224,7 +224,7 @@ class BlockSolver:
 
         with layer.register_forward_pre_hook(keep), suppress(_Sampled):
             self._run("quantized", batch)
-        x = torch.cat(inputs, 1)
+        x = torch.cat(inputs, 1) if len(inputs) > 1 else inputs[0]  # cat would copy it
         targets = torch.cat([call.targets for call in calls], 1)
         return measure_moments(x, targets - sample_outputs(layer, x))
 

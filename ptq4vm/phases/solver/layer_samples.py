@@ -1,5 +1,7 @@
 """Samples output positions of a quantized layer, and the input patches that produce them."""
 
+from collections.abc import Sequence
+
 import torch
 from torch import Generator, Tensor
 from torch.nn import functional
@@ -46,17 +48,17 @@ def sample_positions(
 
 def sample_inputs(layer: QuantizedLayer, x: Tensor, places: Tensor) -> Tensor:
     """Return the shifted, scaled and quantized inputs at ``places``, (groups, places, inputs)."""
-    if isinstance(layer, QuantizedConv2d):
-        x, groups = _patches(layer, x, places), layer.geometry.groups
-    else:
-        x, groups = x.reshape(-1, x.shape[-1])[places[0]], 1
-    if layer.shifts_input:
-        x = x - layer.input_shift  # type: ignore[operator]
-    if layer.scales_input:
-        x = x * layer.input_scale.reciprocal()  # type: ignore[union-attr]
-    if layer.input_quantizer is not None:
-        x = layer.input_quantizer(x)
-    return x.unflatten(1, (groups, -1)).transpose(0, 1).contiguous().flatten(2)
+    if not isinstance(layer, QuantizedConv2d):
+        return _as_read(layer, x.reshape(-1, x.shape[-1])[places[0]])[None]
+    groups = layer.geometry.groups
+    if groups == x.shape[1] > 1:
+        return _depthwise_inputs(layer, x, places)
+    index, is_inside = _patch_pixels(layer, places, x.shape[2:], layer.geometry.padding)
+    # Padding the whole input would copy far more than is read.
+    pixels = x.permute(0, 2, 3, 1).flatten(0, 2).index_select(0, (index * is_inside).flatten())
+    patches = pixels.unflatten(0, index.shape).mul_(is_inside[..., None]).permute(0, 3, 1, 2)
+    by_group = _as_read(layer, patches).unflatten(1, (groups, -1)).transpose(0, 1)
+    return by_group.contiguous().flatten(2)
 
 
 def sample_outputs(layer: QuantizedLayer, inputs: Tensor) -> Tensor:
@@ -66,16 +68,33 @@ def sample_outputs(layer: QuantizedLayer, inputs: Tensor) -> Tensor:
     return torch.baddbmm(layer.bias.view(groups, 1, -1), inputs, weight.mT)
 
 
-def _patches(layer: QuantizedConv2d, x: Tensor, places: Tensor) -> Tensor:
-    """Return the input patch under the kernel at each position, (places, C, kh, kw)."""
-    stride, padding, dilation, _ = layer.geometry
-    height, width = x.shape[2:]
+def _as_read(layer: QuantizedLayer, x: Tensor) -> Tensor:
+    """Shift, scale and quantize inputs, as the layer does."""
+    if layer.shifts_input:
+        x = x - layer.input_shift  # type: ignore[operator]
+    if layer.scales_input:
+        x = x * layer.input_scale.reciprocal()  # type: ignore[union-attr]
+    return x if layer.input_quantizer is None else layer.input_quantizer(x)
+
+
+def _depthwise_inputs(layer: QuantizedConv2d, x: Tensor, places: Tensor) -> Tensor:
+    """Quantize the whole map, since wide layers have more values in their patches than in it."""
+    x = _as_read(layer, functional.pad(x, layer.input_padding))
+    index, _ = _patch_pixels(layer, places, x.shape[2:], (0, 0))
+    planes = x.transpose(0, 1).flatten(1).contiguous()
+    return planes.index_select(1, index.flatten()).view(len(planes), len(index), -1)
+
+
+def _patch_pixels(
+    layer: QuantizedConv2d, places: Tensor, size: Sequence[int], padding: Sequence[int]
+) -> tuple[Tensor, Tensor]:
+    """Return the pixels under the kernel, (places, kh, kw), and whether each is inside its map."""
+    stride, _, dilation, _ = layer.geometry
+    height, width = size
     frame, row, column = places[..., None, None]
-    kernel_rows, kernel_columns = (torch.arange(n, device=x.device) for n in layer.weight.shape[2:])
+    kernel = layer.weight.shape[2:]
+    kernel_rows, kernel_columns = (torch.arange(side, device=places.device) for side in kernel)
     rows = row * stride[0] - padding[0] + kernel_rows[:, None] * dilation[0]
     columns = column * stride[1] - padding[1] + kernel_columns * dilation[1]
-    # Padding the whole input would copy far more than is read.
     is_inside = (rows >= 0) & (rows < height) & (columns >= 0) & (columns < width)
-    index = ((frame * height + rows) * width + columns) * is_inside
-    pixels = x.permute(0, 2, 3, 1).flatten(0, 2).index_select(0, index.flatten())
-    return pixels.unflatten(0, index.shape).mul_(is_inside[..., None]).permute(0, 3, 1, 2)
+    return (frame * height + rows) * width + columns, is_inside
