@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from types import FrameType
 
 from ptq4vm import __version__
-from ptq4vm.cli.memory import explain_memory
+from ptq4vm.cli.memory import explain_memory, keep_freed_memory
 from ptq4vm.errors import LimitError, PTQ4VMError, remedy
 from ptq4vm.parsing.argv import (
     LIGHTNING_COMMANDS,
@@ -124,6 +124,8 @@ def _begin_program() -> list[str]:
         # of the main module, and `python -m __main__` would fail.
         program.__spec__ = find_spec("ptq4vm.__main__")
         os.environ["PYTHONSAFEPATH"] = "1"  # otherwise -m prefers files in the working directory
+    if sys.argv[1:2] != ["matte"]:  # which returns the memory of each clip
+        keep_freed_memory()
     if "LOCAL_RANK" in os.environ:
         import_module("ptq4vm.utils.distributed").exit_with_parent()
     if sys.platform == "win32":

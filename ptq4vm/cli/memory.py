@@ -1,7 +1,11 @@
-"""Turn out-of-memory errors into advice on which settings to lower."""
+"""A command's memory: reuse what is freed, and say which settings to lower if it runs out."""
 
+import ctypes
+import platform
 import re
 
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+"""Parameters of glibc's ``mallopt``."""
 _DATA = "--data.height and --data.width"
 _OOM_ADVICE = {
     "adapt": "Choose --accelerator cpu.",
@@ -19,6 +23,18 @@ _OOM_ADVICE = {
 """Advice by command. A smaller batch helps most, and changes the result least."""
 _OOM_MARKERS = ("out of memory", "can't allocate memory", "not enough memory", "ALLOC_FAILED")
 """Substrings that identify an out-of-memory RuntimeError (CUDA, PyTorch on CPU, cuDNN, cuBLAS)."""
+
+
+def keep_freed_memory() -> None:
+    """Let glibc keep up to 1 GB of freed memory for the next tensors.
+
+    By default it returns that memory to the system, which clears each page again when it is used.
+    On a CPU, that takes a tenth of the time of a fit.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_MMAP_THRESHOLD, 2**25)  # the highest that it takes
+        mallopt(_M_TRIM_THRESHOLD, 2**30)
 
 
 def explain_memory(error: BaseException, command: str) -> str | None:

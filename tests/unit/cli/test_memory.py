@@ -1,4 +1,8 @@
-"""Tests of the line that a command prints when it runs out of memory."""
+"""Tests of a command's memory, and of the line that it prints when that runs out."""
+
+import platform
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -37,3 +41,27 @@ def test_a_full_computer_is_told_alike(allocate, monkeypatch, capsys):
     message = refused(capsys, "quantize")
     assert "ran out of memory (it needed " in message
     assert "--data.batch_size" in message
+
+
+REUSE = """
+import resource
+from ptq4vm.cli.memory import keep_freed_memory
+
+def count_page_faults():
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for _ in range(5):
+        blocks = [b"a" * 2**22 for _ in range(8)]
+        del blocks
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+print(count_page_faults())
+keep_freed_memory()
+count_page_faults()
+print(count_page_faults())
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators stay as they are")
+def test_freed_memory_is_used_again_without_page_faults():
+    by_default, kept = map(int, subprocess.check_output([sys.executable, "-c", REUSE]).split())
+    assert kept < by_default / 10
