@@ -394,13 +394,15 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         teacher = with_cache_key(teacher, self.cache_dir)
         self._prepared.add_references(teacher, self.cache_dir, progress or self.progress)
 
-    def _fit_clips(self, teacher: Teacher, stage: str, limit: int | float) -> FitClips | None:
+    def _fit_clips(
+        self, teacher: Teacher, stage: str, limit: int | float, scores_held_out: bool
+    ) -> FitClips | None:
         """Return the clips that a phase scores; None if a subclass overrides `val_dataloader`."""
         if type(self).val_dataloader is not VideoMattingDataModule.val_dataloader:
             return None
         has_few = self._val_clips is not None and stage in ("fit", "validate")
         limit = 1.0 if has_few else limit  # Lightning applies it to the val_clips subset
-        with_held_out = has_few or stage == "fit"
+        with_held_out = scores_held_out and (has_few or stage == "fit")
         teacher = with_cache_key(teacher, self.cache_dir)
         return self._prepared.fit_clips(
             teacher, self.cache_dir, self.progress, limit, with_held_out

@@ -113,6 +113,8 @@ class PTQPhase(MattingModule):
     """Constructor arguments by name, if the phase was created from a configuration."""
     optimizer_settings: Mapping[str, Any] = {}
     """The configuration's ``optimizer`` and ``lr_scheduler``, which override the defaults."""
+    scores_held_out = True
+    """False if a verdict on the exported file follows, which covers the held-out videos."""
     requeue_folder: Path | None = None
     """Folder for SLURM requeue checkpoints; by default, where Lightning looks for them."""
 
@@ -611,7 +613,7 @@ class PTQPhase(MattingModule):
         if not limit:
             return None
         reference = self._make_teacher(scoring_copy(teacher))
-        clips = self.calibration._fit_clips(reference, stage, limit)
+        clips = self.calibration._fit_clips(reference, stage, limit, self.scores_held_out)
         self.protocol = self.calibration.evaluation_set.protocol
         return clips
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.fit.phase_cli import PhaseCLI
@@ -232,7 +231,7 @@ def _file_size(label: str, options: Mapping[str, Any]) -> tuple[int, float]:
 
 def _teacher_and_data(cli: PhaseCLI) -> tuple[MattingModel, VideoMattingDataModule]:
     teacher, data = on_cpu(cli.model.teacher), cli.datamodule
-    data.attach(make_teacher(teacher))  # a reused fit hasn't done that
+    data.attach(cli.model._make_teacher(teacher))  # a reused fit hasn't done that
     return teacher, data
 
 

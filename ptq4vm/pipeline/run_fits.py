@@ -22,6 +22,7 @@ from ptq4vm.fit.resume import (
     why_outdated,
 )
 from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD, REPORT
+from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.fitting.requeue import requeue_on_signal
 from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run
@@ -92,6 +93,7 @@ class RecipeFits:
                 if place not in models:  # all bits share a slim model
                     start = fits[label].get(self._loader.rows[name].start or "")
                     cli, sensitivity = self._load(name, label, folder / place, start)
+                    cli.model.scores_held_out = self._needs_held_out_scores(cli.model)
                     if not models:
                         self._first = cli, place
                         held.enter_context(requeue_on_signal(vars(cli.config_init.trainer)))
@@ -107,6 +109,12 @@ class RecipeFits:
                 break
         distributed.run_on_main(_mark_finished, folder, self._plan, fits)
         return cli
+
+    def _needs_held_out_scores(self, phase: PTQPhase) -> bool:
+        """Return False if the verdict on a fit's file makes its simulated scores redundant."""
+        is_compared = len(self._loader.rows) > 1 or phase.keep_better_start
+        # The files of a network that takes a mask are judged on the evaluation clips.
+        return self.release is None or is_compared or phase.network.mask is not None
 
     def _load(
         self, name: str, label: str, root: Path, start: Path | None

@@ -54,6 +54,11 @@ def read_index(folder: Path) -> RunIndex:
     return index
 
 
+def run_of(fit: Path) -> Path | None:
+    """Return the run of `quantize` that a fit is a row of; None if there is none."""
+    return next((above for above in fit.absolute().parents if (above / FITS).is_file()), None)
+
+
 def find_fits(folder: Path) -> list[Path]:
     """Return the runs and fits below a folder. A run of `quantize` has one for each row, in order.
 
@@ -61,8 +66,7 @@ def find_fits(folder: Path) -> list[Path]:
     """
     by_run: dict[Path, list[Path]] = {}
     for fit in find_runs(folder):
-        run = next((above for above in fit.absolute().parents if (above / FITS).is_file()), fit)
-        by_run.setdefault(run, []).append(fit)
+        by_run.setdefault(run_of(fit) or fit, []).append(fit)
     found = []
     for run, fits in by_run.items():
         found += _one_for_each_row(run, fits) if (run / FITS).is_file() else fits

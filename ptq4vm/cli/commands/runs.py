@@ -1,6 +1,7 @@
 """Commands on run folders: `adapt`, `report`, `runs` and `compare`."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
@@ -11,8 +12,8 @@ from ptq4vm.reporting.evaluations import read_evaluations
 from ptq4vm.reporting.repetitions import is_same_experiment
 from ptq4vm.reporting.run_files import run_files
 from ptq4vm.reporting.run_folder import RunFolder, is_run
-from ptq4vm.reporting.run_index import find_fits, read_finished_run
-from ptq4vm.reporting.verdict import verdict_lines
+from ptq4vm.reporting.run_index import find_fits, read_finished_run, read_index, run_of
+from ptq4vm.reporting.verdict import read_verdicts, verdict_lines
 from ptq4vm.utils.overwrite import require_not_inputs
 
 # PyTorch takes seconds to import, so it is imported inside the functions that need it.
@@ -96,6 +97,7 @@ def run_compare(
     Runs that differ only in their seed count as one, with mean and standard deviation. The table
     shows the settings that differ between rows, and says if they were scored on different clips.
     Fits are paired by seed with their start, with the first fit, and with the first of that start.
+    Runs of `quantize` also show the verdicts on their exported files.
 
     Args:
         runs: run folders, folders of fits, folders with several of them, or JSON files of
@@ -110,11 +112,23 @@ def run_compare(
     files = dict.fromkeys(path for path in runs if path.is_file())
     evaluations = [result for path in files for result in read_evaluations(path)]
     compare_runs([*finished, *evaluations], console, json, csv, latex, overwrite)
+    _print_verdicts(finished)
     for run in others:
         if not any(_has_resumed(other, run) for other in finished):
             state = "has no scores" if run.record.get("finished") else "is unfinished"
             line = f"Left out: {run.folder}, with seed {run.record.get('seed')}, {state}."
             console.print(line, style="yellow", soft_wrap=True)
+
+
+def _print_verdicts(fits: Sequence[RunFolder]) -> None:
+    """Print the verdicts on the exported files of the runs that these fits are rows of."""
+    verdicts = []
+    for run in dict.fromkeys(filter(None, (run_of(fit.folder) for fit in fits))):
+        for bits in map(str.lower, read_index(run).fits):
+            for verdict in read_verdicts(run / bits):
+                verdicts.append(replace(verdict, file=f"{run.name}/{bits}/{verdict.file}"))
+    if verdicts:
+        console.print("\n".join(["", *verdict_lines(verdicts)]), soft_wrap=True)
 
 
 def _read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder]]:

@@ -21,7 +21,7 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.data.scan.files import cover_crop_clip
 from ptq4vm.data.sources.base import Progress
 from ptq4vm.data.sources.videos import working_size
-from ptq4vm.graph.teacher import make_teacher
+from ptq4vm.graph.teacher import make_teacher, scoring_copy
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.matting.cpu import integer_instructions
 from ptq4vm.matting.exported_files import open_exported
@@ -77,7 +77,7 @@ def judge(
     chunks = data.evaluation_set
     if teacher.mask is None:
         chunks = data.unscaled_clips()
-        chunks.find_people(make_teacher(teacher))
+        chunks.find_people(make_teacher(scoring_copy(teacher)))
     reference = open_model(float_file or on_cpu(teacher))
 
     @lru_cache(2 * len(files))  # consecutive clips often have the same size

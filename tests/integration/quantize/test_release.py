@@ -11,7 +11,7 @@ import tiny
 import torch
 import yaml
 from jobs import ROWS, SMALL, contents, execute, quantize, refused
-from layouts import shot, write_all
+from layouts import shot, write_all, write_evaluation
 
 from ptq4vm.pipeline import QuantizeResult
 from ptq4vm.reporting.evaluations import read_evaluations
@@ -58,6 +58,19 @@ def test_each_target_gets_a_judged_file_and_a_later_one_reuses_the_fit(
         assert verdict.timing.runtime.startswith(verdict.runtime)
         assert verdict.file in said
         assert verdict.file in RUN.report.read_text()
+
+
+@pytest.mark.usefixtures("_no_speed")
+def test_held_out_videos_are_scored_once_and_compare_shows_it(command, capsys):
+    write_evaluation(Path("clips/evaluation"))
+    assert command(RELEASE) == 0
+    assert command("quantize --data clips --output simulated") == 0
+    assert RUN.run.rows[-1].held_out is None
+    assert RUN.verdicts[0].clips[0].name == "held_out/tall"
+    assert QuantizeResult(Path("simulated")).run.rows[-1].held_out is not None
+    capsys.readouterr()
+    assert execute("compare run simulated") == 0
+    assert "run/w8a8/model.onnx" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("_no_speed")
