@@ -189,6 +189,10 @@ class PTQPhase(MattingModule):
         """The layers that the current epoch has trained to its end, by name."""
         return quantized_layers(self.network)
 
+    def work_of(self, steps: int) -> float:
+        """Return the work of a fit's first steps, in any unit. It gives the time left."""
+        return steps
+
     def fingerprint(
         self, trainer: L.Trainer | None, data: VideoMattingDataModule | None, stage: str
     ) -> dict[str, Any]:

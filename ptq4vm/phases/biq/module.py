@@ -5,6 +5,7 @@ block is run by a ``BlockReconstruction`` of ``method.py``, and a part by a ``Re
 a ``begin``, the loss of a step, and an ``end``.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -43,6 +44,7 @@ from ptq4vm.phases.biq.plan import (
     warn_of_other_network,
     warn_of_settings,
 )
+from ptq4vm.phases.biq.work import EpochWork, estimate_work
 from ptq4vm.phases.fitting.calibration_clips import (
     CalibrationShard,
     digest_tensors,
@@ -197,6 +199,7 @@ class BlockReconstructionModule(PTQPhase):
         """The reconstruction of the latest block, from its beginning until the next epoch."""
         self._resumed_state: Mapping[str, Any] = {}
         """The state of the reconstruction in the checkpoint from which the fit resumes."""
+        self._work: list[EpochWork] = []
         self._has_ended = False
         """Whether the current stage has ended."""
         self._moved_weights = False
@@ -404,6 +407,13 @@ class BlockReconstructionModule(PTQPhase):
         """The layers whose training ends with the current epoch, by name."""
         return self._layers_of(self.stage) if self.current_epoch == self.stage.epochs[-1] else {}
 
+    def work_of(self, steps: int) -> float:  # noqa: D102
+        self._work = self._work or estimate_work(self._stages, self.cache, self.settings.solves)
+        batches = self.trainer.num_training_batches
+        per_epoch = math.ceil(batches / self.trainer.accumulate_grad_batches)
+        begun = zip(self._work, range(steps, 0, -per_epoch), strict=False)
+        return sum(epoch.begin + epoch.step * min(left, per_epoch) for epoch, left in begun)
+
     def _stage_at(self, epoch: int) -> Stage:
         return next(stage for stage in self._stages if epoch in stage.epochs)
 
@@ -468,7 +478,7 @@ class BlockReconstructionModule(PTQPhase):
             retraining.drop_data()
         if self._cache is not None:
             self._cache.store.close()
-        self._cache, self._clips, self.reconstruction = None, [], None
+        self._cache, self._clips, self._work, self.reconstruction = None, [], [], None
 
     # ---- logging and validation ------------------------------------------------------------------
 

@@ -6,7 +6,6 @@ from contextlib import ExitStack
 from typing import Any
 
 import lightning.pytorch as L
-import torch
 from lightning.pytorch.callbacks import RichProgressBar, TQDMProgressBar
 
 from ptq4vm.data import VideoMattingDataModule
@@ -56,21 +55,22 @@ class FitProgress(L.Callback):
         self._first_step = trainer.global_step  # not 0 in a resumed fit
 
     def on_train_batch_end(self, trainer: L.Trainer, pl_module: Any, *_: Any) -> None:
-        """Estimate the time left from the mean time of a step, with its share of validation."""
-        bar, steps = trainer.progress_bar_callback, trainer.global_step - self._first_step
-        if bar is None or steps == 0:
+        """Estimate the time until the last step from the work so far, validation included."""
+        bar, steps = trainer.progress_bar_callback, trainer.estimated_stepping_batches
+        has_length = trainer.global_step <= steps
+        if bar is None or not has_length or trainer.global_step == self._first_step:
             return
-        steps_left = trainer.estimated_stepping_batches - trainer.global_step
-        if steps_left < 0:  # the loader has no length
-            return
+        counts = (self._first_step, trainer.global_step, int(steps))
+        first, done, total = map(pl_module.work_of, counts)
         now = time.monotonic()
-        minutes = steps_left * (now - self._began) / steps / 60
-        pl_module.log("minutes left", torch.tensor(minutes), prog_bar=True, logger=False)
+        left = Bar.format_interval((total - done) * (now - self._began) / (done - first))
+        # The module's `log` takes only numbers.
+        trainer.progress_bar_metrics["time left"] = left  # type: ignore[assignment]
         # Without a terminal, Rich's bar prints nothing until the fit ends.
         is_silent = isinstance(bar, RichProgressBar) and bar.is_enabled and not sys.stdout.isatty()
         if is_silent and now - self._printed >= LINE_SECONDS:
             self._printed = now
-            plain_console().print(f"{_label(trainer)}: about {minutes:.1f} minutes left")
+            plain_console().print(f"{_label(trainer)}: time left {left}")
 
 
 def _label(trainer: L.Trainer) -> str:

@@ -47,6 +47,8 @@ class Part(ABC):
     blocks: ClassVar[tuple[str, ...]]
     fraction: ClassVar[Fraction]
     """Number of epochs as a fraction of ``retrain_factor``."""
+    work: ClassVar[tuple[float, float]] = (1.0, 1.0)
+    """Time of the beginning and of a step, relative to reconstructing the same blocks."""
     rates: ClassVar[Rates] = Rates()
     gates: ClassVar[tuple[str, ...]] = ()
     """Name suffixes of the layers whose input is globally pooled."""

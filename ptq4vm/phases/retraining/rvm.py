@@ -66,6 +66,7 @@ class FirstPart(_RVMPart):
     name = "first"
     blocks = tuple(f"backbone.features.{index}" for index in range(7))
     fraction = Fraction(1)
+    work = (1.3, 0.25)
     _WEIGHTS = (1.0, 0.5, 3.0, 1.5)
     """Loss weights for the maps that :meth:`run` returns."""
 
@@ -109,6 +110,7 @@ class DeepPart(_RVMPart):
     name = "deep"
     blocks = (*(f"backbone.features.{index}" for index in range(7, 17)), "aspp")
     fraction = Fraction(1, 10)
+    work = (0.75, 1.25)
     rates = Rates(mixing=5e-4, gates=0.0, grids=1e-2)  # a frame is one sample for the gates
     _WEIGHTS: ClassVar = {
         "backbone.features.10": 1.0,
@@ -173,6 +175,7 @@ class LastPart(_RVMPart):
     name = "last"
     blocks = ("decode1", "decode0", "project_mat")
     fraction = Fraction(1, 4)
+    work = (0.1, 0.05)
     _WEIGHTS = (1.0, 0.5)
     """Loss weights that preserve hidden0 for the refiner, and hidden1 as the recurrent state."""
     _ALPHA_WEIGHT, _COLOR_WEIGHT = 10.0, 3.0

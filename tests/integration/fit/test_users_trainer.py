@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import lightning.pytorch as L
+import numpy as np
 import pytest
 import tiny
 import torch
@@ -19,6 +20,7 @@ from wandb_runs import read_history
 
 from ptq4vm import BlockReconstructionModule, GACModule
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.phases.fitting import progress
 from ptq4vm.reporting import read_run
 
@@ -110,10 +112,25 @@ def test_a_stock_trainer_shows_the_time_left_without_noise(data, capsys, recwarn
     biq = make_biq()
     make_trainer(logger=CSVLogger(".")).fit(biq, data)
     said = capsys.readouterr().out
-    assert len(re.findall(r"block \d+/\d+ .* minutes left", said)) == 2 * biq.epochs
+    assert len(re.findall(r"block \d+/\d+ .* time left \d\d:\d\d", said)) == 2 * biq.epochs
     assert "MetricCollection" not in said
     assert "for openvino" in said
     assert not [each for each in recwarn if re.search("eval mode|interval", str(each.message))]
+
+
+def test_the_time_left_weighs_the_blocks_by_their_work(data):
+    class Shares(L.Callback):
+        def on_train_start(self, trainer, phase):
+            ends = [phase.work_of(2 * epoch) for epoch in range(phase.epochs + 1)]
+            self.epochs, self.first_step = np.diff(ends), phase.work_of(1)
+
+    biq, shares = make_biq(), Shares()
+    make_trainer(callbacks=[shares]).fit(biq, data)
+    macs = {layer.name: layer.macs for layer in trace(biq.teacher, example_frame(biq.teacher))}
+    by_block = [sum(macs[name] for name in biq.layers[x.name]) for x in biq.learned_blocks]
+    assert shares.epochs.argmax() == np.argmax(by_block)
+    assert shares.epochs.max() > 1.5 * shares.epochs.min()
+    assert shares.first_step > shares.epochs[0] / 2, "the solver comes before it"
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
