@@ -281,7 +281,8 @@ def _with_targets(
         earlier_frames = src[chunk]
         if alpha is not None and teacher.mask is not None:
             earlier_frames = add_mask(earlier_frames, alpha[chunk], teacher.mask, start)
-        warm = teacher.forward(earlier_frames[None], first_state)
+        without_mattes = {"warmup": len(chunk) - 1} if teacher.takes_warmup else {}
+        warm = teacher.forward(earlier_frames[None], first_state, **without_mattes)
         first_state = tuple(steps[:, -1] for steps in warm.state)
     if first_state is not None:
         for i, state in enumerate(first_state):

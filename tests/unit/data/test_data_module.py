@@ -349,7 +349,7 @@ def test_held_out_clips_are_seen_by_scoring_alone(make, tmp_path):
     for position in module._prepared.positions:
         name = position.source.names[position.clip]
         assert not any(held_out in name for held_out in ("b.avi", "room", "0001"))
-    clips = module._fit_clips(make_teacher()[0], "fit", 1.0).held_out
+    clips = module._fit_clips(make_teacher()[0], "fit", 1.0, scores_held_out=True).held_out
     assert {clip.name for clip in clips} == {"vid/b.avi"}
     assert clips[0].pha is None
     assert clips[0].float_pha is not None
