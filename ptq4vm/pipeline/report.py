@@ -226,10 +226,14 @@ def play_clips(
     models = {bits: _open_exported(run.folder, bits, network) for bits, network in networks.items()}
     differences = rank_clips(run, run.final[run.rows[-1].plan])
     chunks = data.evaluation_set
-    if differences.keys() - set(chunks.source.names):  # the scored clips aren't all in this set
-        chunks = _held_out_at_working_size(data, teacher)
+    is_held_out = bool(differences.keys() - set(chunks.source.names))
+    if is_held_out:
+        chunks = data.unscaled_clips()
     numbers = [clip.clip for clip in chunks.clips()]
     numbers.sort(key=lambda number: -differences.get(chunks.source.names[number], 0.0))
+    chunks = chunks.select(chunk for chunk in chunks.chunks if chunk.clip in numbers[:count])
+    if is_held_out:
+        _shrink_and_find_people_(chunks, teacher)
     played = []
     for number in numbers[:count]:
         clip = _beginning(chunks, number)
@@ -246,15 +250,12 @@ def _matte(network: FrameModel, clip: MattingClip) -> torch.Tensor:
         return network.unroll(frames_for(network, clip)[None]).pha[0]
 
 
-def _held_out_at_working_size(
-    data: VideoMattingDataModule, teacher: MattingModel
-) -> EvaluationChunks:
-    chunks = copy(data.unscaled_clips())
+def _shrink_and_find_people_(chunks: EvaluationChunks, teacher: MattingModel) -> None:
+    """Let a view of held-out clips begin where people appear, at the working size."""
     chunks.find_people(make_teacher(teacher))
     if isinstance(chunks.source, Videos):
         chunks.source = copy(chunks.source)
         chunks.source.own_sizes = True
-    return chunks
 
 
 def _beginning(chunks: EvaluationChunks, number: int) -> MattingClip:
