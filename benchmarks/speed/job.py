@@ -19,8 +19,7 @@ import psutil
 from benchmarks.common import CONSOLE, make_parser, markdown, measured
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.matting import open_model
-from ptq4vm.phases.fitting.matting_module import add_noise
-from ptq4vm.pipeline.scoring.judge import ClipErrors, to_bytes
+from ptq4vm.pipeline.scoring.judge import ClipErrors, to_bytes, with_noise
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.utils.files import cache_folder
 
@@ -29,7 +28,7 @@ PARTS = {
     "calibrating on": "data",
     "layers ": "steps",
     "scoring the result": "scoring in PyTorch",
-    "exporting the models": "export, speed, score, report",
+    "timing and scoring": "speed, verdict, report",
 }
 """Parts of a job, by the first of these texts in a line that it prints."""
 FRAMES, SHORT = 60, (6, 8)
@@ -113,7 +112,7 @@ def score(runs: Sequence[Path], root: Path) -> None:
         state = None
         for part in chunks.parts(clip):
             (frame,) = to_bytes(part.src)
-            (noisy,) = to_bytes(add_noise(part.src[None], part.start)[0])
+            noisy = with_noise(frame, part.start)
             _, target, state = models["noise"](frame, state)
             for name, model in models.items():
                 start = time.process_time()

@@ -13,8 +13,7 @@ import torch
 
 from benchmarks.common import measured
 from ptq4vm.matting import MatteFunction
-from ptq4vm.phases.fitting.matting_module import add_noise
-from ptq4vm.pipeline.scoring.judge import ClipErrors, to_bytes
+from ptq4vm.pipeline.scoring.judge import ClipErrors, with_noise
 from ptq4vm.reporting.camera_noise import noise_ratio
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips
@@ -44,7 +43,7 @@ def score(
             continue
         frames = read(path, size, count)
         alphas = matte(functions, frames, seconds)
-        noisy_frames = to_bytes(add_noise(as_tensor(frames)[None], 0)[0])
+        noisy_frames = np.stack([with_noise(frame, number) for number, frame in enumerate(frames)])
         noisy = matte({reference: functions[reference]}, noisy_frames, defaultdict(list))
         noise[path.name] = errors(noisy[reference], alphas[reference])
         for model, alpha in alphas.items():

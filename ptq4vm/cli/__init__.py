@@ -124,7 +124,7 @@ def _begin_program() -> list[str]:
         # of the main module, and `python -m __main__` would fail.
         program.__spec__ = find_spec("ptq4vm.__main__")
         os.environ["PYTHONSAFEPATH"] = "1"  # otherwise -m prefers files in the working directory
-    if sys.argv[1:2] != ["matte"]:  # which returns the memory of each clip
+    if sys.argv[1:2] != ["matte"]:  # whose peak must not grow over a folder of clips
         keep_freed_memory()
     if "LOCAL_RANK" in os.environ:
         import_module("ptq4vm.utils.distributed").exit_with_parent()

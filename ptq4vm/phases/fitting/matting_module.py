@@ -1,5 +1,6 @@
 """LightningModules that score matting networks on evaluation clips."""
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any, Literal, Self
 
@@ -296,10 +297,7 @@ class NoisyFrames(MattingModule):
 
 
 def add_noise(src: Tensor, start: int) -> Tensor:
-    """Add noise to frames of a clip, (B, T, 3, H, W) in [0, 1].
-
-    Each value changes by an integer number of grey levels, uniform from -2 to 2. The noise is
-    sampled on the CPU and seeded by the frame index, so it doesn't depend on device or chunking.
+    """Add camera noise to frames of a clip, (B, T, 3, H, W) in [0, 1].
 
     Args:
         src: successive frames.
@@ -307,8 +305,16 @@ def add_noise(src: Tensor, start: int) -> Tensor:
     """
     noisy = src.clone()
     for number, frame in enumerate(noisy.unbind(1), start):
-        drawn = Generator().manual_seed(number)
-        levels = torch.empty(frame.shape, dtype=torch.int8, device="cpu")
-        levels.random_(-CAMERA_NOISE, CAMERA_NOISE + 1, generator=drawn)
-        frame.add_(levels.to(frame) / 255)
+        frame.add_(noise_levels(frame.shape, number).to(frame) / 255)
     return noisy.clamp_(0, 1)
+
+
+def noise_levels(shape: Sequence[int], number: int) -> Tensor:
+    """Return the camera noise of a clip's frame, in grey levels: int8, uniform from -2 to 2.
+
+    It is sampled on the CPU and seeded by the frame's number, so it doesn't depend on device or
+    chunking.
+    """
+    levels = torch.empty(shape, dtype=torch.int8, device="cpu")
+    generator = Generator().manual_seed(number)
+    return levels.random_(-CAMERA_NOISE, CAMERA_NOISE + 1, generator=generator)

@@ -29,7 +29,7 @@ from ptq4vm.matting.model import Backend, ExportedModel, Ratio
 from ptq4vm.matting.runtimes import import_runtime
 from ptq4vm.model_files import megabytes
 from ptq4vm.models.base import MattingModel, on_cpu
-from ptq4vm.phases.fitting.matting_module import add_noise
+from ptq4vm.phases.fitting.matting_module import noise_levels
 from ptq4vm.reporting.camera_noise import fog_without_people, noise_ratio
 from ptq4vm.reporting.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
 from ptq4vm.reporting.verdict import ClipScore, Verdict
@@ -162,10 +162,9 @@ class _ClipScorer:
 
     def update(self, part: MattingClip, teacher: MattingModel) -> None:
         src = cover_crop_clip(frames_for(teacher, part), self._view.size).clamp(0, 1)
-        noisy = torch.cat([add_noise(src[None, :, :3], part.start)[0], src[:, 3:]], 1)
-        for frame, noisy_frame in zip(to_bytes(src), to_bytes(noisy), strict=True):
+        for number, frame in enumerate(to_bytes(src), part.start):
             _, target, self._state = self._reference(frame, self._state)
-            self._noise.update(self._reference, noisy_frame, target)
+            self._noise.update(self._reference, with_noise(frame, number), target)
             images = [frame[..., :3], target]
             for file, errors in self._errors.items():
                 images.append(errors.update(self._opened(file, self._view), frame, target))
@@ -232,6 +231,14 @@ class ClipErrors:
             change = cv2.norm(error - self._last_error, cv2.NORM_L2)
             self.curves["dtssd_to_float"].append(1e2 * change / 255 / error.size**0.5)
         self._last_error = error
+
+
+def with_noise(frame: Frame, number: int) -> Frame:
+    """Return a clip's frame, (H, W, C) uint8, with camera noise. A mask stays as it is."""
+    planes = list(cv2.split(frame))
+    for color, levels in enumerate(noise_levels((3, *frame.shape[:2]), number).numpy()):
+        planes[color] = cv2.add(planes[color], levels, dtype=cv2.CV_8U)  # which saturates
+    return np.asarray(cv2.merge(planes), np.uint8)
 
 
 def to_bytes(src: Tensor) -> Frame:
