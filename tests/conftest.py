@@ -24,8 +24,8 @@ from jobs import skip_report, use_small_samples
 
 from ptq4vm.data.sources import builtin
 from ptq4vm.models import MattingModel, create_model, fetch_weights, registry
-from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.utils.files import cache_folder
+from ptq4vm.utils.seeds import isolated_seed
 
 torch.set_num_threads(1)
 # The people of the built-in portraits are cut out in a quarter of the time, not quite as well.

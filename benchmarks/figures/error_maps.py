@@ -27,7 +27,7 @@ from ptq4vm import load_model
 from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data.sources import public
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER
-from ptq4vm.phases.fitting.matting_module import MattingModule
+from ptq4vm.phases.matting_module import MattingModule
 from ptq4vm.types import MattingClip
 
 RUNS = (Run("qdrop", 0), Run("qdrop_ofa", 0), Run("biq_w4a4", 0))

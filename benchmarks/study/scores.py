@@ -14,8 +14,8 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork
-from ptq4vm.phases.fitting.matting_module import MattingModule, NoisyFrames
-from ptq4vm.phases.fitting.pictures import worst_frame
+from ptq4vm.phases.matting_module import MattingModule, NoisyFrames
+from ptq4vm.phases.pictures import worst_frame
 from ptq4vm.reporting.camera_noise import PerFrameScores, shows_person, worst_first
 from ptq4vm.reporting.row_files import values_by_frame, write_sorted_json
 from ptq4vm.reporting.run_folder import FRAMES

@@ -15,11 +15,11 @@ from lightning.pytorch.cli import SaveConfigCallback
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.fit.resume import remove_requeued
 from ptq4vm.model_files import CONFIG
-from ptq4vm.phases.fitting.seeds import isolated_seed
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
-from ptq4vm.phases.fitting.workers import ReportingCallback
+from ptq4vm.phases.ranks import ReportingCallback
 from ptq4vm.phases.recording.record import FitRecord
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.utils.files import locked
+from ptq4vm.utils.seeds import isolated_seed
 from ptq4vm.utils.user_code import is_custom
 
 

@@ -10,7 +10,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.model_files import CONFIG, FINAL_CHECKPOINT, SLIM_CHECKPOINT, record_of
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.initial_model import (
+from ptq4vm.phases.initial_model import (
     Seed,
     describe_newer,
     find_start,

@@ -19,12 +19,12 @@ from ptq4vm.parsing.devices import print_processes
 from ptq4vm.parsing.options import console
 from ptq4vm.phases import GACModule
 from ptq4vm.phases.callbacks import PromptStop
-from ptq4vm.phases.fitting.phase_checks import check_trainer
-from ptq4vm.phases.fitting.progress import show_progress_
-from ptq4vm.phases.fitting.requeue import is_restarted, requeue_on_signal, slurm_job
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
+from ptq4vm.phases.phase_checks import check_trainer
 from ptq4vm.phases.recording.folder import claim_folder
+from ptq4vm.phases.recording.progress import show_progress_
 from ptq4vm.phases.recording.record import describe_files, describe_fit
+from ptq4vm.phases.resume.requeue import is_restarted, requeue_on_signal, slurm_job
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.reporting.run_folder import read_record
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable

@@ -15,8 +15,8 @@ from ptq4vm.fit.phase_cli import PhaseCLI
 from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.parsing.argv import normalize_arguments
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
+from ptq4vm.utils.seeds import isolated_seed
 
 
 def load_fit(

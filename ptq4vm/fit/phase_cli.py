@@ -39,9 +39,9 @@ from ptq4vm.parsing.errors import ArgumentParser, ShortErrors, why_not_instantia
 from ptq4vm.parsing.options import TRUST, split_print_config
 from ptq4vm.parsing.sweeps import go_online_
 from ptq4vm.phases import BlockReconstructionModule, GACModule, PTQPhase, SlimModule
-from ptq4vm.phases.fitting.phase_checks import set_epochs
-from ptq4vm.phases.fitting.trainer_checks import check_options
-from ptq4vm.phases.recording.callbacks import add_recording_, command_callbacks
+from ptq4vm.phases.phase_checks import set_epochs
+from ptq4vm.phases.recording.install import add_recording_, command_callbacks
+from ptq4vm.phases.trainer_checks import check_options
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import Choice
 from ptq4vm.settings.sources import read_sources

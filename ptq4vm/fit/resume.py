@@ -6,9 +6,9 @@ from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
-from ptq4vm.phases.fitting.requeue import REQUEUED, is_restarted, slurm_job
-from ptq4vm.phases.fitting.resume_fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.phases.recording.folder import read_if_intact
+from ptq4vm.phases.resume.fingerprint import TRAINER_OPTIONS, to_jsonable
+from ptq4vm.phases.resume.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.reporting.run_folder import RECORD, Record, custom_modules, read_record
 from ptq4vm.settings.phases import without_unused_flow

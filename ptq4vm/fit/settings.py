@@ -16,14 +16,14 @@ from ptq4vm.migrations.jobs import require_resumable
 from ptq4vm.models.custom_network import is_path, open_network
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, AtomicCheckpointIO
-from ptq4vm.phases.fitting.initial_model import Seed, latest_slim
-from ptq4vm.phases.fitting.seeds import SEEDS
+from ptq4vm.phases.initial_model import Seed, latest_slim
 from ptq4vm.phases.recording.folder import read_if_intact
+from ptq4vm.phases.resume.checkpoints import FINGERPRINT, AtomicCheckpointIO
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.network import merge_network
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.sources import Source
+from ptq4vm.utils.seeds import SEEDS
 
 
 def open_given_network(given: Namespace, sources: Sequence[Source]) -> str | None:

@@ -5,7 +5,8 @@
   for low-bit activations. ``biq/plan.py`` assigns the blocks to epochs.
 * GAC and OFA: ``gac/method.py`` has the equation and the loss, and ``gac/module.py`` runs the fit.
 * ``slim`` distills a slim decoder, before BIQ and GAC.
-* ``base.py`` has the LightningModule that all phases extend, and ``fitting`` its helpers. They
+* ``base.py`` has the LightningModule that all phases extend, and ``matting_module.py`` its base
+  class, which scores. ``resume`` stops and resumes a fit, and ``recording`` has its folder. They
   contain none of the method.
 
 The learned parameters are defined in ``layers.py`` and ``weights.py`` of :mod:`ptq4vm.quantizers`.
@@ -21,22 +22,6 @@ All phases follow these rules:
 * A single all-reduce averages the gradients of the parameters that are being trained.
 """
 
-from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.biq.module import BlockReconstructionModule, BlockReconstructionSettings
-from ptq4vm.phases.fitting.matting_module import MattingModule
-from ptq4vm.phases.gac.module import GACModule, GACSettings
-from ptq4vm.phases.slim.module import SlimModule
-from ptq4vm.phases.solver.custom import Solver
-from ptq4vm.settings.slim import SlimSettings
+import lazy_loader
 
-__all__ = [
-    "BlockReconstructionModule",
-    "BlockReconstructionSettings",
-    "GACModule",
-    "GACSettings",
-    "MattingModule",
-    "PTQPhase",
-    "SlimModule",
-    "SlimSettings",
-    "Solver",
-]
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -25,34 +25,38 @@ from ptq4vm.graph.checkpoint import set_ranges_, stored_ranges
 from ptq4vm.graph.convert import describe_bits
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
+from ptq4vm.graph.snapshot import snapshot, substituted
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Scoring
 from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights, weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting import checkpoints as keys
-from ptq4vm.phases.fitting.batches import describe_batch
-from ptq4vm.phases.fitting.calibration_clips import CalibrationShard, is_indices
-from ptq4vm.phases.fitting.end_of_fit import EndOfFit, has_taken_last_step
-from ptq4vm.phases.fitting.gradients import average_step_, mean_losses, open_cpu_group
-from ptq4vm.phases.fitting.initial_model import load_initial_model
-from ptq4vm.phases.fitting.matting_module import MattingModule
-from ptq4vm.phases.fitting.phase_checks import (
+from ptq4vm.phases.clips import CalibrationShard, describe_batch, is_indices
+from ptq4vm.phases.initial_model import load_initial_model
+from ptq4vm.phases.matting_module import MattingModule
+from ptq4vm.phases.phase_checks import (
     check_callbacks,
     check_trainer,
     require_new_output,
     set_epochs,
 )
-from ptq4vm.phases.fitting.requeue import DeferredRequeue, slurm_job
-from ptq4vm.phases.fitting.resume_callback import Resumable
-from ptq4vm.phases.fitting.resume_checks import describe_resumption, require_same_fit
-from ptq4vm.phases.fitting.resume_fingerprint import fit_seed, to_jsonable, trainer_fingerprint
-from ptq4vm.phases.fitting.resume_position import resume_position, set_position_
-from ptq4vm.phases.fitting.snapshot import snapshot, substituted
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run, max_epochs, require_unused
-from ptq4vm.phases.fitting.workers import collect_results, deliver_results
-from ptq4vm.phases.recording.callbacks import begin_recording_
-from ptq4vm.phases.recording.last_checkpoint import add_last_checkpoint_
+from ptq4vm.phases.ranks import (
+    average_step_,
+    collect_results,
+    deliver_results,
+    mean_losses,
+    open_cpu_group,
+)
+from ptq4vm.phases.recording.end_of_fit import EndOfFit, has_taken_last_step
+from ptq4vm.phases.recording.install import begin_recording_
+from ptq4vm.phases.resume import checkpoints as keys
+from ptq4vm.phases.resume.callback import Resumable
+from ptq4vm.phases.resume.checks import describe_resumption, require_same_fit
+from ptq4vm.phases.resume.fingerprint import fit_seed, to_jsonable, trainer_fingerprint
+from ptq4vm.phases.resume.last_checkpoint import add_last_checkpoint_
+from ptq4vm.phases.resume.position import resume_position, set_position_
+from ptq4vm.phases.resume.requeue import DeferredRequeue, slurm_job
+from ptq4vm.phases.trainer_checks import is_fast_dev_run, max_epochs, require_unused
 from ptq4vm.quantizers import QConfig, QuantizedLayer
 from ptq4vm.settings.choices import custom_parameters
 from ptq4vm.settings.defaults import Values
@@ -527,7 +531,7 @@ class PTQPhase(MattingModule):
         others = {name: state[name] for name in state if not name.startswith("network.")}
         return {**self._unfolded[0].state_dict(prefix="network."), **others}
 
-    # ---- fits in forked or spawned workers, see fitting/workers.py -------------------------------
+    # ---- fits in forked or spawned workers, see ranks.py -----------------------------------------
 
     @property
     def _is_copy(self) -> bool:

@@ -12,9 +12,9 @@ from ptq4vm.metrics import Protocol, Scoring
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
-from ptq4vm.phases.fitting.matting_module import NoisyFrames
-from ptq4vm.phases.fitting.trainer_checks import check_options
+from ptq4vm.phases.matting_module import NoisyFrames
 from ptq4vm.phases.recording.score_cache import NOISY, cache_path, mean_scores, measure_once
+from ptq4vm.phases.trainer_checks import check_options
 from ptq4vm.reporting.camera_noise import PerFrameScores
 from ptq4vm.reporting.results import write_scores
 from ptq4vm.types import FrameModel

@@ -18,8 +18,7 @@ from ptq4vm.model_files import FITS, MODEL_FILE, REPORT
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.callbacks import log_run
-from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
-from ptq4vm.phases.fitting.seeds import SEEDS, isolated_seed
+from ptq4vm.phases.resume.fingerprint import fit_seed
 from ptq4vm.pipeline.export import Release, release_models
 from ptq4vm.pipeline.report import load_networks, write_report
 from ptq4vm.pipeline.row_loader import RowLoader
@@ -38,6 +37,7 @@ from ptq4vm.settings.qconfig import bits_of, stored_weight_bits
 from ptq4vm.utils import distributed
 from ptq4vm.utils.progress import WorkBar, print_notes
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
+from ptq4vm.utils.seeds import SEEDS, isolated_seed
 from ptq4vm.video import require_size
 
 

@@ -8,11 +8,11 @@ from typing import Any
 import yaml
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.fitting.seeds import SEEDS
 from ptq4vm.recipes import find_shipped
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.qconfig import bits_of, canonical_bits
 from ptq4vm.utils.files import parsed
+from ptq4vm.utils.seeds import SEEDS
 from ptq4vm.utils.yaml_files import read_yaml
 
 

@@ -23,9 +23,9 @@ from ptq4vm.fit.resume import (
 )
 from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD, REPORT
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.fitting.requeue import requeue_on_signal
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import name_wandb_run
+from ptq4vm.phases.resume.requeue import requeue_on_signal
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.auto_bits import choose_layer_bits
 from ptq4vm.pipeline.export import Release, require_target_runtime
 from ptq4vm.pipeline.row_loader import RowLoader

@@ -33,8 +33,8 @@ from ptq4vm.parsing.devices import print_device, trainer_device
 from ptq4vm.parsing.options import console
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
-from ptq4vm.phases.fitting.saved_mattes import require_matte_folders
 from ptq4vm.phases.recording.score_cache import mean_scores
+from ptq4vm.phases.saved_mattes import require_matte_folders
 from ptq4vm.pipeline.evaluation import cache_noise, score_frames
 from ptq4vm.pipeline.scoring.judge import judge
 from ptq4vm.pipeline.scoring.stored_mattes import StoredMattes, holds_mattes

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ptq4vm.fit.command import run_command
 from ptq4vm.fit.phase_cli import PhaseCLI
-from ptq4vm.phases.fitting.seeds import isolated_seed
+from ptq4vm.utils.seeds import isolated_seed
 
 
 def run_lightning(args: list[str], configurations: Sequence[Path] = ()) -> None:

@@ -17,13 +17,12 @@ from lightning.pytorch.utilities import move_data_to_device
 from torch import Tensor, nn
 
 from ptq4vm.calibration.activation_cache import ActivationCache
-from ptq4vm.calibration.output_ranges import measure_outputs
-from ptq4vm.calibration.refiner import measure_refiner
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import SequenceStore, block_layers, partition, quantize_network, quantized_layers
 from ptq4vm.graph.float_model import describe_float_model
+from ptq4vm.graph.snapshot import substituted
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
@@ -36,6 +35,7 @@ from ptq4vm.phases.biq.method import (
     harden,
     prepare_layers,
 )
+from ptq4vm.phases.biq.output_ranges import measure_outputs
 from ptq4vm.phases.biq.plan import (
     Stage,
     choose_parts,
@@ -44,17 +44,16 @@ from ptq4vm.phases.biq.plan import (
     warn_of_other_network,
     warn_of_settings,
 )
+from ptq4vm.phases.biq.refiner_ranges import measure_refiner
 from ptq4vm.phases.biq.work import EpochWork, estimate_work
-from ptq4vm.phases.fitting.calibration_clips import (
+from ptq4vm.phases.clips import (
     CalibrationShard,
     digest_tensors,
     is_indices,
     read_loader,
     train_dataset,
 )
-from ptq4vm.phases.fitting.initial_model import latest_slim, load_slim_of
-from ptq4vm.phases.fitting.seeds import seeded
-from ptq4vm.phases.fitting.snapshot import substituted
+from ptq4vm.phases.initial_model import latest_slim, load_slim_of
 from ptq4vm.phases.losses import sum_terms
 from ptq4vm.phases.optimizers import (
     complete_optimizer_,
@@ -78,6 +77,7 @@ from ptq4vm.settings.targets import choose_quantizers
 from ptq4vm.types import CalibrationClip
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption, Unpack
+from ptq4vm.utils.seeds import seeded
 
 if TYPE_CHECKING:
     QConfigOption = QConfig | str

@@ -13,7 +13,6 @@ from lightning.pytorch.callbacks import Callback, WeightAveraging
 from torch import Tensor
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
@@ -24,18 +23,8 @@ from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.base import PTQPhase
-from ptq4vm.phases.fitting.averaging import MovingAverage
-from ptq4vm.phases.fitting.batches import with_targets
-from ptq4vm.phases.fitting.calibration_clips import digest_dataset, loader_clips, train_dataset
-from ptq4vm.phases.fitting.end_of_fit import has_taken_last_step
-from ptq4vm.phases.fitting.initial_model import (
-    is_solved,
-    latest_checkpoint,
-    load_initial_model,
-    retrained_blocks,
-    with_start,
-)
-from ptq4vm.phases.fitting.seeds import seeded
+from ptq4vm.phases.biq.output_ranges import measure_outputs
+from ptq4vm.phases.clips import digest_dataset, loader_clips, train_dataset, with_targets
 from ptq4vm.phases.gac.method import (
     begin_global_calibration,
     keep_authors_parameters_,
@@ -43,8 +32,16 @@ from ptq4vm.phases.gac.method import (
     retrained_encoder,
 )
 from ptq4vm.phases.gac.samples import sample_clips
+from ptq4vm.phases.initial_model import (
+    is_solved,
+    latest_checkpoint,
+    load_initial_model,
+    retrained_blocks,
+    with_start,
+)
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import (
+    MovingAverage,
     has_moved_weights,
     learned_affine,
     learned_roundings,
@@ -52,6 +49,7 @@ from ptq4vm.phases.optimizers import (
     report_unchanged_weights,
     scale_groups,
 )
+from ptq4vm.phases.recording.end_of_fit import has_taken_last_step
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.defaults import Values, gac_defaults
 from ptq4vm.settings.keywords import GACKeywords
@@ -59,6 +57,7 @@ from ptq4vm.settings.phases import GACSettings, left_out, require_truth, warn_of
 from ptq4vm.types import CalibrationClip, RecurrentState, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption, Unpack
+from ptq4vm.utils.seeds import seeded
 
 if TYPE_CHECKING:
     Start = list[PathOption] | PathOption | PTQPhase

@@ -19,18 +19,15 @@ from ptq4vm.graph.lineage import Lineage, write_lineage
 from ptq4vm.graph.probe import PROBE
 from ptq4vm.model_files import original_model
 from ptq4vm.models import weights_checksum
-from ptq4vm.phases.fitting.initial_model import sweep_trial
-from ptq4vm.phases.fitting.requeue import slurm_job
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
-from ptq4vm.phases.fitting.workers import ReportingCallback
+from ptq4vm.phases.initial_model import sweep_trial
 from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
+from ptq4vm.phases.ranks import ReportingCallback
 from ptq4vm.phases.recording.folder import (
     avoid_finished,
     claim_folder,
     read_if_intact,
     require_local,
 )
-from ptq4vm.phases.recording.last_checkpoint import direct_checkpoints_
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.recording.scoring import cache_result, describe_scoring, score_fit
 from ptq4vm.phases.recording.summary import (
@@ -39,6 +36,9 @@ from ptq4vm.phases.recording.summary import (
     print_summary,
     resume_argument,
 )
+from ptq4vm.phases.resume.last_checkpoint import direct_checkpoints_
+from ptq4vm.phases.resume.requeue import slurm_job
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.reporting.coverage import coverage_values

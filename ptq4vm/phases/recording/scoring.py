@@ -16,15 +16,9 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
-from ptq4vm.phases.fitting.initial_model import copy_initial_model, load_initial_model
-from ptq4vm.phases.fitting.matting_module import FloatMattes, MattingModule, NoisyFrames
-from ptq4vm.phases.fitting.pictures import (
-    PANELS,
-    decode_picture,
-    last_step,
-    log_picture,
-    picture_loggers,
-)
+from ptq4vm.phases.initial_model import copy_initial_model, load_initial_model
+from ptq4vm.phases.matting_module import FloatMattes, MattingModule, NoisyFrames
+from ptq4vm.phases.pictures import PANELS, decode_picture, last_step, log_picture, picture_loggers
 from ptq4vm.phases.recording.score_cache import (
     NOISY,
     ClipCounter,

@@ -9,8 +9,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 from ptq4vm.model_files import CONFIG, megabytes
 from ptq4vm.models.registry import callers_models, origin_of
-from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
 from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.phases.resume.checkpoints import AtomicCheckpointIO
 from ptq4vm.reporting.advice import export_command, fit_model, matte_command, network_option
 from ptq4vm.reporting.coverage import SCORED, SCORED_HELD_OUT
 from ptq4vm.reporting.run_folder import read_run

@@ -21,8 +21,8 @@ from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.rvm import RobustVideoMatting
 from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.clips import is_indices, train_dataset
 from ptq4vm.phases.edge_crops import draw_crop
-from ptq4vm.phases.fitting.calibration_clips import is_indices, train_dataset
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming

@@ -29,7 +29,7 @@ from ptq4vm.matting.model import Backend, ExportedModel, Ratio
 from ptq4vm.matting.runtimes import import_runtime
 from ptq4vm.model_files import megabytes
 from ptq4vm.models.base import MattingModel, on_cpu
-from ptq4vm.phases.fitting.matting_module import noise_levels
+from ptq4vm.phases.matting_module import noise_levels
 from ptq4vm.reporting.camera_noise import fog_without_people, noise_ratio
 from ptq4vm.reporting.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
 from ptq4vm.reporting.verdict import ClipScore, Verdict

@@ -12,10 +12,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ptq4vm import BlockReconstructionModule, GACModule, export, load_model
-from ptq4vm.calibration.output_ranges import measure_outputs
 from ptq4vm.deploy import ExportedNetwork, ExportOptions
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.models import from_module, weights_checksum
+from ptq4vm.phases.biq.output_ranges import measure_outputs
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -16,7 +16,7 @@ from lightning.pytorch.loggers import CSVLogger
 from ptq4vm.data import Builtin
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import BlockReconstructionModule, GACModule, SlimModule
-from ptq4vm.phases.fitting.progress import FitProgressBar
+from ptq4vm.phases.recording.progress import FitProgressBar
 from ptq4vm.pipeline import FitRecord
 from ptq4vm.reporting.run_folder import read_record
 

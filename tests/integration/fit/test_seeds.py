@@ -10,8 +10,8 @@ import yaml
 from jobs import QUIET, SMALL, execute, make_data
 
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.fitting.checkpoints import FINGERPRINT
-from ptq4vm.phases.fitting.seeds import isolated_seed
+from ptq4vm.phases.resume.checkpoints import FINGERPRINT
+from ptq4vm.utils.seeds import isolated_seed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

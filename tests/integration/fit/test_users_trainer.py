@@ -21,7 +21,7 @@ from wandb_runs import read_history
 from ptq4vm import BlockReconstructionModule, GACModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.trace import example_frame, trace
-from ptq4vm.phases.fitting import progress
+from ptq4vm.phases.recording import progress
 from ptq4vm.reporting import read_run
 
 pytestmark = [

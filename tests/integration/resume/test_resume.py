@@ -18,7 +18,7 @@ from ptq4vm.graph import load_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.phases.biq.method import BlockReconstruction
-from ptq4vm.phases.fitting.checkpoints import FINGERPRINT
+from ptq4vm.phases.resume.checkpoints import FINGERPRINT
 from ptq4vm.quantizers import QConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -13,7 +13,7 @@ from scored_data import FIT, FLOAT, SMALL, evaluated, write_test_set, write_trai
 
 from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.errors import OutputError
-from ptq4vm.phases.fitting.saved_mattes import require_matte_folders
+from ptq4vm.phases.saved_mattes import require_matte_folders
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SET = "data/evaluation/videomatte_512x288"

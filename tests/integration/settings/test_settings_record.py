@@ -20,7 +20,7 @@ from ptq4vm.errors import flat_settings
 from ptq4vm.fit.python_options import PythonOptions
 from ptq4vm.models import from_module, registry
 from ptq4vm.phases import PTQPhase
-from ptq4vm.phases.fitting.resume_fingerprint import to_jsonable
+from ptq4vm.phases.resume.fingerprint import to_jsonable
 from ptq4vm.pipeline.row_loader import RowLoader
 from ptq4vm.pipeline.rows import read_recipe
 from ptq4vm.recipes import find_recipe, list_recipes

@@ -11,8 +11,8 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ptq4vm import BlockReconstructionModule, VideoMattingDataModule
-from ptq4vm.phases.fitting.seeds import isolated_seed
 from ptq4vm.recipes import find_shipped
+from ptq4vm.utils.seeds import isolated_seed
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -21,7 +21,7 @@ from ptq4vm.graph import checkpoint
 from ptq4vm.matting import description
 from ptq4vm.migrations.formats import latest, read_stored
 from ptq4vm.phases import GACModule
-from ptq4vm.phases.fitting import checkpoints
+from ptq4vm.phases.resume import checkpoints
 from ptq4vm.pipeline import report_run
 from ptq4vm.reporting import compare_runs, list_runs, read_run, results, stored_settings
 

@@ -9,7 +9,7 @@ from networks import export_every_size
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.matting import open_model
-from ptq4vm.phases.fitting.matting_module import add_noise
+from ptq4vm.phases.matting_module import add_noise
 from ptq4vm.pipeline.scoring.judge import judge
 from ptq4vm.reporting.camera_noise import mean_ratio
 from ptq4vm.reporting.verdict import ClipScore

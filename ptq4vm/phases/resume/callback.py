@@ -10,8 +10,8 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
-from ptq4vm.phases.fitting.checkpoints import AtomicCheckpointIO
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
+from ptq4vm.phases.resume.checkpoints import AtomicCheckpointIO
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.utils.progress import print_notes
 
 

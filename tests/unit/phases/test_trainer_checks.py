@@ -10,7 +10,7 @@ from pretend_device import pretend_gpus
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases import BlockReconstructionModule, MattingModule
-from ptq4vm.phases.fitting.trainer_checks import check_options
+from ptq4vm.phases.trainer_checks import check_options
 from ptq4vm.quantizers import QConfig
 
 HALF = ("16-mixed", "bf16-mixed", "16-true", 16, "bf16")

@@ -7,7 +7,7 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from ptq4vm.model_files import newest_first, record_of
-from ptq4vm.phases.fitting.resume_fingerprint import fit_seed
+from ptq4vm.phases.resume.fingerprint import fit_seed
 from ptq4vm.utils.walk import find_below
 
 _LAST = "last.ckpt"

@@ -14,8 +14,8 @@ from lightning.pytorch.callbacks import (
 )
 
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.phases.fitting.averaging import MovingAverage
-from ptq4vm.phases.fitting.trainer_checks import max_epochs
+from ptq4vm.phases.optimizers import MovingAverage
+from ptq4vm.phases.trainer_checks import max_epochs
 from ptq4vm.utils.values import to_builtin
 
 TRAINER_OPTIONS = (

@@ -6,8 +6,8 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import Timer
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.fitting.calibration_clips import NO_BATCH
-from ptq4vm.phases.fitting.resume_callback import save_now
+from ptq4vm.phases.clips import NO_BATCH
+from ptq4vm.phases.resume.callback import save_now
 
 
 class EndOfFit(L.Callback):

@@ -5,7 +5,7 @@ import random
 import numpy as np
 import torch
 
-from ptq4vm.phases.fitting.seeds import seeded
+from ptq4vm.utils.seeds import seeded
 
 
 def draw(seed):

@@ -22,8 +22,8 @@ from ptq4vm.model_files import (
 )
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.fitting.checkpoints import FINGERPRINT, RETRAINED, AtomicCheckpointIO, in_memory
-from ptq4vm.phases.fitting.requeue import slurm_job
+from ptq4vm.phases.resume.checkpoints import FINGERPRINT, RETRAINED, AtomicCheckpointIO, in_memory
+from ptq4vm.phases.resume.requeue import slurm_job
 from ptq4vm.quantizers import QConfig
 from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.progress import print_notes

@@ -7,11 +7,11 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import Checkpoint, ProgressBar, RichModelSummary
 
 from ptq4vm.phases.callbacks import default_logging_callbacks
-from ptq4vm.phases.fitting.progress import FitProgress, FitProgressBar, show_progress_
-from ptq4vm.phases.fitting.trainer_checks import is_fast_dev_run
 from ptq4vm.phases.loggers import drop_anonymous, reopen_wandb_run
-from ptq4vm.phases.recording.last_checkpoint import LastCheckpoint, add_last_checkpoint_
+from ptq4vm.phases.recording.progress import FitProgress, FitProgressBar, show_progress_
 from ptq4vm.phases.recording.record import FitRecord
+from ptq4vm.phases.resume.last_checkpoint import LastCheckpoint, add_last_checkpoint_
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.utils import distributed
 
 

@@ -7,7 +7,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.metrics import dtssd, mad
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
-from ptq4vm.phases.fitting.matting_module import FloatMattes, NoisyFrames
+from ptq4vm.phases.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.types import MattingClip
 
 

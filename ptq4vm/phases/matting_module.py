@@ -17,10 +17,10 @@ from ptq4vm.graph.teacher import folded_copy
 from ptq4vm.metrics import Protocol, Scoring, fidelity_metrics, matting_metrics
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.devices import full_float32
-from ptq4vm.phases.fitting.batches import join_outputs, split_clips
-from ptq4vm.phases.fitting.checkpoints import without_imports
-from ptq4vm.phases.fitting.pictures import worst_frame
-from ptq4vm.phases.fitting.trainer_checks import require_usable_gpus
+from ptq4vm.phases.clips import join_outputs, split_clips
+from ptq4vm.phases.pictures import worst_frame
+from ptq4vm.phases.resume.checkpoints import without_imports
+from ptq4vm.phases.trainer_checks import require_usable_gpus
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState

@@ -1,1 +1,0 @@
-"""Lightning code shared by all phases: checks, checkpoints, stopping and scoring."""

@@ -1,0 +1,1 @@
+"""How a fit stops and resumes: its checkpoints, its fingerprint, and requeues of SLURM."""
