@@ -40,12 +40,20 @@ from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.parsing.errors import ArgumentParser
 from ptq4vm.parsing.options import parse_settings
-from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
-from ptq4vm.reporting.results import FLOAT, fidelity_of, truth_metrics
-from ptq4vm.reporting.row_files import write_sorted_json
-from ptq4vm.reporting.run_folder import FRAMES
+from ptq4vm.phases.recording.results import (
+    FLOAT,
+    Cost,
+    ResultRow,
+    fidelity_of,
+    truth_metrics,
+    write_metrics,
+)
+from ptq4vm.phases.recording.run_folder import FRAMES
+from ptq4vm.pipeline.report.tables import render_table
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.types import FlowEstimator
+from ptq4vm.utils.files import write_sorted_json
+from ptq4vm.utils.progress import WorkBar
 from ptq4vm.utils.terminal import plain_console
 
 Feed = dict[str, NDArray[np.float32]]

@@ -1,6 +1,5 @@
 """Commands, and small settings for fits and recipes."""
 
-from importlib import import_module
 from pathlib import Path
 
 import cv2
@@ -12,9 +11,9 @@ from forked import program
 from ptq4vm import cli
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.phases.retraining import rvm, stage
+from ptq4vm.pipeline.recipes import run as recipe_run
 from ptq4vm.quantizers import observers
 
-JOB = import_module("ptq4vm.pipeline.quantize")  # the package has a function of this name
 SMALL = {
     "num_sequences": 2, "seq_length": 2, "height": 32, "width": 48, "eval_clips": 1,
     "eval_frames": 2,
@@ -76,7 +75,7 @@ def quantize(data, output, network, weights=None, rows=None, options=None, **arg
     options = {"trainer.accelerator": "cpu", **(options or {})}
     if weights is not None:
         options["model.weights"] = weights
-    return JOB.quantize(
+    return recipe_run.quantize(
         network, data, output=output, options=options, **{"export": False, **arguments}
     )
 
@@ -95,13 +94,13 @@ def use_small_samples(replace=setattr):
 def skip_report(replace=setattr):
     """Let `quantize` end without exported models and a report: most of a short run's time."""
     skip_export(replace)
-    replace(JOB, "write_report", lambda *_: None)
-    replace(JOB, "log_run", lambda *_: None)
+    replace(recipe_run, "write_report", lambda *_: None)
+    replace(recipe_run, "log_run", lambda *_: None)
 
 
 def skip_export(replace=setattr):
     """Let `quantize` end without exported models and their speed."""
-    replace(JOB, "release_models", lambda *_: [])
+    replace(recipe_run, "release_models", lambda *_: [])
 
 
 def program_without_report(*args):

@@ -36,9 +36,9 @@ from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.parsing.options import parse_size
 from ptq4vm.phases.matting_module import add_noise
-from ptq4vm.reporting import measured
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.utils.files import write_json
+from ptq4vm.utils.progress import measured
 from ptq4vm.video import open_writer
 from ptq4vm.video.frames import Frame
 

@@ -36,7 +36,7 @@ from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.custom_network import open_network
 from ptq4vm.models.tracing.network import ModuleNetwork
-from ptq4vm.pipeline.rows import read_recipe
+from ptq4vm.pipeline.recipes.rows import read_recipe
 from ptq4vm.recipes import find_recipe
 from ptq4vm.settings.targets import find_target
 from ptq4vm.types import FrameModel

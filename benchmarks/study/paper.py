@@ -29,15 +29,15 @@ from rich.progress import track
 
 from benchmarks.common import CONSOLE, CORES, QUANTIZE, make_parser, markdown
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.phases.recording.coverage import caption
+from ptq4vm.phases.recording.results import Fidelity, ResultRow
+from ptq4vm.pipeline.report.run_index import read_finished_run
 from ptq4vm.recipes import find_recipe, read_settings, recipes_folder
-from ptq4vm.reporting.coverage import caption
-from ptq4vm.reporting.results import Fidelity, ResultRow
-from ptq4vm.reporting.run_index import read_finished_run
-from ptq4vm.reporting.tables import format_number
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.defaults import biq_defaults
 from ptq4vm.settings.qconfig import parse_bits
 from ptq4vm.utils.files import atomic_write
+from ptq4vm.utils.terminal import format_number
 
 BIQ, GAC = (read_settings(recipes_folder().parent / f"published/{x}.yaml") for x in ("biq", "gac"))
 WIDTHS = ("W8A8", "W4A8", "W4A4")

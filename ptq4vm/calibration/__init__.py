@@ -1,9 +1,5 @@
-"""Measurements around calibration: layer sensitivity, bit allocation and ranges for exports.
+"""What a calibration loop needs: the float teacher, and the activations between blocks."""
 
-``activation_cache.py`` caches the activations between blocks. It is used for layer sensitivity
-here, and for BIQ in :mod:`ptq4vm.phases`.
-"""
+from ptq4vm.graph.teacher import make_teacher
 
-from ptq4vm.graph.teacher import make_teacher, teacher_key
-
-__all__ = ["make_teacher", "teacher_key"]
+__all__ = ["make_teacher"]

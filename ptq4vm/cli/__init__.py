@@ -75,7 +75,7 @@ _COMMANDS = {
     "report": ("cli.commands.runs.run_report", _NOTHING),
     "weights": ("cli.commands.export.run_weights", _NOTHING),
     "data": ("cli.commands.public_data.run_data", _RESUME),
-    **dict.fromkeys(LIGHTNING_COMMANDS, ("cli.fit.lightning_cli.run_lightning", _AGAIN)),
+    **dict.fromkeys(LIGHTNING_COMMANDS, ("pipeline.lightning_cli.command.run_lightning", _AGAIN)),
 }
 """For each command: its lazily imported function, and the advice to print after an interruption."""
 

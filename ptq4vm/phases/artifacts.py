@@ -10,8 +10,8 @@ from lightning.pytorch.loggers import WandbLogger
 from ptq4vm.graph.lineage import Lineage, read_lineage
 from ptq4vm.model_files import FINAL_CHECKPOINT, REPORT, SLIM_CHECKPOINT
 from ptq4vm.phases.loggers import wants_pictures
-from ptq4vm.reporting.run_folder import RunFolder
-from ptq4vm.reporting.verdict import verdict_row
+from ptq4vm.phases.recording.run_folder import RunFolder
+from ptq4vm.phases.recording.verdict import verdict_row
 
 
 def log_model(logger: WandbLogger, path: Path) -> None:

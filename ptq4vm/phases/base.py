@@ -15,7 +15,7 @@ import torch
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
-from ptq4vm.calibration import make_teacher, teacher_key
+from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.errors import PTQ4VMError
@@ -26,7 +26,7 @@ from ptq4vm.graph.convert import describe_bits
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.snapshot import snapshot, substituted
-from ptq4vm.graph.teacher import scoring_copy
+from ptq4vm.graph.teacher import scoring_copy, teacher_key
 from ptq4vm.metrics import Scoring
 from ptq4vm.model_files import FINAL_CHECKPOINT
 from ptq4vm.models import fetch_weights, weights_checksum

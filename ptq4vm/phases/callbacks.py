@@ -20,8 +20,8 @@ from ptq4vm.models.base import at_scoring_ratio
 from ptq4vm.phases.artifacts import log_model, log_release, use_start
 from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run
 from ptq4vm.phases.pictures import PANELS, last_step, log_picture, picture_loggers, side_by_side
+from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.phases.saved_mattes import require_matte_folders, save_matte
-from ptq4vm.reporting.run_folder import RunFolder
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption

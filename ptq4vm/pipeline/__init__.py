@@ -1,12 +1,10 @@
 """Whole jobs: quantize a float model and report the results, adapt a model, or evaluate one.
 
-These are scripts over ordinary fits. Only a fit prepares its clips, scores, resumes and records.
+``lightning_cli`` makes a fit from a configuration, ``recipes`` runs several, and ``report`` shows
+their results. These are scripts over ordinary fits: only a fit prepares its clips, scores, resumes
+and records.
 """
 
-from ptq4vm.phases.recording.record import FitRecord
-from ptq4vm.pipeline.adapt import adapt
-from ptq4vm.pipeline.evaluation import evaluate
-from ptq4vm.pipeline.quantize import QuantizeResult, quantize
-from ptq4vm.pipeline.report import report_run
+import lazy_loader
 
-__all__ = ["FitRecord", "QuantizeResult", "adapt", "evaluate", "quantize", "report_run"]
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

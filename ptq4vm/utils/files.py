@@ -346,3 +346,8 @@ def check_fields(settings: Any) -> None:
         if all(leaf in _LEAVES or get_origin(leaf) is Literal for leaf in leaves):
             value, where = {name: getattr(settings, name)}, type(settings).__name__
             validate(value, dict[str, kind], "a value", where, "Correct it.")  # type: ignore[valid-type]
+
+
+def write_sorted_json(path: Path, value: Any) -> None:
+    """Write a JSON file with sorted keys; values that JSON lacks are converted."""
+    write_json(path, value, default=str, sort_keys=True)

@@ -1,5 +1,6 @@
 """Terminal output: Rich without markup, so that names stay unchanged, and commands to paste."""
 
+import math
 import os
 import re
 import shlex
@@ -9,6 +10,11 @@ from typing import Any
 
 from rich.console import Console
 from tqdm import tqdm
+
+Cells = tuple[list[str], list[list[str]]]
+"""Headings, and the cells of each row."""
+NOTHING = "–"
+"""Placeholder for missing values."""
 
 # tqdm's default lock is shared between processes, so a killed rank would block the others.
 tqdm.set_lock(threading.RLock())
@@ -45,3 +51,20 @@ def _quote_for_windows(word: str) -> str:
     # Programs read a backslash before a quote as an escape.
     escaped = re.sub(r'(\\+)(?="|$)', r"\1\1", word)
     return '"' + escaped.replace('"', '""') + '"'
+
+
+def ratio(value: float | None, base: float | None) -> float | None:
+    """Return a number's ratio to another; None where one of them is unknown, or not finite."""
+    if value is None or not base or not math.isfinite(value / base):
+        return None
+    return value / base
+
+
+def format_number(value: float | None) -> str:
+    """Format with two decimals, or two significant digits below 0.1."""
+    if value is None:
+        return NOTHING
+    value = float(value)
+    if value != 0 and abs(value) < 0.1:
+        return f"{value:.2g}"
+    return f"{value:.2f}"

@@ -12,9 +12,12 @@ import tiny
 from jobs import QUIET, make_data, quantize
 
 import ptq4vm
-from ptq4vm import deploy, graph, reporting
+from ptq4vm import deploy, graph
 from ptq4vm.data import CalibrationSet, DataSettings
+from ptq4vm.phases.recording.results import write_metrics
+from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline import FitRecord
+from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
 from ptq4vm.utils.annotations import user_signature
 from ptq4vm.video import CutList
 
@@ -87,7 +90,7 @@ def test_a_fit_its_model_and_its_tables(cache):
     assert deploy.is_exported("mine.onnx")
 
     run = quantize(make_data(cache), "run", "tiny", "tiny.pth").run
-    reporting.list_runs(".")
-    reporting.compare_runs([reporting.read_run("fit")], path="a.json", csv="b.csv", latex="c.tex")
-    reporting.write_metrics("d.json", run.rows, {})
+    list_runs(".")
+    compare_runs([read_run("fit")], path="a.json", csv="b.csv", latex="c.tex")
+    write_metrics("d.json", run.rows, {})
     assert all(Path(name).stat().st_size for name in ("a.json", "b.csv", "c.tex", "d.json"))

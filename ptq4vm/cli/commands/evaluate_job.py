@@ -33,18 +33,19 @@ from ptq4vm.parsing.devices import print_device, trainer_device
 from ptq4vm.parsing.options import console
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
-from ptq4vm.phases.recording.score_cache import mean_scores
-from ptq4vm.phases.saved_mattes import require_matte_folders
-from ptq4vm.pipeline.evaluation import cache_noise, score_frames
-from ptq4vm.pipeline.scoring.judge import judge
-from ptq4vm.pipeline.scoring.stored_mattes import StoredMattes, holds_mattes
-from ptq4vm.reporting import Cost, ResultRow, WorkBar, render_table, write_metrics
-from ptq4vm.reporting.camera_noise import PerFrameScores, noise_ratio
-from ptq4vm.reporting.coverage import SCORED, coverage_values
-from ptq4vm.reporting.repetitions import without_seed
-from ptq4vm.reporting.results import Fidelity, Scores, read_scores, row_values
-from ptq4vm.reporting.run_files import run_files
-from ptq4vm.reporting.run_folder import (
+from ptq4vm.phases.recording.camera_noise import PerFrameScores, noise_ratio
+from ptq4vm.phases.recording.coverage import SCORED, coverage_values
+from ptq4vm.phases.recording.repetitions import without_seed
+from ptq4vm.phases.recording.results import (
+    Cost,
+    Fidelity,
+    ResultRow,
+    Scores,
+    read_scores,
+    row_values,
+    write_metrics,
+)
+from ptq4vm.phases.recording.run_folder import (
     RunFolder,
     describe_start,
     now,
@@ -52,12 +53,20 @@ from ptq4vm.reporting.run_folder import (
     read_run,
     values_by_frame,
 )
-from ptq4vm.reporting.verdict import Verdict, require_limit, require_passed, verdict_lines
+from ptq4vm.phases.recording.score_cache import mean_scores
+from ptq4vm.phases.recording.verdict import Verdict, require_limit, require_passed, verdict_lines
+from ptq4vm.phases.saved_mattes import require_matte_folders
+from ptq4vm.pipeline.evaluation import cache_noise, score_frames
+from ptq4vm.pipeline.judge import judge
+from ptq4vm.pipeline.report.run_files import run_files
+from ptq4vm.pipeline.report.tables import render_table
+from ptq4vm.pipeline.stored_mattes import StoredMattes, holds_mattes
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash
 from ptq4vm.utils.files import require_writable
 from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
+from ptq4vm.utils.progress import WorkBar
 from ptq4vm.video.listing import media_files
 
 _MODEL_OPTIONS = {"alpha": None, "downsample_ratio": "auto", "runtime": None, "weights": None}

@@ -17,10 +17,10 @@ from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint, for_target
 from ptq4vm.parsing.options import command, console, make_parser, parse_size
-from ptq4vm.reporting.advice import matte_command
-from ptq4vm.reporting.run_files import run_files
-from ptq4vm.reporting.run_folder import is_run, read_run
-from ptq4vm.reporting.verdict import verdict_lines
+from ptq4vm.phases.recording.advice import matte_command
+from ptq4vm.phases.recording.run_folder import is_run, read_run
+from ptq4vm.phases.recording.verdict import verdict_lines
+from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.settings.export import (
     ANY_SIZE_TARGETS,
     OBS_SIZE,
@@ -261,7 +261,7 @@ def run_web(
     from ptq4vm.graph.slim_checkpoint import is_slim_checkpoint, load_slim
     from ptq4vm.models import float_network
     from ptq4vm.models.download import are_official
-    from ptq4vm.pipeline.scoring.judge import judge_page
+    from ptq4vm.pipeline.judge import judge_page
 
     path = find_checkpoint(model)
     quantized = load_slim(path) if is_slim_checkpoint(path) else load_quantized(path)[0]
@@ -328,8 +328,8 @@ def run_benchmark(
     height, width = parse_size(size)
 
     from ptq4vm.deploy import measure_speed
-    from ptq4vm.reporting import speed_cells, write_speeds
-    from ptq4vm.reporting.tables import render_cells
+    from ptq4vm.phases.recording.results import write_speeds
+    from ptq4vm.pipeline.report.tables import render_cells, speed_cells
 
     if json is not None:
         paths = [*models, *(model.rpartition("@")[0] or model for model in models)]

@@ -70,13 +70,14 @@ def _sensitivity(
         device: cpu, cuda, ...; by default an available accelerator
     """
     from ptq4vm.calibration import make_teacher
-    from ptq4vm.calibration.sensitivity import measure_sensitivity
     from ptq4vm.flow import create_flow
     from ptq4vm.models import float_network
     from ptq4vm.models.custom_network import open_network
     from ptq4vm.models.devices import pick_device
     from ptq4vm.parsing.devices import print_device
-    from ptq4vm.reporting import LayerBar, WorkBar, draw_sensitivity
+    from ptq4vm.pipeline.report.pictures import LayerBar, draw_sensitivity
+    from ptq4vm.pipeline.sensitivity import measure_sensitivity
+    from ptq4vm.utils.progress import WorkBar
 
     path, picture = output / "sensitivity.json", output / "sensitivity.png"
     require_not_inputs([path, picture], [weights])
@@ -104,7 +105,7 @@ def _sensitivity(
 
 
 def _print_most_sensitive(sensitivity: Any, bits: str, count: int = 10) -> None:
-    from ptq4vm.reporting.tables import render_cells
+    from ptq4vm.pipeline.report.tables import render_cells
 
     headings = ["layer", "weights", "share of MACs", "MAD ×10³", "dtSSD ×10²"]
     rows, shares = [], sensitivity.shares()

@@ -22,30 +22,26 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.phases.initial_model import sweep_trial
 from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
 from ptq4vm.phases.ranks import ReportingCallback
+from ptq4vm.phases.recording.coverage import coverage_values
 from ptq4vm.phases.recording.folder import (
     avoid_finished,
     claim_folder,
     read_if_intact,
     require_local,
 )
-from ptq4vm.phases.recording.scores import FitScores
-from ptq4vm.phases.recording.scoring import cache_result, describe_scoring, score_fit
-from ptq4vm.phases.recording.summary import (
-    advise_resuming,
-    print_coverage,
-    print_summary,
-    resume_argument,
+from ptq4vm.phases.recording.repetitions import without_seed
+from ptq4vm.phases.recording.results import (
+    FLOAT,
+    START,
+    Cost,
+    Fidelity,
+    ResultRow,
+    Scores,
+    row_values,
+    write_metrics,
+    write_scores,
 )
-from ptq4vm.phases.resume.last_checkpoint import direct_checkpoints_
-from ptq4vm.phases.resume.requeue import slurm_job
-from ptq4vm.phases.trainer_checks import is_fast_dev_run
-from ptq4vm.recipes import CODE_FOLDERS
-from ptq4vm.reporting import Cost, Fidelity, ResultRow, write_metrics
-from ptq4vm.reporting.coverage import coverage_values
-from ptq4vm.reporting.repetitions import without_seed
-from ptq4vm.reporting.results import FLOAT, START, Scores, row_values, write_scores
-from ptq4vm.reporting.row_files import write_sorted_json
-from ptq4vm.reporting.run_folder import (
+from ptq4vm.phases.recording.run_folder import (
     FRAMES,
     HELD_OUT_FRAMES,
     METRICS,
@@ -58,12 +54,24 @@ from ptq4vm.reporting.run_folder import (
     record_start,
     write_roles,
 )
-from ptq4vm.reporting.stored_settings import FORMAT_VERSION, as_json
+from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.phases.recording.scoring import cache_result, describe_scoring, score_fit
+from ptq4vm.phases.recording.stored_settings import FORMAT_VERSION, as_json
+from ptq4vm.phases.recording.summary import (
+    advise_resuming,
+    print_coverage,
+    print_summary,
+    resume_argument,
+)
+from ptq4vm.phases.resume.last_checkpoint import direct_checkpoints_
+from ptq4vm.phases.resume.requeue import slurm_job
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
+from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
-from ptq4vm.utils.files import atomic_write, parsed
+from ptq4vm.utils.files import atomic_write, parsed, write_sorted_json
 from ptq4vm.utils.terminal import plain_console
 
 if TYPE_CHECKING:

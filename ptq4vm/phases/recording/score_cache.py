@@ -13,14 +13,14 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.teacher import device_folder
 from ptq4vm.metrics import Scoring
-from ptq4vm.reporting.camera_noise import PerFrameScores
-from ptq4vm.reporting.results import Scores, fidelity_of, truth_metrics
-from ptq4vm.reporting.row_files import write_sorted_json
-from ptq4vm.reporting.run_folder import FRAMES, values_by_frame
+from ptq4vm.phases.recording.camera_noise import PerFrameScores
+from ptq4vm.phases.recording.results import Scores, fidelity_of, truth_metrics
+from ptq4vm.phases.recording.run_folder import FRAMES, values_by_frame
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import MattingClip
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
+from ptq4vm.utils.files import write_sorted_json
 
 NOISY = "noise"
 """Cache name for the noise floor: the float model's scores on frames with camera noise."""

@@ -4,15 +4,15 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
-from ptq4vm.reporting.camera_noise import (
+from ptq4vm.phases.recording.camera_noise import (
     PerFrameScores,
     fog_without_people,
     noise_ratio,
     worst_first,
 )
-from ptq4vm.reporting.clip_change import SETS, ClipChange, compare_clips
-from ptq4vm.reporting.results import Scores
-from ptq4vm.reporting.tables import format_number, ratio
+from ptq4vm.phases.recording.clip_change import SETS, ClipChange, compare_clips
+from ptq4vm.phases.recording.results import Scores
+from ptq4vm.utils.terminal import format_number, ratio
 
 
 class FitScores(NamedTuple):

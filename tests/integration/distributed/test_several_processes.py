@@ -9,13 +9,14 @@ import shared_job
 import tiny
 import torch
 from forked import Forked, ranks
-from jobs import JOB, SMALL, execute, flags, make_data, quantize, skip_report, write_recipe
+from jobs import SMALL, execute, flags, make_data, quantize, skip_report, write_recipe
 from jobs import program_without_report as program
 from safetensors.torch import load_file
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.pipeline import timing
-from ptq4vm.reporting.run_index import read_finished_run
+from ptq4vm.pipeline.recipes import run as recipe_run
+from ptq4vm.pipeline.recipes import timing
+from ptq4vm.pipeline.report.run_index import read_finished_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -125,7 +126,7 @@ def test_a_script_goes_on_with_another_job(folder):
 def without_speed(*args):
     """Run a command that measures no speed and writes no report."""
     timing.measure_speed = lambda *_, **__: []
-    JOB.write_report = lambda *_: None
+    recipe_run.write_report = lambda *_: None
     return forked.program(*args)
 
 

@@ -23,7 +23,7 @@ from ptq4vm.data import Builtin, ClipSource, EvaluationTree
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.reporting.run_folder import read_record
+from ptq4vm.phases.recording.run_folder import read_record
 from ptq4vm.types import MattingClip
 
 pytestmark = [
@@ -261,7 +261,7 @@ def test_loading_for_forks_does_not_start_cuda(short, monkeypatch):
 
 @pytest.mark.posix
 def test_a_fork_for_gpus_after_cuda_has_started_is_explained(short, monkeypatch):
-    monkeypatch.setattr("ptq4vm.fit.loader.CUDAAccelerator", CPUAccelerator)
+    monkeypatch.setattr("ptq4vm.pipeline.lightning_cli.loader.CUDAAccelerator", CPUAccelerator)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     with pytest.raises(PTQ4VMError, match=r"used CUDA.* Restart"):
         load_fit(QDROP, short | TINY | TWO | {"trainer.strategy": "ddp_fork"})

@@ -12,7 +12,7 @@ from ptq4vm.graph import quantize_network, quantized_layers
 from ptq4vm.graph.trace import layers_after_choice
 from ptq4vm.models import from_module
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.reporting.layers import measure_signal
+from ptq4vm.pipeline.report.layers import measure_signal
 
 SIZE = (32, 48)
 QUIET = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}

@@ -20,9 +20,10 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantized_layers, read_header
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases.gac import module as gac
-from ptq4vm.pipeline import report, report_run
-from ptq4vm.reporting import read_run
-from ptq4vm.reporting.tables import format_number
+from ptq4vm.phases.recording.run_folder import read_run
+from ptq4vm.pipeline import report_run
+from ptq4vm.pipeline.report import build
+from ptq4vm.utils.terminal import format_number
 from ptq4vm.video import open_frames
 
 OPTIONS = {"model.qconfig.range_method": "minmax", "model.keep_better_start": False}
@@ -157,7 +158,7 @@ def test_the_report_is_made_again_from_the_folder(small, tmp_path, monkeypatch):
     def moved(*_):
         raise PTQ4VMError("Expected clips, got none.")
 
-    monkeypatch.setattr(report, "play_clips", moved)
+    monkeypatch.setattr(build, "play_clips", moved)
     again, problem = report_run(result.folder, tmp_path / "again.html")
     assert problem == "Expected clips, got none."
     assert problem in again.read_text()

@@ -14,7 +14,7 @@ from jobs import ROWS, SMALL, contents, execute, quantize, refused
 from layouts import shot, write_all, write_evaluation
 
 from ptq4vm.pipeline import QuantizeResult
-from ptq4vm.reporting.evaluations import read_evaluations
+from ptq4vm.pipeline.report.evaluations import read_evaluations
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.slow]
 RELEASE = "quantize --data clips --output run --export true"
@@ -23,7 +23,7 @@ RUN = QuantizeResult(Path("run"))
 
 @pytest.fixture(autouse=True)
 def _clips(command, monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.timing._ROUNDS", 1)
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing._ROUNDS", 1)
     torch.manual_seed(0)
     network = tiny.TinyMatting()
     network.head.weight.data *= 8  # so that noise changes alpha by whole grey levels
@@ -35,7 +35,7 @@ def _clips(command, monkeypatch):
 
 @pytest.fixture
 def _no_speed(monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
 
 
 def test_each_target_gets_a_judged_file_and_a_later_one_reuses_the_fit(
@@ -43,7 +43,7 @@ def test_each_target_gets_a_judged_file_and_a_later_one_reuses_the_fit(
 ):
     assert command(RELEASE, "--target=[openvino, onnxruntime]") == 0
     assert RUN.passed is None
-    monkeypatch.setattr("ptq4vm.pipeline.run_fits.run_phase", None)
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.run_fits.run_phase", None)
     assert command(RELEASE, "--target=litert", "--data.eval_clips=1") == 0
     said = capsys.readouterr().out
     runtimes = {verdict.file: verdict.runtime for verdict in RUN.verdicts}

@@ -154,8 +154,8 @@ def test_auto_gives_layers_their_own_bits_for_the_operations_of_w4a4(command, mo
     layers = json.loads(Path("run/auto/sensitivity.json").read_text())["layers"]
     assert [set(layer["errors"]) for layer in layers] == [{"W3A4", "W4A4", "W4A8", "W8A8"}] * 4
 
-    monkeypatch.setattr("ptq4vm.calibration.sensitivity.quantize_network", None)
-    monkeypatch.setattr("ptq4vm.pipeline.run_fits.run_phase", None)
+    monkeypatch.setattr("ptq4vm.pipeline.sensitivity.quantize_network", None)
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.run_fits.run_phase", None)
     assert command(line) == 0
 
 

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from ptq4vm import GACModule, VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.pipeline import QuantizeResult
-from ptq4vm.pipeline.row_loader import RowLoader
+from ptq4vm.pipeline.recipes.row_loader import RowLoader
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.usefixtures("command")]
 
@@ -129,22 +129,22 @@ def test_a_stopped_run_has_no_model_and_resumes(command, monkeypatch, capsys):
 
 
 def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, capsys):
-    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
     assert command("quantize --output run") == 0
     assert "--export true" in capsys.readouterr().out
     result = QuantizeResult(Path("run"))
     result.report.unlink()
-    monkeypatch.setattr("ptq4vm.pipeline.run_fits.run_phase", None)
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.run_fits.run_phase", None)
     with monkeypatch.context() as patch:
         full = Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-        patch.setattr("ptq4vm.pipeline.export.export_for_matting", full)
+        patch.setattr("ptq4vm.pipeline.recipes.export.export_for_matting", full)
         assert command("quantize --output run --export true") == 2
     assert result.report.is_file()
     assert not result.models
 
     assert command("quantize --output run --export true") == 0
     assert result.models["W8A8"].is_file()
-    monkeypatch.setattr("ptq4vm.pipeline.export.export_for_matting", None)
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.export.export_for_matting", None)
     before = contents(result.folder)
     assert command("quantize --output run --export true") == 0
     assert contents(result.folder) == before

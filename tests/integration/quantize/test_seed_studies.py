@@ -114,7 +114,7 @@ def test_after_an_edit_rows_are_fitted_again_and_no_table_counts_the_old_ones():
 @pytest.mark.slow
 def test_models_and_exports_name_their_origin_in_files_and_in_wandb(command, monkeypatch):
     Path("study.yaml").write_text(STUDY.partition("  mine")[0])
-    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
     artifacts = []
     with wandb_server(artifacts) as (variables, runs):
         for name, value in {**variables, "WANDB_MODE": "online"}.items():

@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 import tiny
 from forked import Forked
-from jobs import JOB, SMALL, end_wandb, execute, flags, program_without_report, refused
+from jobs import SMALL, end_wandb, execute, flags, program_without_report, refused
 from slurm import use_slurm
 
 from ptq4vm import VideoMattingDataModule
 from ptq4vm.graph import read_header
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.phases.recording import record
+from ptq4vm.pipeline.recipes import run as recipe_run
 
 pytestmark = [
     pytest.mark.posix,
@@ -102,7 +103,8 @@ def test_a_requeued_fit_continues_its_run_in_wandb(be_task):
 
 
 @pytest.mark.parametrize(
-    "place", [(VideoMattingDataModule, "attach"), (record, "score_fit"), (JOB, "release_models")]
+    "place",
+    [(VideoMattingDataModule, "attach"), (record, "score_fit"), (recipe_run, "release_models")],
 )
 def test_quantize_is_requeued_outside_of_its_fits(place, be_task):
     def send(*_, **__):

@@ -37,7 +37,7 @@ def first_row(monkeypatch, capsys, tmp_path):
     def stop(cli):
         raise Reached(cli)
 
-    monkeypatch.setattr("ptq4vm.pipeline.run_fits.start_ranks", stop)
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.run_fits.start_ranks", stop)
 
     def load(line):
         try:

@@ -12,11 +12,11 @@ import wandb
 from jobs import NEAREST, SMALL, end_wandb, execute, flags, write_recipe
 from lightning.pytorch.loggers import WandbLogger
 
-from ptq4vm.fit.resume import remove_requeued
 from ptq4vm.phases import GACModule
 from ptq4vm.phases.loggers import continue_wandb_run
-from ptq4vm.reporting import read_run
-from ptq4vm.reporting.repetitions import group_by_settings
+from ptq4vm.phases.recording.repetitions import group_by_settings
+from ptq4vm.phases.recording.run_folder import read_run
+from ptq4vm.pipeline.lightning_cli.earlier_fits import remove_requeued
 
 ROOT = Path(__file__).parents[3]
 pytestmark = [

@@ -13,7 +13,6 @@ import torch
 from jobs import PLAIN_GAC
 
 from ptq4vm import load_model
-from ptq4vm.calibration import sensitivity
 from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.errors import PTQ4VMError
@@ -21,9 +20,11 @@ from ptq4vm.graph import checkpoint
 from ptq4vm.matting import description
 from ptq4vm.migrations.formats import latest, read_stored
 from ptq4vm.phases import GACModule
+from ptq4vm.phases.recording import results, stored_settings
+from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.phases.resume import checkpoints
-from ptq4vm.pipeline import report_run
-from ptq4vm.reporting import compare_runs, list_runs, read_run, results, stored_settings
+from ptq4vm.pipeline import report_run, sensitivity
+from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"
 VERSIONS = ("85b4ac7", "b84e1b4")

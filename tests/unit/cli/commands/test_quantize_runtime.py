@@ -12,8 +12,10 @@ def test_a_runtime_that_is_not_installed_is_told_before_any_work(tmp_path, monke
         raise PTQ4VMError(f"{target} isn't installed")
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ptq4vm.pipeline.export.require_runtime", require)
-    monkeypatch.setattr("ptq4vm.pipeline.run_fits.start_ranks", lambda _: 1 / 0)  # comes next
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.export.require_runtime", require)
+    monkeypatch.setattr(
+        "ptq4vm.pipeline.recipes.run_fits.start_ranks", lambda _: 1 / 0
+    )  # comes next
     weights = tiny.save_weights(tmp_path / "tiny.pth")
     line = f"quantize tiny --model.weights {weights} --target onnxruntime"
     assert "onnxruntime isn't installed" in refused(capsys, line)

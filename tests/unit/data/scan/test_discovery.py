@@ -24,7 +24,7 @@ from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data import Auto, CutOuts, DataSettings, VideoMattingDataModule, Videos
 from ptq4vm.data.inputs import DataFolders, discover, held_out_clips
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.pipeline.adapt import _data
+from ptq4vm.pipeline.adaptation import _data
 from ptq4vm.video.folders import list_clips
 
 

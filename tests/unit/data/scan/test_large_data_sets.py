@@ -17,7 +17,7 @@ from layouts import (
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.scan import inventory
-from ptq4vm.reporting import run_folder
+from ptq4vm.phases.recording import run_folder
 from ptq4vm.video import listing
 
 

@@ -1,0 +1,69 @@
+"""Which model of a run to use, and the options that a command needs to open it."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT, START_CHECKPOINT
+from ptq4vm.phases.recording.results import ResultRow
+from ptq4vm.phases.recording.run_folder import RunFolder
+from ptq4vm.recipes import read_settings
+from ptq4vm.utils.terminal import format_command
+
+_MASK_OPTIONS = {None: [], "first": ["--mask", "first.png"], "each": ["--mask", "masks.mp4"]}
+
+
+def matte_command(clip: str, model: Path, mask: str | None, network: Sequence[str] = ()) -> str:
+    """Return the command that mattes a clip; ``network`` is from :func:`network_option`."""
+    options = ["--model", model, *network, *_MASK_OPTIONS[mask]]
+    return format_command("ptq4vm", "matte", clip, *options, "--alpha", "alpha.mp4")
+
+
+def export_command(run: RunFolder) -> str:
+    """Return the command that exports the model to use after a fit."""
+    model = fit_model(run)
+    if model.parent == run.folder and model.name in (FINAL_CHECKPOINT, SLIM_CHECKPOINT):
+        model = run.folder
+    options = network_option(run)
+    if size := run.record.get("fixed_size"):
+        options += ["--size", f"{size[0]}x{size[1]}"]
+    return format_command("ptq4vm", "export", model, *options)
+
+
+def fit_model(run: RunFolder) -> Path:
+    """Return the model to use after a fit: its own, or the better start of a fit up to 0.10."""
+    if not run.record.get("better_start"):
+        return run.checkpoint(run.bits[0])
+    start = run.folder / START_CHECKPOINT
+    return start if start.is_file() else run.folder
+
+
+def network_option(run: RunFolder) -> list[str]:
+    """Return the option that names a user's network; nothing if the model opens without."""
+    if run.record.get("exported") and not any(better_start(run, row) for row in run.final.values()):
+        return []
+    fit = run.fit_of(run.rows[-1]) if run.fits else run
+    for path in sorted(fit.folder.glob("config.yaml" if fit.is_fit else "*/*/config.yaml")):
+        if read_settings(path).get("network") not in (None, run.settings["network"]):
+            return ["--config", str(path)]
+    return []
+
+
+def better_start(run: RunFolder, row: ResultRow) -> ResultRow | None:
+    """In a run up to 0.10: return the user's model that a row started from, unless it is worse."""
+    name = run.settings.get("rows", {}).get(row.method, {}).get("start")
+    start = next((each for each in run.rows if (each.plan, each.method) == (row.plan, name)), None)
+    if start is None or checkpoint_of(run, start) is None:
+        return None
+    return start if _has_no_gain(row, start) else None
+
+
+def _has_no_gain(row: ResultRow, start: ResultRow) -> bool:
+    if start.noise_ratio is not None and row.noise_ratio is not None:
+        return start.noise_ratio <= row.noise_ratio
+    before, after = (each.fidelity and each.fidelity.mad for each in (start, row))
+    return before is not None and after is not None and before <= after
+
+
+def checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:
+    """Return the user's checkpoint that a row only scores; None for a row that the run made."""
+    return run.settings["rows"][row.method].get("checkpoint")  # type: ignore[no-any-return]

@@ -1,0 +1,270 @@
+"""`quantize`: run the fits of a recipe, then export the result and write its report."""
+
+import os
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from itertools import chain, count
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.model_files import FITS, MODEL_FILE, REPORT
+from ptq4vm.models.base import MattingModel, on_cpu
+from ptq4vm.models.devices import full_float32
+from ptq4vm.phases.callbacks import log_run
+from ptq4vm.phases.recording.run_folder import RunFolder
+from ptq4vm.phases.recording.verdict import VERDICT, Verdict, read_verdicts
+from ptq4vm.phases.resume.fingerprint import fit_seed
+from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
+from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
+from ptq4vm.pipeline.recipes.export import Release, release_models
+from ptq4vm.pipeline.recipes.row_loader import RowLoader
+from ptq4vm.pipeline.recipes.rows import canonical_label, read_recipe
+from ptq4vm.pipeline.recipes.run_fits import FolderTaken, RecipeFits
+from ptq4vm.pipeline.recipes.timing import choose_size
+from ptq4vm.pipeline.report.build import load_networks, write_report
+from ptq4vm.pipeline.report.page import PlayedClip
+from ptq4vm.pipeline.report.run_index import read_finished_run, read_index, write_index
+from ptq4vm.pipeline.report.summary import summary_lines
+from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
+from ptq4vm.settings.defaults import AUTO
+from ptq4vm.settings.export import TargetName, require_target
+from ptq4vm.settings.qconfig import bits_of, stored_weight_bits
+from ptq4vm.utils import distributed
+from ptq4vm.utils.progress import WorkBar, print_notes
+from ptq4vm.utils.quiet import quiet_lightning, short_warnings
+from ptq4vm.utils.seeds import SEEDS, isolated_seed
+from ptq4vm.video import require_size
+
+
+@dataclass(frozen=True, repr=False)
+class QuantizeResult:
+    """Result of :func:`quantize`. Printed, or in a notebook, it shows the summary of the run."""
+
+    folder: Path
+
+    @property
+    def run(self) -> RunFolder:
+        """The content of the folder. Its ``rows`` have the scores of float and of each fit."""
+        return read_finished_run(self.folder)
+
+    @property
+    def checkpoints(self) -> dict[str, Path]:
+        """The quantized models, by bits."""
+        run = self.run
+        return {bits: run.checkpoint(bits) for bits in run.bits}
+
+    @property
+    def models(self) -> dict[str, Path]:
+        """The exported models, by bits; empty without an export."""
+        return {bits: self.folder / name for bits, name in read_index(self.folder).exported.items()}
+
+    @property
+    def verdicts(self) -> list[Verdict]:
+        """The scores and speed of each exported file."""
+        return self.run.all_verdicts()
+
+    @property
+    def smallest(self) -> str | None:
+        """The smallest bits whose files all pass ``max_difference``; None if there are none."""
+        return self.run.smallest_passing
+
+    @property
+    def passed(self) -> bool | None:
+        """Whether there are such bits; None without a limit."""
+        has_limit = any(verdict.passed is not None for verdict in self.verdicts)
+        return self.smallest is not None if has_limit else None
+
+    @property
+    def report(self) -> Path:
+        """The report, an HTML file."""
+        return self.folder / REPORT
+
+    def __repr__(self) -> str:
+        try:
+            return "\n".join(summary_lines(self.run))
+        except PTQ4VMError:  # debuggers call this too, and the folder may be gone
+            return f"QuantizeResult(folder={self.folder!r})"
+
+
+def quantize(
+    network: str | MattingModel | None = None,
+    data: VideoMattingDataModule | str | Path | None = None,
+    *,
+    recipe: str | Path = DEFAULT_RECIPE,
+    bits: str | Sequence[str] | None = None,
+    target: TargetName | Sequence[TargetName] | None = None,
+    max_difference: float | None = None,
+    size: tuple[int, int] | None = None,
+    export: bool = True,
+    output: str | Path | None = None,
+    options: Mapping[str, Any] | Sequence[str] = (),
+) -> QuantizeResult:
+    """Quantize a model, compare it with the float model, and measure its speed.
+
+    Repeating a call resumes an interrupted run, or returns the result of a finished run.
+
+    Args:
+        network: name of the model, or the float model itself; by default RVM.
+        data: a video or a folder of clips; by default the built-in clips. A datamodule replaces the
+            data settings of the recipe.
+        recipe: name of a recipe, such as ``quick``, or a YAML file.
+        bits: one or more of W8A8, W4A8, W4A4, ...; by default those of the recipe. ``auto`` chooses
+            the bits of each layer by its sensitivity, at the total cost of W4A4.
+        target: one or more runtimes, each of which gets a file; by default OpenVINO.
+        max_difference: limit on each file's difference to float, in multiples of camera noise. Of
+            several bits, the smallest go first, and the run ends with the first that pass.
+        size: frame height and width for the speed benchmark. Defaults to 720x1280, or to the clip
+            size if the model doesn't downsample frames. An explicit size also exports fixed-size
+            models for other programs.
+        export: export the models and measure their speed. Repeating the call with True adds that.
+        output: run folder; by default ``runs/RECIPE``, with a number if that has another run.
+        options: options of `fit`, as for :func:`ptq4vm.load_fit`, or as a command line.
+
+    Raises:
+        PTQ4VMError: Options or data are invalid, ``output`` has another run, or the export fails.
+
+    Example:
+        >>> from ptq4vm import quantize
+        >>> result = quantize("rvm_mobilenetv3", "clips", recipe="quick")  # doctest: +SKIP
+        >>> result.checkpoints  # doctest: +SKIP
+        {'W8A8': PosixPath('runs/quick/w8a8/quantized.safetensors')}
+    """
+    if size is not None:
+        require_size(*size)
+    if not export and (size is not None or max_difference is not None):
+        name = "max_difference" if size is None else "size"
+        raise PTQ4VMError(f"{name} is for exported models. Leave it out, or set export to true.")
+    release = Release(_list_targets(target), size, max_difference)
+    if not export and len(release.targets) > 1:
+        raise PTQ4VMError("Several targets need an export. Give one, or set export to true.")
+    datamodule = data if isinstance(data, VideoMattingDataModule) else None
+    root = None if datamodule else data
+    named = {"network": network, "model.target": release.fit_target, "data.root": root}
+    given: dict[str, Any] = {key: value for key, value in named.items() if value is not None}
+    objects = PythonOptions({**given, **options} if isinstance(options, Mapping) else given)
+    argv = objects.argv if isinstance(options, Mapping) else [*objects.argv, *options]
+
+    if bits is not None and any(arg.startswith("--model.qconfig.bits") for arg in argv):
+        raise PTQ4VMError("Give only one of --bits and --model.qconfig.bits.")
+
+    is_seeded = datamodule is not None or "PL_GLOBAL_SEED" in os.environ
+    seed = fit_seed(datamodule) % SEEDS if is_seeded else None
+    path = find_recipe(recipe)
+    loader = RowLoader(read_recipe(path), argv, objects, datamodule, seed)
+    labels = _list_bits(loader.default_bits() if bits is None else bits, loader.bits)
+    if max_difference is not None:
+        labels.sort(key=lambda label: _file_size(label, loader.bits.get(label, {})))
+    return run_rows(loader, labels, output, Path("runs", path.stem), release if export else None)
+
+
+@quiet_lightning()
+@short_warnings()
+@isolated_seed()
+@full_float32()
+def run_rows(
+    loader: RowLoader,
+    bits: Sequence[str],
+    output: str | Path | None,
+    default: Path,
+    release: Release | None,
+) -> QuantizeResult:
+    """Fit, export and report in ``output``, or else in a numbered folder like ``default``."""
+    numbered = chain([default], (default.with_name(f"{default.name}_{n}") for n in count(2)))
+    fits, threads = RecipeFits(loader, bits, release), torch.get_num_threads()
+
+    def passes(folder: Path, cli: PhaseCLI, label: str) -> bool:
+        if fits.release is None or fits.release.max_difference is None:
+            return False
+        with distributed.alone():
+            _release(folder, [label], fits.release, *_teacher_and_data(cli))
+        verdicts = read_verdicts(folder / label.lower())
+        return all(verdict.passed is not False for verdict in verdicts)
+
+    for folder in numbered if output is None else [Path(output).expanduser()]:
+        with ExitStack() as held:
+            try:
+                cli = fits.run(folder, held, passes)
+            except FolderTaken:
+                if output is not None:
+                    raise
+                print_notes([f"folder      {folder} has another run"])
+                continue
+            # Rank 0 does the rest. The other ranks exit, and free their GPUs.
+            is_first = distributed.rank() == 0
+            distributed.leave()
+            if is_first:
+                torch.set_num_threads(threads)  # Lightning has split them among the ranks
+                _export_and_report(folder, cli, fits.release)
+            break
+    return QuantizeResult(folder)
+
+
+def _list_targets(target: str | Sequence[str] | None) -> tuple[TargetName, ...]:
+    given = [target] if isinstance(target, str) else target
+    if given is not None and (not given or len(set(given)) < len(given)):
+        raise PTQ4VMError(f"Expected at least one target, each once, got {list(given)}.")
+    return tuple(map(require_target, given or ()))
+
+
+def _list_bits(bits: str | Sequence[str], of_recipe: Collection[str]) -> list[str]:
+    given = [bits] if isinstance(bits, str) else bits
+    labels = [canonical_label(name) for name in given]
+    if not labels or len(set(labels)) < len(labels):
+        raise PTQ4VMError(f"Expected at least one of bits, each once, got {list(given)}.")
+    for label in labels:
+        if label != bits_of(label) and label not in of_recipe:
+            raise PTQ4VMError(f"The recipe has no bits named {label}. Choose e.g. W8A8 or W4A8.")
+    return labels
+
+
+def _file_size(label: str, options: Mapping[str, Any]) -> tuple[int, float]:
+    """Return a key that orders bits by the size of their files."""
+    if label == AUTO:  # some layers have 8 bits
+        return 4, 1.0
+    return stored_weight_bits(bits_of(label)), options.get("model.qconfig.small_layers", 0.0)
+
+
+def _teacher_and_data(cli: PhaseCLI) -> tuple[MattingModel, VideoMattingDataModule]:
+    teacher, data = on_cpu(cli.model.teacher), cli.datamodule
+    data.attach(cli.model._make_teacher(teacher))  # a reused fit hasn't done that
+    return teacher, data
+
+
+def _release(
+    folder: Path,
+    bits: Sequence[str],
+    release: Release,
+    teacher: MattingModel,
+    data: VideoMattingDataModule,
+) -> list[PlayedClip]:
+    with WorkBar(transient=True) as bar:
+        return release_models(folder, bits, release, teacher, data, bar)
+
+
+def _export_and_report(folder: Path, cli: PhaseCLI, release: Release | None) -> None:
+    """Make the exported models and the report, unless the folder has them."""
+    index = read_index(folder)
+    teacher, data = _teacher_and_data(cli)
+    played: list[PlayedClip] = []
+    try:
+        if release is not None:
+            played = _release(folder, [*index.fits], release, teacher, data)
+            exported = {bits: f"{bits.lower()}/{MODEL_FILE}" for bits in index.fits}
+            size = release.size or index.size or choose_size(teacher, data.size)
+            if (exported, size) != (index.exported, index.size):
+                write_index(folder, replace(index, exported=exported, size=size))
+    finally:  # the report of the fits is useful after a failed export too
+        if not _has_current_report(folder):
+            run = read_finished_run(folder)
+            write_report(run, data, teacher, load_networks(run), played)
+            log_run(cli.trainer, run)
+
+
+def _has_current_report(folder: Path) -> bool:
+    report, sources = folder / REPORT, [folder / FITS, *folder.glob(f"*/{VERDICT}")]
+    return report.is_file() and all(x.stat().st_mtime <= report.stat().st_mtime for x in sources)

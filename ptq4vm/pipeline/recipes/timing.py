@@ -1,0 +1,97 @@
+"""Time the files of a run, and its float model on a GPU."""
+
+import time
+from collections.abc import Sequence
+from copy import deepcopy
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from ptq4vm.data.sources.base import Progress
+from ptq4vm.deploy import Speed, measure_speed
+from ptq4vm.deploy.backends import PyTorchBackend
+from ptq4vm.graph import network_cost
+from ptq4vm.models.base import MattingModel, frame_channels
+from ptq4vm.models.devices import find_gpu_problem
+from ptq4vm.phases.recording.results import read_speeds, write_speeds
+from ptq4vm.utils.files import read_json
+from ptq4vm.utils.overwrite import is_recorded, recorded_write
+
+_HD = (720, 1280)
+_ROUNDS = 10
+"""Timed frames per model."""
+_WARM_UP = 5
+"""Untimed warm-up frames, during which the GPU selects its kernels."""
+
+
+def choose_size(model: MattingModel, calibrated: tuple[int, int]) -> tuple[int, int]:
+    """Return the frame size for which speed is measured by default.
+
+    Args:
+        model: float model. If it doesn't downsample frames, HD frames may not fit in memory.
+        calibrated: height and width of the calibration clips.
+    """
+    return model.fixed_size or (calibrated if model.working_multiple is None else _HD)
+
+
+def time_files(paths: Sequence[Path], size: tuple[int, int], progress: Progress) -> list[Speed]:
+    """Time exported files in turns."""
+    return measure_speed(
+        [str(path) for path in paths],
+        *size,
+        rounds=_ROUNDS,
+        progress=lambda done, total: progress(done, total, "measuring speed"),
+        bfloat16=True,
+    )
+
+
+def add_speeds(path: Path, speeds: Sequence[Speed], size: tuple[int, int]) -> None:
+    """Write speeds, after the earlier ones of other files at this size."""
+    meta = {"size": f"{size[0]}x{size[1]}", "rounds": _ROUNDS}
+    earlier = read_speeds(path) if is_recorded(path) and read_json(path)["meta"] == meta else []
+    names = {speed.model for speed in speeds}
+    with recorded_write(path) as part:
+        write_speeds(part, [*(x for x in earlier if x.model not in names), *speeds], meta)
+
+
+def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[Speed]:
+    """Measure the speed of a float model on the GPU, as `ptq4vm matte` runs it there.
+
+    Args:
+        model: float model; it isn't moved.
+        name: name of the result.
+        size: height and width of the frames.
+
+    Returns:
+        A list with one result; empty if no GPU is usable or the GPU runs out of memory.
+    """
+    if not torch.cuda.is_available() or find_gpu_problem():
+        return []
+    device = torch.device("cuda", torch.cuda.current_device())
+    torch.cuda.reset_peak_memory_stats(device)  # discard the peak of the last fit
+    frame = np.random.default_rng(0).integers(0, 256, (*size, frame_channels(model)), np.uint8)
+    seconds = []
+    state = None
+    try:
+        backend = PyTorchBackend(deepcopy(model).to(device))
+        matte = backend.open(size)
+        for _ in range(_WARM_UP + _ROUNDS):
+            start = time.perf_counter()
+            _, _, state = matte(frame, state)  # returns arrays, so the GPU has finished
+            seconds.append(time.perf_counter() - start)
+    except torch.OutOfMemoryError:
+        return []
+    median, p90 = 1e3 * np.percentile(seconds[_WARM_UP:], [50, 90])
+    speed = Speed(
+        model=str(name),
+        bits="W32A32",
+        runtime=f"pytorch on {backend.device}",
+        layers="",
+        size_mb=network_cost(model, *size).size_mb,
+        median_ms=float(median),
+        p90_ms=float(p90),
+        fps=1e3 / float(median),
+        memory_mb=torch.cuda.max_memory_allocated(device) / 1e6,
+    )
+    return [speed]

@@ -1,0 +1,285 @@
+"""Build the report of a run: sample frames, per-layer quantization noise and runtime support."""
+
+from collections.abc import Mapping, Sequence
+from copy import copy
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ptq4vm.calibration import make_teacher
+from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
+from ptq4vm.data.evaluation import EvaluationChunks
+from ptq4vm.data.masks import frames_for
+from ptq4vm.deploy import as_network
+from ptq4vm.deploy.checked_export import onnx_target
+from ptq4vm.deploy.targets import target_violations
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import load_model
+from ptq4vm.graph.float_model import find_weights
+from ptq4vm.graph.teacher import find_people
+from ptq4vm.matting.opening import open_model
+from ptq4vm.model_files import MODEL_FILE, REPORT
+from ptq4vm.models import float_network
+from ptq4vm.models.base import MattingModel, at_scoring_ratio
+from ptq4vm.models.registry import origin_of
+from ptq4vm.phases.recording.run_folder import RunFolder
+from ptq4vm.pipeline.recipes.export import is_export_of, judge_found_files
+from ptq4vm.pipeline.report.layers import describe_layers, learned_blocks, measure_signal
+from ptq4vm.pipeline.report.page import (
+    PLAYED_CLIPS,
+    PLAYED_FRAMES,
+    LayerReport,
+    PlayedClip,
+    write_page,
+)
+from ptq4vm.pipeline.report.run_files import run_files
+from ptq4vm.pipeline.report.run_index import read_finished_run
+from ptq4vm.pipeline.report.summary import rank_clips
+from ptq4vm.settings.frames import auto_downsample_ratio
+from ptq4vm.settings.targets import TARGETS
+from ptq4vm.types import FrameModel, MattingClip
+from ptq4vm.utils.overwrite import check_output, require_not_inputs
+from ptq4vm.utils.progress import WorkBar
+from ptq4vm.video.listing import media_files
+
+_MEASURED = 4
+"""Number of frames on which per-layer quantization noise is measured."""
+
+
+def report_run(
+    folder: str | Path, out: str | Path | None = None, overwrite: bool = False
+) -> tuple[Path, str | None]:
+    """Write the report of a finished run from its folder and some frames of its evaluation clips.
+
+    Exported files next to the model are timed and scored first, if they haven't been.
+
+    Args:
+        folder: folder of a run or of a fit.
+        out: HTML file; by default ``report.html`` in the run folder.
+        overwrite: also replace a file that isn't a report of ptq4vm.
+
+    Returns:
+        The HTML file, and the reason why it has no frames (None if it has frames).
+
+    Raises:
+        PTQ4VMError: The run is unfinished or damaged, or the file can't be written.
+    """
+    run = read_finished_run(Path(folder))
+    path = Path(out or run.folder / REPORT)
+    clip_files = media_files(Path(run.settings["data"]["root"]))
+    require_not_inputs([path], chain(run_files(run.folder), [run.settings["weights"]], clip_files))
+    check_output(path, overwrite, _is_report)
+    networks = load_networks(run)
+    clips: list[PlayedClip] = []
+    teacher = problem = None
+    try:
+        *_, last = networks.values()
+        has_weights = (last.float_model or {}).get("weights") or origin_of(last.name)
+        if run.settings["weights"] is None and not has_weights:
+            raise PTQ4VMError("the float model was given in memory")
+        weights = run.settings["weights"] or find_weights(last.name, last.float_model)
+        teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
+        data = _evaluation_data(run)
+        data.attach(make_teacher(teacher))
+        clips = play_clips(data, run, teacher, networks)
+    except PTQ4VMError as error:  # data or float weights were moved; report the rest
+        problem = str(error)
+    else:
+        with WorkBar(transient=True) as bar:
+            for bits, network in networks.items():
+                judge_found_files(run.files_folder(bits), network, teacher, data, bar)
+    inside = analyze_layers(networks, teacher, clips)
+    check_output(path, overwrite, _is_report)
+    write_page(run, clips, inside, path, problem)
+    return path, problem
+
+
+def _is_report(path: Path) -> bool:
+    page = path.read_bytes()
+    return page.lstrip().lower().startswith(b"<!doctype html") and b"ptq4vm" in page
+
+
+def write_report(
+    run: RunFolder,
+    data: VideoMattingDataModule,
+    teacher: MattingModel,
+    networks: dict[str, MattingModel],
+    clips: Sequence[PlayedClip] = (),
+) -> None:
+    """Write the report of a run, from clips and models that are already loaded.
+
+    Args:
+        run: the finished run.
+        data: datamodule with the evaluation clips.
+        teacher: float model.
+        networks: final quantized models by bits.
+        clips: clips that are matted already; by default :func:`play_clips` mattes some.
+
+    Raises:
+        PTQ4VMError: A file in the run folder is damaged, or the report can't be written.
+    """
+    clips = clips or play_clips(data, run, teacher, networks)
+    inside = analyze_layers(networks, teacher, clips)
+    check_output(run.folder / REPORT, is_ours=_is_report)
+    write_page(run, clips, inside, run.folder / REPORT)
+
+
+def load_networks(run: RunFolder) -> dict[str, MattingModel]:
+    """Load the final models of a run or fit, keyed by bits."""
+    return {bits: load_model(run.checkpoint(bits)) for bits in run.bits}
+
+
+def _open_exported(folder: Path, bits: str, network: MattingModel) -> FrameModel:
+    """Return the run's exported model (several times faster) if it exists, else ``network``."""
+    path = folder / bits.lower() / MODEL_FILE
+    if not is_export_of(network, path):
+        return network
+    return as_network(open_model(path), network.downsample_ratio)
+
+
+def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
+    """Return a datamodule with the run's evaluation clips, without calibration data."""
+    settings = run.settings["data"]
+    height, width = settings["size"]
+    options = {name: settings[name] for name in ("evaluation", "eval_clips", "eval_frames")}
+    if sources := _held_out_sources(settings["sources"]):
+        options |= {name: settings.get(name) for name in ("held_out", "score_held_out")}
+        options["source"] = sources
+    options = {"source": Builtin(), "framing": settings.get("framing", "center"), **options}
+    return VideoMattingDataModule(
+        root=Path(settings["root"]), height=height, width=width, **options
+    )
+
+
+def _held_out_sources(sources: Sequence[Any]) -> list[Videos | Composites]:
+    """Rebuild the data sources that contain a run's held-out clips."""
+    described = [source for source in sources if isinstance(source, Mapping)]
+    videos = [Videos(source["videos"]) for source in described if "videos" in source]
+    return [*videos[:1], *(Composites(x["foregrounds"]) for x in described if "foregrounds" in x)]
+
+
+def analyze_layers(
+    networks: dict[str, MattingModel], teacher: MattingModel | None, clips: Sequence[PlayedClip]
+) -> dict[str, LayerReport]:
+    """Describe the layers, learned blocks and runtimes of each quantized model, by bits.
+
+    Args:
+        networks: quantized models by bits.
+        teacher: float model, if available.
+        clips: clips from :func:`play_clips`. Quantization noise is measured on the first clip. The
+            measurement is skipped without clips or a teacher.
+    """
+    size = clips[0].src.shape[-2:] if clips else (64, 64)
+    layer_reports = {}
+    for bits, network in networks.items():
+        qconfig = network.qconfig
+        if qconfig is None:  # a slim model
+            continue
+        signals = {}
+        if teacher is not None and clips:
+            first = MattingClip(clips[0].src[:_MEASURED], mask=clips[0].float_alpha[:_MEASURED])
+            ratio = auto_downsample_ratio(*size)
+            with at_scoring_ratio(teacher, ratio), at_scoring_ratio(network, ratio):
+                signals = measure_signal(teacher, network, frames_for(network, first))
+        layer_reports[bits] = LayerReport(
+            describe_layers(network, *size),
+            learned_blocks(network),
+            qconfig.placement,
+            qconfig.ignored_modules,
+            _find_runtimes(network),
+            signals,
+        )
+    return layer_reports
+
+
+def _find_runtimes(network: MattingModel) -> dict[str, str | None]:
+    """Map each runtime to the reason it can't run the model in integers, or to None if it can."""
+    default = onnx_target(network, None)
+    problems: dict[str, str | None] = {}
+    for target in TARGETS.values():
+        if target.is_runtime:
+            problem = next(target_violations(network, target), None)
+            if problem is not None and target.name == default:
+                problem = (
+                    "runs the file for every frame size, with the same result in wider arithmetic"
+                )
+            elif problem is not None:
+                problem = f"not as it is: {problem}"
+            problems[target.title] = problem
+    return problems
+
+
+@torch.inference_mode()
+def play_clips(
+    data: VideoMattingDataModule,
+    run: RunFolder,
+    teacher: MattingModel,
+    networks: Mapping[str, MattingModel],
+    count: int = PLAYED_CLIPS,
+) -> list[PlayedClip]:
+    """Matte the first frames of the clips on which the last model was scored, worst clip first.
+
+    Args:
+        data: datamodule with evaluation clips.
+        run: the run, whose exported models are used.
+        teacher: float model, for clips without a cached float matte.
+        networks: quantized models by bits.
+        count: maximum number of clips.
+    """
+    float_model = _open_exported(run.folder, "W32A32", teacher)
+    models = {bits: _open_exported(run.folder, bits, network) for bits, network in networks.items()}
+    differences = rank_clips(run, run.final[run.rows[-1].plan])
+    chunks = data.evaluation_set
+    is_held_out = bool(differences.keys() - set(chunks.source.names))
+    if is_held_out:
+        chunks = data.unscaled_clips()
+    numbers = [clip.clip for clip in chunks.clips()]
+    numbers.sort(key=lambda number: -differences.get(chunks.source.names[number], 0.0))
+    chunks = chunks.select(chunk for chunk in chunks.chunks if chunk.clip in numbers[:count])
+    if is_held_out:
+        _shrink_and_find_people_(chunks, teacher)
+    played = []
+    for number in numbers[:count]:
+        clip = _beginning(chunks, number)
+        if teacher.mask is not None and clip.pha is None and clip.mask is None:
+            clip = clip._replace(mask=find_people(teacher.runs_on, clip.src[None]).pha[0])
+        float_alpha = _matte(float_model, clip) if clip.float_pha is None else clip.float_pha
+        quantized = {bits: _matte(model, clip) for bits, model in models.items()}
+        played.append(PlayedClip(clip.name, clip.src, clip.pha, float_alpha, quantized))
+    return played
+
+
+def _matte(network: FrameModel, clip: MattingClip) -> torch.Tensor:
+    with at_scoring_ratio(network, clip.downsample_ratio):
+        return network.unroll(frames_for(network, clip)[None]).pha[0]
+
+
+def _shrink_and_find_people_(chunks: EvaluationChunks, teacher: MattingModel) -> None:
+    """Let a view of held-out clips begin where people appear, at the working size."""
+    chunks.find_people(make_teacher(teacher))
+    if isinstance(chunks.source, Videos):
+        chunks.source = copy(chunks.source)
+        chunks.source.own_sizes = True
+
+
+def _beginning(chunks: EvaluationChunks, number: int) -> MattingClip:
+    """Return the first frames of an evaluation clip, joined from its chunks."""
+    parts = [
+        chunks[index]
+        for index, chunk in enumerate(chunks.chunks)
+        if chunk.clip == number and chunk.start < PLAYED_FRAMES
+    ]
+
+    def join(frames: list[Any]) -> Any:
+        return None if frames[0] is None else torch.cat(frames)[:PLAYED_FRAMES]
+
+    return MattingClip(
+        src=join([part.src for part in parts]),
+        pha=join([part.pha for part in parts]),
+        float_pha=join([part.float_pha for part in parts]),
+        mask=join([part.mask for part in parts]),
+        name=parts[0].name,
+        downsample_ratio=parts[0].downsample_ratio,
+    )

@@ -1,1 +1,0 @@
-"""Scoring of finished fits and of exported models, and the cache of scores."""
