@@ -10,10 +10,10 @@ import torch
 
 from benchmarks.peers import Feed
 from ptq4vm.deploy import ExportOptions, executorch_export
+from ptq4vm.deploy.layers.qdq import IntegerLayer
 from ptq4vm.deploy.litert import translate
 from ptq4vm.deploy.onnx.export import FrameFunction, signature
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rewrites import exportable
+from ptq4vm.deploy.rewrites import exportable
 from ptq4vm.matting import MatteFunction
 from ptq4vm.matting.executorch import ProgramSession
 from ptq4vm.matting.model import to_bytes

@@ -126,7 +126,7 @@ class ExportingBackend:
     def __init__(self, network: MattingModel, runtime: str | None, key: str | None) -> None:
         # The exporter is slow to import, and the processes of a benchmark don't need it.
         from ptq4vm.deploy.onnx.any_size import choose_target
-        from ptq4vm.deploy.onnx.rewrites import as_written
+        from ptq4vm.deploy.rewrites import as_written
 
         self._network, self._runtime = network, runtime
         self._key = key or f"{network.name}-{network_digest(network)}"

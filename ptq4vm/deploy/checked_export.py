@@ -23,9 +23,9 @@ from ptq4vm.deploy.onnx.any_size import choose_target, only_size, write_any_size
 from ptq4vm.deploy.onnx.compilers import encodings_path, split_encodings
 from ptq4vm.deploy.onnx.export import export_onnx, require_batch_size
 from ptq4vm.deploy.onnx.operators import describe_float_operations
-from ptq4vm.deploy.onnx.rewrites import as_written
 from ptq4vm.deploy.onnx.stateful import StatefulModel, weights_path
 from ptq4vm.deploy.parity import TOLERANCE, Parity, require_parity, require_tolerance
+from ptq4vm.deploy.rewrites import as_written
 from ptq4vm.deploy.storage import describe_storage, float_layers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.description import Layout

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional as F
 
+from ptq4vm.deploy.layers.channel_factors import JoinedFactors
+from ptq4vm.deploy.layers.qdq import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLayer, like
 from ptq4vm.deploy.onnx.export import FrameFunction, describe, require_exportable, signature
-from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLayer, like
-from ptq4vm.deploy.onnx.rewrites import exportable
-from ptq4vm.deploy.passes.channel_factors import JoinedFactors
+from ptq4vm.deploy.rewrites import exportable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
 from ptq4vm.matting.description import METADATA

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import onnx
 
+from ptq4vm.deploy.layers.qdq import LOWEST_XNNPACK_CODE
 from ptq4vm.deploy.litert.flatbuffer import Grid, TFLiteGraph
 from ptq4vm.deploy.litert.layout import (
     Unsupported,
@@ -30,7 +31,6 @@ from ptq4vm.deploy.litert.layout import (
 )
 from ptq4vm.deploy.litert.static_graph import Node, StaticGraph
 from ptq4vm.deploy.onnx.export import export_onnx
-from ptq4vm.deploy.onnx.qdq import LOWEST_XNNPACK_CODE
 from ptq4vm.deploy.onnx.saving import stored_description
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum

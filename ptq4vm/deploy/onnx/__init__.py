@@ -1,1 +1,1 @@
-"""Export to ONNX, with quantized layers in the QDQ format."""
+"""The second stage of an export: the trace to ONNX, its inputs and outputs, and its files."""

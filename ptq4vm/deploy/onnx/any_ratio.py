@@ -5,7 +5,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from ptq4vm.deploy.passes.few_channels import resize
+from ptq4vm.deploy.onnx.few_channels import resize
 from ptq4vm.matting.description import Layout, state_names
 from ptq4vm.models.base import MattingModel, frame_channels
 

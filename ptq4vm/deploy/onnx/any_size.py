@@ -6,6 +6,7 @@ from pathlib import Path
 import onnx
 from torch import nn
 
+from ptq4vm.deploy.layers.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.any_ratio import TRACED_SIZE, AnyRatioFunction
 from ptq4vm.deploy.onnx.export import (
     FrameFunction,
@@ -19,8 +20,7 @@ from ptq4vm.deploy.onnx.export import (
 )
 from ptq4vm.deploy.onnx.exporters import trace_to
 from ptq4vm.deploy.onnx.operators import fit_options
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rewrites import exportable
+from ptq4vm.deploy.rewrites import exportable
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.cpu import is_arm

@@ -10,8 +10,7 @@ from onnx import NodeProto
 from onnx.helper import get_node_attr_value, make_node
 from torch import Tensor, nn
 
-from ptq4vm.deploy.onnx.exporters import in_torch_export
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.layers.qdq import IntegerLayer, in_torch_export
 from ptq4vm.deploy.onnx.saving import save_graph, stored_description
 from ptq4vm.deploy.passes.simplify import Links, drop_unread, set_nodes
 from ptq4vm.errors import PTQ4VMError

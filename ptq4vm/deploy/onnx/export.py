@@ -11,6 +11,7 @@ import onnx
 import torch
 from torch import Tensor, nn
 
+from ptq4vm.deploy.layers.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.any_ratio import AnyRatioFunction
 from ptq4vm.deploy.onnx.compilers import QuantNodeLayer, define_quant
 from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter, trace_to
@@ -23,11 +24,10 @@ from ptq4vm.deploy.onnx.layout import (
     store_pixels_as_bytes,
 )
 from ptq4vm.deploy.onnx.operators import fit_options
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rewrites import exportable, simplify_graph
 from ptq4vm.deploy.onnx.saving import save_graph
 from ptq4vm.deploy.passes import exact_kernels, simplify
 from ptq4vm.deploy.passes.byte_packing import pack_in_bytes
+from ptq4vm.deploy.rewrites import exportable, simplify_graph
 from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts, quantized_layers, require_calibrated

@@ -16,10 +16,10 @@ from onnx.helper import find_min_ir_version_for, make_node, make_tensor_value_in
 from torch import Tensor, nn
 from torch.export import Dim
 
+from ptq4vm.deploy.layers.channel_factors import JoinedFactors
 from ptq4vm.deploy.onnx.exact_sizes import ExactSizes, SameSizes
+from ptq4vm.deploy.onnx.few_channels import faster_functions
 from ptq4vm.deploy.onnx.missing_functions import MissingFunctions
-from ptq4vm.deploy.passes.channel_factors import JoinedFactors
-from ptq4vm.deploy.passes.few_channels import faster_functions
 from ptq4vm.deploy.passes.simplify import rename, set_nodes
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.devices import full_float32
@@ -34,11 +34,6 @@ _FIRST_OPSET = 18
 def has_torchscript_exporter() -> bool:
     """Return whether PyTorch has the TorchScript exporter, and the extension API that we use."""
     return hasattr(torch.onnx, "register_custom_op_symbolic")
-
-
-def in_torch_export() -> bool:
-    """Return whether the exporter based on ``torch.export`` is tracing the caller."""
-    return torch.compiler.is_exporting() and torch.onnx.is_in_onnx_export()
 
 
 @full_float32()

@@ -1,1 +1,1 @@
-"""Graph passes that make an exported model faster or smaller."""
+"""The third stage of an export: passes that make an ONNX graph faster or smaller."""

@@ -9,10 +9,10 @@ from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
+from ptq4vm.deploy.layers.tiny_values import zero_tiny_values_
 from ptq4vm.deploy.onnx.exact_sizes import SameSizes
 from ptq4vm.deploy.parity import measure_parity
 from ptq4vm.deploy.passes.simplify import Links
-from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.models import from_module
 from ptq4vm.quantizers import QConfig
 

@@ -19,7 +19,7 @@ from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, measure_parity
 from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.deploy.litert.translate import export_litert
-from ptq4vm.deploy.onnx.rewrites import as_written
+from ptq4vm.deploy.rewrites import as_written
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting import open_model

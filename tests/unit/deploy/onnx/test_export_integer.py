@@ -20,7 +20,7 @@ from onnx import TensorProto, numpy_helper
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx, measure_parity
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.layers.qdq import IntegerLayer
 from ptq4vm.deploy.passes import simplify
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts, quantize_network, quantized_layers

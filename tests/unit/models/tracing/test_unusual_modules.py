@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from torch import fx, nn
 from torch.nn import functional as F
 
-from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
+from ptq4vm.deploy.layers.folded_scales import fold_input_scales_
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers
 from ptq4vm.models import create_model, from_module

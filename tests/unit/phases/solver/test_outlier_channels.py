@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
-from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
+from ptq4vm.deploy.layers.folded_scales import fold_input_scales_
 from ptq4vm.graph import (
     load_quantized,
     partition,

@@ -9,8 +9,8 @@ from torch import nn
 
 from ptq4vm import QConfig
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
-from ptq4vm.deploy.onnx.rewrites import as_written
-from ptq4vm.deploy.passes.output_grids import write_for_
+from ptq4vm.deploy.layers.output_grids import write_for_
+from ptq4vm.deploy.rewrites import as_written
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.readers import sole_readers

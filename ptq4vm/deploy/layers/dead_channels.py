@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
+from ptq4vm.deploy.layers.qdq import IntegerLayer
 from ptq4vm.models.dead_channels import active_channels, expanding_blocks, keep_channels_
 from ptq4vm.models.rvm_layers import MobileNetFeatures
 from ptq4vm.quantizers.saturation import LARGEST_PAIR

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.deploy import ExportOptions, export_onnx
-from ptq4vm.deploy.passes.few_channels import FewChannels, MatrixProducts, enlarge
+from ptq4vm.deploy.onnx.few_channels import FewChannels, MatrixProducts, enlarge
 from ptq4vm.models import from_module
 
 

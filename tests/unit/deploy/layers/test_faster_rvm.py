@@ -13,13 +13,13 @@ from torch.nn import functional as F
 from ptq4vm import QConfig, load_model
 from ptq4vm.data.sources.builtin import PORTRAITS, read_bundled
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx
-from ptq4vm.deploy.onnx import rvm_refiner, rvm_tail
+from ptq4vm.deploy.layers import rvm_refiner, rvm_tail
+from ptq4vm.deploy.layers.dead_channels import _choose_channels
+from ptq4vm.deploy.layers.qdq import IntegerLayer
 from ptq4vm.deploy.onnx.any_size import write_any_size
-from ptq4vm.deploy.onnx.dead_channels import _choose_channels
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rewrites import as_written, exportable
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.deploy.passes.simplify import Links, infer_shapes, nodes_of
+from ptq4vm.deploy.rewrites import as_written, exportable
 from ptq4vm.graph import fold_batch_norm_, quantize_network, quantized_layers, save_quantized
 from ptq4vm.matting import open_model
 from ptq4vm.models.rvm_layers import DeepGuidedFilter

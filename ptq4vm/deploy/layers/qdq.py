@@ -8,13 +8,17 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ptq4vm.deploy.onnx.exporters import in_torch_export
-from ptq4vm.deploy.passes.channel_factors import Factors, scale_channels
+from ptq4vm.deploy.layers.channel_factors import Factors, scale_channels
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantizedConv2d, QuantizedLayer
 from ptq4vm.quantizers.convolution import pad_and_shift
 
 LOWEST_XNNPACK_CODE = -127
 """Lowest weight. On Arm, XNNPACK adds two products in 16 bits, so twice -128 × -128 overflows."""
+
+
+def in_torch_export() -> bool:
+    """Return whether the exporter based on ``torch.export`` is tracing the caller."""
+    return torch.compiler.is_exporting() and torch.onnx.is_in_onnx_export()
 
 
 class IntegerGrid(nn.Module):

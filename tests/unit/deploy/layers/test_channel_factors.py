@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from ptq4vm.deploy.passes.channel_factors import JoinedFactors, scale_channels
+from ptq4vm.deploy.layers.channel_factors import JoinedFactors, scale_channels
 
 
 def scale(x):

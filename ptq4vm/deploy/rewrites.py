@@ -4,15 +4,15 @@ import copy
 
 import onnx
 
-from ptq4vm.deploy.onnx.dead_channels import drop_dead_channels_
-from ptq4vm.deploy.onnx.qdq import IntegerLayer
-from ptq4vm.deploy.onnx.rvm_tail import can_rewrite_tail, rewrite_tail_
+from ptq4vm.deploy.layers.dead_channels import drop_dead_channels_
+from ptq4vm.deploy.layers.folded_scales import fold_input_scales_
+from ptq4vm.deploy.layers.output_grids import add_output_grids_, measured_ranges
+from ptq4vm.deploy.layers.qdq import IntegerLayer
+from ptq4vm.deploy.layers.rvm_tail import can_rewrite_tail, rewrite_tail_
+from ptq4vm.deploy.layers.tanh import replace_tanh_
+from ptq4vm.deploy.layers.tiny_values import zero_tiny_values_
 from ptq4vm.deploy.passes import channels_last, fewer_copies, simplify
 from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
-from ptq4vm.deploy.passes.folded_scales import fold_input_scales_
-from ptq4vm.deploy.passes.output_grids import add_output_grids_, measured_ranges
-from ptq4vm.deploy.passes.tanh import replace_tanh_
-from ptq4vm.deploy.passes.tiny_values import zero_tiny_values_
 from ptq4vm.deploy.targets import gets_output_grids
 from ptq4vm.graph import fold_batch_norm_, quantized_layers
 from ptq4vm.models.base import MattingModel

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ptq4vm.deploy.onnx.new_layers import rectified_layer
-from ptq4vm.deploy.onnx.qdq import IntegerGrid
-from ptq4vm.deploy.onnx.rvm_refiner import quantize_refiner_, read_features_unscaled_
-from ptq4vm.deploy.passes.channel_factors import scale_channels
-from ptq4vm.deploy.passes.output_grids import rectified_grid
+from ptq4vm.deploy.layers.channel_factors import scale_channels
+from ptq4vm.deploy.layers.new_layers import rectified_layer
+from ptq4vm.deploy.layers.output_grids import rectified_grid
+from ptq4vm.deploy.layers.qdq import IntegerGrid
+from ptq4vm.deploy.layers.rvm_refiner import quantize_refiner_, read_features_unscaled_
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec
 

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ptq4vm.deploy.onnx.new_layers import rectified_layer
-from ptq4vm.deploy.onnx.qdq import IntegerGrid
-from ptq4vm.deploy.passes.output_grids import write_for_
+from ptq4vm.deploy.layers.new_layers import rectified_layer
+from ptq4vm.deploy.layers.output_grids import write_for_
+from ptq4vm.deploy.layers.qdq import IntegerGrid
 from ptq4vm.models.rvm_layers import apply_slope, gray, window_statistics
 from ptq4vm.quantizers import LearnedScaleFakeQuantize, QuantSpec
 
