@@ -35,7 +35,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import METADATA, Layout
+from ptq4vm.matting.runtimes.description import METADATA, Layout
 from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.parsing.errors import ArgumentParser

@@ -119,7 +119,7 @@ def _tiny_for_rvm(monkeypatch, tmp_path_factory):
     monkeypatch.setitem(registry._FACTORIES, "rvm_mobilenetv3", tiny.TinyMatting)
     monkeypatch.setattr(registry, "fetch_weights", lambda *_, **__: weights)
     # Exports in the cache go by the names of published models: another test's may be RVM itself.
-    monkeypatch.setattr("ptq4vm.matting.cache._PUBLISHED", ())
+    monkeypatch.setattr("ptq4vm.matting.runtimes.cache._PUBLISHED", ())
 
 
 @pytest.fixture(scope="session")

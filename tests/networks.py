@@ -12,7 +12,7 @@ from torch.nn import functional as F
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.deploy.checked_export import export_for_matting
 from ptq4vm.graph import quantize_network, quantized_layers
-from ptq4vm.matting.runtimes import import_runtime
+from ptq4vm.matting.runtimes.sessions import import_runtime
 from ptq4vm.models import RobustVideoMatting
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.biq.output_ranges import measure_outputs

@@ -9,7 +9,7 @@ from jobs import SMALL
 
 import ptq4vm
 from ptq4vm.data.sources import builtin
-from ptq4vm.matting import cache
+from ptq4vm.matting.runtimes import cache
 from ptq4vm.models import registry
 from ptq4vm.quantizers import observers
 

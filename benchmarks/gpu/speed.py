@@ -30,7 +30,7 @@ from ptq4vm import types
 from ptq4vm.data.sources.builtin import read_bundled
 from ptq4vm.deploy.backends import to_float16, to_frame, to_tensor
 from ptq4vm.matting import MatteOutputs, MatteSettings, matte, matte_clips
-from ptq4vm.matting.model import Precision
+from ptq4vm.matting.runtimes.model import Precision
 from ptq4vm.metrics.functional import mad
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel

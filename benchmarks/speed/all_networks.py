@@ -31,7 +31,7 @@ from benchmarks.speed.trained import read_frames
 from ptq4vm import load_fit
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
-from ptq4vm.matting.cpu import has_bfloat16
+from ptq4vm.matting.runtimes.cpu import has_bfloat16
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.custom_network import open_network

@@ -15,8 +15,8 @@ from ptq4vm.deploy.litert import translate
 from ptq4vm.deploy.onnx.export import FrameFunction, signature
 from ptq4vm.deploy.rewrites import exportable
 from ptq4vm.matting import MatteFunction
-from ptq4vm.matting.executorch import ProgramSession
-from ptq4vm.matting.model import to_bytes
+from ptq4vm.matting.runtimes.executorch import ProgramSession
+from ptq4vm.matting.runtimes.model import to_bytes
 from ptq4vm.models.base import MattingModel
 from ptq4vm.video import Frame
 

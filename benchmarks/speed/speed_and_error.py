@@ -33,8 +33,8 @@ from ptq4vm.deploy import ExportOptions, export_onnx
 from ptq4vm.deploy.backends import as_network
 from ptq4vm.graph import load_model
 from ptq4vm.matting import MatteFunction, open_model
-from ptq4vm.matting.cpu import has_bfloat16
-from ptq4vm.matting.model import ExportedModel
+from ptq4vm.matting.runtimes.cpu import has_bfloat16
+from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.settings.export import TargetName
 from ptq4vm.video import Frame
 

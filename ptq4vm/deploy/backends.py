@@ -20,11 +20,11 @@ from ptq4vm import types
 from ptq4vm.deploy.exported import ExportedNetwork, one_thread
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
-from ptq4vm.matting.cache import cache_key, cached_path, remove_oldest_models
-from ptq4vm.matting.cpu import adds_in_16_bits
-from ptq4vm.matting.description import is_exported
-from ptq4vm.matting.integer_faults import pairs_may_saturate
-from ptq4vm.matting.model import (
+from ptq4vm.matting.runtimes.cache import cache_key, cached_path, remove_oldest_models
+from ptq4vm.matting.runtimes.cpu import adds_in_16_bits
+from ptq4vm.matting.runtimes.description import is_exported
+from ptq4vm.matting.runtimes.integer_faults import pairs_may_saturate
+from ptq4vm.matting.runtimes.model import (
     Backend,
     ExportedModel,
     Fault,

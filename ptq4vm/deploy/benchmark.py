@@ -18,11 +18,11 @@ import torch
 from ptq4vm.deploy.backends import ExportingBackend, as_network
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts
-from ptq4vm.matting.cpu import count_threads, has_bfloat16
-from ptq4vm.matting.exported_files import is_exported
-from ptq4vm.matting.model import ExportedModel, Ratio
 from ptq4vm.matting.opening import open_model
-from ptq4vm.matting.runtimes import RUNTIMES
+from ptq4vm.matting.runtimes.cpu import count_threads, has_bfloat16
+from ptq4vm.matting.runtimes.exported_files import is_exported
+from ptq4vm.matting.runtimes.model import ExportedModel, Ratio
+from ptq4vm.matting.runtimes.sessions import RUNTIMES
 from ptq4vm.model_files import find_checkpoint
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.base import frame_channels

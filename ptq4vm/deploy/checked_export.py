@@ -28,9 +28,9 @@ from ptq4vm.deploy.parity import TOLERANCE, Parity, require_parity, require_tole
 from ptq4vm.deploy.rewrites import as_written
 from ptq4vm.deploy.storage import describe_storage, float_layers
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import Layout
-from ptq4vm.matting.exported_files import is_unchanged_export
-from ptq4vm.matting.runtimes import require_runtime
+from ptq4vm.matting.runtimes.description import Layout
+from ptq4vm.matting.runtimes.exported_files import is_unchanged_export
+from ptq4vm.matting.runtimes.sessions import require_runtime
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.settings.export import ANY_SIZE_TARGETS, TargetName

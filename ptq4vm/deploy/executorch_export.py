@@ -15,8 +15,8 @@ from ptq4vm.deploy.layers.qdq import LOWEST_XNNPACK_CODE, IntegerGrid, IntegerLa
 from ptq4vm.deploy.onnx.export import FrameFunction, describe, require_exportable, signature
 from ptq4vm.deploy.rewrites import exportable
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
-from ptq4vm.matting.description import METADATA
+from ptq4vm.matting.runtimes.checksums import BLANK_CHECKSUM, with_checksum
+from ptq4vm.matting.runtimes.description import METADATA
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
 from ptq4vm.quantizers import QuantizedLayer

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.cpu import count_threads, integer_instructions
-from ptq4vm.matting.description import REMEDY
-from ptq4vm.matting.exported_files import is_exported as is_exported
-from ptq4vm.matting.exported_files import open_exported
-from ptq4vm.matting.model import ExportedModel, OpenedModel
+from ptq4vm.matting.runtimes.cpu import count_threads, integer_instructions
+from ptq4vm.matting.runtimes.description import REMEDY
+from ptq4vm.matting.runtimes.exported_files import is_exported as is_exported
+from ptq4vm.matting.runtimes.exported_files import open_exported
+from ptq4vm.matting.runtimes.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames
 from ptq4vm.models.registry import require_own
 from ptq4vm.types import MattingOutput, NetworkFacts, RecurrentState

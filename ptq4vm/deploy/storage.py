@@ -9,7 +9,7 @@ from onnx import TensorProto
 from ptq4vm.deploy.exported import ExportedNetwork
 from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.trace import example_frame, trace
-from ptq4vm.matting.integer_faults import IntegerFaults
+from ptq4vm.matting.runtimes.integer_faults import IntegerFaults
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import QuantizedConv2d
 from ptq4vm.settings.targets import find_target, target_options

@@ -14,7 +14,7 @@ import torch
 from ptq4vm.deploy.checked_export import Exported, export
 from ptq4vm.deploy.onnx.layout import state_names
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.runtimes import import_runtime
+from ptq4vm.matting.runtimes.sessions import import_runtime
 from ptq4vm.models.base import MattingModel
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.downloads import Attempt, Report, SourceError, fetch_file, from_url

@@ -2,7 +2,10 @@ from .clip import ClipResult
 from .frames import matte
 from .jobs import MatteSettings, matte_clips, matte_video, name_outputs
 from .live import Screen, matte_live
-from .model import (
+from .opening import RuntimeName, open_model
+from .outputs import MatteOutputs
+from .runner import MatteReport
+from .runtimes.model import (
     Backend,
     ExportedModel,
     MatteFunction,
@@ -11,10 +14,7 @@ from .model import (
     Ratio,
     auto_downsample_ratio,
 )
-from .opening import RuntimeName, open_model
-from .outputs import MatteOutputs
-from .runner import MatteReport
-from .runtimes import RUNTIMES, Runtime
+from .runtimes.sessions import RUNTIMES, Runtime
 
 __all__ = [
     "RUNTIMES",

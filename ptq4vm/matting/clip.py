@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ptq4vm.matting.masks import Masks, Resumed
-from ptq4vm.matting.model import MatteFunction
 from ptq4vm.matting.outputs import MatteOutputs
 from ptq4vm.matting.parts import PartReport, VideoParts
 from ptq4vm.matting.runner import MatteReport, Part, write_mattes
+from ptq4vm.matting.runtimes.model import MatteFunction
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.utils.digests import content_digest, short_hash
 from ptq4vm.video.frames import MAX_PIXELS

@@ -7,10 +7,11 @@ from typing import Any
 import numpy as np
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.model import Precision, Ratio
+from ptq4vm.matting.masks import ReadFrame
 from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.outputs import Matte
-from ptq4vm.matting.runner import ReadFrame, matte_frames
+from ptq4vm.matting.runner import matte_frames
+from ptq4vm.matting.runtimes.model import Precision, Ratio
 from ptq4vm.video.cuts import Cuts, cut_test
 from ptq4vm.video.frames import Frame
 

@@ -13,13 +13,13 @@ from typing import Any
 
 from ptq4vm.errors import OutputError, PTQ4VMError, SourceError
 from ptq4vm.matting.clip import ClipJob, ClipResult, hash_file
-from ptq4vm.matting.cpu import MAX_THREADS, count_threads
 from ptq4vm.matting.masks import check_mask
 from ptq4vm.matting.memory import count_fitting
-from ptq4vm.matting.model import Backend, MatteFunction, Precision, Ratio, ratio_for
 from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.outputs import CutoutAlpha, MatteOutputs, with_frames
 from ptq4vm.matting.runner import MatteReport
+from ptq4vm.matting.runtimes.cpu import MAX_THREADS, count_threads
+from ptq4vm.matting.runtimes.model import Backend, MatteFunction, Precision, Ratio, ratio_for
 from ptq4vm.settings.frames import OutputNames
 from ptq4vm.utils.overwrite import require_not_inputs
 from ptq4vm.video.folders import list_clips, name_clips

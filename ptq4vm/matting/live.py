@@ -11,10 +11,10 @@ from typing import Any, Literal
 from PIL import Image
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.model import ExportedModel, MatteFunction, Precision, Ratio, ratio_for
 from ptq4vm.matting.opening import open_model
 from ptq4vm.matting.outputs import BLUR, Matte, compositor
 from ptq4vm.matting.prefetch import prefetch
+from ptq4vm.matting.runtimes.model import ExportedModel, MatteFunction, Precision, Ratio, ratio_for
 from ptq4vm.matting.steady import SteadyModel
 from ptq4vm.video.camera import Camera
 from ptq4vm.video.frames import Frame

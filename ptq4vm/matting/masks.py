@@ -2,15 +2,15 @@
 
 import warnings
 from collections.abc import Iterable, Iterator
+from fractions import Fraction
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
 
 from ptq4vm.errors import PTQ4VMError, SourceError
-from ptq4vm.matting.model import MatteFunction, State
-from ptq4vm.matting.runner import ReadFrame
+from ptq4vm.matting.runtimes.model import MatteFunction, State
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.video.alpha import read_alpha
 from ptq4vm.video.frames import Frame, FrameReader
@@ -23,6 +23,17 @@ _EXAMPLES = {
     "first": "the first frame: --mask first.png",
     "each": "each frame: --mask masks.mp4, or a folder of pictures",
 }
+
+
+class ReadFrame(NamedTuple):
+    """Frame of a source."""
+
+    frame: Frame
+    cut: bool
+    """True if a new shot begins with it."""
+    time: Fraction | None = None
+    opacity: Frame | None = None
+    """(H, W) alpha of a source with transparent pixels. It is an upper limit for the matte."""
 
 
 def check_mask(use: MaskUse | None, mask: str | Path | None) -> None:

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ptq4vm.errors import ModelError
-from ptq4vm.matting.cache import cache_key, cached_path
-from ptq4vm.matting.description import read_metadata
-from ptq4vm.matting.exported_files import is_exported, open_exported
-from ptq4vm.matting.model import Backend, ExportedModel, OpenedModel, Precision
 from ptq4vm.matting.pytorch import open_in_pytorch
-from ptq4vm.matting.runtimes import Runtime, choose_runtime
+from ptq4vm.matting.runtimes.cache import cache_key, cached_path
+from ptq4vm.matting.runtimes.description import read_metadata
+from ptq4vm.matting.runtimes.exported_files import is_exported, open_exported
+from ptq4vm.matting.runtimes.model import Backend, ExportedModel, OpenedModel, Precision
+from ptq4vm.matting.runtimes.sessions import Runtime, choose_runtime
 from ptq4vm.model_files import (
     FINAL_CHECKPOINT,
     MODEL_FILE,

@@ -5,20 +5,18 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import cv2
 import numpy as np
 
-from ptq4vm.matting.model import MatteFunction, State
+from ptq4vm.matting.masks import Masks, ReadFrame
 from ptq4vm.matting.outputs import Matte, MatteOutputs
 from ptq4vm.matting.prefetch import prefetch
+from ptq4vm.matting.runtimes.model import MatteFunction, State
 from ptq4vm.video.cuts import CutDetector, CutList
 from ptq4vm.video.frames import Frame, FrameReader, ShownFrame
 from ptq4vm.video.sequences import are_photographs
-
-if TYPE_CHECKING:
-    from ptq4vm.matting.masks import Masks
 
 LEAD = 32
 """Number of warm-up frames before each part of a video, for the recurrent state."""
@@ -42,17 +40,6 @@ class MatteReport(_Counts):
 
     notes: Sequence[str] = ()
     """Notes about the source for the user, such as damaged frames, one line each."""
-
-
-class ReadFrame(NamedTuple):
-    """Frame of a source."""
-
-    frame: Frame
-    cut: bool
-    """True if a new shot begins with it."""
-    time: Fraction | None = None
-    opacity: Frame | None = None
-    """(H, W) alpha of a source with transparent pixels. It is an upper limit for the matte."""
 
 
 class Part(NamedTuple):

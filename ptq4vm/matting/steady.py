@@ -10,7 +10,7 @@ from typing import Any
 import cv2
 import numpy as np
 
-from ptq4vm.matting.model import ExportedModel, OpenedModel, State
+from ptq4vm.matting.runtimes.model import ExportedModel, OpenedModel, State
 from ptq4vm.video.frames import Frame
 
 SIDES = (192, 256, 320, 384, 448, 512)

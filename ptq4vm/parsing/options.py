@@ -10,8 +10,8 @@ import yaml
 from jsonargparse import Namespace, get_loader, set_loader
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.model import Ratio
 from ptq4vm.matting.opening import RuntimeName
+from ptq4vm.matting.runtimes.model import Ratio
 from ptq4vm.parsing.argv import configurations_first
 from ptq4vm.parsing.errors import ArgumentParser
 from ptq4vm.recipes import parse_config

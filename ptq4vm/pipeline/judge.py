@@ -23,10 +23,10 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.data.sources.videos import working_size
 from ptq4vm.graph.teacher import make_teacher, scoring_copy
 from ptq4vm.matting import MatteFunction, open_model
-from ptq4vm.matting.cpu import integer_instructions
-from ptq4vm.matting.exported_files import open_exported
-from ptq4vm.matting.model import Backend, ExportedModel, Ratio
-from ptq4vm.matting.runtimes import import_runtime
+from ptq4vm.matting.runtimes.cpu import integer_instructions
+from ptq4vm.matting.runtimes.exported_files import open_exported
+from ptq4vm.matting.runtimes.model import Backend, ExportedModel, Ratio
+from ptq4vm.matting.runtimes.sessions import import_runtime
 from ptq4vm.model_files import megabytes
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.phases.matting_module import noise_levels

@@ -19,7 +19,7 @@ import pytest
 from forked import Forked
 from jobs import SMALL, flags, write_clips
 
-from ptq4vm.matting import cpu
+from ptq4vm.matting.runtimes import cpu
 
 LACKING = {
     os: "fork register_at_fork sched_getaffinity posix_fallocate uname",

@@ -25,7 +25,7 @@ from ptq4vm.graph.float_model import FLOAT_MODEL, find_weights
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import open_model
-from ptq4vm.matting.model import ExportedModel
+from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.model_files import find_fitted, original_model
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel, at_scoring_ratio, on_cpu, scoring_ratio

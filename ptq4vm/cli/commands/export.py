@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import is_exported, read_description
-from ptq4vm.matting.exported_files import is_unchanged_export
-from ptq4vm.matting.model import Ratio
-from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
+from ptq4vm.matting.runtimes.description import is_exported, read_description
+from ptq4vm.matting.runtimes.exported_files import is_unchanged_export
+from ptq4vm.matting.runtimes.model import Ratio
+from ptq4vm.matting.runtimes.sessions import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint, for_target
 from ptq4vm.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.phases.recording.advice import matte_command

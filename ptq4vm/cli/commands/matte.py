@@ -10,9 +10,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.clip import ClipResult
 from ptq4vm.matting.jobs import MatteSettings, matte_clips, name_outputs
 from ptq4vm.matting.live import Screen, matte_live
-from ptq4vm.matting.model import Backend, Precision, Ratio
 from ptq4vm.matting.opening import RuntimeName, open_model
 from ptq4vm.matting.outputs import MatteOutputs
+from ptq4vm.matting.runtimes.model import Backend, Precision, Ratio
 from ptq4vm.parsing.options import command, console, parse_size
 from ptq4vm.utils.progress import Bar
 from ptq4vm.video.cuts import CutList

@@ -33,9 +33,9 @@ from ptq4vm.deploy.litert.static_graph import Node, StaticGraph
 from ptq4vm.deploy.onnx.export import export_onnx
 from ptq4vm.deploy.onnx.saving import stored_description
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.checksums import BLANK_CHECKSUM, with_checksum
-from ptq4vm.matting.description import METADATA
-from ptq4vm.matting.runtimes import require_runtime
+from ptq4vm.matting.runtimes.checksums import BLANK_CHECKSUM, with_checksum
+from ptq4vm.matting.runtimes.description import METADATA
+from ptq4vm.matting.runtimes.sessions import require_runtime
 from ptq4vm.models.base import MattingModel
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.files import atomic_write

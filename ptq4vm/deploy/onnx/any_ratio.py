@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.deploy.onnx.few_channels import resize
-from ptq4vm.matting.description import Layout, state_names
+from ptq4vm.matting.runtimes.description import Layout, state_names
 from ptq4vm.models.base import MattingModel, frame_channels
 
 TRACED_SIZE = (128, 192)

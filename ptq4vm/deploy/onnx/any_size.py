@@ -23,9 +23,9 @@ from ptq4vm.deploy.onnx.operators import fit_options
 from ptq4vm.deploy.rewrites import exportable
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.cpu import is_arm
-from ptq4vm.matting.description import Layout
-from ptq4vm.matting.runtimes import is_installed
+from ptq4vm.matting.runtimes.cpu import is_arm
+from ptq4vm.matting.runtimes.description import Layout
+from ptq4vm.matting.runtimes.sessions import is_installed
 from ptq4vm.models.base import MattingModel
 from ptq4vm.settings.export import ExportOptions, TargetName
 from ptq4vm.settings.export_target import ADD_SIZE

@@ -32,7 +32,7 @@ from ptq4vm.deploy.targets import require_executable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts, quantized_layers, require_calibrated
 from ptq4vm.graph.float_model import without_path
-from ptq4vm.matting.description import FORMAT_VERSION, Layout, state_names
+from ptq4vm.matting.runtimes.description import FORMAT_VERSION, Layout, state_names
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.rvm_layers import ConvGRU
 from ptq4vm.models.weights import weights_checksum

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ptq4vm.deploy.passes.simplify import parse_nodes, rename, set_nodes, store
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.description import Layout, Mattes, state_names
+from ptq4vm.matting.runtimes.description import Layout, Mattes, state_names
 from ptq4vm.models import RobustVideoMatting
 from ptq4vm.models.base import MattingModel
 from ptq4vm.settings.export import OBS_SIZE, LayoutName

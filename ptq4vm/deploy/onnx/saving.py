@@ -7,8 +7,8 @@ from typing import Any
 
 import onnx
 
-from ptq4vm.matting.checksums import checksum
-from ptq4vm.matting.description import CHECKSUM, METADATA
+from ptq4vm.matting.runtimes.checksums import checksum
+from ptq4vm.matting.runtimes.description import CHECKSUM, METADATA
 
 
 def save_graph(model: onnx.ModelProto, path: Path, description: Mapping[str, Any]) -> None:

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from ptq4vm.deploy.passes.simplify import parse_nodes, rename, store
 from ptq4vm.errors import OutputError, PTQ4VMError
-from ptq4vm.matting.description import Layout, state_names
-from ptq4vm.matting.runtimes import EXACT_FLOATS, _openvino_core, import_runtime
+from ptq4vm.matting.runtimes.description import Layout, state_names
+from ptq4vm.matting.runtimes.sessions import EXACT_FLOATS, _openvino_core, import_runtime
 from ptq4vm.types import MattingOutput, RecurrentState
 from ptq4vm.utils.overwrite import recorded_write
 

@@ -4,7 +4,7 @@ import numpy as np
 import onnx
 
 from ptq4vm.deploy.passes.simplify import Links, nodes_of, store
-from ptq4vm.matting.integer_faults import IntegerFaults
+from ptq4vm.matting.runtimes.integer_faults import IntegerFaults
 
 
 def store_activations_unsigned(model: onnx.ModelProto) -> None:

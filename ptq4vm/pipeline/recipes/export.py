@@ -14,9 +14,9 @@ from ptq4vm.deploy.checked_export import export_for_matting
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT, load_model
-from ptq4vm.matting.exported_files import is_exported, is_unchanged_export, open_exported
-from ptq4vm.matting.model import Ratio
-from ptq4vm.matting.runtimes import RUNTIMES, require_runtime
+from ptq4vm.matting.runtimes.exported_files import is_exported, is_unchanged_export, open_exported
+from ptq4vm.matting.runtimes.model import Ratio
+from ptq4vm.matting.runtimes.sessions import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, for_target
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel

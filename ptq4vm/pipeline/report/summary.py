@@ -5,8 +5,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from ptq4vm.matting.description import is_exported, read_description
-from ptq4vm.matting.runtimes import RUNTIMES
+from ptq4vm.matting.runtimes.description import is_exported, read_description
+from ptq4vm.matting.runtimes.sessions import RUNTIMES
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.phases.recording.advice import (
     better_start,

@@ -12,7 +12,7 @@ from tiny import TinyMatting
 
 from ptq4vm.deploy import ExportOptions, export_onnx, measure_speed
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.cpu import has_bfloat16
+from ptq4vm.matting.runtimes.cpu import has_bfloat16
 from ptq4vm.models import create_model, register_model, registry
 from ptq4vm.models.rvm import rvm_mobilenetv3
 from ptq4vm.phases.recording.results import read_speeds

@@ -14,8 +14,8 @@ from jobs import NEAREST, QUIET, SMALL, execute, flags, make_data, refused
 
 from ptq4vm import BlockReconstructionModule, GACModule, load_model
 from ptq4vm.matting import ExportedModel
-from ptq4vm.matting.description import read_description
 from ptq4vm.matting.opening import open_model
+from ptq4vm.matting.runtimes.description import read_description
 from ptq4vm.models import registry
 
 pytestmark = pytest.mark.usefixtures("_coarse_ranges")

@@ -11,7 +11,7 @@ from jobs import execute, flags
 
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.graph import load_model
-from ptq4vm.matting.cpu import has_bfloat16
+from ptq4vm.matting.runtimes.cpu import has_bfloat16
 from ptq4vm.pipeline import QuantizeResult
 
 

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.runtimes import require_runtime
+from ptq4vm.matting.runtimes.sessions import require_runtime
 
 
 @pytest.mark.parametrize(("target", "module", "extra"), [

@@ -147,5 +147,5 @@ def test_two_targets_get_two_files_and_matting_takes_the_right_one(tmp_path, mon
     assert files == {"model.onnx": "openvino", "model_onnxruntime.onnx": "onnxruntime"}
     assert open_model(tmp_path).path.name == "model.onnx"
     assert open_model(tmp_path, runtime="onnxruntime").path.name == "model_onnxruntime.onnx"
-    monkeypatch.setattr("ptq4vm.matting.runtimes.is_arm", lambda: True)
+    monkeypatch.setattr("ptq4vm.matting.runtimes.sessions.is_arm", lambda: True)
     assert open_model(tmp_path).path.name == "model_onnxruntime.onnx"

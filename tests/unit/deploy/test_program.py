@@ -12,7 +12,7 @@ from ptq4vm import matte_video
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_program
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting import open_model
-from ptq4vm.matting.exported_files import is_exported
+from ptq4vm.matting.runtimes.exported_files import is_exported
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QConfig
 from ptq4vm.video import open_frames, open_writer

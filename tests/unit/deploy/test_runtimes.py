@@ -22,9 +22,10 @@ from ptq4vm.deploy import (
 )
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts
-from ptq4vm.matting import cpu, matte
-from ptq4vm.matting.integer_faults import IntegerFaults
-from ptq4vm.matting.runtimes import open_session
+from ptq4vm.matting import matte
+from ptq4vm.matting.runtimes import cpu
+from ptq4vm.matting.runtimes.integer_faults import IntegerFaults
+from ptq4vm.matting.runtimes.sessions import open_session
 from ptq4vm.phases import MattingModule
 from ptq4vm.quantizers import QConfig
 from ptq4vm.quantizers.saturation import fit_pairs, largest_pair
@@ -81,8 +82,8 @@ subprocess.run(["true"])
 
 FIRST_USE = """
 import openvino, sys, threading
-from ptq4vm.matting import runtimes
-runtimes._openvino_core(openvino)
+from ptq4vm.matting.runtimes import sessions
+sessions._openvino_core(openvino)
 sys.setswitchinterval(1e-6)
 barrier = threading.Barrier(8)
 def read_type():

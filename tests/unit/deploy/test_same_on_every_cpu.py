@@ -16,9 +16,10 @@ from torch import nn
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx, measure_parity
 from ptq4vm.deploy.onnx.saving import save_graph, stored_description
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting import ExportedModel, cpu, open_model
-from ptq4vm.matting.integer_faults import IntegerFaults, pairs_may_saturate
-from ptq4vm.matting.runtimes import open_session
+from ptq4vm.matting import ExportedModel, open_model
+from ptq4vm.matting.runtimes import cpu
+from ptq4vm.matting.runtimes.integer_faults import IntegerFaults, pairs_may_saturate
+from ptq4vm.matting.runtimes.sessions import open_session
 from ptq4vm.models import from_module
 from ptq4vm.quantizers import QConfig
 from ptq4vm.quantizers.saturation import LARGEST_PAIR, largest_pair

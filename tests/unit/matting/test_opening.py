@@ -15,7 +15,8 @@ from ptq4vm.deploy import as_network, backends, export_onnx
 from ptq4vm.deploy.onnx import any_size
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.errors import ModelError, PTQ4VMError
-from ptq4vm.matting import ExportedModel, cpu, matte_video, open_model
+from ptq4vm.matting import ExportedModel, matte_video, open_model
+from ptq4vm.matting.runtimes import cpu
 from ptq4vm.quantizers import QConfig
 
 SIZE = 36, 52
@@ -97,12 +98,12 @@ def test_a_damaged_file_of_the_cache_is_made_again(network, cache):
 @pytest.mark.slow
 def test_the_cache_keeps_what_was_used_last(network, cache, monkeypatch):
     compiled = cache.parent / "compiled"
-    monkeypatch.setattr("ptq4vm.matting.runtimes.cache_folder", lambda: compiled)
+    monkeypatch.setattr("ptq4vm.matting.runtimes.sessions.cache_folder", lambda: compiled)
     for change in range(3):
         network.conv.bias.data += change
         alphas(open_model(network), SIZE)
         newest = max(cache.glob("*.onnx"), key=lambda path: path.stat().st_mtime_ns)
-        monkeypatch.setattr("ptq4vm.matting.cache._KEPT", 2.5 * newest.stat().st_size)
+        monkeypatch.setattr("ptq4vm.matting.runtimes.cache._KEPT", 2.5 * newest.stat().st_size)
     assert len(list(cache.glob("*.onnx"))) == 2
 
 

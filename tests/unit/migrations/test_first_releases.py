@@ -17,7 +17,7 @@ from ptq4vm.data import EvaluationTree, VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import checkpoint
-from ptq4vm.matting import description
+from ptq4vm.matting.runtimes import description
 from ptq4vm.migrations.formats import latest, read_stored
 from ptq4vm.phases import GACModule
 from ptq4vm.phases.recording import results, stored_settings

@@ -23,7 +23,7 @@ from ptq4vm.deploy.rewrites import as_written
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import quantized_layers
 from ptq4vm.matting import open_model
-from ptq4vm.matting.exported_files import is_exported
+from ptq4vm.matting.runtimes.exported_files import is_exported
 from ptq4vm.models import create_model
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.quantizers import QConfig

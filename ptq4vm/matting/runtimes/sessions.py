@@ -18,12 +18,12 @@ from typing import Any, Literal, get_args
 import numpy as np
 
 from ptq4vm.errors import ModelError, PTQ4VMError
-from ptq4vm.matting import openvino_graph
-from ptq4vm.matting.cache import remove_oldest_models
-from ptq4vm.matting.cpu import cpu_features, integer_instructions, is_arm
-from ptq4vm.matting.description import REMEDY
-from ptq4vm.matting.onnx_graph import keep_outputs
-from ptq4vm.matting.session import Array, ModelSettings, Port, Session, require_process
+from ptq4vm.matting.runtimes import openvino_graph
+from ptq4vm.matting.runtimes.cache import remove_oldest_models
+from ptq4vm.matting.runtimes.cpu import cpu_features, integer_instructions, is_arm
+from ptq4vm.matting.runtimes.description import REMEDY
+from ptq4vm.matting.runtimes.onnx_graph import keep_outputs
+from ptq4vm.matting.runtimes.session import Array, ModelSettings, Port, Session, require_process
 from ptq4vm.utils.digests import digest_file, short_hash
 from ptq4vm.utils.files import atomic_write, cache_folder
 

@@ -12,7 +12,7 @@ from networks import export_every_size
 
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.matting import ExportedModel
-from ptq4vm.matting.runtimes import OpenVINOSession
+from ptq4vm.matting.runtimes.sessions import OpenVINOSession
 
 SIZE = 36, 52
 FRAME = np.random.default_rng(0).integers(0, 255, (*SIZE, 3), np.uint8)
@@ -41,7 +41,7 @@ def run(code, *arguments):
 def test_a_model_is_compiled_once(path, compiled, monkeypatch):
     _, alpha, _ = ExportedModel(path).open(SIZE)(FRAME, None)
     (blob,) = compiled.iterdir()
-    monkeypatch.setattr("ptq4vm.matting.openvino_graph.apply_settings", None)
+    monkeypatch.setattr("ptq4vm.matting.runtimes.openvino_graph.apply_settings", None)
     opened = ExportedModel(path).open(SIZE)
     blob.write_bytes(b"")  # which nobody maps into memory
     np.testing.assert_array_equal(opened(FRAME, None)[1], alpha)
@@ -103,11 +103,11 @@ def test_processes_that_open_new_sizes_at_the_same_time_never_fail(path, monkeyp
 
 ONE_CORE = """
 import threading, openvino
-from ptq4vm.matting import runtimes
+from ptq4vm.matting.runtimes import sessions
 cores, gate = set(), threading.Barrier(4)
 def use():
     gate.wait()
-    cores.add(id(runtimes._openvino_core(openvino)))
+    cores.add(id(sessions._openvino_core(openvino)))
 threads = [threading.Thread(target=use) for _ in range(4)]
 [thread.start() for thread in threads]
 [thread.join() for thread in threads]

@@ -31,7 +31,7 @@ def cached_path(key: str, runtime: str | None = None) -> Path:
 @cache
 def _digest_exporter() -> str:
     """Return a digest of all code on which exported models may depend."""
-    package, digest = Path(__file__).parents[1], hashlib.sha256()
+    package, digest = Path(__file__).parents[2], hashlib.sha256()
     for path in sorted(package.rglob("*.py")):
         if path.relative_to(package).parts[0] not in _ABOVE_EXPORTS:
             digest.update(path.read_bytes())

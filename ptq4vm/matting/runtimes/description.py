@@ -9,8 +9,8 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict, cast
 from annotated_types import Interval
 
 from ptq4vm.errors import ModelError, PTQ4VMError, reason
-from ptq4vm.matting.checksums import checksum, require_checksum
-from ptq4vm.matting.protobuf import as_text, read_fields
+from ptq4vm.matting.runtimes.checksums import checksum, require_checksum
+from ptq4vm.matting.runtimes.protobuf import as_text, read_fields
 from ptq4vm.migrations.formats import NUMBER, upgrade
 from ptq4vm.settings.export import MAX_BATCH
 from ptq4vm.settings.frames import Bits, MaskUse

@@ -10,10 +10,16 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.checksums import read_checked
-from ptq4vm.matting.description import METADATA, parse_description, state_names
-from ptq4vm.matting.model import ExportedModel
-from ptq4vm.matting.runtimes import Array, ModelSettings, Port, import_runtime, naming_model
+from ptq4vm.matting.runtimes.checksums import read_checked
+from ptq4vm.matting.runtimes.description import METADATA, parse_description, state_names
+from ptq4vm.matting.runtimes.model import ExportedModel
+from ptq4vm.matting.runtimes.sessions import (
+    Array,
+    ModelSettings,
+    Port,
+    import_runtime,
+    naming_model,
+)
 
 _POOL_LOCK = threading.Lock()
 _METHODS: WeakKeyDictionary[ProgramSession, Any] = WeakKeyDictionary()

@@ -12,7 +12,8 @@ from packaging.markers import Marker
 from ptq4vm import cli
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export_onnx
 from ptq4vm.graph import FINAL_CHECKPOINT, save_quantized
-from ptq4vm.matting import cpu, open_model
+from ptq4vm.matting import open_model
+from ptq4vm.matting.runtimes import cpu
 from ptq4vm.quantizers import QConfig
 
 SIZE = (32, 48)
@@ -37,7 +38,7 @@ def test_linux_macs_and_windows_on_arm_count_as_arm_and_get_onnx_runtime(machine
     monkeypatch.setattr(cpu.platform, "machine", lambda: machine)
     assert cpu.is_arm() == (machine not in ("x86_64", "AMD64"))
     for name in ("setup.cfg", "ptq4vm/matting/requirements.txt"):
-        text = (Path(__file__).parents[3] / name).read_text(encoding="utf-8")
+        text = (Path(__file__).parents[4] / name).read_text(encoding="utf-8")
         (marker,) = re.findall("onnxruntime.*; (.*)", text)
         assert Marker(marker).evaluate({"platform_machine": machine}) == cpu.is_arm()
 

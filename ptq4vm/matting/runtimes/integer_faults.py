@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ptq4vm.matting.description import GRAPH
-from ptq4vm.matting.protobuf import as_numbers, as_text, read_fields
+from ptq4vm.matting.runtimes.description import GRAPH
+from ptq4vm.matting.runtimes.protobuf import as_numbers, as_text, read_fields
 
 # Numbers in onnx.proto: fields of GraphProto, NodeProto, AttributeProto and TensorProto; a type.
 _NODE, _INITIALIZER = 1, 5

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from ptq4vm.matting.session import ModelSettings
+from ptq4vm.matting.runtimes.session import ModelSettings
 
 STATE_COPY = "copy of "
 """Start of the names of the convolutions that only copy a state."""

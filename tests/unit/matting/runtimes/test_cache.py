@@ -2,7 +2,7 @@ import configparser
 from pathlib import Path
 
 import ptq4vm
-from ptq4vm.matting import cache
+from ptq4vm.matting.runtimes import cache
 
 
 def test_only_code_that_exports_cannot_import_is_left_out_of_their_key():
@@ -14,7 +14,7 @@ def test_only_code_that_exports_cannot_import_is_left_out_of_their_key():
 
 
 def test_changed_code_gives_another_key(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "__file__", str(tmp_path / "matting/cache.py"))
+    monkeypatch.setattr(cache, "__file__", str(tmp_path / "matting/runtimes/cache.py"))
     keys = []
     for name in ("graph/trace.py", "cli/main.py", "errors.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)

@@ -2,7 +2,7 @@
 
 import onnx
 
-from ptq4vm.matting.onnx_graph import keep_outputs
+from ptq4vm.matting.runtimes.onnx_graph import keep_outputs
 
 GRAPH = """
 <ir_version: 8, opset_import: ["" : 17], doc_string: "kept">

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ptq4vm.errors import ModelError, PTQ4VMError
-from ptq4vm.matting.cpu import adds_in_16_bits, count_threads, is_arm
-from ptq4vm.matting.description import (
+from ptq4vm.matting.runtimes.cpu import adds_in_16_bits, count_threads, is_arm
+from ptq4vm.matting.runtimes.description import (
     REMEDY,
     Description,
     read_description,
@@ -20,9 +20,9 @@ from ptq4vm.matting.description import (
     state_shapes,
     working_size,
 )
-from ptq4vm.matting.integer_faults import IntegerFaults
-from ptq4vm.matting.old_states import state_shapes_by_network
-from ptq4vm.matting.runtimes import (
+from ptq4vm.matting.runtimes.integer_faults import IntegerFaults
+from ptq4vm.matting.runtimes.old_states import state_shapes_by_network
+from ptq4vm.matting.runtimes.sessions import (
     Array,
     ModelSettings,
     Session,

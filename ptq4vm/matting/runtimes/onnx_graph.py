@@ -2,8 +2,8 @@
 
 from collections.abc import Collection, Iterator
 
-from ptq4vm.matting.description import GRAPH
-from ptq4vm.matting.protobuf import as_text, read_fields, write_fields
+from ptq4vm.matting.runtimes.description import GRAPH
+from ptq4vm.matting.runtimes.protobuf import as_text, read_fields, write_fields
 
 # Numbers in onnx.proto: fields of GraphProto, NodeProto, AttributeProto and ValueInfoProto.
 _NODE, _GRAPH_OUTPUT = 1, 12

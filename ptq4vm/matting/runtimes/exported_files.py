@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from ptq4vm.matting import checksums, description
-from ptq4vm.matting.executorch import ProgramModel
-from ptq4vm.matting.litert import LiteRTModel
-from ptq4vm.matting.model import ExportedModel
+from ptq4vm.matting.runtimes import checksums, description
+from ptq4vm.matting.runtimes.executorch import ProgramModel
+from ptq4vm.matting.runtimes.litert import LiteRTModel
+from ptq4vm.matting.runtimes.model import ExportedModel
 
 _FLATBUFFERS: dict[bytes, type[LiteRTModel | ProgramModel]] = {
     b"TFL3": LiteRTModel,

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import ModelError
-from ptq4vm.matting.checksums import read_checked
-from ptq4vm.matting.description import METADATA, parse_description
-from ptq4vm.matting.model import ExportedModel
-from ptq4vm.matting.runtimes import import_runtime, naming_model
-from ptq4vm.matting.session import Array, ModelSettings, Port, require_process
+from ptq4vm.matting.runtimes.checksums import read_checked
+from ptq4vm.matting.runtimes.description import METADATA, parse_description
+from ptq4vm.matting.runtimes.model import ExportedModel
+from ptq4vm.matting.runtimes.session import Array, ModelSettings, Port, require_process
+from ptq4vm.matting.runtimes.sessions import import_runtime, naming_model
 
 
 class LiteRTSession:

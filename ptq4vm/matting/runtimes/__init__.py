@@ -1,0 +1,1 @@
+"""Exported files and the runtimes that execute them, on NumPy arrays."""
