@@ -2,7 +2,7 @@ from .backends import as_network, choose_downsample_ratio
 from .benchmark import Speed, measure_speed
 from .checked_export import Exported, ExportOptions, export
 from .executorch_export import export_program
-from .exported import ExportedNetwork, is_exported
+from .exported import ExportedNetwork
 from .onnx.export import export_onnx, require_exportable
 from .parity import Parity, measure_parity
 from .targets import require_executable
@@ -19,7 +19,6 @@ __all__ = [
     "export",
     "export_onnx",
     "export_program",
-    "is_exported",
     "measure_parity",
     "measure_speed",
     "require_executable",

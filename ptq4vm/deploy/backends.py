@@ -22,7 +22,7 @@ from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
 from ptq4vm.matting.runtimes.cache import cache_key, cached_path, remove_oldest_models
 from ptq4vm.matting.runtimes.cpu import adds_in_16_bits
-from ptq4vm.matting.runtimes.description import is_exported
+from ptq4vm.matting.runtimes.description import has_description
 from ptq4vm.matting.runtimes.integer_faults import pairs_may_saturate
 from ptq4vm.matting.runtimes.model import (
     Backend,
@@ -180,7 +180,7 @@ class ExportingBackend:
             network.downsample_ratio = ratio
             key += f"-{ratio:.6g}"
         path = cached_path(key, self._runtime)
-        if not is_exported(path):
+        if not has_description(path):
             with one_thread():  # several wait for each other on a busy machine
                 export_for_matting(network, path, self._target, self._key, overwrite=True)
             remove_oldest_models()

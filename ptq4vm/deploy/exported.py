@@ -12,7 +12,6 @@ from torch import Tensor
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.runtimes.cpu import count_threads, integer_instructions
 from ptq4vm.matting.runtimes.description import REMEDY
-from ptq4vm.matting.runtimes.exported_files import is_exported as is_exported
 from ptq4vm.matting.runtimes.exported_files import open_exported
 from ptq4vm.matting.runtimes.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames

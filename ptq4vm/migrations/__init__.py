@@ -1,7 +1,8 @@
 """Turns the files of earlier versions into current ones when they are read.
 
-No other package knows about earlier versions. Migrations work on parsed content, change no file,
-and import no PyTorch, since exported models are read without it.
+Migrations work on parsed content, change no file, and import no PyTorch, since exported models are
+read without it. They don't cover the layout of earlier run folders, which
+``phases/recording/run_folder.py`` and the report read as they are.
 
 * `formats` has the list of migrations for each kind of file, and :func:`~.formats.upgrade`.
 * `models`, `checkpoints`, `exports`, `runs` and `configs` have the migrations.

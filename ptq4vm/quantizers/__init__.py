@@ -32,7 +32,6 @@ from ptq4vm.quantizers.functional import (
     inverse_rectified_sigmoid,
     quantize_tensor,
     rectified_sigmoid,
-    round_ste,
 )
 from ptq4vm.quantizers.layers import (
     AffineCalibration,
@@ -107,7 +106,6 @@ __all__ = [
     "quantize_tensor",
     "random_mask",
     "rectified_sigmoid",
-    "round_ste",
     "rounding_regularizer",
     "temporary_rounding",
 ]

@@ -14,11 +14,6 @@ ZETA, GAMMA = 1.1, -0.1
 """AdaRound's stretch parameters. They let h reach 0 and 1 at finite V, unlike a plain sigmoid."""
 
 
-def round_ste(x: Tensor) -> Tensor:
-    """Round half to even, with a straight-through gradient."""
-    return x + (x.round() - x).detach()
-
-
 def clamp_ste(x: Tensor, low: float, high: float) -> Tensor:
     """Clamp, with a straight-through gradient.
 

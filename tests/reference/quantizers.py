@@ -3,7 +3,12 @@
 import torch
 import torch.nn.functional as F
 
-from ptq4vm.quantizers.functional import rectified_sigmoid, round_ste
+from ptq4vm.quantizers.functional import rectified_sigmoid
+
+
+def round_ste(x):
+    """Round half to even, with a straight-through gradient."""
+    return x + (x.round() - x).detach()
 
 
 def plain_fake_quantize(x, scale, zero_point, quant_min, quant_max, keep=None):

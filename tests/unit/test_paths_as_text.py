@@ -12,8 +12,9 @@ import tiny
 from jobs import QUIET, make_data, quantize
 
 import ptq4vm
-from ptq4vm import deploy, graph
+from ptq4vm import graph
 from ptq4vm.data import CalibrationSet, DataSettings
+from ptq4vm.matting.runtimes.exported_files import is_exported
 from ptq4vm.phases.recording.results import write_metrics
 from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline import FitRecord
@@ -87,7 +88,7 @@ def test_a_fit_its_model_and_its_tables(cache):
     assert graph.read_header("copy.safetensors")["network"] == "tiny"
 
     assert ptq4vm.export(phase.network, 32, 48, "mine.onnx").path == Path("mine.onnx")
-    assert deploy.is_exported("mine.onnx")
+    assert is_exported("mine.onnx")
 
     run = quantize(make_data(cache), "run", "tiny", "tiny.pth").run
     list_runs(".")

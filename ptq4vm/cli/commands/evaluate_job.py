@@ -17,7 +17,7 @@ from ptq4vm.data.coverage import describe_clips
 from ptq4vm.data.inputs import scored_part
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER
 from ptq4vm.data.sources.image_folders import advise_on_cutouts, find_suite
-from ptq4vm.deploy import ExportedNetwork, as_network, is_exported
+from ptq4vm.deploy import ExportedNetwork, as_network
 from ptq4vm.errors import OutputError, PTQ4VMError
 from ptq4vm.graph import load_model, network_facts
 from ptq4vm.graph.checkpoint import is_quantized_checkpoint, read_header
@@ -25,6 +25,7 @@ from ptq4vm.graph.float_model import FLOAT_MODEL, find_weights
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import open_model
+from ptq4vm.matting.runtimes.exported_files import is_exported
 from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.model_files import find_fitted, original_model
 from ptq4vm.models import float_network, weights_checksum

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.matting.runtimes.description import is_exported, read_description
+from ptq4vm.matting.runtimes.description import has_description, read_description
 from ptq4vm.matting.runtimes.exported_files import is_unchanged_export
 from ptq4vm.matting.runtimes.model import Ratio
 from ptq4vm.matting.runtimes.sessions import RUNTIMES, require_runtime
@@ -223,7 +223,7 @@ def _move_aside(out: Path, target: str) -> None:
 
 def _target_of(path: Path) -> Any:
     """Return the target of an ONNX file of ptq4vm; None for any other path."""
-    return read_description(path)["target"] if is_exported(path) else None
+    return read_description(path)["target"] if has_description(path) else None
 
 
 @command

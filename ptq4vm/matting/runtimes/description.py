@@ -159,7 +159,7 @@ GRAPH, _METADATA_ENTRY, _INPUT = 7, 14, 11
 """Numbers of fields in onnx.proto: ModelProto.graph, .metadata_props, and GraphProto.input."""
 
 
-def is_exported(path: Path) -> bool:
+def has_description(path: Path) -> bool:
     """Return whether a path is an ONNX file with a description, which may be invalid.
 
     ONNX files of float weights have none.

@@ -26,7 +26,7 @@ def is_exported(path: str | Path) -> bool:
 
     The description may be invalid. ONNX files of float weights have none.
     """
-    return _flatbuffer_class(Path(path)) is not None or description.is_exported(Path(path))
+    return _flatbuffer_class(Path(path)) is not None or description.has_description(Path(path))
 
 
 def is_unchanged_export(path: Path) -> bool:

@@ -19,11 +19,17 @@ from ptq4vm.phases.phase_checks import check_trainer
 from ptq4vm.phases.recording.folder import claim_folder
 from ptq4vm.phases.recording.progress import show_progress_
 from ptq4vm.phases.recording.record import describe_files, describe_fit
-from ptq4vm.phases.recording.run_folder import read_record
+from ptq4vm.phases.recording.run_folder import Record, read_record
 from ptq4vm.phases.resume.requeue import is_restarted, requeue_on_signal, slurm_job
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.lightning_cli.callbacks import SavedConfig
-from ptq4vm.pipeline.lightning_cli.earlier_fits import can_skip, find_stopped, identify, list_fits
+from ptq4vm.pipeline.lightning_cli.earlier_fits import (
+    can_skip,
+    edited_modules,
+    find_stopped,
+    identify,
+    list_fits,
+)
 from ptq4vm.pipeline.lightning_cli.launch import runs_command_in_each_rank, start_other_ranks
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.settings.export import ExportOptions
@@ -102,6 +108,18 @@ def has_same_network(cli: PhaseCLI, record: Mapping[str, Any]) -> bool:
     return probes_match(record.get(PROBE, {}), take_probe(cli.model.teacher) or {})
 
 
+def find_finished(cli: PhaseCLI, records: Mapping[Path, Record]) -> Path | None:
+    """Return the folder of the first finished fit that equals this one, and still has its model."""
+    identity = identify_fit(cli)
+    for folder, record in records.items():
+        if not record.get("finished") or identify(record) != identity or edited_modules(record):
+            continue
+        model = Path(cli.model.output or folder / cli.model.output_name)
+        if model.is_file() and has_same_network(cli, record):
+            return folder
+    return None
+
+
 @contextmanager
 def _marked_as_drawn() -> Iterator[None]:
     is_marked = _DRAWN in os.environ
@@ -117,13 +135,9 @@ def _finished_before_requeue(cli: PhaseCLI) -> Path | None:
     """Return the folder in which this SLURM job has finished the same fit, if it was requeued."""
     if not is_restarted() or is_fast_dev_run(cli.trainer):
         return None
-    identity = identify_fit(cli)
-    for folder, record in list_fits(cli.trainer.default_root_dir).items():
-        is_same = record.get("slurm_job") == slurm_job() and identify(record) == identity
-        is_usable = can_skip(record) and Path(record["model"]).is_file()
-        if is_same and is_usable and has_same_network(cli, record):
-            return folder
-    return None
+    job, records = slurm_job(), list_fits(cli.trainer.default_root_dir)
+    of_job = {fit: record for fit, record in records.items() if record.get("slurm_job") == job}
+    return find_finished(cli, {fit: record for fit, record in of_job.items() if can_skip(record)})
 
 
 def _check(cli: PhaseCLI) -> str | None:

@@ -17,6 +17,7 @@ from ptq4vm.phases.recording.verdict import VERDICT
 from ptq4vm.phases.resume.requeue import requeue_on_signal
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.lightning_cli.command import (
+    find_finished,
     has_same_network,
     identify_fit,
     run_phase,
@@ -258,6 +259,8 @@ def _find_earlier(cli: PhaseCLI, place: Path, folder: Path, has_start: bool = Fa
 def _choose_earlier(
     cli: PhaseCLI, records: dict[Path, Record], folder: Path, place: Path, has_start: bool
 ) -> _Earlier:
+    if finished := find_finished(cli, records):
+        return _Earlier(finished / cli.model.output_name)
     identity = identify_fit(cli)
     same = [fit for fit, record in records.items() if identify(record) == identity]
     if not same:
@@ -271,9 +274,8 @@ def _choose_earlier(
     current = [fit for fit in same if not edited_modules(records[fit])]
     if not current:
         return _Earlier(why_not=f"{', '.join(edited_modules(records[same[0]]))} has changed")
-    model = current[0] / cli.model.output_name
     if records[current[0]].get("finished"):
-        return _Earlier(model) if model.is_file() else _Earlier(why_not=f"{model} is gone")
+        return _Earlier(why_not=f"{current[0] / cli.model.output_name} is gone")
     saved = list_saved(folder / place, "last", "hpc")
     return _Earlier(checkpoint=next((x for x in saved if x.parents[1] in current), None))
 

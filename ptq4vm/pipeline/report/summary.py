@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from ptq4vm.matting.runtimes.description import is_exported, read_description
+from ptq4vm.matting.runtimes.description import has_description, read_description
 from ptq4vm.matting.runtimes.sessions import RUNTIMES
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.phases.recording.advice import (
@@ -318,7 +318,7 @@ def next_command(run: RunFolder) -> str:
     if run.is_fit:
         model = fit_model(run)
     path = run.folder / run.record.get("exported", {}).get(bits, "")
-    mask = read_description(path).get("mask") if is_exported(path) else run.record.get("mask")
+    mask = read_description(path).get("mask") if has_description(path) else run.record.get("mask")
     return matte_command(_example_clip(run), model, mask, network_option(run))
 
 

@@ -17,13 +17,13 @@ from ptq4vm.deploy import (
     ExportOptions,
     choose_downsample_ratio,
     export_onnx,
-    is_exported,
     measure_parity,
 )
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import network_facts
 from ptq4vm.matting import matte
 from ptq4vm.matting.runtimes import cpu
+from ptq4vm.matting.runtimes.exported_files import is_exported
 from ptq4vm.matting.runtimes.integer_faults import IntegerFaults
 from ptq4vm.matting.runtimes.sessions import open_session
 from ptq4vm.phases import MattingModule

@@ -1,6 +1,7 @@
 import numpy as np
 import pytest
 import torch
+from reference.quantizers import round_ste
 from small_network import make_batch, make_network
 
 from ptq4vm.calibration.activation_cache import ActivationCache
@@ -25,7 +26,6 @@ from ptq4vm.quantizers import (
     Rounding,
     fake_quantize,
     rectified_sigmoid,
-    round_ste,
 )
 
 QCONFIG = QConfig("W3A8", first_last_bits=3, range_method="minmax")

@@ -26,7 +26,7 @@ def test_the_next_command_quotes_a_folder_with_a_space(tmp_path):
 
 def test_the_next_command_names_the_mask_that_a_model_needs(tmp_path, monkeypatch):
     run = read_run(write_run(tmp_path / "run", ["W8A8"]))
-    monkeypatch.setattr(summary, "is_exported", lambda _: True)
+    monkeypatch.setattr(summary, "has_description", lambda _: True)
     monkeypatch.setattr(summary, "read_description", lambda _: {"mask": "first"})
     assert " --mask first.png " in next_command(run)
 
