@@ -128,13 +128,17 @@ def test_a_stopped_run_has_no_model_and_resumes(command, monkeypatch, capsys):
     torch.testing.assert_close(*models, rtol=0, atol=0)
 
 
+def write_times(folder):
+    return {path: path.stat().st_mtime_ns for path in folder.rglob("*.safetensors")}
+
+
 def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, capsys):
     monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
     assert command("quantize --output run") == 0
     assert "--export true" in capsys.readouterr().out
     result = QuantizeResult(Path("run"))
     result.report.unlink()
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.run_fits.run_phase", None)
+    fitted = write_times(result.folder / "w8a8" / "biq")
     with monkeypatch.context() as patch:
         full = Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
         patch.setattr("ptq4vm.pipeline.recipes.export.export_for_matting", full)
@@ -144,10 +148,11 @@ def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, ca
 
     assert command("quantize --output run --export true") == 0
     assert result.models["W8A8"].is_file()
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.export.export_for_matting", None)
-    before = contents(result.folder)
+    before, exported = contents(result.folder), result.models["W8A8"].stat().st_mtime_ns
     assert command("quantize --output run --export true") == 0
     assert contents(result.folder) == before
+    assert result.models["W8A8"].stat().st_mtime_ns == exported
+    assert write_times(result.folder / "w8a8" / "biq") == fitted != {}
 
 
 @pytest.mark.parametrize(

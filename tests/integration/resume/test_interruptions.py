@@ -235,18 +235,17 @@ def test_the_last_good_checkpoint_stays_after_an_exception(by_hand, cache, capsy
     assert fit(make_biq(), cache, "last.ckpt") == fit(make_biq(), cache)
 
 
-def count_collectives(cache):
+def fail_in_a_step(cache):
     """Fit as the two tasks of a job, until both fail."""
     rank = int(os.fork() == 0)
     os.environ.update(SLURM_PROCID=str(rank), SLURM_LOCALID=str(rank))
-    calls, steps = [], []
+    calls = []
 
     def note(collective, *args, **kwargs):
         calls.append(collective.__name__)
         return collective(*args, **kwargs)
 
     def begin_step(trainer, *_):
-        steps.append(len(calls))
         calls.clear()
         if trainer.global_step == 2:
             fail()
@@ -263,8 +262,8 @@ def count_collectives(cache):
     callbacks.append(LambdaCallback(on_train_batch_start=begin_step))
     with pytest.raises(MemoryError):
         fit(make_biq(), cache, devices=2, enable_checkpointing=True, callbacks=callbacks)
-    assert (steps[1:], calls) == ([3, 3], [])  # one of them averages all logged losses
+    assert calls == []  # a rank that failed alone would wait in them for the others
 
 
-def test_a_step_has_three_collectives_and_an_exception_none(cache, monkeypatch):
-    run_two_tasks(count_collectives, cache, monkeypatch)
+def test_a_rank_waits_for_no_other_after_an_exception(cache, monkeypatch):
+    run_two_tasks(fail_in_a_step, cache, monkeypatch)

@@ -17,6 +17,18 @@ from ptq4vm.utils.processes import _started, this_process
 
 ROOT = Path(__file__).parents[3]
 
+FUNCTIONS = {
+    "quantize": "ptq4vm.cli.commands.quantize.run_quantize",
+    "sensitivity": "ptq4vm.cli.commands.sensitivity.run_sensitivity",
+    "matte": "ptq4vm.cli.commands.matte.run_matte",
+    "export": "ptq4vm.cli.commands.export.run_export",
+    "benchmark": "ptq4vm.cli.commands.export.run_benchmark",
+    "evaluate": "ptq4vm.cli.commands.evaluate.run_evaluate",
+    "runs": "ptq4vm.cli.commands.runs.run_runs",
+    "fit": "ptq4vm.pipeline.lightning_cli.command.run_lightning",
+    "test": "ptq4vm.pipeline.lightning_cli.command.run_lightning",
+}
+"""The work of each command, which the tests replace by one that ends badly."""
 REMEDIES = {
     "ENOENT": "Correct the path",
     "ENOTDIR": "Correct the path",
@@ -44,7 +56,7 @@ def test_the_remedy_is_the_errors_own(name, monkeypatch, capsys):
         number = getattr(errno, name)
         raise OSError(number, os.strerror(number), "/some/[b]place")
 
-    monkeypatch.setattr(cli, "_run", refused)
+    monkeypatch.setattr(FUNCTIONS["runs"], refused)
     assert cli.main(["runs", "x"]) == 2
     message = " ".join(capsys.readouterr().err.split())
     assert "/some/[b]place" in message
@@ -55,8 +67,9 @@ def test_the_remedy_is_the_errors_own(name, monkeypatch, capsys):
 def command(body, *args):
     """Start the command line in a subprocess with a custom command body."""
     code = (
-        f"import sys, ptq4vm.cli as cli\ndef run(args):\n{body}\n"
-        "cli._run = run\nsys.exit(cli.main(sys.argv[1:]))"
+        f"import sys, unittest.mock, ptq4vm.cli as cli\ndef run(args):\n{body}\n"
+        f"unittest.mock.patch({FUNCTIONS[args[0]]!r}, run).start()\n"
+        "sys.exit(cli.main(sys.argv[1:]))"
     )
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -69,7 +82,7 @@ WRITES = """
     import time
     from pathlib import Path
     from ptq4vm.utils.files import atomic_write, locked
-    with locked(Path(args[1]), folder=True), atomic_write(Path(args[1]) / "a.json") as part:
+    with locked(Path(args[0]), folder=True), atomic_write(Path(args[0]) / "a.json") as part:
         part.write_text("half")
         print("ready", flush=True)
         time.sleep(60)
@@ -106,10 +119,10 @@ def test_a_signal_leaves_nothing_behind(tmp_path, number, status, how):
     ],
 )
 def test_only_commands_that_can_go_on_promise_it(name, resumes, advice, monkeypatch, capsys):
-    def interrupted(args):
+    def interrupted(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli, "_run", interrupted)
+    monkeypatch.setattr(FUNCTIONS[name], interrupted)
     before = signal.getsignal(signal.SIGINT)
     assert cli.main([name]) == 130
     message = " ".join(capsys.readouterr().err.split())
@@ -120,13 +133,13 @@ def test_only_commands_that_can_go_on_promise_it(name, resumes, advice, monkeypa
 
 
 def test_lightnings_own_end_of_an_interrupted_fit(monkeypatch):
-    def lightning(args):
+    def lightning(*_):
         try:
             raise KeyboardInterrupt
         except KeyboardInterrupt:
             sys.exit(1)
 
-    monkeypatch.setattr(cli, "_run", lightning)
+    monkeypatch.setattr(FUNCTIONS["fit"], lightning)
     assert cli.main(["fit"]) == 130
 
 
@@ -149,7 +162,7 @@ def test_another_broken_pipe_is_an_error(monkeypatch, capsys):
     def broken(args):
         raise BrokenPipeError(errno.EPIPE, "Broken pipe")
 
-    monkeypatch.setattr(cli, "_run", broken)
+    monkeypatch.setattr(FUNCTIONS["runs"], broken)
     monkeypatch.setattr(cli, "_is_stdout_closed", lambda: False)
     assert cli.main(["runs"]) == 2
     assert "Broken pipe. Fix the problem" in capsys.readouterr().err
@@ -171,7 +184,7 @@ def test_a_lost_rank_is_named(monkeypatch, capsys, ended):
     def loses(args):
         raise RuntimeError(GLOO)
 
-    monkeypatch.setattr(cli, "_run", loses)
+    monkeypatch.setattr(FUNCTIONS["quantize"], loses)
     monkeypatch.setattr(distributed, "_known", [this_process(), ended])
     assert cli.main(["quantize"]) == 2
     message = " ".join(capsys.readouterr().err.split())
@@ -185,7 +198,7 @@ def test_nccls_error_is_printed_if_no_rank_is_lost(monkeypatch, capsys):
     def fails(args):
         raise RuntimeError("NCCL error: can't create shared memory segment /dev/shm/nccl-x")
 
-    monkeypatch.setattr(cli, "_run", fails)
+    monkeypatch.setattr(FUNCTIONS["quantize"], fails)
     monkeypatch.setattr(distributed, "_known", [this_process()])
     monkeypatch.setattr(distributed, "_PATIENCE", 0)
     assert cli.main(["quantize"]) == 2
@@ -215,7 +228,7 @@ def test_one_of_those_left_speaks(monkeypatch, capsys, ended):
 
     machine, _, _ = this_process().split("-")
     parent = f"{machine}-{os.getppid()}-{_started(os.getppid()) or 0}"
-    monkeypatch.setattr(cli, "_run", loses)
+    monkeypatch.setattr(FUNCTIONS["quantize"], loses)
     monkeypatch.setenv("LOCAL_RANK", "1")
     monkeypatch.setattr(distributed, "_known", [parent, this_process(), ended])
     assert cli.main(["quantize"]) == 2
@@ -226,7 +239,7 @@ def test_an_error_of_another_kind_keeps_its_traceback(monkeypatch, ended):
     def wrong(args):
         raise RuntimeError("shapes differ")
 
-    monkeypatch.setattr(cli, "_run", wrong)
+    monkeypatch.setattr(FUNCTIONS["quantize"], wrong)
     monkeypatch.setattr(distributed, "_known", [this_process(), ended])
     with pytest.raises(RuntimeError, match="shapes differ"):
         cli.main(["quantize"])
@@ -255,8 +268,7 @@ def test_a_stop_within_a_finalizer_comes_once_more(number):
 def test_a_stop_after_the_command_ends_the_program_without_a_traceback():
     code = (
         "import sys, time, ptq4vm.cli as cli\n"
-        "cli._run = lambda args: None\n"
-        "sys.argv[1:] = ['runs']\n"
+        "sys.argv[1:] = ['--version']\n"
         "cli.main()\n"
         "print('done', flush=True)\n"
         "time.sleep(20)\n"
@@ -264,6 +276,7 @@ def test_a_stop_after_the_command_ends_the_program_without_a_traceback():
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     process = subprocess.Popen([sys.executable, "-c", code], env=environment, text=True, **pipes)
+    assert process.stdout.readline().startswith("ptq4vm")
     assert process.stdout.readline() == "done\n"
     process.send_signal(signal.SIGINT)
     assert process.communicate(timeout=60)[1] == ""

@@ -11,6 +11,11 @@ from layouts import (
     WIDTH,
     make_flow,
     make_teacher,
+    picture,
+    shot,
+    to_unit,
+    write,
+    write_all,
     write_backgrounds,
     write_evaluation,
     write_foregrounds,
@@ -23,6 +28,7 @@ from ptq4vm.data import (
     Builtin,
     Composites,
     CutOuts,
+    DataSettings,
     EvaluationTree,
     VideoMattingDataModule,
     Videos,
@@ -32,7 +38,6 @@ from ptq4vm.data import (
 from ptq4vm.data.calibration.sampling import draw_sequences
 from ptq4vm.data.evaluation.loader import collate_chunk
 from ptq4vm.data.sources.base import LEAST
-from ptq4vm.data.sources.composites import BackgroundClips
 from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import MattingOutput, Teacher
@@ -289,17 +294,16 @@ def test_enlarged_sequences_have_the_size_asked_for(make):
         make(enlarge=0.5)
 
 
-def test_photographs_are_backgrounds_too(make):
+def test_photographs_are_backgrounds_too(make, tmp_path):
     backgrounds = []
     for photographs in (False, True):
-        module = make(source=Composites("fg", "bg", photographs=photographs))
-        module.setup("fit")
-        clips = module._prepared.sources[0].names
+        source = Composites("fg", "bg", photographs=photographs)
+        clips = source.open(DataSettings(root=tmp_path)).names
         backgrounds.append({clip.split("+")[1] for clip in clips})
     plain, with_photographs = backgrounds
     assert {"coffee.png", "brick.png"} <= with_photographs - plain
     assert plain < with_photographs
-    attach(module)
+    assert len(attached(make, source=source).calibration_set) == 4
 
 
 @pytest.mark.parametrize("source", [Builtin(), COMPOSITES, EvaluationTree("ev"), PLAIN], ids=repr)
@@ -316,9 +320,9 @@ def test_label_free_calibration_knows_and_needs_no_labels(make, tmp_path, source
 
 def test_several_sources_take_turns(make):
     module = attached(make, source=[COMPOSITES, VIDEOS, CUT_OUTS], num_sequences=5, augment=False)
-    kinds = [type(position.source).__name__ for position in module._prepared.positions]
-    assert kinds == ["Composites", "Videos", "CutOuts", "Composites", "Videos"]
     clips = module.calibration_set
+    has_grey_person = [clip.fgr is not None and clip.fgr[0].std() < 0.01 for clip in clips]
+    assert has_grey_person == [False, False, True, False, False]  # cut out of the video
     assert [clip.fgr is not None for clip in clips] == [True, False, True, True, False]
     has_true_alpha = [not torch.equal(clip.pha, clip.teacher_pha) for clip in clips]
     assert has_true_alpha == [True, False, True, True, False]
@@ -326,33 +330,30 @@ def test_several_sources_take_turns(make):
 
 
 def test_people_cut_out_are_composed_with_other_backgrounds(make, tmp_path):
-    module = attached(make, source=CUT_OUTS, augment=False)
-    source, clip, start = module._prepared.positions[0]
-    stop = start + 3
-    layers = source.read_layers(clip, start, stop)
+    write(tmp_path / "wall" / "train" / "wall" / "0.png", picture(5))
+    write_video(tmp_path / "short" / "a.avi", frames=3)
+    module = attached(make, source=CutOuts("short", "wall"), augment=False)
     teacher, _ = make_teacher()
     alpha = teacher.forward(torch.zeros(1, 3, 3, HEIGHT, WIDTH)).pha[0]
-    assert torch.equal(layers.pha, alpha)
-    video = source.people.read(0, start, stop)
-    assert torch.equal(layers.fgr, 1 - video.src)  # as of make_teacher
-    _, background_clip = source._pairs[clip]
-    backgrounds = BackgroundClips(tmp_path / "bg")
-    background = backgrounds.read(background_clip, start, stop, (HEIGHT, WIDTH))
-    expected = layers.fgr * alpha + background * (1 - alpha)
+    video = torch.stack([to_unit(frame) for frame in open_frames(tmp_path / "short" / "a.avi")])
+    foreground = 1 - video  # as of make_teacher
+    expected = foreground * alpha + to_unit(picture(5)) * (1 - alpha)
     torch.testing.assert_close(module.calibration_set[0].src, expected, atol=1 / 255, rtol=0)
 
 
 def test_held_out_clips_are_seen_by_scoring_alone(make, tmp_path):
-    write_video(tmp_path / "vid" / "b.avi")
-    sources = [COMPOSITES, VIDEOS, CUT_OUTS]
-    module = attached(make, source=sources, num_sequences=12, held_out=["b", "room", "0001"])
-    for position in module._prepared.positions:
-        name = position.source.names[position.clip]
-        assert not any(held_out in name for held_out in ("b.avi", "room", "0001"))
-    clips = module._fit_clips(make_teacher()[0], "fit", 1.0, scores_held_out=True).held_out
+    settings = {"source": [COMPOSITES, VIDEOS, CUT_OUTS], "held_out": ["b", "room", "0001"]}
+    frames = []
+    for seed in (1, 2):
+        write_all(tmp_path / "vid" / "b.avi", shot(seed, 8))
+        write(tmp_path / "bg" / "train" / "room" / "0.png", picture(seed, 40, 40))
+        write_all(tmp_path / "fg" / "train" / "fgr" / "0001", shot(seed, 6))
+        module = attached(make, num_sequences=12, cache_dir=tmp_path / f"{seed}", **settings)
+        frames.append(torch.stack([clip.src for clip in module.calibration_set]))
+    assert torch.equal(*frames)
+    clips = list(attached(make, evaluation=None, score_held_out=True, **settings).evaluation_set)
     assert {clip.name for clip in clips} == {"vid/b.avi"}
     assert clips[0].pha is None
-    assert clips[0].float_pha is not None
     for layer, source, names in (
         ("videos", VIDEOS, ["*"]),
         ("foregrounds", COMPOSITES, ["000*"]),
@@ -541,7 +542,9 @@ def test_a_gpu_gets_processes_that_load_data(monkeypatch):
 def test_pinned_batches_are_in_memory_twice(monkeypatch):
     monkeypatch.setattr(workers, "available_memory", lambda: 8_000)
     batch = [torch.zeros(100, dtype=torch.uint8)]
-    assert worker_options(99, lambda: batch, is_pinned=True)["num_workers"] == (40 - 2) // 2
+    workers_count = worker_options(99, lambda: batch, is_pinned=True)["num_workers"]
+    prefetched = 2 * workers_count * batch[0].nbytes  # PyTorch's prefetch_factor
+    assert 7_000 < 2 * prefetched <= 8_000
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+import tiny
 import yaml
 
 from ptq4vm import cli
@@ -82,10 +83,11 @@ def test_the_short_form_of_config_becomes_the_long_one():
     assert " ".join(normalize_words("fit", words.split())) == expected
 
 
-def test_an_option_of_fit_wins_over_a_configuration_behind_it(capsys):
+def test_an_option_of_fit_wins_over_a_configuration_behind_it(capsys, tmp_path):
     path = Path(__file__).parents[3] / "lightning_configs/fit/qdrop_w4a4.yaml"
+    network = ["--model.network=tiny", f"--model.weights={tiny.save_weights(tmp_path / 'a.pth')}"]
     with pytest.raises(SystemExit):
-        cli.main(["fit", "--data.seq_length=9", "-c", str(path), "--print_config"])
+        cli.main(["fit", "--data.seq_length=9", "-c", str(path), *network, "--print_config"])
     data = yaml.safe_load(capsys.readouterr().out)["data"]
     assert (data["seq_length"], data["num_sequences"]) == (9, 96)
 
