@@ -261,6 +261,7 @@ _SERVE = """\
 import json, signal, sys
 signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent closes the pipe
 sys.path[:] = json.loads(sys.argv[1])
+from ptq4vm.deploy.benchmark import serve
 serve(int(sys.argv[2]), json.loads(sys.argv[3]))
 """
 _PATIENCE = 10
