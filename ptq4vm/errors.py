@@ -1,6 +1,7 @@
 """Exceptions for errors that users can correct, and helpers for their messages."""
 
 import errno
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -50,7 +51,14 @@ def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """
     before, now = flat_settings(before), flat_settings(now)
     changed = sorted(key for key in {*before, *now} if before.get(key) != now.get(key))
-    return "; ".join(f"{key}: {before.get(key)} there, {now.get(key)} now" for key in changed)
+    return "; ".join(_describe_change(key, before.get(key), now.get(key)) for key in changed)
+
+
+def _describe_change(key: str, before: Any, now: Any) -> str:
+    has_hashes = re.search(r"(?<![\w-])(?=\d*[a-f])[0-9a-f]{12,}\b", f"{before} {now}")
+    if has_hashes:
+        return f"{key}: other content"
+    return f"{key}: {before} there, {now} now"
 
 
 def flat_settings(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

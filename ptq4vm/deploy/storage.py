@@ -35,7 +35,7 @@ def describe_storage(exported: ExportedNetwork) -> str:
         widths = sorted({bits[data_type] for data_type in stored & bits.keys()}) or [32]
     storage = (
         f"weights stored at {' and '.join(map(str, widths))} bits; {exported.runtime} executes "
-        f"{counts['int8']} of {sum(counts.values())} layers as int8, the others in float32"
+        f"{counts['int8']} of {sum(counts.values())} layers as int8, counted in its optimized graph"
     )
     if target.saturates and IntegerFaults(exported.path.read_bytes()).saturating_weights():
         storage += (

@@ -65,6 +65,12 @@ def open_model(
         return model.model
     if isinstance(model, str | Path):
         path = Path(model)
+        if path.suffix == ".xml":
+            raise ModelError(
+                f"{path} is for programs such as FFmpeg, and keeps its states to itself. Name the "
+                "fit's folder, or a file that was exported without --stateful.",
+                path,
+            )
         if _is_exported_onnx(path) or is_exported(path):
             if precision == "float16":
                 raise ModelError(

@@ -310,9 +310,16 @@ def _scene_starts(text: str) -> list[str] | None:
     starts = []
     for row in rows:
         if any(row) and column < len(row):
-            # Spreadsheets may write whole numbers with a point, too.
-            starts.append(re.sub(r"\.0+$", "", row[column].strip()))
+            starts.append(_whole_number(row[column].strip()))
     return starts
+
+
+def _whole_number(cell: str) -> str:
+    """Return a frame number as a spreadsheet may write it, such as 48.0, without the decimals."""
+    # Three digits after a point or a comma may be decimals, or thousands.
+    if match := re.fullmatch(r"([0-9]+)(?:[.,]00?)?", cell):
+        return match[1]
+    raise ValueError(f"the start frame {cell[:40]!r} needs digits only, without a separator")
 
 
 def _parse(entry: Any) -> int | Fraction | None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import av
 import pytest
 
-from ptq4vm.errors import ModelError, OutputError, PTQ4VMError, SourceError, reason
+from ptq4vm.errors import ModelError, OutputError, PTQ4VMError, SourceError, differences, reason
 
 
 @pytest.mark.parametrize("kind", [SourceError, OutputError, ModelError])
@@ -32,6 +32,12 @@ def test_errors_come_back_whole_from_another_process():
     copy = pickle.loads(pickle.dumps(error))
     assert type(copy) is ModelError
     assert (str(copy), copy.path, copy.details) == (str(error), error.path, error.details)
+
+
+def test_changed_settings_show_their_values_but_no_hashes():
+    before = {"clips": ["3f9a0c1b7d2e4a55", "b4c1"], "seed": 123456789012345}
+    now = {"clips": ["9e0d1c2b3a4f5e6d", "b4c1"], "seed": 1}
+    assert differences(before, now) == "clips: other content; seed: 123456789012345 there, 1 now"
 
 
 def test_reasons_have_no_number_and_no_path():

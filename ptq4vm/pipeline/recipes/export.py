@@ -35,6 +35,7 @@ from ptq4vm.pipeline.report.row_files import timing_of
 from ptq4vm.settings.export import ANY_SIZE_TARGETS, TargetName, require_target
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import digest_file
+from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
 
 _FLOAT = "w32a32"
@@ -86,6 +87,7 @@ class _File:
 
     def write(self, model: MattingModel, folder: Path) -> Path:
         path, checkpoint = folder / self.name, folder / FINAL_CHECKPOINT
+        require_replaceable([path], is_unchanged_export)  # export's own advice is --overwrite
         if self.size is None:
             source = digest_file(checkpoint) if checkpoint.is_file() else ""
             return export_for_matting(model, path, self.target, source).path

@@ -16,7 +16,7 @@ from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.devices import find_gpu_problem
 from ptq4vm.phases.recording.results import read_speeds, write_speeds
 from ptq4vm.utils.files import read_json
-from ptq4vm.utils.overwrite import is_recorded, recorded_write
+from ptq4vm.utils.overwrite import is_recorded, recorded_write, require_replaceable
 
 _HD = (720, 1280)
 _ROUNDS = 10
@@ -51,6 +51,7 @@ def add_speeds(path: Path, speeds: Sequence[Speed], size: tuple[int, int]) -> No
     meta = {"size": f"{size[0]}x{size[1]}", "rounds": _ROUNDS}
     earlier = read_speeds(path) if is_recorded(path) and read_json(path)["meta"] == meta else []
     names = {speed.model for speed in speeds}
+    require_replaceable([path])
     with recorded_write(path) as part:
         write_speeds(part, [*(x for x in earlier if x.model not in names), *speeds], meta)
 

@@ -40,7 +40,7 @@ from ptq4vm.pipeline.report.summary import rank_clips
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import FrameModel, MattingClip
-from ptq4vm.utils.overwrite import check_output, require_not_inputs
+from ptq4vm.utils.overwrite import check_output, require_not_inputs, require_replaceable
 from ptq4vm.utils.progress import WorkBar
 from ptq4vm.video.listing import media_files
 
@@ -122,7 +122,7 @@ def write_report(
     """
     clips = clips or play_clips(data, run, teacher, networks)
     inside = analyze_layers(networks, teacher, clips)
-    check_output(run.folder / REPORT, is_ours=_is_report)
+    require_replaceable([run.folder / REPORT], _is_report)
     write_page(run, clips, inside, run.folder / REPORT)
 
 
@@ -186,8 +186,7 @@ def analyze_layers(
         layer_reports[bits] = LayerReport(
             describe_layers(network, *size),
             learned_blocks(network),
-            qconfig.placement,
-            qconfig.ignored_modules,
+            [name for name, _ in network.named_modules() if name in qconfig.ignored_modules],
             _find_runtimes(network),
             signals,
         )

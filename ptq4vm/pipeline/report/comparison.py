@@ -28,7 +28,7 @@ from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.pipeline.report.run_index import find_fits
 from ptq4vm.pipeline.report.study import change_tables, means_table, print_tables
-from ptq4vm.pipeline.report.tables import STYLE, table_cells
+from ptq4vm.pipeline.report.tables import LEGEND, STYLE, table_cells
 from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
 from ptq4vm.utils.terminal import NOTHING, format_number, plain_console
 
@@ -175,6 +175,7 @@ def _print_side_by_side(runs: Sequence[RunFolder], console: Console) -> None:
             for line, times in zip(body, ratios, strict=True):
                 line.insert(3, format_number(times))
     _print_across("Results", headings, body, console)
+    console.print(LEGEND)
     differing, settings = _compare_settings(runs)
     if differing:
         cells = [

@@ -32,7 +32,7 @@ from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.row_files import read_losses, read_timings, row_files, values_by_frame
 from ptq4vm.pipeline.report.study import study_tables
 from ptq4vm.pipeline.report.summary import next_command, summarise_run, table_rows
-from ptq4vm.pipeline.report.tables import speed_cells, table_cells
+from ptq4vm.pipeline.report.tables import LEGEND, speed_cells, table_cells
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import CAMERA_NOISE
 from ptq4vm.utils.files import atomic_write
@@ -77,7 +77,6 @@ class LayerReport(NamedTuple):
     layers: Sequence[Layer]
     blocks: Sequence[str]
     """Names of the blocks of block reconstruction."""
-    placement: str
     ignored_modules: Sequence[str]
     runtimes: Mapping[str, str | None]
     """By runtime name, why it doesn't execute the network as integers; None if it does."""
@@ -136,6 +135,7 @@ def write_page(
         noise_details={bits: _compare_with_noise(run, row) for bits, row in run.final.items()},
         study=study_tables(run),
         headings=headings,
+        legend=LEGEND,
         body=body,
         bold=[index for index, row in enumerate(run.rows) if row in bold_rows],
         timings=timings,

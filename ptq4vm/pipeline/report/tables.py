@@ -24,6 +24,10 @@ HEADINGS = {
     "dtssd": "dtSSD ×10²",
 }
 """Column headings by metric. Other metrics use their name."""
+LEGEND = (
+    "Placement is where activations are quantized (deploy: at the layers' inputs), or a file's "
+    "runtime. Eff. GFLOPs are the operations of a frame, weighted by their bits."
+)
 _NAMES = 3
 """Number of leading columns that hold names rather than numbers."""
 _WITH_RATIO = ("mad", "dtssd")
@@ -59,6 +63,7 @@ def render_table(
         second_headings = headings[:2] + headings[count:]
         second_body = [row[:2] + row[count:] for row in body]
         render_cells((second_headings, second_body), console, names=2)
+    console.print(LEGEND, highlight=False, markup=False)
     sentence = beside_noise(rows, noise)
     if sentence:
         console.print(sentence, highlight=False, markup=False)

@@ -102,8 +102,9 @@ def make_sensitivity(path: Path) -> None:
         from ptq4vm.graph import load_model
         from ptq4vm.phases import make_teacher
     else:
-        from ptq4vm.calibration import make_teacher
         from ptq4vm.calibration.sensitivity import measure_sensitivity
+
+        from ptq4vm.calibration import make_teacher
         from ptq4vm.flow import create_flow
         from ptq4vm.graph import load_model
     network, data = load_model("float.pth", "stored"), make_data()

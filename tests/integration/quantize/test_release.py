@@ -185,3 +185,15 @@ def test_impossible_releases_are_refused_before_the_fit(command, capsys, options
     assert command(f"{RELEASE} {options}") == 2
     assert cause in " ".join(capsys.readouterr().err.split())
     assert not Path("run").exists()
+
+
+@pytest.mark.parametrize("name", ["w8a8/model.onnx", "report.html"])
+@pytest.mark.usefixtures("_no_speed")
+def test_a_file_of_the_user_in_a_run_stays_with_advice_that_works(command, capsys, name):
+    assert command("quantize --data clips --output run --export false") == 0
+    Path("run", name).write_text("mine")
+    assert command(RELEASE) == 2
+    said = " ".join(capsys.readouterr().err.split())
+    assert "Move or remove it" in said
+    assert "--overwrite" not in said
+    assert Path("run", name).read_text() == "mine"

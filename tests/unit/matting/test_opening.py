@@ -11,7 +11,7 @@ import torch
 from networks import Enlarged, PerFrame, calibrated, export_every_size
 from safetensors.torch import save_file
 
-from ptq4vm.deploy import as_network, backends, export_onnx
+from ptq4vm.deploy import ExportOptions, as_network, backends, export, export_onnx
 from ptq4vm.deploy.onnx import any_size
 from ptq4vm.deploy.parity import ParityError
 from ptq4vm.errors import ModelError, PTQ4VMError
@@ -211,3 +211,9 @@ def test_float16_is_for_float_networks_in_pytorch(network):
     network.qconfig = QConfig()
     with pytest.raises(PTQ4VMError, match="float16"):
         open_model(network, precision="float16")
+
+
+def test_a_stateful_export_is_refused_as_what_it_is(network, tmp_path):
+    export(network, *SIZE, tmp_path / "matte.xml", ExportOptions(stateful=True))
+    with pytest.raises(ModelError, match="without --stateful"):
+        open_model(tmp_path / "matte.xml")

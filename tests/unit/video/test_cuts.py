@@ -137,6 +137,13 @@ def test_cuts_are_read_however_they_are_saved(tmp_path, content):
     assert [n for n in range(24) if cuts(n, Fraction(n, 25))] == [12, 20]
 
 
+@pytest.mark.parametrize("frame", ["1.201", "2.000", "1,201"])
+def test_a_start_frame_with_a_separator_is_no_time(tmp_path, frame):
+    (tmp_path / "cuts.csv").write_text(f"Scene Number;Start Frame\n1;1\n2;{frame}\n")
+    with pytest.raises(PTQ4VMError, match=f"start frame '{frame}'"):
+        CutList.read(tmp_path / "cuts.csv")
+
+
 def test_whole_numbers_with_a_point_are_times_and_told(tmp_path):
     (tmp_path / "cuts.txt").write_text("1.0\n2.0\n")
     with pytest.warns(UserWarning, match=r"1\.0 in .*cuts\.txt .* time"):
@@ -146,7 +153,7 @@ def test_whole_numbers_with_a_point_are_times_and_told(tmp_path):
 
 def test_a_scene_without_a_frame_is_named(tmp_path):
     (tmp_path / "scenes.csv").write_text(HEAD + "1,1,0,0,12,0,0\n2,soon\n")
-    with pytest.raises(PTQ4VMError, match=r"got 'soon' as number 2"):
+    with pytest.raises(PTQ4VMError, match="start frame 'soon'"):
         CutList.read(tmp_path / "scenes.csv")
 
 

@@ -118,5 +118,5 @@ def make_inside(bits=("W8A8", "W4A8")):
     ]
     signals = {"encoder.first": Signal(40.0, 30.0), "decoder.last": Signal(20.0, -3.0)}
     runtimes = {"OpenVINO": None, "TensorRT": "not as it is: an affine grid."}
-    inside = LayerReport(layers, ["encoder", "decoder"], "deploy", ["refiner"], runtimes, signals)
+    inside = LayerReport(layers, ["encoder", "decoder"], ["refiner"], runtimes, signals)
     return dict.fromkeys(bits, inside)
