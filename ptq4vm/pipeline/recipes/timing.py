@@ -47,13 +47,16 @@ def time_files(paths: Sequence[Path], size: tuple[int, int], progress: Progress)
 
 
 def add_speeds(path: Path, speeds: Sequence[Speed], size: tuple[int, int]) -> None:
-    """Write speeds, after the earlier ones of other files at this size."""
+    """Add speeds to the earlier ones at this size. A file that is timed again keeps its place."""
     meta = {"size": f"{size[0]}x{size[1]}", "rounds": _ROUNDS}
     earlier = read_speeds(path) if is_recorded(path) and read_json(path)["meta"] == meta else []
     names = {speed.model for speed in speeds}
+    merged = [speed for speed in earlier if speed.model not in names] + [*speeds]
+    order = [speed.model for speed in (*earlier, *speeds)]  # tables compare with the first
+    merged.sort(key=lambda speed: order.index(speed.model))
     require_replaceable([path])
     with recorded_write(path) as part:
-        write_speeds(part, [*(x for x in earlier if x.model not in names), *speeds], meta)
+        write_speeds(part, merged, meta)
 
 
 def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[Speed]:
