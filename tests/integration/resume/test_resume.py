@@ -260,5 +260,5 @@ def test_global_calibration_resumes_only_with_the_same_start(fit, learned, tmp_p
     assert resumed == expected
 
     shutil.copy(tmp_path / "other" / "out.safetensors", start)
-    with pytest.raises(PTQ4VMError, match=r"start: \w+ there, \w+ now"):
+    with pytest.raises(PTQ4VMError, match="start: other content"):
         fit(GACModule, tmp_path / "third", {"checkpoint": start}, **settings)
