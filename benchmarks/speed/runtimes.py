@@ -7,16 +7,13 @@ file, with our float export, and with that export through the runtime's own quan
 defaults. All run on one thread, on the held-out clips that are at least as large as the frames.
 
 It needs the extras `peers`, `litert` and `executorch`, and `pip install ai-edge-quantizer`. With
---runtimes, or for another network than RVM, the table is only printed.
+--runtimes, or for another network than RVM, the table is only printed. In OpenVINO,
+ONEDNN_MAX_CPU_ISA=AVX2 with OV_CPU_MAX_ISA=AVX2 imitates a CPU without VNNI.
 """
 
-import os
 from argparse import Namespace
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 import torch
 
@@ -41,12 +38,10 @@ SIZES: dict[TargetName, Size] = {
     "executorch": (288, 512),
 }
 """Frame size by runtime, unless the network has a size of its own."""
-AVX2 = "openvino_avx2"
-RUNTIMES = ["openvino", AVX2, "onnxruntime", "litert", "executorch"]
+RUNTIMES = list(SIZES)
 HEADINGS = ["runtime", "model", "ms", "times as fast", "difference", "worst clip"]
 FLOAT = "our float export"
 _RVM = "rvm_mobilenetv3"
-_AVX2_ALONE = {"ONEDNN_MAX_CPU_ISA": "AVX2", "OV_CPU_MAX_ISA": "AVX2"}
 
 
 def main() -> None:
@@ -58,15 +53,7 @@ def main() -> None:
     parser.add_argument("--runtimes", nargs="+", choices=RUNTIMES, default=RUNTIMES)
     parser.add_argument("--frames", type=int, default=12, help="frames of each held-out clip")
     args = parser.parse_args()
-    rows = []
-    for runtime in args.runtimes:
-        if runtime != AVX2:
-            rows += measure(runtime, TARGETS[runtime].title, args)
-            continue
-        # OpenVINO reads these variables once in a process.
-        pool = ProcessPoolExecutor(1, get_context("spawn"))
-        with patch.dict(os.environ, _AVX2_ALONE), pool:
-            rows += pool.submit(measure, "openvino", "OpenVINO, AVX2 alone", args).result()
+    rows = [row for runtime in args.runtimes for row in measure(runtime, args)]
     table = markdown(HEADINGS, rows, names=2)
     if args.network == _RVM and args.runtimes == RUNTIMES:
         publish("runtimes.md", {"runtimes": table})
@@ -74,7 +61,7 @@ def main() -> None:
         print_table(table)
 
 
-def measure(target: TargetName, title: str, args: Namespace) -> list[list[str]]:
+def measure(target: TargetName, args: Namespace) -> list[list[str]]:
     """Return the rows of a runtime. Speeds are relative to its first row."""
     torch.set_num_threads(1)
     network = float_network(open_network(args.network))
@@ -86,11 +73,12 @@ def measure(target: TargetName, title: str, args: Namespace) -> list[list[str]]:
         functions = open_models(network, quantized, target, size, args.root, Path(folder))
         scores = score(functions, FLOAT, args.root, size, args.frames)
     first = next(iter(scores.values()))
+    title = f"{TARGETS[target].title}, {size[1]}×{size[0]}"
     rows: list[list[str]] = []
     for name, result in scores.items():
         figures = (first.seconds / result.seconds, result.difference, result.worst)
         cells = [f"{1e3 * result.seconds:.0f}", *(f"{figure:.2f}" for figure in figures)]
-        rows.append(["" if rows else f"{title}, {size[1]}×{size[0]}", name, *cells])
+        rows.append(["" if rows else title, name, *cells])
     return rows
 
 
