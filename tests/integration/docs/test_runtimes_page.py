@@ -21,7 +21,7 @@ from ptq4vm.video import open_writer
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "runtimes.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-ANY_SIZE, OPENVINO, ONNX_RUNTIME, EXECUTORCH, AIMET, QONNX = PROGRAMS
+ANY_SIZE, OPENVINO, EXECUTORCH, AIMET, QONNX = PROGRAMS
 TENSORRT = (DOCS / "examples" / "build_tensorrt_engine.py").read_text()
 HEIGHT, WIDTH = 96, 160
 
@@ -72,12 +72,6 @@ def test_a_model_for_one_frame_size(network, clip):
     expected = last_alpha(network, clip)
     # The video is lossy.
     np.testing.assert_allclose(run(OPENVINO)["pha"][0, 0], expected, atol=0.05)
-    opening, feeding, _, running = ONNX_RUNTIME.splitlines()
-    program = re.sub(r"model = .*", opening, OPENVINO)
-    program = re.sub(r"feed = .*", feeding, program)
-    program = re.sub(r" +fgr, pha.*", running, program)
-    program = program.replace("import openvino", "import onnxruntime")
-    np.testing.assert_allclose(run(program)["pha"][0, 0], expected, atol=0.05)
 
 
 @pytest.fixture

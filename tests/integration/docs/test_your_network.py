@@ -12,10 +12,12 @@ import remembering
 import torch
 from jobs import ROWS, make_data
 from jobs import quantize as run_job
+from lightning.pytorch import Trainer
 from torch import nn
 from torchvision.models import mobilenetv3
 from transformer import PatchMatting
 
+from ptq4vm import BlockReconstructionModule, VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, export_onnx, measure_parity
 from ptq4vm.graph import load_model, quantized_layers, read_header
 from ptq4vm.matting import matte_video
@@ -97,14 +99,20 @@ def test_the_page_runs(folder, monkeypatch):
         exec(code, names)
     for example in ("trimap_wrapper.py", "own_class.py"):
         exec((PAGE.parent / "examples" / example).read_text(), names)
-    assert names["phase"].settings.solves
     result = run_job(make_data(None, **SIZES), folder / "run", names["float_network"], rows=ROWS)
     assert [row.name for row in result.run.rows] == ["float", "biq", "gac"]
     assert "net.backbone.4.block.2.fc1" in (folder / "run" / "report.html").read_text()
     _, problem = report_run(folder / "run", folder / "again.html")
     assert "in memory" in problem
-    layers = quantized_layers(names["network"])
-    assert f"executes {len(layers)} of {len(layers)} layers as int8" in names["exported"].storage
+
+    data = VideoMattingDataModule(num_sequences=2, eval_frames=2, **SIZES)
+    phase = BlockReconstructionModule(names["float_network"], qconfig="W8A8")
+    Trainer(devices=1).fit(phase, datamodule=data)
+    network = load_model(phase.output)
+    count = len(quantized_layers(network))
+    exported = export(network, 64, 96, Path("people.onnx"))
+    assert f"executes {count} of {count} layers as int8" in exported.storage
+    matte_video(phase.output, Path("clip.mp4"), alpha=Path("alpha.mp4"))
     assert len(list(open_frames(Path("alpha.mp4")))) == 3
 
     (folder / "own").mkdir()
