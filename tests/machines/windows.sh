@@ -71,6 +71,9 @@ install_python() {
   MAMBA_ROOT_PREFIX=$home/mamba micromamba create --yes --quiet --platform win-64 \
     --prefix "$drive/Python" --override-channels --channel conda-forge "python=$version"
   rm -rf "$home/mamba" "$drive/Python/lib"  # Linux's layout, which collides with Lib
+  # Wine 8 lacks what CopyFile2 and WMI need. Without them, shutil and platform take other ways.
+  echo 'import sys, _winapi; del _winapi.CopyFile2; sys.modules["_wmi"] = None' \
+    >"$drive/Python/Lib/sitecustomize.py"
   windows 'C:\Python\python.exe' -m venv 'C:\ptq4vm\.venv'
   "$bin/python" -m pip install --quiet --target "$home/tools" uv
   touch "$home/installed"
