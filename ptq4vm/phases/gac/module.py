@@ -343,6 +343,7 @@ class GACModule(PTQPhase):
         """Fold γ and β into the layers and write the quantized checkpoint."""
         if not self._trains:
             # The fit resumed after its last step, so Lightning skipped training and on_train_end.
+            self._measure_outputs()  # a checkpoint of that step may precede the measurement
             for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
                 if isinstance(callback, WeightAveraging):
                     callback.on_train_end(self.trainer, self)

@@ -198,6 +198,7 @@ def test_both_phases_resume_from_any_step(workers, every, fit, learned, tmp_path
         (BlockReconstructionModule, BIQ, "biq", 2, 3),
         (BlockReconstructionModule, BIQ | {"granularity": "layer"}, "layer", 2, 4),
         (GACModule, gac, "gac", None, 3),
+        (GACModule, gac, "last_step", 2, 4),
         (GACModule, gac | {"window": 2, "coherence_weight": 1.0, "vary": 0.5}, "steps", 2, 3),
     ):
         length = {"steps": steps, "max_epochs": 2}
