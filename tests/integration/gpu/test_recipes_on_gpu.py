@@ -47,7 +47,8 @@ def test_the_rows_of_a_recipe_run_through(name, folder, tmp_path):
     with pretend_gpus():
         assert execute(line, *data(folder, settle=2, steps_per_epoch=1)) == 0
     fits = read_finished_run(tmp_path / "run").fits
-    assert [row for _, row in fits] == [*read_recipe(find_recipe(name)).rows]
+    recipe = read_recipe(find_recipe(name))
+    assert [row for _, row in fits] == [*recipe.rows] * (len(recipe.bits) or 1)
 
 
 @pytest.mark.parametrize("names", [["qdrop_w4a4", GAC], stress([*FITS, GAC])], ids="-".join)

@@ -59,7 +59,7 @@ def test_a_mask_from_calibration_to_the_mattes(tmp_path, cache, monkeypatch, cap
 
     (tmp_path / "tree" / "set" / "squares").mkdir(parents=True)
     (tmp_path / "red").rename("tree/set/squares/pha")
-    assert "has no true alpha" in refused(capsys, "evaluate run --data clip")
+    assert "--weights" in refused(capsys, "evaluate run --data clip")
     (tmp_path / "clip").rename("tree/set/squares/com")
     assert execute("evaluate run --data tree --json scores.json") == 0
     scores = json.loads(Path("scores.json").read_text())
