@@ -1,18 +1,15 @@
 from .base import PTQPhase
-from .biq.module import BlockReconstructionModule, BlockReconstructionSettings
-from .gac.module import GACModule, GACSettings
+from .biq.module import BlockReconstructionModule
+from .gac.module import GACModule
 from .matting_module import MattingModule
-from .slim.module import SlimModule, SlimSettings
+from .slim.module import SlimModule
 from .solver.custom import Solver
 
 __all__ = [
     "BlockReconstructionModule",
-    "BlockReconstructionSettings",
     "GACModule",
-    "GACSettings",
     "MattingModule",
     "PTQPhase",
     "SlimModule",
-    "SlimSettings",
     "Solver",
 ]

@@ -20,7 +20,7 @@ class FlowKeywords(TypedDict, total=False):
 
 
 class BlockReconstructionKeywords(FlowKeywords, total=False):
-    """Fields of :class:`~ptq4vm.phases.BlockReconstructionSettings`."""
+    """Fields of :class:`~ptq4vm.settings.phases.BlockReconstructionSettings`."""
 
     scale_inputs: AutoBool
     learn_rounding: bool
@@ -42,7 +42,7 @@ class BlockReconstructionKeywords(FlowKeywords, total=False):
 
 
 class GACKeywords(FlowKeywords, total=False):
-    """Fields of :class:`~ptq4vm.phases.GACSettings`."""
+    """Fields of :class:`~ptq4vm.settings.phases.GACSettings`."""
 
     truth_weight: float
     teacher_weight: float
@@ -71,7 +71,7 @@ class GACKeywords(FlowKeywords, total=False):
 
 
 class SlimKeywords(FlowKeywords, total=False):
-    """Fields of :class:`~ptq4vm.phases.SlimSettings`."""
+    """Fields of :class:`~ptq4vm.settings.slim.SlimSettings`."""
 
     widths: Widths | None
     crop: int

@@ -20,8 +20,10 @@ import tiny
 import yaml
 from jobs import NEAREST, SMALL, execute, flags, stress
 
-from ptq4vm.phases import BlockReconstructionSettings, GACSettings, PTQPhase, SlimSettings
+from ptq4vm.phases import PTQPhase
 from ptq4vm.recipes import recipes_folder
+from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings
+from ptq4vm.settings.slim import SlimSettings
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -11,9 +11,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import warp
 from ptq4vm.graph import run_blocks
 from ptq4vm.models.base import Block
-from ptq4vm.phases import GACSettings
 from ptq4vm.phases.augmentation import augment_clips, with_teacher_outputs
 from ptq4vm.phases.gac.method import loss_terms
+from ptq4vm.settings.phases import GACSettings
 
 SPLIT = Block("split", ("src",), ("fgr", "pha"), lambda src: (src[:, :3], src[:, 3:]))
 MASK_AS_ALPHA = SimpleNamespace(mask=None, blocks=lambda: [SPLIT])

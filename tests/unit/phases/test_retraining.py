@@ -12,7 +12,6 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_
 from ptq4vm.models import create_model
 from ptq4vm.models.dead_channels import active_channels, fill_dead_channels_
-from ptq4vm.phases import BlockReconstructionSettings
 from ptq4vm.phases.biq.plan import plan_stages
 from ptq4vm.phases.optimizers import Muon, MuonAdam
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
@@ -20,7 +19,7 @@ from ptq4vm.phases.retraining.rvm import PARTS, CropSampler
 from ptq4vm.phases.solver.gptq import search_scales
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec, temporary_rounding
 from ptq4vm.quantizers.weights import NoRounding, WeightGrid
-from ptq4vm.settings.phases import RETRAINING_RATES
+from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
 
 LAYERS = pytest.mark.parametrize(
     ("kernel", "groups", "granularity"),

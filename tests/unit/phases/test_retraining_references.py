@@ -7,11 +7,11 @@ import pytest
 import torch
 from torch import nn
 
-from ptq4vm.phases import BlockReconstructionSettings
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
 from ptq4vm.phases.retraining.part import FeatureDistance, Rates, record_inputs
 from ptq4vm.phases.retraining.stage import Retraining
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec
+from ptq4vm.settings.phases import BlockReconstructionSettings
 
 
 @pytest.fixture(autouse=True)

@@ -17,9 +17,10 @@ from torch import nn
 from torch.nn import functional as F
 
 from ptq4vm.graph import fold_batch_norm_, quantized_layers, run_blocks, save_quantized
-from ptq4vm.phases import GACModule, GACSettings, SlimModule
+from ptq4vm.phases import GACModule, SlimModule
 from ptq4vm.phases.slim import slimming
 from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.phases import GACSettings
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 STEPS = 6

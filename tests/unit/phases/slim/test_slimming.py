@@ -14,11 +14,12 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model
 from ptq4vm.graph.slim_checkpoint import SLIM_HEADER, describe_slim, save_slim
 from ptq4vm.models import create_model
-from ptq4vm.phases import SlimModule, SlimSettings
+from ptq4vm.phases import SlimModule
 from ptq4vm.phases.edge_crops import draw_crop
 from ptq4vm.phases.optimizers import Muon
 from ptq4vm.phases.slim import slimming
 from ptq4vm.phases.slim.channels import choose_channels, input_moments
+from ptq4vm.settings.slim import SlimSettings
 
 
 @pytest.fixture(scope="module")

@@ -9,9 +9,10 @@ import torch
 from cells import run_cell
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases import BlockReconstructionSettings, Solver
+from ptq4vm.phases import Solver
 from ptq4vm.phases.solver.custom import find_solver
 from ptq4vm.quantizers import WeightGrid
+from ptq4vm.settings.phases import BlockReconstructionSettings
 
 PAGE = Path(__file__).parents[4] / "docs" / "hooks.md"
 GRID = WeightGrid(torch.full((40, 1, 1, 1), 0.3), torch.full((40, 1, 1, 1), 8.0), 0, 15)
