@@ -13,15 +13,21 @@ from jsonargparse import ArgumentParser
 import ptq4vm
 from ptq4vm import phases
 from ptq4vm.settings import keywords
+from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings
+from ptq4vm.settings.slim import SlimSettings
 
-PHASES = ("BlockReconstruction", "GAC", "Slim")
+PHASES = {
+    "BlockReconstruction": BlockReconstructionSettings,
+    "GAC": GACSettings,
+    "Slim": SlimSettings,
+}
 TAKE_CLASSES = ("rounding", "solver")
 
 
 @pytest.mark.parametrize("phase", PHASES)
 def test_the_keywords_are_the_fields_of_the_settings(phase):
     """If this fails, repeat the dataclass's change in ptq4vm/settings/keywords.py."""
-    expected = get_type_hints(getattr(phases, f"{phase}Settings"))
+    expected = get_type_hints(PHASES[phase])
     for name in expected.keys() & TAKE_CLASSES:
         expected[name] |= type
     assert get_type_hints(getattr(keywords, f"{phase}Keywords")) == expected
@@ -31,7 +37,7 @@ def test_the_keywords_are_the_fields_of_the_settings(phase):
 def test_the_options_have_the_defaults_of_the_settings(phase):
     parser = ArgumentParser()
     parser.add_class_arguments(getattr(phases, f"{phase}Module"))
-    expected = {field.name: field.default for field in fields(getattr(phases, f"{phase}Settings"))}
+    expected = {field.name: field.default for field in fields(PHASES[phase])}
     defaults = parser.get_defaults()
     assert {name: defaults[name] for name in expected} == expected
 
