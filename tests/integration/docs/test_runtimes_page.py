@@ -72,6 +72,12 @@ def test_a_model_for_one_frame_size(network, clip):
     expected = last_alpha(network, clip)
     # The video is lossy.
     np.testing.assert_allclose(run(OPENVINO)["pha"][0, 0], expected, atol=0.05)
+    # The page's sentence on ONNX Runtime, as changes to that program.
+    program = OPENVINO.replace("import openvino", "import onnxruntime")
+    program = re.sub(r"model = .*", 'model = onnxruntime.InferenceSession("w8a8.onnx")', program)
+    program = program.replace("any_name", "name").replace("model.inputs", "model.get_inputs()")
+    program = program.replace("model(feed).values()", "model.run(None, feed)")
+    np.testing.assert_allclose(run(program)["pha"][0, 0], expected, atol=0.05)
 
 
 @pytest.fixture

@@ -108,6 +108,7 @@ def test_the_page_runs(folder, monkeypatch):
     data = VideoMattingDataModule(num_sequences=2, eval_frames=2, **SIZES)
     phase = BlockReconstructionModule(names["float_network"], qconfig="W8A8")
     Trainer(devices=1).fit(phase, datamodule=data)
+    assert phase.settings.solves
     network = load_model(phase.output)
     count = len(quantized_layers(network))
     exported = export(network, 64, 96, Path("people.onnx"))
