@@ -53,7 +53,9 @@ def main() -> None:
     parser.add_argument("--runtimes", nargs="+", choices=RUNTIMES, default=RUNTIMES)
     parser.add_argument("--frames", type=int, default=12, help="frames of each held-out clip")
     args = parser.parse_args()
-    rows = [row for runtime in args.runtimes for row in measure(runtime, args)]
+    rows = []
+    for runtime in args.runtimes:
+        rows += measure(runtime, args)
     table = markdown(HEADINGS, rows, names=2)
     if args.network == _RVM and args.runtimes == RUNTIMES:
         publish("runtimes.md", {"runtimes": table})
