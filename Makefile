@@ -6,7 +6,7 @@
 # `make test-install` runs short fits from a wheel, and from git with pre-releases of dependencies, before a release.
 # `make bench MODEL=folder [DATA=folder]` measures speed and error of a W8A8 model in OpenVINO and ONNX Runtime.
 # `make study [DATA=folder]` tests the paper's claims and scores the full fits. It takes many hours; rerun it to resume.
-# `make gpu [MINUTES=20] [DATA=folder]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
+# `make gpu [MINUTES=20] [DATA=folder] [AGAINST=checkout]` runs and measures what only a GPU can show, then times the full fits on two GPUs.
 # `make paper DATA=folder [SCALE=1/200] [SEEDS="0 1 2"] [EVALUATION=subfolder]` runs the paper's comparison, at a share of the published lengths.
 # `make docs` builds the documentation into site/, and fails on any warning.
 VERSION := $(shell cat .python-version)
@@ -38,7 +38,7 @@ demo: $(VENV)/installed
 	@echo "These fits are too short to judge the method: see \"Does the paper hold?\" in docs/results.md."
 
 test: $(VENV)/installed-test
-	$(PYTEST) -m "not slow and not stress" tests/unit tests/smoke
+	$(PYTEST) -m "not slow and not stress" tests/unit tests/smoke tests/gpu
 
 test-all: test
 	$(PYTEST) -m "slow and not stress"
@@ -79,7 +79,8 @@ bench: $(VENV)/installed-test
 	$(BIN)/python -m benchmarks.speed.runtimes "$(MODEL)" --root "$(or $(DATA),runs/data)" --runtimes openvino onnxruntime
 
 gpu: $(VENV)/installed
-	$(BIN)/python -m benchmarks.gpu $(if $(MINUTES),--minutes $(MINUTES))
+	$(BIN)/python -m benchmarks.gpu $(if $(MINUTES),--minutes $(MINUTES)) --root "$(or $(DATA),builtin)" \
+		$(if $(AGAINST),--against "$(AGAINST)")
 	$(BIN)/python -m benchmarks.speed.scaling --accelerator gpu --root "$(or $(DATA),builtin)"
 
 paper: $(VENV)/installed

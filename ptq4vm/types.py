@@ -18,12 +18,26 @@ CAMERA_NOISE = 2
 In grey levels of 255; less than the noise of a webcam.
 """
 
-IMAGE_FORMAT = torch.channels_last
-"""Memory format of images and kernels, read at each use: the faster one on CPUs.
+CUDA_FORMAT = torch.contiguous_format
+"""Memory format of float32 images on CUDA.
 
-On GPUs, where ``torch.contiguous_format`` may be faster, it isn't measured yet. Set it before a
-network is made.
+For channels-last ones, cuDNN compiles depthwise kernels for each new size, which takes seconds.
 """
+
+
+def image_format(x: Tensor) -> torch.memory_format:
+    """Return the faster memory format for images and kernels of this device and type."""
+    return CUDA_FORMAT if x.is_cuda and x.dtype == torch.float32 else torch.channels_last
+
+
+def in_image_format(x: Tensor) -> Tensor:
+    """Return an image or a kernel, (N, C, h, w), in its :func:`image_format`."""
+    order = image_format(x)
+    if order == torch.channels_last:
+        return x.contiguous(memory_format=order)
+    # `contiguous` would keep the strides of dimensions of size 1, and convolutions read those too.
+    return x.flatten().view(x.shape)
+
 
 RecurrentState = tuple[Tensor, ...]
 """Recurrent state of a network, one (B, C, h, w) tensor each; empty for a per-frame network."""
@@ -132,6 +146,8 @@ class FlowEstimator(NamedTuple):
     The outputs are those of :class:`CalibrationClip`.
     """
     key: str
+    on_cpu: bool = False
+    """True if it computes on the CPU, so that forked workers can run it."""
 
 
 class NetworkFacts(NamedTuple):

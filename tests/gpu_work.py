@@ -4,6 +4,8 @@ from contextlib import contextmanager
 from unittest import mock
 
 import pretend_device
+import torch
+from pretend_graph import WAITS, PretendedGraph
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -11,16 +13,17 @@ FREE = {
     "detach", "empty", "empty_like", "empty_strided", "new_empty", "_unsafe_view", "alias",
 }  # fmt: skip
 """Operations that start no kernel; views don't either."""
-WAITS = {"_local_scalar_dense", "nonzero", "equal"}
-"""Operations whose result is needed on the CPU."""
 
 
 class GPUWork(TorchDispatchMode):
-    """Context that counts the kernels a GPU is given, and how often the CPU waits for it."""
+    """Context that counts what a GPU is given, and how often the CPU waits for it.
+
+    A replayed graph is one launch. A copy to the GPU blocks unless it says otherwise.
+    """
 
     def __init__(self):
         super().__init__()
-        self.launches = self.waits = self.blocking_copies = 0
+        self.launches = self.waits = self.copies = self.blocking_copies = 0
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         if pretend_device._is_composite(func):
@@ -31,35 +34,52 @@ class GPUWork(TorchDispatchMode):
         name = func._schema.name.removeprefix("aten::")
         if on_gpu and not func.is_view and name not in FREE:
             self.launches += 1
-            self.waits += name in WAITS
-            if name in ("copy_", "index"):  # they take a tensor of the CPU too
-                self.blocking_copies += not all(map(pretend_device._gpu_of, tensors))
+            self.waits += func._schema.name in WAITS
+            # These take a tensor of the CPU too.
+            if name in ("copy_", "index") and not all(map(pretend_device._gpu_of, tensors)):
+                self.count_copy(is_blocking=True)
         return func(*args, **(kwargs or {}))
+
+    def count_copy(self, is_blocking):
+        self.copies += 1
+        self.blocking_copies += is_blocking
 
 
 @contextmanager
 def gpu_work():
     """Count inside the context, within :func:`pretend_device.pretend_gpus`."""
-    move = pretend_device._Move.forward
-    work = GPUWork()
+    move, put = pretend_device._Move.forward, pretend_device._Functions.__torch_function__
+    work, replays = GPUWork(), PretendedGraph.replays
 
     def counted(ctx, x, device):
         work.waits += pretend_device._device_of(x).type == "cuda" and device.type == "cpu"
         return move(ctx, x, device)
 
-    def numpy(x, *args, **kwargs):
-        work.waits += pretend_device._device_of(x).type == "cuda"
-        return pretend_device._numpy(x, *args, **kwargs)
+    def read(function):
+        def call(x, *args, **kwargs):
+            work.waits += pretend_device._device_of(x).type == "cuda"
+            return function(x, *args, **kwargs)
+
+        return call
 
     def to(x, *args, **kwargs):
         moved = pretend_device._to(x, *args, **kwargs)
-        is_sent = pretend_device._gpu_of(moved) and not pretend_device._gpu_of(x)
-        work.blocking_copies += bool(is_sent) and not kwargs.get("non_blocking")
+        if pretend_device._gpu_of(moved) and not pretend_device._gpu_of(x):
+            work.count_copy(is_blocking=not kwargs.get("non_blocking"))
         return moved
 
+    def function(self, func, types, args=(), kwargs=None):
+        result = put(self, func, types, args, kwargs)
+        if func in (torch.tensor, Tensor.new_tensor) and pretend_device._gpu_of(result):
+            work.count_copy(is_blocking=True)
+        return result
+
+    reads = {name: read(pretend_device._CALLS[name]) for name in (Tensor.numpy, Tensor.tolist)}
     with (
         mock.patch.object(pretend_device._Move, "forward", staticmethod(counted)),
-        mock.patch.dict(pretend_device._CALLS, {Tensor.numpy: numpy, Tensor.to: to}),
+        mock.patch.object(pretend_device._Functions, "__torch_function__", function),
+        mock.patch.dict(pretend_device._CALLS, {**reads, Tensor.to: to}),
         work,
     ):
         yield work
+    work.launches += PretendedGraph.replays - replays

@@ -3,8 +3,8 @@
 Inside :func:`pretend_gpus`, ``x.to("cuda")`` answers ``cuda:0`` as its device. Mixing devices in
 an operation raises, as do ``.numpy()`` of a GPU's tensor, collective operations on tensors of the
 CPU and, where deterministic algorithms are asked for, operations without one. Convolutions round to
-TF32 unless that is off. All else has the CPU's values, so that whole fits run. What kernels, NCCL,
-memory and speed are like, only a GPU can show.
+TF32 unless that is off. All else has the CPU's values, so that whole fits run. pretend_graph.py
+stands in for CUDA graphs. What kernels, NCCL, memory and speed are like, only a GPU can show.
 
 A tensor's storage knows its device, and views share it. Two modes of torch see every call:
 :class:`_Functions` those of Python, such as ``.device``, ``.to`` and ``device=``; and
@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
 from unittest import mock
 
+import pretend_graph
 import torch
 import torch.nn.functional as F
 from torch import Tensor, distributed
@@ -23,7 +24,9 @@ from torch._decomp.decompositions import _upsample_linear_vec
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
+from ptq4vm import types
 from ptq4vm.data import workers
+from ptq4vm.utils import seeds
 
 _CPU = torch.device("cpu")
 _state = {"gpus": 0, "current": 0}
@@ -56,7 +59,7 @@ def _answers(count, free, old, asked):
         "get_device_name": "Pretended GPU", "get_arch_list": ["sm_90"],
         "is_bf16_supported": True, "memory_stats": {}, "empty_cache": None,
         "get_rng_state_all": [], "set_rng_state_all": None, "manual_seed": None,
-        "manual_seed_all": None, "stream": nullcontext(),
+        "manual_seed_all": None, "stream": nullcontext(), "device": nullcontext(),
     }  # fmt: skip
     of_one_gpu = {
         "mem_get_info": (free, 2**34), "memory_reserved": 0, "memory_allocated": 0,
@@ -86,7 +89,12 @@ def _answers(count, free, old, asked):
         *((torch.cuda, name, lambda *_, a=answer, **__: a) for name, answer in cuda.items()),
         *((torch.cuda, name, answer_of_one_gpu(answer)) for name, answer in of_one_gpu.items()),
         (F, "interpolate", _interpolate),
-        (workers, "_GPU_WORKERS", 0),  # the thread that pins batches has no modes
+        # The thread that pins batches has no modes.
+        (workers, "_GPU_WORKERS", {"loading": 0, "composing": 0}),
+        (types, "CUDA_FORMAT", torch.channels_last),  # so that values have the bits of a CPU's
+        (seeds, "Generator", _Generator),
+        (torch.cuda, "CUDAGraph", pretend_graph.PretendedGraph),
+        (torch.cuda, "graph", pretend_graph.capture),
         (torch.version, "cuda", "13.0" if old else torch.version.cuda),
         (torch.cuda, "get_device_capability", lambda gpu=0: (6, 1) if gpu in old else (9, 0)),
         (torch.cuda, "current_device", lambda: _state["current"]),
@@ -135,9 +143,17 @@ def _parse(device):
     return device
 
 
+class _Generator(torch.Generator):
+    def __new__(cls, device):
+        generator = super().__new__(cls)
+        generator.place = _parse(device)
+        return generator
+
+
 class _Move(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x, device):
+        pretend_graph.refuse_in_capture("a copy between devices")
         ctx.source = _device_of(x)
         return _put(x.clone(), device)
 
@@ -184,6 +200,11 @@ def _numpy(x, *_, force=False, **__):
     return x.numpy(force=force)
 
 
+def _tolist(x):
+    pretend_graph.refuse_in_capture("tolist")
+    return x.tolist()
+
+
 def _pin(x, *_):
     if _device_of(x) != _CPU:
         raise RuntimeError("only dense CPU tensors can be pinned")
@@ -214,12 +235,21 @@ _CALLS = {
     Tensor.cpu: lambda x, **_: _move(x, _CPU),
     Tensor.pin_memory: _pin,
     Tensor.numpy: _numpy,
+    Tensor.tolist: _tolist,
     Tensor.__array__: _numpy,
     Tensor.__deepcopy__: lambda x, memo: _put(x.__deepcopy__(memo), _device_of(x)),
     Tensor.new_tensor: lambda x, *args, **kwargs: _put(
         x.new_tensor(*args, **kwargs), _device_of(x)
     ),
 }
+
+
+def _check_generator(generator, args, device):
+    if device is None:
+        device = _device_of(args[0]) if args and isinstance(args[0], Tensor) else _CPU
+    wanted, found = torch.device(device).type, getattr(generator, "place", _CPU).type
+    if wanted not in (found, "meta"):
+        raise RuntimeError(f"Expected a '{wanted}' device type for generator but found '{found}'")
 
 
 class _Functions(TorchFunctionMode):
@@ -231,13 +261,15 @@ class _Functions(TorchFunctionMode):
                 return torch.autograd.backward(args[0], kwargs.get("gradient"), **options)
         if func in _CALLS:
             return _CALLS[func](*args, **kwargs)
+        if kwargs.get("generator") is not None:
+            _check_generator(kwargs["generator"], args, kwargs.get("device"))
         if kwargs.get("device") is None or torch.device(kwargs["device"]).type == "meta":
             return func(*args, **kwargs)
         device = _parse(kwargs["device"])
         if func in (torch.as_tensor, torch.asarray) and isinstance(args[0], Tensor):
             return _to(args[0], device, kwargs.get("dtype"))
-        if device != _CPU and kwargs.get("generator") is not None:
-            raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+        if device != _CPU and func in (torch.tensor, torch.as_tensor):
+            pretend_graph.refuse_in_capture("a copy of Python's values")
         return _put(func(*args, **{**kwargs, "device": _CPU}), device)
 
 
@@ -269,9 +301,14 @@ class _Operations(TorchDispatchMode):
             gpu = _gpu_of_result(func._schema, tensors, gpus) if any(gpus) else None
             if gpu is not None:
                 _require_deterministic(func._schema.name)
+                has_cpu_index = func._schema.name in _BY_INDEX and None in gpus
+                if func._schema.name in pretend_graph.WAITS or has_cpu_index:
+                    pretend_graph.refuse_in_capture(func._schema.name)
                 if func._schema.name in _CONVOLUTIONS and torch.backends.cudnn.allow_tf32:
                     args = tuple(_in_tf32(x) if isinstance(x, Tensor) else x for x in args)
             result = func(*args, **kwargs)
+            if graph := pretend_graph.capturing.get():
+                graph.record(func, args, kwargs, result)
             if gpu is not None:
                 old_storages = {x.untyped_storage()._cdata for x in tensors}
                 for x in _tensors((result,)):

@@ -1,13 +1,13 @@
 """What only a GPU can show, all at once, as one table.
 
-The least known comes first: speed and memory of matting, calibration on one GPU and on two, every
-recipe shortened, and the minutes that two of them take. A part that fails doesn't stop the others,
-but shows in the exit status. When time is up, the rest is left out, and named.
+First come speed and memory of matting, and the seconds of the shipped fits by part. Then follow two
+processes on one GPU and on two, and every recipe shortened. A part that fails doesn't stop the
+others, but shows in the exit status. When time is up, the rest is left out, and named.
 
 After each part, `gpu.md` and `gpu.json` in the folder of results have all that is known: the table,
 what failed and what was left out. `gpu.md` can be pasted into an issue. Logs lie beside it.
 
-    python -m benchmarks.gpu --minutes 20
+    python -m benchmarks.gpu --minutes 20 --root DATA --against OLD
     python -m benchmarks.gpu --parts fit adapt
 """
 
@@ -17,13 +17,14 @@ import time
 from argparse import ArgumentParser
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import torch
 
 from benchmarks.common import CONSOLE, make_parser, markdown, print_table
 from benchmarks.gpu.parts import ROWS, Part, list_parts, run_process
 from benchmarks.gpu.speed import write_clip
+from ptq4vm.phases.recording import times
 from ptq4vm.utils.files import read_json, write_json
 
 SIZES = ("720x1280", "1080x1920", "2160x3840")
@@ -31,8 +32,9 @@ COLUMNS = {
     "frames a second": ".1f",
     "peak GB": ".2f",
     "alpha's distance": ".3f",
-    "minutes": ".1f",
     "seconds": ".0f",
+    **dict.fromkeys(get_args(times.Part), ".0f"),
+    "ms": ".1f",
     "not integers": ".2%",
     "levels off": ".2f",
 }
@@ -50,7 +52,8 @@ def main() -> int:
     end = time.monotonic() + 60 * args.minutes
     folder = args.output / time.strftime("%Y-%m-%d-%H%M%S")  # a new one, since runs go on in theirs
     write_clip(folder / "clip.mp4", (288, 512), 24)
-    parts = list_parts(folder, args.sizes, args.network, args.weights)
+    of_fits = [f"--root={args.root}", *([f"--against={args.against}"] if args.against else [])]
+    parts = list_parts(folder, args.sizes, args.network, args.weights, of_fits)
     names = args.parts or list(parts)
     if not {*names} <= {*parts}:
         raise SystemExit(f"Expected parts among {', '.join(parts)}, got {', '.join(names)}.")
@@ -100,6 +103,8 @@ def make_options() -> ArgumentParser:
     parser = make_parser(__doc__)
     parser.add_argument("--minutes", type=float, default=20, help="time for all parts")
     parser.add_argument("--parts", nargs="+", help="names of parts, as in gpu.json; by default all")
+    parser.add_argument("--root", default="builtin", help="folder of the data, for the whole fits")
+    parser.add_argument("--against", type=Path, help="an earlier checkout, which runs them too")
     parser.add_argument("--sizes", nargs="+", default=SIZES, help="of matted frames, HEIGHTxWIDTH")
     parser.add_argument("--network", default="rvm_mobilenetv3", help="registered network")
     parser.add_argument("--weights", default="official", help="file of its weights")

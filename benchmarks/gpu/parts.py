@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,8 +18,6 @@ from benchmarks.common import QUANTIZE
 from ptq4vm.models import weights_checksum
 from ptq4vm.recipes import list_recipes
 from ptq4vm.utils import distributed
-from ptq4vm.utils.files import write_json
-from ptq4vm.utils.progress import measured
 
 CONFIGS = Path(__file__).parents[2] / "lightning_configs"
 PTQ4VM = ("-m", "ptq4vm")
@@ -69,21 +67,6 @@ class FullCard(L.Callback):
             self.ballast = torch.empty(free - total // 2, dtype=torch.uint8, device=device)
 
 
-class Usage(L.Callback):
-    """Callback that writes the minutes and the peak memory of a run's one fit, as a row."""
-
-    def setup(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:  # noqa: D102
-        self.measuring = ExitStack()
-        self.usage = self.measuring.enter_context(measured(trainer.strategy.root_device))
-
-    def teardown(self, trainer: L.Trainer, pl_module: L.LightningModule, stage: str) -> None:  # noqa: D102
-        self.measuring.close()
-        run = Path(trainer.default_root_dir).parents[1]
-        name = f"calibration, `{run.name.removeprefix('whole-')}`"
-        row = {"name": name, "minutes": self.usage["minutes"], "peak GB": self.usage["peak_gb"]}
-        write_json(run / ROWS, {"rows": [row]})
-
-
 class Failing(L.Callback):
     """Callback that lets the second process of a run fail in its first step."""
 
@@ -108,10 +91,13 @@ def callbacks(*kinds: type[L.Callback]) -> str:
     return f"--trainer.callbacks=[{paths}]"
 
 
-def list_parts(output: Path, sizes: Sequence[str], network: str, weights: str) -> dict[str, Part]:
+def list_parts(
+    output: Path, sizes: Sequence[str], network: str, weights: str, of_fits: Sequence[str] = ()
+) -> dict[str, Part]:
     """Return all parts by name, in order.
 
-    Each writes to a folder of its name in ``output``, where `clip.mp4` has to be.
+    Each writes to a folder of its name in ``output``, where `clip.mp4` has to be. ``of_fits``
+    are options of `benchmarks.gpu.fits`.
     """
     named = (f"--network={network}", f"--weights={weights}")
 
@@ -137,12 +123,15 @@ def list_parts(output: Path, sizes: Sequence[str], network: str, weights: str) -
     sums = ("-m", "benchmarks.gpu.sums", str(output / "w8a8"), f"--output={output / 'w8a8' / ROWS}")
     adapt = ("adapt", str(output / "adapt/run"), str(output / "clip.mp4"), "--steps=1")
     options = ("--accelerator=gpu", f"--weights={weights}", f"--output={output / 'adapt/clip'}")
-    whole = {}
-    for name in ("quick", "w8a8"):
-        whole[name] = Part([quantize(name, f"whole-{name}", callbacks(Usage))], limit=inf)
+    fits = ("-m", "benchmarks.gpu.fits", f"--output={output / 'whole-fits' / ROWS}", *of_fits)
+    shared = []
+    for command in list_fits(output / "two-processes", network, weights):
+        shared.append(("-m", "benchmarks.gpu.shared", "--", *command, callbacks(EqualRanks)))
     return {
         **{f"speed-{size}": speed(size) for size in sizes},
         "w8a8": Part([*short.pop("w8a8").commands, sums]),
+        "whole-fits": Part([fits], limit=inf),
+        "two-processes": Part(shared),
         "two-gpus": Part([quantize("w4a4", "two-gpus", *SHORT, *ranks)], gpus=2),
         "on-disk": Part([quantize("w8a8", "on-disk", *SHORT, full)]),
         "two-on-disk": Part([quantize("w8a8", "two-on-disk", *SHORT, *both_full)], gpus=2),
@@ -150,9 +139,7 @@ def list_parts(output: Path, sizes: Sequence[str], network: str, weights: str) -
         "resume": Part([killed, killed]),
         "fit": Part(list_fits(output / "fit", network, weights)),
         "adapt": Part([quantize("w4a4", "adapt/run", *SHORT), (*PTQ4VM, *adapt, *options)]),
-        "whole-quick": whole["quick"],
         **short,
-        "whole-w8a8": whole["w8a8"],
     }
 
 

@@ -2,8 +2,9 @@
 
 Measured are the whole command from file to file, for one clip and for several at a time; frames
 from memory to memory; and the network alone, whose frames lie on the GPU already. That one runs in
-float32 and float16, with and without TF32 and cuDNN's choice by trial, and in both orders of pixels
-and channels in memory. The distance is that of alpha to exact float32's, as a multiple of that by
+float32, with and without TF32 and in both orders of pixels and channels in memory, and in float16,
+also with cuDNN's choice by trial. It isn't replayed.
+The distance is that of alpha to exact float32's, as a multiple of that by
 camera noise. Each row is written as soon as it is measured, and a failure stops no other row.
 
     python -m benchmarks.gpu.speed --size 1080x1920
@@ -66,14 +67,12 @@ class Way(NamedTuple):
 
 
 WAYS = (
-    Way("float32"),
     Way("float32", channels_last=False),
+    Way("float32"),
     Way("float32", tf32=True),
     Way("float32", tf32=True, channels_last=False),
     Way("float16"),
-    Way("float16", channels_last=False),
     Way("float16", tries=True),
-    Way("float16", channels_last=False, tries=True),
 )
 """The first one is what the others are compared with."""
 
@@ -229,7 +228,7 @@ def arrange(network: Any, way: Way) -> MattingModel:
     torch.backends.cudnn.allow_tf32 = torch.backends.cuda.matmul.allow_tf32 = way.tf32
     torch.backends.cudnn.benchmark = way.tries
     order = torch.channels_last if way.channels_last else torch.contiguous_format
-    types.IMAGE_FORMAT = order
+    types.CUDA_FORMAT = order
     arranged = copy.deepcopy(network)
     for weight in arranged.parameters():
         if weight.dim() == 4:

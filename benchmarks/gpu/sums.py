@@ -36,7 +36,7 @@ def main() -> int:
     expected, _ = count_fractions(load_model(args.run), src)
     rows = []
     for name, order in ORDERS.items():
-        types.IMAGE_FORMAT = order
+        types.CUDA_FORMAT = order
         alpha, share = count_fractions(load_model(args.run).to(args.device), src.to(args.device))
         levels = 255 * float((alpha - expected).abs().max())
         row = {"name": f"sums of codes, {name}", "not integers": share, "levels off": levels}

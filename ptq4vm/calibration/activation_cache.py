@@ -137,10 +137,11 @@ class ActivationCache:
         self, block: Block, side: Side, inputs: Sequence[Tensor], index: Tensor | slice
     ) -> tuple[Tensor, ...]:
         """Run the float or quantized block. ``index`` selects the sequences' initial states."""
-        state = None
-        if block.state is not None:
-            state = self.store.read(f"first/state{block.state}", index)
-        return run_block(self.blocks[side][block.name], inputs, state)
+        return run_block(self.blocks[side][block.name], inputs, self.first_state(block, index))
+
+    def first_state(self, block: Block, index: Tensor | slice) -> Tensor | None:
+        """Return the block's state before the sequences of this index; None if it has none."""
+        return None if block.state is None else self.store.read(f"first/state{block.state}", index)
 
     @torch.no_grad()
     def _run_over_all(self, name: str, side: Side) -> None:

@@ -224,7 +224,9 @@ class PreparedData:
     ) -> None:
         """Build this rank's shard of the missing calibration sequences."""
         # Only a teacher on a GPU has a cache subfolder.
-        workers = choose_workers(self.unresolved.num_workers, on_gpu=bool(teacher.cache_folder))
+        workers = choose_workers(
+            self.unresolved.num_workers, bool(teacher.cache_folder), "composing"
+        )
         settle = max(self.settings.settle, self.warmup)
         settings = replace(self._calibration_settings(), num_workers=workers, settle=settle)
         if settings.num_sequences < distributed.world_size():
@@ -272,12 +274,14 @@ class PreparedData:
     ) -> FitClips:
         """Return the clips that a fit scores, after building their missing float mattes."""
         chunks, content = self.chunks(), self.evaluation_content
+        chunks.keep_frames()
         evaluation = self._with_mattes(chunks, content, teacher, cache, progress, limit)
         people = None
         if with_held_out:
             people = scored.open_other_people(self.settings, self.evaluation_source, self.warmup)
         if people is not None:
             people.find_people(teacher)
+            people.keep_frames()
             content = people.source.fingerprint(people.clips())
             people = self._with_mattes(people, content, teacher, cache, progress, limit)
         return FitClips(chunks, evaluation, people)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
@@ -19,8 +19,8 @@ from ptq4vm.utils import distributed
 from ptq4vm.utils.machine import available_cores, available_memory
 
 _SHARED_MEMORY = Path("/dev/shm")
-_GPU_WORKERS = 4
-"""Default worker count for a GPU. Composing a sequence takes 0.3 s, longer than its GPU passes."""
+_GPU_WORKERS = {"loading": 4, "composing": 16}
+"""Most workers for a GPU, by default. Composing a sequence takes far longer than its GPU passes."""
 
 if hasattr(os, "register_at_fork"):
     # A fork must not collect its parent's garbage: a video decoder or a session of ONNX Runtime
@@ -28,20 +28,22 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=gc.freeze)
 
 
-def choose_workers(count: int | None, on_gpu: bool) -> int:
+def choose_workers(
+    count: int | None, on_gpu: bool, work: Literal["loading", "composing"] = "loading"
+) -> int:
     """Return the number of DataLoader workers.
 
     Args:
         count: Explicit worker count. None chooses a few workers for a GPU, which would otherwise
             wait for data, and none for a CPU, whose cores are already busy.
         on_gpu: True if the float model or the fit runs on a GPU.
+        work: what the workers do with the sequences.
     """
     if count is not None or not on_gpu:
         return count or 0
     cores = available_cores() // distributed.world_size()
-    return max(
-        0, min(_GPU_WORKERS, cores - 2)
-    )  # reserve two cores to launch kernels and pin batches
+    # Reserve two cores to launch kernels and pin batches.
+    return max(0, min(_GPU_WORKERS[work], cores - 2))
 
 
 def worker_options(

@@ -8,6 +8,7 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 from uuid import uuid4
@@ -16,10 +17,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ptq4vm import types
-from ptq4vm.deploy.exported import ExportedNetwork, one_thread
+from ptq4vm.deploy.exported import ExportedNetwork
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
+from ptq4vm.graph.replay import Replayed, is_replayable
 from ptq4vm.matting.runtimes.cache import cache_key, cached_path, remove_oldest_models
 from ptq4vm.matting.runtimes.cpu import adds_in_16_bits
 from ptq4vm.matting.runtimes.description import has_description
@@ -39,7 +40,8 @@ from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import pick_device
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.frames import WORKING_SIDE, MaskUse, OutputNames, auto_downsample_ratio
-from ptq4vm.types import FrameModel, MattingOutput
+from ptq4vm.types import FrameModel
+from ptq4vm.utils.threads import one_thread
 from ptq4vm.video.frames import Frame
 
 _MEASURED_IN_FLOAT16 = ("rvm_mobilenetv3",)
@@ -242,50 +244,69 @@ class PyTorchBackend:
         modules = network.modules() if isinstance(network, nn.Module) else ()
         is_training = any(module.training for module in modules)
 
+        run = Replayed(
+            partial(_matte_levels, network, dtype, outputs),
+            [network] if isinstance(network, nn.Module) else [],
+            enabled=is_replayable(network),
+        )
+
         @torch.inference_mode()
         def matte(frame: Frame, state: State | None) -> tuple[Frame, Frame, State]:
-            src = to_tensor(frame, network.runs_on, dtype)[None]
+            # Transferred as uint8, a quarter of the size of float32.
+            levels = torch.from_numpy(np.ascontiguousarray(frame)).to(network.runs_on)
             if state:  # a state restored from disk consists of NumPy arrays
-                state = tuple(torch.as_tensor(part, device=network.runs_on) for part in state)
+                state = tuple(torch.as_tensor(part, device=levels.device) for part in state)
+            else:
+                state = network.initial_state(_from_levels(levels, dtype)[None])
             evaluating = network.evaluating() if is_training else nullcontext()
             with self._lock, evaluating:
-                output = network.forward_frame(src, state or network.initial_state(src))
-            _require_mattes(network, src, output)
-            fgr = to_frame(output.fgr[0]) if outputs == "both" else frame[..., :3]
-            return fgr, to_frame(output.pha[0]), output.state
+                pictures, is_finite, state = run(levels, state)
+            if not is_finite:
+                raise ModelError(f"{network.name} returns NaN or infinity. Try another precision.")
+            pha, *fgr = (picture.numpy(force=True) for picture in pictures)
+            return fgr[0] if fgr else frame[..., :3], pha[..., 0], state
 
         return matte
 
 
-def _require_mattes(network: FrameModel, src: Tensor, output: MattingOutput) -> None:
-    """Check the shapes and values of mattes, which a custom network may get wrong."""
-    height, width = src.shape[-2:]
+def _matte_levels(
+    network: FrameModel, dtype: torch.dtype, outputs: OutputNames, levels: Tensor, state: Any
+) -> tuple[list[Tensor], Tensor, State]:
+    """Matte (H, W, C) uint8; return alpha and any foreground, whether all is finite, the state."""
+    output = network.forward_frame(_from_levels(levels, dtype)[None], state)
+    height, width = levels.shape[:2]
     for name, picture, channels in (("fgr", output.fgr, 3), ("pha", output.pha, 1)):
-        if picture.shape != (1, channels, height, width):
+        if picture.shape != (1, channels, height, width):  # a custom network may get this wrong
             raise ModelError(
                 f"{network.name} returns {name} of {tuple(picture.shape)}, not "
                 f"{(1, channels, height, width)}. Correct its last layers."
             )
     # NaN and infinity propagate to the sum. In float16, that of 65,504 white pixels is infinite.
     sums = [picture.sum(dtype=torch.float32) for picture in (output.fgr, output.pha)]
-    if not torch.stack(sums).isfinite().all():  # with one wait for a GPU
-        raise ModelError(f"{network.name} returns NaN or infinity. Try another precision.")
+    pictures = (output.pha, output.fgr) if outputs == "both" else (output.pha,)
+    is_finite = torch.stack(sums).isfinite().all()
+    return [_to_levels(picture[0]) for picture in pictures], is_finite, output.state
+
+
+def _from_levels(levels: Tensor, dtype: torch.dtype) -> Tensor:
+    return levels.permute(2, 0, 1).to(dtype) / 255
+
+
+def _to_levels(picture: Tensor) -> Tensor:
+    levels = picture.float().mul(255).round_().clamp_(0, 255).to(torch.uint8)
+    return levels.permute(1, 2, 0).contiguous()
 
 
 def to_tensor(
     frame: Frame, device: torch.device | str, dtype: torch.dtype = torch.float32
 ) -> Tensor:
     """Convert (H, W, C) uint8 to (C, H, W) in [0, 1]."""
-    # Transferred as uint8, a quarter of the size of float32.
-    levels = torch.from_numpy(np.ascontiguousarray(frame)).to(device)
-    return levels.permute(2, 0, 1).to(dtype) / 255
+    return _from_levels(torch.from_numpy(np.ascontiguousarray(frame)).to(device), dtype)
 
 
 def to_frame(picture: Tensor) -> Frame:
     """Convert (1, 3 or 4, H, W) in [0, 1] to rounded uint8 (H, W) or (H, W, 3 or 4)."""
-    # Rounded where it is, so that a quarter of the bytes travel.
-    levels = picture.float().mul(255).round_().clamp_(0, 255).to(torch.uint8)
-    frame = levels.permute(1, 2, 0).contiguous().numpy(force=True)
+    frame = _to_levels(picture).numpy(force=True)
     return frame[..., 0] if len(picture) == 1 else frame
 
 
@@ -331,7 +352,7 @@ def to_float16(network: FrameModel) -> MattingModel:
     # BatchNorm is folded before the weights are rounded, not after.
     half = fold_batch_norm_(copy.deepcopy(network).eval()).half()
     half.frame_bits = 16
-    return half.to(memory_format=types.IMAGE_FORMAT)  # type: ignore[call-overload]
+    return half.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
 
 
 def _with_rounded_weights(network: Any) -> FrameModel:

@@ -17,17 +17,7 @@ from ptq4vm.matting.runtimes.model import ExportedModel, OpenedModel
 from ptq4vm.models.base import unroll_frames
 from ptq4vm.models.registry import require_own
 from ptq4vm.types import MattingOutput, NetworkFacts, RecurrentState
-
-
-@contextmanager
-def one_thread() -> Iterator[None]:
-    """Keep torch on one thread for the duration of a context."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(threads)
+from ptq4vm.utils.threads import one_thread
 
 
 class ExportedNetwork:

@@ -73,6 +73,7 @@ def create_flow(
         return FlowEstimator(
             partial(_estimate, dis_pair, _DIS_MIN_SIDE),
             f"dis-medium-opencv{cv2.__version__}-v{_VERSION}",
+            on_cpu=True,
         )
     raft, identity = load_raft(weights, arch)
     return FlowEstimator(partial(_estimate, raft, 1), f"{identity}-v{_VERSION}")

@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError, remedy
 from ptq4vm.graph.convert import quantized_layers
 from ptq4vm.graph.trace import example_frame
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.types import RecurrentState
+from ptq4vm.models.devices import send
+from ptq4vm.types import RecurrentState, in_image_format
 
 
 def partition(network: MattingModel) -> tuple[Block, ...]:
@@ -144,13 +144,13 @@ def run_block(
     if block.state is None:
         # No recurrence: all frames at once.
         # (B, T, C, h, w) -> (B T, C, h, w)
-        outputs = block.forward(*(_frames(value.flatten(0, 1)) for value in inputs))
+        outputs = block.forward(*(in_image_format(value.flatten(0, 1)) for value in inputs))
         return tuple(output.unflatten(0, (batch, time)) for output in outputs)
     if state is None:
         raise PTQ4VMError(f"Expected a recurrent state for block {block.name!r}, got none.")
     steps = []
     for t in range(time):
-        step = block.forward(*(_frames(value[:, t]) for value in inputs), state)
+        step = block.forward(*(in_image_format(value[:, t]) for value in inputs), state)
         state = step[-1]
         steps.append(step)
     # torch.cat keeps the frames' memory format; torch.stack does not.
@@ -202,11 +202,6 @@ def run_blocks(
             *outputs, states[block.state] = outputs  # type: ignore[assignment]
         named_values.update(zip(block.outputs, outputs, strict=True))
     return named_values, tuple(states)
-
-
-def _frames(x: Tensor) -> Tensor:
-    """Convert to the memory format of :meth:`MattingModel.forward_values`."""
-    return x.contiguous(memory_format=types.IMAGE_FORMAT)
 
 
 _TRAINING_BYTES = 6e9
@@ -282,9 +277,9 @@ class SequenceStore:
     def read(self, name: str, index: Tensor | slice) -> Tensor:
         """Return sequences ``index`` of ``name``, (B, T, ...), on the device."""
         sequences = self._tensors[name]
-        if isinstance(index, Tensor) and sequences.device.type == "cpu":
-            index = index.cpu()  # DistributedDataParallel moves a step's indices to the GPU
-        return sequences[index].to(self.device)
+        if isinstance(index, Tensor):  # DistributedDataParallel moves a step's indices to the GPU
+            index = send(index, sequences.device)
+        return send(sequences[index], self.device)
 
     def drop(self, name: str) -> None:
         """Delete a name and free its space."""

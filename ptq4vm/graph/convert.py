@@ -31,7 +31,11 @@ from ptq4vm.types import FrameModel, NetworkFacts
 
 
 def quantize_network[Network: MattingModel](
-    network: Network, qconfig: QConfig, outputs: Collection[str] | None = None
+    network: Network,
+    qconfig: QConfig,
+    outputs: Collection[str] | None = None,
+    *,
+    search_later: bool = False,
 ) -> Network:
     """Return a copy of a float network with BatchNorm folded and quantizable layers.
 
@@ -45,6 +49,8 @@ def quantize_network[Network: MattingModel](
         qconfig: Quantization configuration.
         outputs: With placement full, the layers whose outputs are quantized, as recorded in a
             checkpoint. By default, all layers that benefit from it.
+        search_later: Give the weights min-max ranges instead of searching for the best ones. The
+            caller searches once the network is on its device.
 
     Raises:
         PTQ4VMError: A key of ``layer_bits`` matches no quantized layer; ``ignored_modules`` names
@@ -107,15 +113,17 @@ def quantize_network[Network: MattingModel](
         if quantize_output and (layer.activation is None or layer.name in fused_activations):
             output_specs[layer.name] = activation_spec
         kind = QuantizedLinear if linear else QuantizedConv2d
+        is_postponed = search_later and weight_spec.range_method == "mse"
         quantized = kind(
             plain,
-            weight_spec,
+            replace(weight_spec, range_method="minmax") if is_postponed else weight_spec,
             activation_spec,
             quantize_input=quantize_input,
             quantize_output=quantize_output,
             activation=activation,
             source=source,
         )
+        quantized.weight_quantizer.spec = weight_spec
         quantized.enough_sequences = _enough_sequences(network)
         network.set_submodule(layer.name, quantized)
     network.qconfig = qconfig.chosen()

@@ -243,4 +243,8 @@ def _add_learned(
         quantizer.absorbed = None  # The file doesn't record the absorbed γ.
     gamma = tensors.get(f"{prefix}affine.log_scale")
     if gamma is not None:
-        layer.start_affine(per_channel=len(gamma) == len(layer.weight), scale_bias=scale_bias)
+        layer.start_affine(
+            per_channel=len(gamma) == len(layer.weight),
+            scale_bias=scale_bias,
+            of_input=f"{prefix}affine.input_log_scale" in tensors,
+        )

@@ -7,7 +7,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import get_worker_info
 
-from ptq4vm import types
 from ptq4vm.graph.convert import fold_batch_norm_
 from ptq4vm.graph.probe import take_probe
 from ptq4vm.graph.settling import settling_frames
@@ -16,7 +15,7 @@ from ptq4vm.models.base import MattingModel, at_scoring_ratio, on_cpu
 from ptq4vm.models.devices import full_float32
 from ptq4vm.models.registry import callers_models
 from ptq4vm.settings.frames import auto_downsample_ratio
-from ptq4vm.types import MattingOutput, RecurrentState, Teacher
+from ptq4vm.types import MattingOutput, RecurrentState, Teacher, in_image_format
 
 _FINDER = "rvm_mobilenetv3"
 """Network that finds the people in clips without alpha, for networks that take a mask."""
@@ -41,7 +40,7 @@ def folded_copy(network: MattingModel, large_kernel: int = _LARGE_KERNEL) -> Mat
     for layer in folded.modules():
         # Skip subclasses: they may call view() on their kernel.
         if type(layer) is nn.Conv2d and layer.weight.numel() > large_kernel:
-            layer.weight.data = layer.weight.data.contiguous(memory_format=types.IMAGE_FORMAT)
+            layer.weight.data = in_image_format(layer.weight.data)
     return folded
 
 

@@ -9,6 +9,7 @@ Video Matting" (Erofeev et al., BMVC 2015).
 """
 
 import math
+from concurrent.futures import ThreadPoolExecutor
 
 import cv2
 import numpy as np
@@ -192,10 +193,9 @@ def conn(preds: Tensor, target: Tensor) -> Tensor:
         tensor([0.0040])
     """
     preds, target = _validated(preds, target)
-    values = [
-        _conn_frame(preds_frame, target_frame)
-        for preds_frame, target_frame in zip(_to_arrays(preds), _to_arrays(target), strict=True)
-    ]
+    # A GPU leaves the cores free, and would wait for one of them.
+    with ThreadPoolExecutor(1 if preds.is_cpu else None) as threads:
+        values = list(threads.map(_conn_frame, _to_arrays(preds), _to_arrays(target)))
     return torch.tensor(values, dtype=preds.dtype, device=preds.device).reshape(preds.shape[:-3])
 
 
@@ -249,7 +249,7 @@ def _check_values(x: Tensor, name: str) -> None:
         )
     if x.numel() == 0:
         return
-    low, high = (float(bound) for bound in x.detach().aminmax())
+    low, high = torch.stack(x.detach().aminmax()).tolist()
     # Negated, so that NaN fails too.
     if not (low >= -_RANGE_TOLERANCE and high <= 1 + _RANGE_TOLERANCE):
         raise PTQ4VMError(

@@ -13,11 +13,10 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
-from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.frames import MaskUse
-from ptq4vm.types import FrameModel, MattingOutput, NetworkFacts, RecurrentState
+from ptq4vm.types import FrameModel, MattingOutput, NetworkFacts, RecurrentState, in_image_format
 from ptq4vm.utils.values import to_builtin
 
 OutputRanges = dict[str, list[list[float]]]
@@ -302,7 +301,7 @@ def _run_frame(
     blocks: Sequence[Block], src: Tensor, state: RecurrentState
 ) -> tuple[dict[str, Tensor], RecurrentState]:
     # Convolutions keep this memory format.
-    values = {"src": src.contiguous(memory_format=types.IMAGE_FORMAT)}
+    values = {"src": in_image_format(src)}
     new_state = list(state)
     # Old states are read and new ones stored separately, so no block sees another's new state.
     for block in blocks:

@@ -68,6 +68,7 @@ def fill_dead_channels_(block: Any, x: Tensor) -> None:
     before = expanded.var((0, 2, 3)) * depthwise.weight.square().sum((1, 2, 3))
     after = block[1](expanded).var((0, 2, 3))
     errors = (before + after) * projection.weight.square().sum((0, 2, 3))
+    errors = errors.cpu()  # read once, not for each channel
     for idle in (_read_norms(block) <= _ZERO).nonzero().flatten().tolist():
         copied = int(errors.argmax())
         for convolution in (expansion, depthwise, *gates[1:]):

@@ -2,7 +2,7 @@
 
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 import torch
@@ -41,11 +41,19 @@ def pick_device(name: str | None) -> torch.device:
 
 
 def send(x: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """Copy a temporary CPU tensor to a device, without waiting for CUDA.
+    """Copy a tensor to a device. A copy from the CPU to CUDA doesn't wait for earlier kernels."""
+    if x.is_cpu and device.type == "cuda":
+        return x.contiguous().pin_memory().to(device, non_blocking=True)
+    return x.to(device)
 
-    On Apple's GPUs, a copy that doesn't block may read the tensor after it is freed.
-    """
-    return x.to(device, non_blocking=device.type == "cuda")
+
+def read_together[Key](tensors: Mapping[Key, torch.Tensor]) -> dict[Key, torch.Tensor]:
+    """Copy tensors of one device and type to the CPU, with a single wait for the device."""
+    if all(x.is_cpu for x in tensors.values()):
+        return dict(tensors)
+    joined = torch.cat([x.flatten() for x in tensors.values()]).cpu()
+    parts = joined.split([x.numel() for x in tensors.values()])
+    return {key: part.view(x.shape) for (key, x), part in zip(tensors.items(), parts, strict=True)}
 
 
 def require_usable_gpu(number: int = 0) -> None:

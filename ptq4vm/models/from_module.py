@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
-from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import MattingModel, frame_channels, never_in_place
 from ptq4vm.models.devices import full_float32
@@ -24,7 +23,7 @@ from ptq4vm.models.tracing.network import ModuleNetwork
 from ptq4vm.models.tracing.plain_layers import PlainWeights, add_layers, plain_copy, unwrapped
 from ptq4vm.models.tracing.states import InitialState, find_states, initial_state, state_at
 from ptq4vm.settings.frames import MaskUse
-from ptq4vm.types import RecurrentState
+from ptq4vm.types import RecurrentState, in_image_format
 from ptq4vm.utils.annotations import user_signature
 from ptq4vm.video.frames import require_size
 
@@ -358,7 +357,7 @@ def _prove(
     expected_states = network._initial(frames[0])
     states = network.initial_state(frames[0])
     for frame in frames:
-        frame = frame.contiguous(memory_format=types.IMAGE_FORMAT)
+        frame = in_image_format(frame)
         try:
             pha, *others = reference(frame, expected_states)
         except Exception:

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ptq4vm import types
 from ptq4vm.models.base import Block, chained_blocks, never_in_place
+from ptq4vm.types import in_image_format
 
 Normalize = Callable[[Tensor], Tensor]
 """Function from RGB in [0, 1] to the encoder's input, (B, 3, h, w) each."""
@@ -188,7 +188,7 @@ def _upsample_like(x: Tensor, like: Tensor) -> Tensor:
     if x.requires_grad:
         # The gradient is a slice of a concatenation's gradient; its strides make the backward
         # pass of interpolation slow on CPU.
-        x.register_hook(lambda grad: grad.contiguous(memory_format=types.IMAGE_FORMAT))
+        x.register_hook(in_image_format)
     return x[:, :, : like.shape[2], : like.shape[3]]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import lightning.pytorch as L
 import torch
@@ -25,6 +25,7 @@ from ptq4vm.graph.checkpoint import set_ranges_, stored_ranges
 from ptq4vm.graph.convert import describe_bits
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
+from ptq4vm.graph.replay import is_replayable
 from ptq4vm.graph.snapshot import snapshot, substituted
 from ptq4vm.graph.teacher import scoring_copy, teacher_key
 from ptq4vm.metrics import Scoring
@@ -40,15 +41,10 @@ from ptq4vm.phases.phase_checks import (
     require_new_output,
     set_epochs,
 )
-from ptq4vm.phases.ranks import (
-    average_step_,
-    collect_results,
-    deliver_results,
-    mean_losses,
-    open_cpu_group,
-)
+from ptq4vm.phases.ranks import average_step_, collect_results, deliver_results, open_cpu_group
 from ptq4vm.phases.recording.end_of_fit import EndOfFit, has_taken_last_step
 from ptq4vm.phases.recording.install import begin_recording_
+from ptq4vm.phases.recording.times import Stopwatch
 from ptq4vm.phases.resume import checkpoints as keys
 from ptq4vm.phases.resume.callback import Resumable
 from ptq4vm.phases.resume.checks import describe_resumption, require_same_fit
@@ -68,6 +64,7 @@ from ptq4vm.utils.progress import print_notes
 from ptq4vm.utils.terminal import plain_console
 from ptq4vm.utils.user_code import digest_classes
 
+Replay = bool | Literal["auto"]
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 _SHORT_VALIDATION = 2
 """Frames per clip if BIQ validates after every block. All would take most of the time."""
@@ -89,6 +86,7 @@ class PTQPhase(MattingModule):
         settings: settings of the phase, a dataclass; part of the resume fingerprint.
         output: quantized checkpoint to write; by default in the folder of the fit.
         scoring: as for :class:`MattingModule`.
+        replay: whether steps on CUDA are replayed, see :class:`~ptq4vm.graph.replay.Replayed`.
     """
 
     network: MattingModel
@@ -109,7 +107,7 @@ class PTQPhase(MattingModule):
     """The quantized model that the fit starts from, if any."""
     keep_better_start = False
     """True if the fit's model is its start, where that is closer to float."""
-    _shown_loss = "loss"
+    shown_loss = "loss"
     """Name of the loss in the progress bar. The plain ``loss`` goes to no logger."""
 
     # What a command adds.
@@ -119,6 +117,8 @@ class PTQPhase(MattingModule):
     """The configuration's ``optimizer`` and ``lr_scheduler``, which override the defaults."""
     scores_held_out = True
     """False if a verdict on the exported file follows, which covers the held-out videos."""
+    began: float | None = None
+    """Unix time at which the command started. A fit counts the time since then as its start."""
     requeue_folder: Path | None = None
     """Folder for SLURM requeue checkpoints; by default, where Lightning looks for them."""
 
@@ -130,8 +130,12 @@ class PTQPhase(MattingModule):
         settings: FlowSettings,
         output: PathOption | None,
         scoring: Scoring = "float",
+        replay: Replay = False,
     ) -> None:
         super().__init__(network, scoring, teacher=teacher)
+        if replay not in (True, False, "auto"):
+            raise PTQ4VMError(f"Expected replay true, false or auto, got {replay!r}. Correct it.")
+        self.replay = replay
         self.qconfig: QConfig | None = qconfig
         self.settings = settings
         self.output = None if output is None else Path(output).expanduser()
@@ -155,6 +159,8 @@ class PTQPhase(MattingModule):
 
         # The state of a fit.
         self._fit = ExitStack()
+        self.stopwatch = Stopwatch()
+        """Times of the parts of the latest fit."""
         self._trainer_id: int | None = None
         """Identity of the Trainer that has last fitted this phase."""
         self.resume_position = (0, 0)
@@ -248,6 +254,7 @@ class PTQPhase(MattingModule):
     def configure_callbacks(self) -> list[L.Callback]:
         """Return the callbacks for resuming and the final validation; add record and bar."""
         self._limit_threads_of_fork()  # this is the first hook that runs in a forked process
+        self.stopwatch, self.began = Stopwatch(self.began), None
         if self.is_fitting:
             check_callbacks(self, self.trainer)  # must run before the callbacks' setup
         if self._has_trainer:
@@ -314,7 +321,7 @@ class PTQPhase(MattingModule):
             self.log(f"{self.log_name}/lr", torch.tensor(max(rates)))
         if self.trainer.world_size > 1:
             losses, self._losses = self._losses, {}
-            self._log_means(average_step_(optimizer, losses))
+            self._log_losses(average_step_(optimizer, losses))
 
     def configure_gradient_clipping(
         self,
@@ -628,22 +635,19 @@ class PTQPhase(MattingModule):
     # ---- logging ---------------------------------------------------------------------------------
 
     def _report_losses(self, losses: dict[str, torch.Tensor]) -> None:
-        """Log scalars of a step. Several ranks exchange them with the gradients, if possible."""
+        """Log scalars of a step. They leave the device, in one copy, only for a logger."""
         values = torch.stack(list(losses.values())).detach()
-        named = dict(zip(losses, values, strict=True))
-        if self.trainer.world_size == 1:
-            self._log_means(named)
-        elif self.trainer.accumulate_grad_batches > 1:  # most batches have no optimizer step
-            self._log_means(mean_losses(named))
+        trainer = self.trainer
+        is_logged = bool(trainer.loggers) and trainer._logger_connector.should_update_logs
+        if trainer.world_size > 1 and (is_logged or trainer.is_last_batch):
+            self._losses = dict(zip(losses, values, strict=True))  # averaged with the gradients
         else:
-            self._losses = named
+            self._log_losses(dict(zip(losses, values.cpu() if is_logged else values, strict=True)))
 
-    def _log_means(self, means: dict[str, torch.Tensor]) -> None:
-        for name, mean in means.items():
-            if name != "loss":
-                self.log(name, mean, prog_bar=name == self._shown_loss)
-            elif self.trainer.progress_bar_callback is not None:  # reading the loss syncs the GPU
-                self.log(name, mean, prog_bar=True, logger=False)
+    def _log_losses(self, losses: dict[str, torch.Tensor]) -> None:
+        # `FitProgress` shows a loss. With prog_bar, Lightning would read it several times a step.
+        for name, value in losses.items():
+            self.log(name, value, logger=None if name != "loss" else False)
 
     def _log_data_hparams(self) -> None:
         """Log the data settings under ``data`` if a name clashes with a setting of a subclass."""
@@ -692,6 +696,11 @@ class PTQPhase(MattingModule):
         The choice of clips always depends on the datamodule's seed.
         """
         return fit_seed(self.matting_data)
+
+    @property
+    def replays(self) -> bool:
+        """Whether the networks of a step are replayed, if they are on CUDA."""
+        return is_replayable(self.network) if self.replay == "auto" else bool(self.replay)
 
     @property
     def is_fitting(self) -> bool:

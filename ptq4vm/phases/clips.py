@@ -64,7 +64,7 @@ class CalibrationShard:
             clip = self._clips[index]
             if self._has_hooks:
                 with seeded(index):  # a random hook must give the same clip at each reading
-                    (clip,) = _unbatch(_transfer(self._trainer, collate_calibration([clip])))
+                    (clip,) = unbatch(_transfer(self._trainer, collate_calibration([clip])))
             yield clip
 
 
@@ -98,7 +98,7 @@ def read_loader(
         sizes.append(len(batch.src))
         # BIQ needs neither the flow nor the later states.
         unused = torch.zeros(len(batch.src), 0)
-        clips += _unbatch(batch._replace(teacher_state=(), flow=unused, visible=unused))
+        clips += unbatch(batch._replace(teacher_state=(), flow=unused, visible=unused))
     if not clips:
         raise PTQ4VMError(f"The fit has no training batch. {NO_BATCH}")
 
@@ -123,7 +123,7 @@ def loader_clips(trainer: L.Trainer) -> Iterator[CalibrationClip | Tensor]:
     for loaded in cast(Iterable[Any], trainer.train_dataloader):
         batch = _transfer(trainer, loaded)
         if isinstance(batch, CalibrationClip):
-            yield from _unbatch(batch)
+            yield from unbatch(batch)
         else:
             yield from checked_frames(batch, channels)
 
@@ -151,7 +151,7 @@ def _transfer(trainer: L.Trainer, batch: Any) -> Any:
     return trainer.strategy.batch_to_device(batch)
 
 
-def _unbatch(batch: CalibrationClip) -> list[CalibrationClip]:
+def unbatch(batch: CalibrationClip) -> list[CalibrationClip]:
     """Return the clips of a batch, on the CPU."""
     batch = tree_map_only(Tensor, Tensor.cpu, batch)
     return [tree_map_only(Tensor, itemgetter(number), batch) for number in range(len(batch.src))]

@@ -3,12 +3,12 @@
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import lru_cache
 
 import torch
 from torch import Tensor, nn
 
 from ptq4vm.flow import warp
-from ptq4vm.models.devices import send
 from ptq4vm.quantizers import QuantizedLinear
 
 _MATTE_CHANNELS = 4
@@ -113,11 +113,18 @@ def feature_loss(values: Mapping[str, Tensor], targets: Mapping[str, Tensor]) ->
     if not sizes:
         return targets["pha"].new_zeros(())
     # Stack all maps to (maps, B, T) to save kernel launches.
-    size = send(torch.tensor(sizes, dtype=means[0].dtype), means[0].device).view(-1, 1, 1)
+    size = _constants(tuple(sizes), means[0].dtype, means[0].device).view(-1, 1, 1)
     errors = torch.stack(distances).square() / size
     # The variance is E[x²] - E[x]² over all channels of a frame. The clamp guards flat maps.
     variances = torch.stack(norms).square() / size - torch.stack(means).square()
     return (errors / variances.clamp(min=_LEAST_VARIANCE)).mean()
+
+
+@lru_cache(maxsize=16)
+@torch.inference_mode(False)
+def _constants(values: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return values on a device, without copying them in each step."""
+    return torch.tensor(values, dtype=dtype, device=device)
 
 
 def temporal_loss(pha: Tensor, previous: Tensor, flow: Tensor, visible: Tensor) -> Tensor:

@@ -16,7 +16,7 @@ from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.teacher import folded_copy
 from ptq4vm.metrics import Protocol, Scoring, fidelity_metrics, matting_metrics
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
-from ptq4vm.models.devices import full_float32
+from ptq4vm.models.devices import full_float32, read_together
 from ptq4vm.phases.clips import join_outputs, split_clips
 from ptq4vm.phases.pictures import worst_frame
 from ptq4vm.phases.resume.checkpoints import without_imports
@@ -26,6 +26,7 @@ from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import CAMERA_NOISE, FrameModel, MattingClip, MattingOutput, RecurrentState
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import QuotesAnnotations
+from ptq4vm.utils.threads import one_thread
 
 Comparison = Literal["truth", "float", "baseline"]
 """The network against true alpha, the network against its teacher, the teacher against truth."""
@@ -37,8 +38,10 @@ class _ProcessSettings(L.Callback):
     ``setup`` would be too late: Lightning reads the precision when it sets up a GPU.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_gpu: bool) -> None:
         self._context = ExitStack()
+        if on_gpu:  # the operations that are left for the CPU are too small for more threads
+            self._context.enter_context(one_thread())
         self._context.enter_context(full_float32())
         self._context.enter_context(forked_workers())
 
@@ -126,7 +129,7 @@ class MattingModule(QuotesAnnotations, L.LightningModule):
         if self._trainer is None:
             return []
         require_usable_gpus(self._trainer)
-        return [_ProcessSettings()]
+        return [_ProcessSettings(on_gpu=self._trainer.strategy.root_device.type == "cuda")]
 
     def on_validation_epoch_start(self) -> None:
         """Forget the scores of the last epoch."""
@@ -231,15 +234,16 @@ class MattingModule(QuotesAnnotations, L.LightningModule):
             self._previous[comparison] = None
         if preds is None or target is None:
             return
-        annotated = target[0, :, 0, 0, 0].isfinite()
-        if not annotated.any():
+        annotated = target[0, :, 0, 0, 0].isfinite().nonzero()[:, 0]
+        if len(annotated) == 0:
             return
         preds, target = preds[0, annotated], target[0, annotated]
         metrics = self._metrics_of(loader, comparison)
         metrics.update(preds, target, previous=self._previous.get(comparison))
         self._previous[comparison] = (preds[-1], target[-1])
-        for name, metric in metrics.items(keep_base=True):
-            curves.setdefault(name, []).extend(metric.latest.tolist())  # type: ignore[operator]
+        latest = {name: metric.latest for name, metric in metrics.items(keep_base=True)}
+        for name, values in read_together(latest).items():  # type: ignore[arg-type]
+            curves.setdefault(name, []).extend(values.tolist())
 
     def _metrics_of(self, loader: int, comparison: Comparison) -> MetricCollection:
         if (loader, comparison) not in self._metrics:

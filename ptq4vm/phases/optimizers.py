@@ -1,16 +1,14 @@
-"""Optimizers of the phases, their parameter groups and learning rates, and the moving average."""
+"""Optimizers of the phases, their parameter groups and learning rates."""
 
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from copy import deepcopy
 from typing import Any
 
 import lightning.pytorch as L
 import torch
-from lightning.pytorch.callbacks import WeightAveraging
 from torch import Tensor, nn
-from torch.optim.swa_utils import get_ema_multi_avg_fn
 
+from ptq4vm.graph.replay import Replayed
 from ptq4vm.phases.losses import cosine
 from ptq4vm.quantizers import (
     LearnedScaleFakeQuantize,
@@ -71,10 +69,12 @@ def make_optimizer(
     layers: Iterable[QuantizedLayer],
     settings: ReconstructionSettings,
     retrained: Sequence[dict[str, Any]] = (),
+    replay: bool = False,
 ) -> torch.optim.Adam:
     """Return Adam for these layers, with the groups ``rounding``, ``affine`` and ``scales``.
 
-    Any ``retrained`` groups are appended, and the optimizer is then a :class:`MuonAdam`.
+    Any ``retrained`` groups are appended, and the optimizer is then a :class:`MuonAdam` with
+    this ``replay``.
     """
     layers = list(layers)
     groups = [
@@ -84,8 +84,10 @@ def make_optimizer(
     if settings.learn_scales:
         quantizers = range_quantizers(layers)
         groups += scale_groups(quantizers, settings.scale_lr, absolute=settings.absolute_scales)
-    kind = MuonAdam if retrained else torch.optim.Adam
-    return kind([group for group in (*groups, *retrained) if group["params"]])
+    groups = [group for group in (*groups, *retrained) if group["params"]]
+    if retrained:
+        return MuonAdam(groups, replay=replay, fused=True)
+    return torch.optim.Adam(groups, fused=True)
 
 
 def complete_optimizer_(optimizer: torch.optim.Optimizer, retrained: list[dict[str, Any]]) -> None:
@@ -130,7 +132,7 @@ def scale_groups(
             if not parameter.requires_grad:
                 continue
             if absolute and parameter is quantizer.log_scale:
-                scale_lr = lr * _inverse_scale(parameter)
+                scale_lr = lr * float(_inverse_scale(parameter))
                 name = f"scale/{len(groups)}"  # LearningRateMonitor needs unique names
                 groups.append({"params": [parameter], "lr": scale_lr, "name": name})
             else:
@@ -138,13 +140,13 @@ def scale_groups(
     return groups
 
 
-def _inverse_scale(log_scale: Tensor) -> float:
+def _inverse_scale(log_scale: Tensor) -> Tensor:
     """Return 1 / scale, the factor that converts a scale's learning rate to log space.
 
     Published rates assume per-tensor quantization, so the largest scale is used. The tiny scale of
     an almost constant channel would make the rate far too high for the other channels.
     """
-    return float(log_scale.detach().max().neg().exp())
+    return log_scale.detach().max().neg().exp()
 
 
 def set_learning_rates(
@@ -165,13 +167,18 @@ def set_learning_rates(
     if find_rounding(settings.rounding)[0].decays:
         rates["rounding"] = settings.rounding_lr
     log_scale_ids = {id(quantizer.log_scale) for quantizer in range_quantizers(layers)}
+    absolute = []
     for group in optimizer.param_groups:
         name, _, _ = str(group.get("name")).partition("/")
         if name in rates:
             group["lr"] = rates[name] * cosine(progress)
         # Reading a scale syncs the device, so skip other blocks' scales, which have no gradient.
         if name == "scale" and id(group["params"][0]) in log_scale_ids:
-            group["lr"] *= _inverse_scale(group["params"][0])
+            absolute.append(group)
+    if absolute:
+        factors = torch.stack([_inverse_scale(group["params"][0]) for group in absolute])
+        for group, factor in zip(absolute, factors.tolist(), strict=True):
+            group["lr"] *= factor
 
 
 class Muon(torch.optim.Optimizer):
@@ -190,8 +197,7 @@ class Muon(torch.optim.Optimizer):
         """Take a step; return the loss of the closure."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        for group in self.param_groups:
-            _step_muon(group, self.state)
+        _step_muon(self.param_groups, self.state, _directions)
         return loss
 
 
@@ -199,35 +205,58 @@ class MuonAdam(torch.optim.Adam):
     """Adam that takes a :class:`Muon` step instead for parameter groups marked ``muon``.
 
     With two optimizers, Lightning would neither clip nor accumulate gradients.
+
+    Args:
+        groups: parameter groups.
+        replay: replay the orthogonalization as a CUDA graph.
+        options: as for Adam.
     """
+
+    def __init__(self, groups: Iterable[Any], replay: bool = False, **options: Any) -> None:
+        super().__init__(groups, **options)
+        self._directions = Replayed(_directions, enabled=replay)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a step; return the loss of the closure."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        for group in self.param_groups:
-            if group.get("muon"):
-                _step_muon(group, self.state)
-                for parameter in group["params"]:
-                    parameter.grad = None  # Adam skips parameters without a gradient
+        groups = [group for group in self.param_groups if group.get("muon")]
+        _step_muon(groups, self.state, self._directions)
+        for group in groups:
+            for parameter in group["params"]:
+                parameter.grad = None  # Adam skips parameters without a gradient
         super().step()
         return loss
 
 
-def _step_muon(group: dict[str, Any], states: dict[Tensor, Any]) -> None:
-    for parameter in group["params"]:
-        if parameter.grad is None:
+def _step_muon(
+    groups: Iterable[dict[str, Any]],
+    states: dict[Tensor, Any],
+    find_directions: Callable[[Sequence[Tensor]], list[Tensor]],
+) -> None:
+    for group in groups:
+        parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
+        if not parameters:
             continue
-        state = states[parameter]
-        if not state:  # Adam's load_state_dict requires a "step" entry
-            state.update(momentum=torch.zeros_like(parameter), step=torch.zeros(()))
-        momentum = state["momentum"].lerp_(parameter.grad, 1 - _MOMENTUM)
-        nesterov = parameter.grad.lerp(momentum, _MOMENTUM)
-        rows = len(parameter) if parameter.dim() > 1 else 1
-        direction = orthogonalize(nesterov.reshape(rows, -1))
-        size = group["lr"] * max(direction.shape) ** 0.5
-        parameter.sub_(direction.view(parameter.shape), alpha=size)
+        for parameter in parameters:
+            if not states[parameter]:  # Adam's load_state_dict requires a "step" entry
+                states[parameter].update(momentum=torch.zeros_like(parameter), step=torch.zeros(()))
+        gradients = [parameter.grad for parameter in parameters]
+        momenta = [states[parameter]["momentum"] for parameter in parameters]
+        torch._foreach_lerp_(momenta, gradients, 1 - _MOMENTUM)
+        nesterov = torch._foreach_lerp(gradients, momenta, _MOMENTUM)
+        torch._foreach_sub_(parameters, find_directions(nesterov), alpha=group["lr"])
+
+
+def _directions(updates: Sequence[Tensor]) -> list[Tensor]:
+    """Return each update orthogonalized, with a root mean square of about 1."""
+    directions = []
+    for update in updates:
+        rows = len(update) if update.dim() > 1 else 1
+        direction = orthogonalize(update.reshape(rows, -1))
+        directions.append(direction.view(update.shape) * max(direction.shape) ** 0.5)
+    return directions
 
 
 def orthogonalize(matrix: Tensor) -> Tensor:
@@ -241,37 +270,3 @@ def orthogonalize(matrix: Tensor) -> Tensor:
         polynomial = torch.addmm(square, square, square, beta=cubic, alpha=quintic)
         x = torch.addmm(x, polynomial, x, beta=linear)
     return x
-
-
-class MovingAverage(WeightAveraging):
-    """Lightning's weight averaging, which also averages what a subclass adds after ``__init__``.
-
-    Lightning copies the module before its ``setup`` and ``configure_optimizers``.
-
-    Args:
-        decay: weight of the previous average in each step.
-    """
-
-    state_key = "WeightAveraging"
-
-    def __init__(self, decay: float) -> None:
-        # Lightning's EMAWeightAveraging averages one parameter at a time: three times as slow.
-        super().__init__(use_buffers=False, multi_avg_fn=get_ema_multi_avg_fn(decay))
-
-    def on_load_checkpoint(  # noqa: D102
-        self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]
-    ) -> None:
-        self._copy_additions(pl_module)
-        super().on_load_checkpoint(trainer, pl_module, checkpoint)
-
-    def on_fit_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:  # noqa: D102
-        self._copy_additions(pl_module)
-
-    def _copy_additions(self, phase: L.LightningModule) -> None:
-        if self._average_model is None:  # outside a fit
-            return
-        for kind in ("_parameters", "_buffers", "_modules"):
-            copies = getattr(self._average_model.module, kind)
-            for name, member in getattr(phase, kind).items():
-                if name not in copies:
-                    copies[name] = deepcopy(member)

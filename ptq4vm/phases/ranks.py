@@ -40,7 +40,7 @@ def average_step_(optimizer: torch.optim.Optimizer, losses: dict[str, Tensor]) -
 
     Args:
         optimizer: optimizer of the parameters.
-        losses: this rank's scalars to log, by name.
+        losses: this rank's scalars to log, by name. Reading them waits for the GPU.
 
     Returns:
         Each scalar's mean over the ranks that have its name. Lightning's ``sync_dist`` would need
@@ -59,11 +59,6 @@ def average_step_(optimizer: torch.optim.Optimizer, losses: dict[str, Tensor]) -
     if gradients:
         _average_(gradients)
     return means
-
-
-def mean_losses(losses: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return the means of :func:`average_step_` without its gradients; a collective call."""
-    return _exchange([], losses)[1]
 
 
 def _exchange(

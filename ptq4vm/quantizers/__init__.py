@@ -11,8 +11,7 @@ This package depends on neither a specific network nor Lightning. Its convention
   preserves it too.
 * Scales are learned as logarithms and zero points as fractions of the code range, so that one
   learning rate suits every tensor.
-* Observers keep their samples on the CPU by default. All other tensors of a layer are on the same
-  device as its weight.
+* All tensors of a layer, and the samples of its observers, are on the device of its weight.
 """
 
 from ptq4vm.quantizers.contexts import cached_weights, disable_quantization, temporary_rounding

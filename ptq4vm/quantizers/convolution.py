@@ -7,6 +7,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from ptq4vm.types import in_image_format
+
 
 class ConvGeometry(NamedTuple):
     """Geometry of a 2D convolution; pairs are (vertical, horizontal)."""
@@ -28,6 +30,7 @@ def conv2d(x: Tensor, weight: Tensor, bias: Tensor | None, geometry: ConvGeometr
         bias: (C_out,) or None.
         geometry: Stride, padding, dilation and groups.
     """
+    weight = _for_device(weight)
     if len(weight) == 1 and weight.requires_grad:
         # With one output channel, the strides of a computed kernel fit no memory format, and
         # torch's backward pass on small maps fails.
@@ -73,7 +76,13 @@ def affine_conv2d(
         geometry: Stride, padding, dilation and groups.
         scale_bias: Compute γ (W ∗ x + b) + β instead.
     """
+    weight = _for_device(weight)
     return _AffineConv2d.apply(x, weight, bias, log_scale, shift, geometry, scale_bias)
+
+
+def _for_device(weight: Tensor) -> Tensor:
+    """Convert a kernel, which is stored in the CPU's memory format."""
+    return in_image_format(weight) if weight.is_cuda else weight
 
 
 class _DepthwiseConv2d(torch.autograd.Function):

@@ -1,15 +1,16 @@
 """Activation quantizer with learned scale and zero point."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
 
 from ptq4vm.quantizers.fast import centred_codes, fake_quantize, random_mask
-from ptq4vm.quantizers.observers import Observer
+from ptq4vm.quantizers.observers import Observer, calculate_qparams
 from ptq4vm.settings.qconfig import QuantSpec
 
+ChooseQParams = Callable[[Sequence[Observer]], list[tuple[Tensor, Tensor]]]
 DRIFT = 0.5
 """Maximum distance of a saved zero point from the code range, as a fraction of that range."""
 
@@ -112,8 +113,7 @@ def activation_quantizers(module: nn.Module) -> list[LearnedScaleFakeQuantize]:
 
 @contextmanager
 def observing(
-    quantizers: list[LearnedScaleFakeQuantize],
-    choose: Callable[[Observer], tuple[Tensor, Tensor]] = Observer.calculate_qparams,
+    quantizers: list[LearnedScaleFakeQuantize], choose: ChooseQParams = calculate_qparams
 ) -> Iterator[None]:
     """Context in which quantizers pass values through unchanged and observe them.
 
@@ -121,18 +121,17 @@ def observing(
 
     Args:
         quantizers: Quantizers to calibrate.
-        choose: Function from an observer to scale and zero point.
+        choose: Function from their observers to scales and zero points.
     """
-    for quantizer in quantizers:
-        quantizer.observer = Observer(quantizer.spec)
+    observers = [Observer(quantizer.spec) for quantizer in quantizers]
+    for quantizer, observer in zip(quantizers, observers, strict=True):
+        quantizer.observer = observer
         # Disable quantization, so that ranges are calibrated on float activations.
         quantizer.enabled = False
     try:
         yield
-        for quantizer in quantizers:
-            if quantizer.observer is not None:
-                scale, zero_point = choose(quantizer.observer)
-                quantizer.set_qparams(scale, zero_point)
+        for quantizer, (scale, zero_point) in zip(quantizers, choose(observers), strict=True):
+            quantizer.set_qparams(scale, zero_point)
     finally:
         for quantizer in quantizers:
             quantizer.observer = None

@@ -2,13 +2,12 @@
 
 from abc import ABC, abstractmethod
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ptq4vm import types
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers.convolution import ConvGeometry, affine_conv2d, conv2d, pad_and_shift
 from ptq4vm.quantizers.fake_quantize import LearnedScaleFakeQuantize
@@ -34,6 +33,8 @@ class AffineCalibration(nn.Module):
         self.scale_bias = scale_bias
         self.log_scale = nn.Parameter(torch.zeros(channels))
         self.shift = nn.Parameter(torch.zeros(channels))
+        self.input_log_scale: nn.Parameter | None = None
+        """Logarithm of a learned factor of the layer's ``input_scale``."""
 
     def scale_like(self, weight: Tensor) -> Tensor:
         """Return γ, shaped to multiply a weight (out channels, ...)."""
@@ -89,8 +90,8 @@ class QuantizedLayer(nn.Module, ABC):
         source: LearnedScaleFakeQuantize | None = None,
     ) -> None:
         super().__init__()
-        # The memory format of the kernel determines the format in which a convolution runs.
-        layout = types.IMAGE_FORMAT if layer.weight.dim() == 4 else torch.contiguous_format
+        # On a CPU, the memory format of the kernel determines the convolution's format.
+        layout = torch.channels_last if layer.weight.dim() == 4 else torch.contiguous_format
         self.weight = nn.Parameter(
             layer.weight.detach().clone(memory_format=layout), requires_grad=False
         )
@@ -207,7 +208,7 @@ class QuantizedLayer(nn.Module, ABC):
         if self.shifts_input:
             x = pad_and_shift(x, self.input_shift, self.input_padding)  # type: ignore[arg-type]
         if self.scales_input:
-            x = x * self.input_scale.reciprocal()  # type: ignore[union-attr]
+            x = x * self._learned_input_scale().reciprocal()
         weight = self.rounded_weight() if self.cached_weight is None else self.cached_weight
         x = self._add_codes(x, weight) if self.adds_codes else self._add_values(x, weight)
         if self.activation is not None:
@@ -215,6 +216,12 @@ class QuantizedLayer(nn.Module, ABC):
         if self.output_quantizer is not None:
             x = self.output_quantizer(x)
         return x if self.output_scale is None else x * self.output_scale
+
+    def _learned_input_scale(self) -> Tensor:
+        scale = cast(Tensor, self.input_scale)
+        if self.affine is None or self.affine.input_log_scale is None:
+            return scale
+        return scale * self.affine.input_log_scale.exp()
 
     @property
     def adds_codes(self) -> bool:
@@ -291,15 +298,20 @@ class QuantizedLayer(nn.Module, ABC):
             raise RuntimeError("the grid of the input is not known")
         return self.weight_quantizer.scale.flatten() * self.input_grid.scale.flatten()
 
-    def start_affine(self, *, per_channel: bool, scale_bias: bool = False) -> None:
+    def start_affine(
+        self, *, per_channel: bool, scale_bias: bool = False, of_input: bool = False
+    ) -> None:
         """Add a learnable output scale γ and shift β, initialized to 1 and 0.
 
         Args:
             per_channel: learn γ and β per output channel instead of per layer.
             scale_bias: γ scales the bias too.
+            of_input: also learn a factor of ``input_scale``.
         """
         channels = self.weight.shape[0] if per_channel else 1
         affine = AffineCalibration(channels, scale_bias=scale_bias)
+        if of_input and self.input_scale is not None:
+            affine.input_log_scale = nn.Parameter(torch.zeros(self.input_scale.shape))
         self.affine = affine.to(self.weight.device)
 
     @torch.no_grad()
@@ -325,6 +337,8 @@ class QuantizedLayer(nn.Module, ABC):
         weight, bias = self.affine(self.weight, self.bias)
         self.weight.copy_(weight)
         self.bias.copy_(bias)
+        if self.input_scale is not None:
+            self.input_scale.copy_(self._learned_input_scale())
         self.affine = None
 
     @torch.no_grad()
@@ -351,7 +365,7 @@ class QuantizedLayer(nn.Module, ABC):
         if self.affine is not None:
             weight, bias = self.affine(weight, bias)
         if self.input_scale is not None and self.input_shift is not None:
-            weight = weight / self.for_weight(self.input_scale)
+            weight = weight / self.for_weight(self._learned_input_scale())
             shift_products = weight * self.for_weight(self.input_shift)
             bias = bias - shift_products.flatten(1).sum(1)
         layer = self._plain()

@@ -2,17 +2,19 @@
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
-from typing import Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.quantizers.functional import choose_qparams, quantize_tensor
 from ptq4vm.settings.choices import find_class
 from ptq4vm.settings.qconfig import QuantSpec
+from ptq4vm.utils.threads import one_thread
 
 _SAMPLES_PER_CALL, _SAMPLES_PER_ROW = 4096, 64
 _SEARCH_SAMPLES, _SEARCH_SAMPLES_PER_ROW = 32768, 2048
@@ -28,12 +30,11 @@ class Observer:
     """Observer of a tensor's values over many frames, in bounded memory.
 
     The observer chooses qparams per tensor or per channel. It tracks the exact minimum and maximum,
-    and keeps an evenly strided sample of each call on ``device``.
+    and keeps an evenly strided sample of each call, on the device of the values.
     """
 
-    def __init__(self, spec: QuantSpec, device: torch.device | str = "cpu") -> None:
+    def __init__(self, spec: QuantSpec) -> None:
         self.spec = spec
-        self.device = device
         self.low: Tensor | None = None
         self.high: Tensor | None = None
         self.samples: list[Tensor] = []
@@ -45,7 +46,7 @@ class Observer:
             rows = x.transpose(0, 1).flatten(1)
         else:
             rows = x.reshape(1, -1)
-        low, high = rows.amin(1).to(self.device), rows.amax(1).to(self.device)
+        low, high = rows.amin(1), rows.amax(1)
         self.low = low if self.low is None else torch.minimum(self.low, low)
         self.high = high if self.high is None else torch.maximum(self.high, high)
 
@@ -54,43 +55,38 @@ class Observer:
         # An odd stride shares no factor with power-of-two widths, so it visits all columns.
         stride |= 1
         # Copied, since a view would keep all of x in memory.
-        self.samples.append(rows[:, ::stride].to(self.device, copy=True))
+        self.samples.append(rows[:, ::stride].clone())
 
     def calculate_qparams(self) -> tuple[Tensor, Tensor]:
         """Return scale and zero point, (1,) or (C,) each, on the device of the samples.
 
         Raises:
-            PTQ4VMError: No value was observed, a value is not finite, or an unsigned grid would
-                clip negative values.
+            PTQ4VMError: As for :func:`calculate_qparams`.
         """
+        return calculate_qparams([self])[0]
+
+    def extremes(self) -> tuple[Tensor, Tensor]:
+        """Return the lowest and the highest value of each row; raise if none was observed."""
         if self.low is None or self.high is None:
             raise PTQ4VMError(
                 "No calibration frame reached this quantizer. Check that its layer is executed."
             )
-        if not torch.isfinite(torch.cat([self.low, self.high])).all():
-            raise PTQ4VMError(
-                "The activations contain NaN or infinity. Check the weights and the frames."
-            )
-        # Negative values within half a step round to zero on any grid.
-        half_step = self.high / (2 * self.spec.quant_max)
-        if self.spec.grid == "unsigned" and (self.low < -half_step.abs()).any():
-            raise PTQ4VMError(
-                "activation_grid unsigned can't represent this network's negative activations "
-                f"(down to {float(self.low.min()):.3g}). Choose affine, which is unsigned wherever "
-                "that fits."
-            )
+        return self.low, self.high
+
+    def search_qparams(self) -> tuple[Tensor, Tensor]:
+        """Return :meth:`calculate_qparams` without its checks, which wait for a GPU."""
+        low, high = self.extremes()
         values = torch.cat(self.samples, dim=1)
         stride = _search_stride(*values.shape)
         # The sample may miss the extremes, which bound the search.
-        values = torch.cat([values[:, ::stride], self.low[:, None], self.high[:, None]], dim=1)
+        values = torch.cat([values[:, ::stride], low[:, None], high[:, None]], dim=1)
         low, high = find_range(values, self.spec)
         scale, zero_point = choose_qparams(
             low, high, self.spec.quant_min, self.spec.quant_max, self.spec.grid
         )
         # Limit how small a scale can be: a channel with a narrow range may exceed it in other
         # scenes.
-        least_scale = float(scale.max()) / _MAX_SCALE_RATIO
-        return scale.clamp(min=least_scale), zero_point
+        return scale.clamp(min=scale.max() / _MAX_SCALE_RATIO), zero_point
 
     def thinned(self, counts: Sequence[Sequence[int]], place: int) -> Self:
         """Return a copy with only the samples that the range search uses after merging.
@@ -113,6 +109,35 @@ class Observer:
                     thinned.samples.append(used.clone())  # Pickling a view sends its full storage.
                 position += count
         return thinned
+
+
+def calculate_qparams(observers: Sequence[Observer]) -> list[tuple[Tensor, Tensor]]:
+    """Return scale and zero point for each observer. This waits for their device only once.
+
+    Raises:
+        PTQ4VMError: No value was observed, a value is not finite, or an unsigned grid would clip
+            negative values.
+    """
+    checks = []
+    for observer in observers:
+        low, high = observer.extremes()
+        # Negative values within half a step round to zero on any grid.
+        half_step = high / (2 * observer.spec.quant_max)
+        is_finite = torch.cat([low, high]).isfinite().all()
+        checks.append(torch.stack([is_finite, (low < -half_step.abs()).any()]))
+    results = torch.stack(checks).tolist() if checks else []
+    for observer, (is_finite, is_negative) in zip(observers, results, strict=True):
+        if not is_finite:
+            raise PTQ4VMError(
+                "The activations contain NaN or infinity. Check the weights and the frames."
+            )
+        if is_negative and observer.spec.grid == "unsigned":
+            raise PTQ4VMError(
+                "activation_grid unsigned can't represent this network's negative activations "
+                f"(down to {float(observer.extremes()[0].min()):.3g}). Choose affine, which is "
+                "unsigned wherever that fits."
+            )
+    return [observer.search_qparams() for observer in observers]
 
 
 def _search_stride(rows: int, samples: int) -> int:
@@ -140,6 +165,18 @@ def merge_observers(observers: list[Observer]) -> Observer:
     for call in zip_longest(*samples):
         merged.samples.extend(sample for sample in call if sample is not None)
     return merged
+
+
+def gather_observer(
+    observer: Observer, gather: Callable[[Any], list[Any]], device: torch.device
+) -> Observer:
+    """Return an observer with the values of all ranks, on this rank's device; a collective call."""
+    parts = []
+    for values in gather((observer.low, observer.high, observer.samples)):
+        part = Observer(observer.spec)
+        part.low, part.high, part.samples = tree_map_only(Tensor, lambda x: x.to(device), values)
+        parts.append(part)
+    return merge_observers(parts)
 
 
 class RangeFinder(ABC):
@@ -187,18 +224,20 @@ def find_range(values: Tensor, spec: QuantSpec) -> tuple[Tensor, Tensor]:
     if not values.is_cpu:
         return _search_mse(values, spec)
     lows, highs = [], []
-    # Search a few rows at a time, so that they stay in the CPU cache across candidates.
-    for rows in values.split(_SEARCH_ROWS):
-        low, high = _search_mse(rows, spec)
-        lows.append(low)
-        highs.append(high)
+    # Search a few rows at a time, so that they stay in the CPU cache across candidates. Waking
+    # other threads would take longer than each of these small operations.
+    with one_thread():
+        for rows in values.split(_SEARCH_ROWS):
+            low, high = _search_mse(rows, spec)
+            lows.append(low)
+            highs.append(high)
     return torch.cat(lows), torch.cat(highs)
 
 
 def _search_mse(values: Tensor, spec: QuantSpec) -> tuple[Tensor, Tensor]:
     """Shrink both ends alternately, keeping the range with the least squared error."""
     low, high = values.amin(1), values.amax(1)
-    fractions = torch.linspace(1.0, 1 / _STEPS, _STEPS).to(values)
+    fractions = torch.linspace(1.0, 1 / _STEPS, _STEPS, device=values.device).to(values.dtype)
     # Search coarse to fine: try every n-th fraction, then the neighbours of the best one. At 4 bits
     # or fewer the error has local minima in between, so try all fractions.
     stride = round(_STEPS**0.5) if spec.bits > 4 else 1

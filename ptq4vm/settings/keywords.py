@@ -68,6 +68,13 @@ class GACKeywords(FlowKeywords, total=False):
     fixed_blocks: float | Literal["retrained", "auto"] | None
     scale_lr: AutoFloat | None
     warmup_steps: int | None
+    zoom: float | None
+    backgrounds: float | None
+    poor_light: float | None
+    warm_states: float | None
+    large_frames: float | None
+    learn_input_scales: bool | None
+    weight_stop: float | None
 
 
 class SlimKeywords(FlowKeywords, total=False):

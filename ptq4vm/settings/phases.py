@@ -326,6 +326,17 @@ class GACSettings(GlobalLossSettings, FlowSettings):
             ``auto`` is 1e-2 after a learned rounding, and a quarter after solved weights.
         warmup_steps: steps of linear learning rate warm-up. Adam's first steps
             move every parameter by the full rate, however noisy its gradient is.
+        zoom: maximum zoom of an augmented clip; None for 1.3.
+        backgrounds: fraction of the augmented clips whose people get another clip's background.
+        poor_light: fraction of the augmented clips that are dimmed by up to 60 %, and get sensor
+            noise of up to 17 grey levels.
+        warm_states: fraction of the augmented clips that start from the float network's state
+            after their own frames. The others start from an empty state.
+        large_frames: fraction of the steps on frames of twice the size. The networks downsample
+            these, and RVM's refiner runs.
+        learn_input_scales: also learn the scales of the input channels that BIQ has chosen.
+        weight_stop: fraction of the fit after which the integer weights stay fixed, so that the
+            other parameters can settle on them. None lets them learn to the end.
     """
 
     truth_weight: float = 0.0
@@ -348,6 +359,13 @@ class GACSettings(GlobalLossSettings, FlowSettings):
     fixed_blocks: float | Literal["retrained", "auto"] | None = 0.0
     scale_lr: AutoFloat | None = AUTO
     warmup_steps: int | None = 6
+    zoom: float | None = None
+    backgrounds: float | None = None
+    poor_light: float | None = None
+    warm_states: float | None = None
+    large_frames: float | None = None
+    learn_input_scales: bool | None = None
+    weight_stop: float | None = None
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)
@@ -368,6 +386,28 @@ class GACSettings(GlobalLossSettings, FlowSettings):
                 f"Expected fixed_blocks within [0, 1), retrained or auto, got {self.fixed_blocks}. "
                 "Correct it."
             )
+        self._check_views()
+
+    def _check_views(self) -> None:
+        for name in ("backgrounds", "poor_light", "warm_states", "large_frames", "weight_stop"):
+            if not 0 <= (getattr(self, name) or 0) <= 1:
+                raise PTQ4VMError(
+                    f"Expected {name} within [0, 1], got {getattr(self, name)}. Correct it."
+                )
+        if self.zoom is not None and self.zoom < 1:
+            raise PTQ4VMError(f"Expected a zoom of at least 1, got {self.zoom}. Raise it.")
+        if self.backgrounds and self.truth_weight > 0:
+            raise PTQ4VMError(
+                "backgrounds can't be combined with truth_weight: a new background may show "
+                "people, whom the true alpha lacks. Set one of them to 0."
+            )
+        if self.weight_stop is not None and self.weight_lr == 0:
+            warnings.warn(
+                "weight_stop has no effect without weight_lr. Leave it out.", stacklevel=5
+            )
+        for name in ("zoom", "backgrounds", "poor_light", "warm_states"):
+            if getattr(self, name) and not self.vary:
+                warnings.warn(f"{name} has no effect without vary. Leave it out.", stacklevel=5)
 
 
 def require_truth(settings: GACSettings, data: Any) -> None:

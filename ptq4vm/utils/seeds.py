@@ -1,4 +1,4 @@
-"""Contexts that keep a seed from leaking into later work."""
+"""Generators and contexts that keep a seed from leaking into later work."""
 
 import os
 import random
@@ -8,10 +8,16 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 from lightning.pytorch.utilities.seed import isolate_rng
+from torch import Generator
 
 SEEDS = 2**32
 """Number of seeds that ``lightning.seed_everything`` takes."""
 _NAMES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
+
+
+def seeded_generator(seed: int, device: torch.device) -> Generator:
+    """Return a generator that draws on a device."""
+    return Generator(device).manual_seed(seed)
 
 
 @contextmanager

@@ -1,7 +1,6 @@
 """The calibration set: sampled sequences, cached with teacher outputs and optical flow."""
 
-from collections.abc import Iterator, Mapping
-from functools import cache, partial
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -10,25 +9,18 @@ import torch
 from numpy.typing import NDArray
 from torch import Generator, Tensor
 from torch.utils._pytree import tree_map_only
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import Dataset
 
+from ptq4vm.data.calibration.composing import prefetch_sequences, stored_flow
 from ptq4vm.data.calibration.sampling import SequencePosition
-from ptq4vm.data.calibration.transforms import (
-    CameraAugmentation,
-    ClipAugmentation,
-    color_light,
-    crop_or_downscale,
-)
 from ptq4vm.data.masks import add_mask
 from ptq4vm.data.scan.files import cover_crop_clip, fitted_size, ping_pong
-from ptq4vm.data.sources.base import DataSettings, LayeredSource, Progress, compose, derive_seed
-from ptq4vm.data.sources.composites import CutOuts
+from ptq4vm.data.sources.base import DataSettings, Progress
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, file_name, make_folder
 from ptq4vm.data.teacher_keys import PROBED
-from ptq4vm.data.workers import worker_options
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.settings.scoring import LEAST_ALPHA
-from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
+from ptq4vm.types import CalibrationClip, FlowEstimator, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.utils.digests import short_hash
 
@@ -36,81 +28,6 @@ _REQUIRED_TENSORS = ("src", "teacher_pha", "flow", "visible")
 """Tensors that every file must contain. pha and fgr are optional; like src, they are uint8."""
 _WARMUP_CHUNK = 16
 """Warm-up frames per call of the teacher, which returns the states of all frames."""
-
-
-def compose_sequence(
-    position: SequencePosition, settings: DataSettings, number: int
-) -> MattingClip:
-    """Read and augment a sampled sequence, as (T, C, H, W) floats.
-
-    Alpha and foreground are included only if ``settings.labels`` is set. The augmentation seed is
-    derived from ``settings.seed`` and ``number``, the index of the sequence in the set.
-    """
-    source, clip, start = position
-    stop = start + settings.seq_length
-    seed = derive_seed(settings.seed, number)
-    is_whole = settings.framing == "whole"
-    augmentation = _default_augmentation(is_whole) if settings.augment is True else settings.augment
-    if not augmentation:
-        sequence = source.read(clip, start, stop)
-    elif isinstance(source, LayeredSource):
-        layers = augmentation.layers(source.read_layers(clip, start, stop), seed)
-        sequence = compose(layers, source.names[clip], start)
-    else:
-        sequence = augmentation.clip(source.read(clip, start, stop), seed)
-    if settings.enlarge > 1 and settings.size is not None:
-        sequence = crop_or_downscale(sequence, settings.size, seed, keeps_heads=is_whole)
-    if augmentation:
-        sequence = color_light(sequence, settings.colored_light, derive_seed(seed + 1, 0))
-    if not settings.labels:
-        sequence = sequence._replace(pha=None, fgr=None)
-    return sequence
-
-
-@cache
-def _default_augmentation(is_whole: bool) -> ClipAugmentation:
-    return CameraAugmentation() if is_whole else ClipAugmentation()
-
-
-def compose_tensors(
-    positions: list[SequencePosition], settings: DataSettings, number: int
-) -> dict[str, Tensor]:
-    """Return a sequence's tensors in storage format."""
-    clip = compose_sequence(positions[number], settings, number)
-    stored = {}
-    for name in ("src", "pha", "fgr"):
-        frames = getattr(clip, name)
-        if frames is not None:
-            stored[name] = (frames * 255).round().to(torch.uint8)
-    return stored
-
-
-def prefetch_sequences(
-    positions: list[SequencePosition],
-    settings: DataSettings,
-    numbers: list[int],
-    on_gpu: bool = False,
-) -> Iterator[dict[str, Tensor]]:
-    """Yield the tensors of the given sequences in order, prefetched by ``num_workers`` workers.
-
-    If the float model runs on a GPU (``on_gpu``), the calling process composes the ``CutOuts``
-    sequences itself. A forked worker would have to run the model on one CPU core.
-    """
-    own = {number for number in numbers if on_gpu and isinstance(positions[number].source, CutOuts)}
-    others = [number for number in numbers if number not in own]
-    loader = DataLoader(
-        others,  # type: ignore[arg-type, var-annotated]
-        batch_size=None,
-        collate_fn=partial(compose_tensors, positions, settings),  # type: ignore[arg-type]
-        generator=Generator(),  # leave the global generator unchanged
-        **worker_options(
-            settings.num_workers or 0 if others else 0,
-            lambda: compose_tensors(positions, settings, others[0]),
-        ),
-    )
-    composed = iter(loader)
-    for number in numbers:
-        yield compose_tensors(positions, settings, number) if number in own else next(composed)
 
 
 def build_sequences(
@@ -133,7 +50,7 @@ def build_sequences(
 
     Args:
         positions: Locations of the sequences.
-        settings: As for :func:`compose_sequence`.
+        settings: As for :func:`~ptq4vm.data.calibration.composing.compose_sequence`.
         key: JSON-serializable values that determine the sequences; part of the cache key.
         teacher: Float network.
         flow: Flow estimator.
@@ -155,7 +72,9 @@ def build_sequences(
             progress(done, len(shard), "looking for calibration sequences")
         if not sequences.files.is_whole(sequences.folder / file_name(number), _REQUIRED_TENSORS):
             missing.append(number)
-    drawn = prefetch_sequences(positions, settings, missing, on_gpu=bool(teacher.cache_folder))
+    drawn = prefetch_sequences(
+        positions, settings, missing, flow, on_gpu=bool(teacher.cache_folder)
+    )
     order = torch.randperm(
         len(positions), generator=Generator().manual_seed(settings.seed)
     ).tolist()
@@ -260,7 +179,7 @@ def to_float32(clip: CalibrationClip) -> CalibrationClip:
 def _with_targets(
     stored: dict[str, Tensor], teacher: Teacher, estimator: FlowEstimator, settle: int
 ) -> dict[str, Tensor]:
-    """Add the teacher outputs and the optical flow to the tensors of a sequence.
+    """Add the teacher outputs to the tensors of a sequence, and the optical flow if they lack it.
 
     The teacher first runs on ``settle`` warm-up frames. If the teacher takes a mask, the mask
     becomes the fourth channel of ``src``. It is made from the true alpha, or else from the alpha
@@ -292,14 +211,9 @@ def _with_targets(
     for i, steps in enumerate(output.state):
         states[f"state{i}"] = steps[0].half()
     targets = {"teacher_pha": output.pha[0].float(), **states}
-    if len(src) > 1:
-        # Use the teacher's device, since the estimator may be a network (RAFT).
-        flow, visible = estimator.forward(src.to(output.pha.device))
-    else:
-        height, width = src.shape[-2:]
-        flow = src.new_zeros(0, 2, height, width)
-        visible = src.new_zeros(0, 1, height, width)
-    return stored | targets | {"flow": flow.half(), "visible": visible.to(torch.uint8)}
+    if "flow" not in stored:  # the estimator may be a network (RAFT)
+        targets |= stored_flow(src.to(output.pha.device), estimator)
+    return stored | targets
 
 
 def _find_alpha(stored: dict[str, Tensor], teacher: Teacher) -> Tensor:

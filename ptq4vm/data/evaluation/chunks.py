@@ -10,6 +10,7 @@ from typing import NamedTuple, Self
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import Dataset
 
 from ptq4vm.data.calibration.people import require_people
@@ -32,6 +33,8 @@ _CLEAR_ALPHA = 10 * LEAST_ALPHA
 """Mean alpha above which a single frame counts as showing a person."""
 _LEVELS = 65535
 """Alpha is stored in 16 bits; the step is about 1 % of the smallest errors that are scored."""
+_KEPT_VALUES = 2**25
+"""Limit on the color values that are kept in memory: 75 frames of 512×288."""
 
 
 class Chunk(NamedTuple):
@@ -76,6 +79,7 @@ class EvaluationChunks(Dataset[MattingClip]):
         self._is_cut = CutDetector()
         self._next = (-1, 0)
         self._cuts: set[tuple[int, int]] = set()
+        self._kept: dict[Chunk, MattingClip] | None = None
 
     def __len__(self) -> int:
         return len(self.chunks)
@@ -87,7 +91,7 @@ class EvaluationChunks(Dataset[MattingClip]):
 
     def __getitem__(self, index: int) -> MattingClip:
         """Return one chunk, (T, C, H, W); warn once about each cut in it."""
-        clip = self.source.read(*self._in_source(self.chunks[index]))
+        clip = self._read(self._in_source(self.chunks[index]))
         ratio = self.downsample_ratio(*clip.src.shape[-2:])
         clip = clip._replace(start=self.chunks[index].start, downsample_ratio=ratio)
         self._look_for_cuts(self.chunks[index], clip)
@@ -95,6 +99,18 @@ class EvaluationChunks(Dataset[MattingClip]):
             return clip
         stored = self._stored(index)
         return clip._replace(float_pha=stored["pha"], mask=stored.get("mask"))
+
+    def keep_frames(self) -> None:
+        """Keep the first chunks that are read in memory: a fit scores them several times."""
+        self._kept = {}
+
+    def _read(self, chunk: Chunk) -> MattingClip:
+        if self._kept is None:
+            return self.source.read(*chunk)
+        clip = self._kept.get(chunk) or self.source.read(*chunk)
+        if sum(each.src.numel() for each in (*self._kept.values(), clip)) <= _KEPT_VALUES:
+            self._kept[chunk] = clip
+        return tree_map_only(Tensor, Tensor.clone, clip)  # type: ignore[no-any-return]  # for hooks
 
     def downsample_ratio(self, height: int, width: int) -> float:
         """Return the ratio for a clip of this size; see ``MattingClip.downsample_ratio``."""

@@ -180,10 +180,21 @@ class PeopleSource(LayeredSource):
 
     def read_layers(self, index: int, start: int, stop: int) -> Layers:
         """Return foreground, alpha and a same-size background for frames [start, stop)."""
+        fgr, pha = self.cut_out(*self.read_person(index, start, stop))
+        return self.with_background(index, start, stop, fgr, pha)
+
+    def read_person(self, index: int, start: int, stop: int) -> tuple[MattingClip, int]:
+        """Return the arguments of :meth:`cut_out` for frames [start, stop)."""
         self.check_range(index, start, stop)
-        clip, stage = self._pairs[index]
+        clip, _ = self._pairs[index]
         warmup = min(start, self.warmup, self._settle or self.warmup)
-        fgr, pha = self.cut_out(self.people.read(clip, start - warmup, stop), warmup)
+        return self.people.read(clip, start - warmup, stop), warmup
+
+    def with_background(
+        self, index: int, start: int, stop: int, fgr: Tensor, pha: Tensor
+    ) -> Layers:
+        """Return the layers of frames [start, stop) for a result of :meth:`cut_out`."""
+        _, stage = self._pairs[index]
         height, width = fgr.shape[-2:]
         bgr = self._stages.read(stage, start, stop, (height, width))
         return Layers(fgr, pha, bgr)

@@ -20,7 +20,8 @@ import torch
 from torch import Tensor
 
 from ptq4vm.calibration.activation_cache import ActivationCache
-from ptq4vm.graph import block_layers, quantized_layers
+from ptq4vm.graph import block_layers, quantized_layers, run_block
+from ptq4vm.graph.replay import Replayed
 from ptq4vm.models.base import Block, MattingModel
 from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
@@ -31,15 +32,17 @@ from ptq4vm.quantizers import (
     NearestRounding,
     Observer,
     QuantizedLayer,
+    WeightQuantizer,
     annealed_beta,
     cached_weights,
     dropping,
     find_rounding,
-    merge_observers,
     observing,
     random_mask,
     temporary_rounding,
 )
+from ptq4vm.quantizers.fake_quantize import ChooseQParams
+from ptq4vm.quantizers.observers import calculate_qparams, gather_observer
 from ptq4vm.settings.phases import ReconstructionSettings
 
 Compare = Callable[[tuple[Tensor, ...], tuple[Tensor, ...]], dict[str, Tensor]]
@@ -95,6 +98,13 @@ class BlockReconstruction:
         self.terms: dict[str, Tensor] = {}
         """Scalar terms of the latest reconstruction loss, by name."""
         self.layers = cache.layers[block.name]
+        self._run = partial(_run_block, cache.blocks["quantized"][block.name], self.layers)
+        self._run_step: Callable[..., tuple[Tensor, ...]] = self._run
+
+    def replay_steps(self) -> None:
+        """Replay the block's passes in the following steps as a CUDA graph."""
+        modules = map(self.cache.networks["quantized"].get_submodule, self.block.modules)
+        self._run_step = Replayed(self._run, modules)
 
     def begin(self) -> Tensor:
         """Scale inputs, find ranges and solve weights; return the loss of nearest rounding."""
@@ -127,11 +137,7 @@ class BlockReconstruction:
         """
         settings = self.settings
         inputs = self._inputs(index)
-        # Round the weights once per step, not per frame. Their gradient sums over the frames.
-        with (
-            dropping(range_quantizers(self.layers), settings.drop_prob),
-            cached_weights(self.layers),
-        ):
+        with dropping(range_quantizers(self.layers), settings.drop_prob):
             reconstruction = self.loss(inputs, index)
         penalty = self._rounding_penalty(progress)
         if penalty is None:
@@ -141,13 +147,15 @@ class BlockReconstruction:
 
     def loss(self, inputs: Sequence[Tensor], index: Tensor | slice) -> Tensor:
         """Return ‖Q(x_q) − y‖², a scalar, for these inputs of the sequences ``index``."""
-        outputs = self.cache.run(self.block, "quantized", inputs, index)
+        run = self._run_step if torch.is_grad_enabled() else self._run
+        outputs = run(inputs, self.cache.first_state(self.block, index))
         targets = self.cache.targets(self.block, index)
         self.terms = self.compare(outputs, targets)
         return sum_terms(self.terms)
 
     def end(self) -> tuple[Tensor, Tensor]:
         """Harden the learned rounding; return the loss before and after hardening."""
+        self._run_step = self._run  # this frees a graph's memory
         soft_loss = self._score()
         harden(self.layers)
         return soft_loss, self._score()
@@ -203,14 +211,16 @@ class BlockReconstruction:
             readers = [first, *others[first]]
             set_input_scales(readers, [scale] * len(readers))
 
-    def _synced_qparams(self, observer: Observer) -> tuple[Tensor, Tensor]:
-        """Merge the observers of all ranks; return the scale and zero point from rank 0."""
-        counts = self.gather([sample.shape[1] for sample in observer.samples])
-        if len(counts) > 1:
-            (place,) = self.shard(range(len(counts)))
-            observer = observer.thinned(counts, place)
-        merged = merge_observers(self.gather(observer))
-        return self.gather(merged.calculate_qparams())[0]  # type: ignore[no-any-return]
+    def _synced_qparams(self, observers: Sequence[Observer]) -> list[tuple[Tensor, Tensor]]:
+        """Merge the observers of all ranks; return the scales and zero points of rank 0."""
+        merged = []
+        for observer in observers:
+            counts = self.gather([sample.shape[1] for sample in observer.samples])
+            if len(counts) > 1:
+                (place,) = self.shard(range(len(counts)))
+                observer = observer.thinned(counts, place)
+            merged.append(gather_observer(observer, self.gather, self.cache.store.device))
+        return self.gather(calculate_qparams(merged))[0]  # type: ignore[no-any-return]
 
     @torch.no_grad()
     def _score(self) -> Tensor:
@@ -238,7 +248,7 @@ class LayerReconstruction(BlockReconstruction):
         return layerwise_loss(
             layers=self.layers,
             originals=[cache.networks["float"].get_submodule(name) for name in names],
-            run=lambda: cache.run(block, "quantized", inputs, index),
+            run=lambda: self._run(inputs, cache.first_state(block, index)),
             run_float=lambda: cache.run(block, "float", cache.inputs(block, "float", index), index),
             compare=self._sum_terms,
         )
@@ -331,6 +341,14 @@ def reconstruct_block(
 # ---- helpers -------------------------------------------------------------------------------------
 
 
+def _run_block(
+    block: Block, layers: Sequence[QuantizedLayer], inputs: Sequence[Tensor], state: Tensor | None
+) -> tuple[Tensor, ...]:
+    # Round the weights once, not per frame. Their gradient sums over the frames.
+    with cached_weights(layers):
+        return run_block(block, inputs, state)
+
+
 def prepare_layers(layers: Iterable[QuantizedLayer], settings: ReconstructionSettings) -> None:
     """Add learned rounding, γ and β to the layers in place, if the settings enable them."""
     if not settings.learn_rounding:
@@ -348,17 +366,31 @@ def prepare_layers(layers: Iterable[QuantizedLayer], settings: ReconstructionSet
 
 
 @torch.no_grad()
+def find_weight_ranges(
+    layers: Sequence[QuantizedLayer], gather: Callable[[Any], list[Any]]
+) -> None:
+    """Search the ranges of float weights on their device, and start their roundings from there."""
+    own = [WeightQuantizer(layer.weight, layer.weight_quantizer.spec).grid[:2] for layer in layers]
+    # Devices may break a tie differently, so all ranks copy rank 0.
+    for layer, (scale, zero_point) in zip(layers, gather(own)[0], strict=True):
+        quantizer = layer.weight_quantizer
+        quantizer.scale.copy_(scale)
+        quantizer.zero_point.copy_(zero_point)
+        quantizer.restart_rounding_(layer.weight)
+
+
+@torch.no_grad()
 def find_ranges(
     layers: Sequence[QuantizedLayer],
     run: Callable[[], None],
-    choose: Callable[[Observer], tuple[Tensor, Tensor]] = Observer.calculate_qparams,
+    choose: ChooseQParams = calculate_qparams,
 ) -> None:
     """Calibrate the activation ranges of layers, with the weights rounded to nearest.
 
     Args:
         layers: the layers of one block.
         run: runs the block over all sequences.
-        choose: returns scale and zero point for an observer.
+        choose: returns scale and zero point for each observer.
     """
     with (
         temporary_rounding(layers, NearestRounding),

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast, get_args
 
 import lightning.pytorch as L
 import torch
@@ -26,12 +26,13 @@ from ptq4vm.graph.snapshot import substituted
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.base import PTQPhase, Replay
 from ptq4vm.phases.biq.method import (
     BlockReconstruction,
     LayerReconstruction,
     StepLosses,
     compare_outputs,
+    find_weight_ranges,
     harden,
     prepare_layers,
 )
@@ -72,7 +73,7 @@ from ptq4vm.settings.choices import import_choices
 from ptq4vm.settings.defaults import Values, single_frames
 from ptq4vm.settings.export import TargetName
 from ptq4vm.settings.keywords import BlockReconstructionKeywords
-from ptq4vm.settings.phases import BlockReconstructionSettings, left_out
+from ptq4vm.settings.phases import BlockReconstructionSettings, RoundingName, left_out
 from ptq4vm.settings.targets import choose_quantizers
 from ptq4vm.types import CalibrationClip
 from ptq4vm.utils import distributed
@@ -86,6 +87,8 @@ else:
 
 _MOVED_WEIGHTS = "ptq4vm_moved_weights"
 _RECONSTRUCTION = "ptq4vm_reconstruction"
+_REPLAYED_STEPS = 6
+"""Stages with fewer steps aren't replayed: a capture takes as long as a few of them."""
 _SCORED_SEQUENCES = 2
 """Number of sequences for a block's logged losses: enough for a log, and cheap to run."""
 
@@ -122,6 +125,8 @@ class BlockReconstructionModule(PTQPhase):
         slim: model from a :class:`SlimModule`, quantized instead of the float network; a folder
             selects its newest model. Its blocks are the targets, since the float network has
             different channels. Scores are against the float network.
+        replay: replay the networks of a step as a CUDA graph, which is several times as fast.
+            ``auto`` does so unless the network or the rounding has a class of yours.
         settings: fields of :class:`BlockReconstructionSettings`.
 
     Raises:
@@ -153,6 +158,7 @@ class BlockReconstructionModule(PTQPhase):
         scoring: Scoring = "float",
         target: TargetName | Literal["auto"] | None = "auto",
         slim: PathOption | None = None,
+        replay: Replay = "auto",
         **settings: Unpack[BlockReconstructionKeywords],
     ) -> None:
         given = BlockReconstructionSettings(**settings)  # type: ignore[arg-type]  # takes classes
@@ -169,8 +175,10 @@ class BlockReconstructionModule(PTQPhase):
         teacher = float_network(network, weights, downsample_ratio)
         slim = None if slim is None else latest_slim(slim)
         start = teacher if slim is None else load_slim_of(teacher, slim)
-        quantized = quantize_network(start, qconfig)
-        super().__init__(quantized, qconfig, teacher, options, output, scoring)
+        # A custom rounding may keep anything of the grid that it is created with.
+        self._searches_later = options.rounding in get_args(RoundingName)
+        quantized = quantize_network(start, qconfig, search_later=self._searches_later)
+        super().__init__(quantized, qconfig, teacher, options, output, scoring, replay)
         self.chosen = of_quantizers | {name: getattr(options, name) for name in left_out(given)}
         source = weights if isinstance(network, str) else None
         self._in_memory = [teacher] if source is None else []
@@ -212,7 +220,7 @@ class BlockReconstructionModule(PTQPhase):
         if not self.settings.learns:
             return None
         layers = quantized_layers(self.network).values()
-        return make_optimizer(layers, self.settings, self._retrained_groups())
+        return make_optimizer(layers, self.settings, self._retrained_groups(), self.replays)
 
     def on_fit_start(self) -> None:
         """Read the calibration clips into the activation cache."""
@@ -239,6 +247,7 @@ class BlockReconstructionModule(PTQPhase):
     def on_train_epoch_start(self) -> None:
         """Begin the epoch's block or part, unless it is under way."""
         self.reconstruction, self._has_ended = None, False
+        self.stopwatch.switch("solver")
         if self.settings.solver is not None:  # its random numbers must repeat on resume
             torch.manual_seed(derive_seed(self.seed, self.current_epoch))
         resumed_epoch, resumed_batches = self.resume_position
@@ -246,7 +255,7 @@ class BlockReconstructionModule(PTQPhase):
         if self.stage.part is None:
             self._begin_block(batches_done)
         elif self.current_epoch in (self.stage.epochs[0], resumed_epoch):
-            self._retraining_of(self.stage).begin(self.cache, self.seed)
+            self._retraining_of(self.stage).begin(self.cache, self.seed, self._replays_stage)
         self._set_learning_rates(self.current_epoch, batches_done)
 
     def _begin_block(self, batches_done: int) -> None:
@@ -263,12 +272,16 @@ class BlockReconstructionModule(PTQPhase):
             shard=distributed.shard,
             compare=self.losses,
         )
+        if kind is BlockReconstruction and self._replays_stage:  # a subclass may do anything
+            self.reconstruction.replay_steps()
         quantizers = range_quantizers(self.reconstruction.layers)
         if batches_done > 0 or any(quantizer.ready for quantizer in quantizers):
             state = move_data_to_device(self._resumed_state, self.device)
             self.reconstruction.load_state_dict(state)
-        else:
-            self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
+            return
+        if self._searches_later:
+            find_weight_ranges(self.reconstruction.layers, distributed.gather)
+        self.log("biq/nearest", self.reconstruction.begin(), sync_dist=True)
 
     def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
         """Seed by step and rank: QDrop masks must repeat on resume, and differ between ranks."""
@@ -320,6 +333,7 @@ class BlockReconstructionModule(PTQPhase):
         if not (self.trainer.is_last_batch and layers) or self._has_ended:
             return
         self._has_ended = True
+        self.stopwatch.switch("solver")
         finished: list[nn.Module] = [*layers.values()]
         if self.reconstruction is None:
             retraining = self._retraining_of(self.stage)
@@ -406,6 +420,11 @@ class BlockReconstructionModule(PTQPhase):
     def finished_layers(self) -> dict[str, QuantizedLayer]:
         """The layers whose training ends with the current epoch, by name."""
         return self._layers_of(self.stage) if self.current_epoch == self.stage.epochs[-1] else {}
+
+    @property
+    def _replays_stage(self) -> bool:
+        _, steps = self._position(self.current_epoch, 0)
+        return self.replays and steps >= _REPLAYED_STEPS
 
     def work_of(self, steps: int) -> float:  # noqa: D102
         self._work = self._work or estimate_work(self._stages, self.cache, self.settings.solves)

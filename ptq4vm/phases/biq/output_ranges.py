@@ -12,6 +12,7 @@ from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.blocks import restart_state
 from ptq4vm.graph.settling import MOST_FRAMES
 from ptq4vm.models.base import MattingModel, OutputRanges
+from ptq4vm.models.devices import read_together
 from ptq4vm.quantizers import QuantizedLayer, cached_weights
 from ptq4vm.types import CalibrationClip, RecurrentState
 from ptq4vm.utils import distributed
@@ -91,11 +92,12 @@ def _play(
         for done in range(1, frames + 1):
             state = network.forward_frame(src[:, ping_pong(done - 1, src.shape[1])], state).state
             if until_settled and done.bit_count() == 1:  # after 1, 2, 4, ... frames
-                sizes = {name: float(values.abs().sum()) for name, values in extremes.items()}
+                so_far = read_together(extremes)
+                sizes = {name: float(values.abs().sum()) for name, values in so_far.items()}
                 if halfway and all(sizes[name] <= _GROWTH * halfway[name] for name in halfway):
                     break
                 halfway = sizes
-    return {name: values.cpu() for name, values in extremes.items()}
+    return read_together(extremes)
 
 
 def _widen_(extremes: Extremes, name: str, values: Tensor) -> None:

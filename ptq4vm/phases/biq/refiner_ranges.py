@@ -38,7 +38,7 @@ def measure_refiner(network: MattingModel, frames: Iterable[Tensor]) -> list[lis
     seen: dict[nn.Module, list[Tensor]] = {layer: [] for layer in layers}
 
     def observe(layer: nn.Module, inputs: tuple[Tensor]) -> None:
-        seen[layer].append(inputs[0].abs().amax((0, 2, 3)).cpu())
+        seen[layer].append(inputs[0].abs().amax((0, 2, 3)))
 
     with ExitStack() as hooks:
         for layer in layers:

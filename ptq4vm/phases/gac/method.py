@@ -15,14 +15,14 @@ from collections.abc import Collection, Mapping
 from itertools import takewhile
 
 import torch
-from torch import Generator, Tensor
+from torch import Tensor
 
 from ptq4vm.graph import block_layers, quantized_layers, run_blocks
 from ptq4vm.graph.blocks import slim_layers
 from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.augmentation import VariedClip
 from ptq4vm.phases.gac.ofa import ofa_loss
+from ptq4vm.phases.gac.samples import VariedClip
 from ptq4vm.phases.losses import alpha_loss, feature_loss, sum_terms
 from ptq4vm.quantizers import clamp_ste
 from ptq4vm.settings.phases import GlobalLossSettings
@@ -42,6 +42,7 @@ def begin_global_calibration(
     scale_bias: bool = False,
     solved: bool = False,
     fixed_blocks: float = 0.0,
+    learn_input_scales: bool = False,
 ) -> None:
     """Add γ and β to the quantized layers in place, and unfreeze the parameters that GAC trains.
 
@@ -54,13 +55,15 @@ def begin_global_calibration(
         solved: True for GPTQ weights. They compensate for each other's errors, so the latent
             weights aren't initialized towards the float weights.
         fixed_blocks: fraction of the blocks to keep frozen, counted from the input.
+        learn_input_scales: also train the scales of the input channels, in layers that have them.
     """
     slim = slim_layers(network, teacher)
     fixed = _first_layers(network, fixed_blocks)
     for name, layer in quantized_layers(network).items():
         if name in fixed:
             continue
-        layer.start_affine(per_channel=per_channel, scale_bias=scale_bias)
+        scales_input = learn_input_scales and layer.scales_input
+        layer.start_affine(per_channel=per_channel, scale_bias=scale_bias, of_input=scales_input)
         # All parameters of a loaded checkpoint are frozen.
         for quantizer in layer.activation_quantizers:
             quantizer.log_scale.requires_grad_(True)
@@ -110,42 +113,6 @@ def _first_layers(network: MattingModel, fraction: float) -> set[str]:
     """Return the layer names of the leading quantized blocks; ``fraction`` is their fraction."""
     blocks = [names for block in network.blocks() if (names := block_layers(network, block))]
     return {name for names in blocks[: int(fraction * len(blocks))] for name in names}
-
-
-def draw_window(clips: CalibrationClip, length: int | None, seed: int) -> CalibrationClip:
-    """Sample a window of consecutive frames from a batch of clips, with its initial state.
-
-    About half of the windows start at frame 0, because whatever the network takes for a person in
-    the first frames stays in its state. The other windows start from the float network's state.
-
-    Args:
-        clips: (B, T, C, H, W).
-        length: window length in frames. If it is None or at least T, the clips are returned
-            unchanged.
-        seed: seed for a local generator; the global random state isn't touched.
-    """
-    time = clips.src.shape[1]
-    if length is None or length >= time:
-        return clips
-    generator = Generator().manual_seed(seed)
-    last_start = time - length
-    drawn = int(torch.randint(-last_start, last_start + 1, (), generator=generator))
-    start = max(0, drawn)
-    frames = slice(start, start + length)
-    changes = slice(start, start + length - 1)
-    first_state = clips.first_state
-    if start > 0:
-        first_state = tuple(states[:, start - 1] for states in clips.teacher_state)
-    return clips._replace(
-        src=clips.src[:, frames],
-        pha=clips.pha[:, frames],
-        fgr=None if clips.fgr is None else clips.fgr[:, frames],
-        teacher_pha=clips.teacher_pha[:, frames],
-        teacher_state=tuple(states[:, frames] for states in clips.teacher_state),
-        flow=clips.flow[:, changes],
-        visible=clips.visible[:, changes],
-        first_state=first_state,
-    )
 
 
 def global_loss(

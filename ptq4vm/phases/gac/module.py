@@ -1,9 +1,10 @@
 """GAC and OFA as a Lightning fit; ``method.py`` has the method."""
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -16,22 +17,31 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import quantized_layers, run_blocks
+from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.blocks import restart_state
 from ptq4vm.graph.float_model import describe_float_model, find_weights
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.base import PTQPhase
+from ptq4vm.phases.base import PTQPhase, Replay
 from ptq4vm.phases.biq.output_ranges import measure_outputs
-from ptq4vm.phases.clips import digest_dataset, loader_clips, train_dataset, with_targets
+from ptq4vm.phases.clips import digest_dataset, loader_clips, train_dataset, unbatch, with_targets
+from ptq4vm.phases.gac.average import MovingAverage, averaged
 from ptq4vm.phases.gac.method import (
     begin_global_calibration,
     keep_authors_parameters_,
     loss_terms,
     retrained_encoder,
 )
-from ptq4vm.phases.gac.samples import sample_clips
+from ptq4vm.phases.gac.samples import (
+    ENLARGED,
+    ClipSampler,
+    empty_scenes,
+    enlarge,
+    is_chosen,
+    with_teacher_outputs,
+)
+from ptq4vm.phases.gac.unrolled import Unrolled
 from ptq4vm.phases.initial_model import (
     is_solved,
     latest_checkpoint,
@@ -41,7 +51,6 @@ from ptq4vm.phases.initial_model import (
 )
 from ptq4vm.phases.losses import cosine, sum_terms
 from ptq4vm.phases.optimizers import (
-    MovingAverage,
     has_moved_weights,
     learned_affine,
     learned_roundings,
@@ -50,7 +59,6 @@ from ptq4vm.phases.optimizers import (
     scale_groups,
 )
 from ptq4vm.phases.recording.end_of_fit import has_taken_last_step
-from ptq4vm.quantizers import cached_weights
 from ptq4vm.settings.defaults import Values, gac_defaults
 from ptq4vm.settings.keywords import GACKeywords
 from ptq4vm.settings.phases import GACSettings, left_out, require_truth, warn_of_window
@@ -64,18 +72,8 @@ if TYPE_CHECKING:
 else:
     Start = list[PathOption] | PathOption  # the list first, or --print_config makes it a path
 
-_BYTES_PER_PIXEL = 4000
-"""Training memory per frame pixel, rounded up; measured with RVM MobileNetV3."""
 _FIRST_BLOCKS_FRACTION = 0.3
 """Fraction of the blocks that ``fixed_blocks: auto`` freezes, unless the encoder is retrained."""
-
-
-def needs_much_memory(frames: Tensor) -> bool:
-    """Return whether a step on these frames, (B, T, 3, H, W), may need half of a GPU's memory."""
-    if frames.device.type != "cuda":
-        return False
-    _, total = torch.cuda.mem_get_info(frames.device)
-    return frames[:, :, 0].numel() * _BYTES_PER_PIXEL > total / 2
 
 
 class GACModule(PTQPhase):
@@ -100,8 +98,11 @@ class GACModule(PTQPhase):
             default the weights that the checkpoint was made from.
         output: path of the quantized checkpoint; by default in the folder of the fit.
         scoring: ``float`` or ``png8`` metrics.
-        keep_better_start: if the start is closer to float on the held-out clips, the fit's model is
-            the start. False keeps the last step, as published.
+        keep_better_start: if the start is closer to float on the held-out clips, as filmed and in
+            poor light together, the fit's model is the start. False keeps the last step, as
+            published.
+        replay: replay the networks of a step as a CUDA graph, which is several times as fast.
+            ``auto`` does so unless the network has a class of yours.
         settings: fields of :class:`GACSettings`.
 
     Raises:
@@ -117,7 +118,7 @@ class GACModule(PTQPhase):
     """
 
     settings: GACSettings
-    _shown_loss = "gac/loss"
+    shown_loss = "gac/loss"
     checkpoint: Path
     log_name = "gac"
     takes_loader = True
@@ -129,6 +130,7 @@ class GACModule(PTQPhase):
         output: PathOption | None = None,
         scoring: Scoring = "float",
         keep_better_start: bool = True,
+        replay: Replay = "auto",
         **settings: Unpack[GACKeywords],
     ) -> None:
         options = GACSettings(**settings)
@@ -155,7 +157,7 @@ class GACModule(PTQPhase):
                 f"but the float network is {teacher.name} at {teacher.downsample_ratio:g}. Pass "
                 "the same float network."
             )
-        super().__init__(network, qconfig, teacher, options, output, scoring)
+        super().__init__(network, qconfig, teacher, options, output, scoring, replay)
         self.chosen = chosen
         self._in_memory = [teacher] if source is None else []
         origin = describe_float_model(teacher, source, self._probe)
@@ -178,7 +180,11 @@ class GACModule(PTQPhase):
             scale_bias=options.scale_bias,
             solved=self._is_solved,
             fixed_blocks=self._fixed_fraction(),
+            learn_input_scales=bool(options.learn_input_scales),
         )
+        if options.large_frames and not network.refines:
+            message = f"large_frames has no effect, since {network.name} has no refiner."
+            warnings.warn(message, stacklevel=1)
         if options.authors_code:
             keep_authors_parameters_(network, teacher)
 
@@ -237,12 +243,18 @@ class GACModule(PTQPhase):
         groups = scale_groups(quantizers, scale_lr, absolute=settings.absolute_scales)
         groups.append({"params": learned_affine(layers), "lr": settings.lr})
         groups.append({"params": learned_roundings(layers), "lr": settings.weight_lr})
+        groups = [group for group in groups if group["params"]]
         # Fused Adam is three times as fast on CPU.
-        optimizer = torch.optim.Adam([group for group in groups if group["params"]], fused=True)
+        optimizer = torch.optim.Adam(groups, fused=True)
         total, warmup = self._total_steps(), settings.warmup_steps or 1
-        schedule = torch.optim.lr_scheduler.LambdaLR(
-            optimizer, lambda step: min((step + 1) / warmup, cosine(step / total))
-        )
+
+        def decay(steps: float) -> Callable[[int], float]:
+            return lambda step: min((step + 1) / warmup, cosine(step / steps))
+
+        decays = [decay(total) for _ in groups]
+        if settings.weight_lr > 0 and settings.weight_stop is not None:
+            decays[-1] = decay(max(1, settings.weight_stop * total))
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, decays)
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     def configure_callbacks(self) -> list[Callback]:
@@ -263,34 +275,56 @@ class GACModule(PTQPhase):
     def _targets(self) -> Teacher:
         return make_teacher(self.teacher)
 
+    @cached_property
+    def _unrolled(self) -> tuple[Callable[..., Any], Callable[..., Any]]:
+        """The quantized and the float network."""
+        return Unrolled(self.network, self.replays), Unrolled(self.teacher, self.replays)
+
+    @cached_property
+    def _sampler(self) -> ClipSampler:
+        scenes = None
+        if self.settings.backgrounds and self._varied_fraction():
+            with seeded(self.seed):  # a DataLoader may shuffle
+                scenes = empty_scenes(self._clips_with_targets()).to(self.device)
+        _, run_teacher = self._unrolled
+        vary, relearned = self._varied_fraction(), self.network.relearned
+        return ClipSampler(self.settings, vary, self.teacher, run_teacher, relearned, scenes)
+
+    def _clips_with_targets(self) -> Iterator[CalibrationClip]:
+        """Yield the clips of all ranks, or of this rank's DataLoader."""
+        if self.matting_data is not None:
+            yield from self.matting_data.calibration_set  # type: ignore[misc]
+            return
+        for clip in loader_clips(self.trainer):
+            if isinstance(clip, Tensor):
+                (clip,) = unbatch(with_targets(clip[None], self._targets, flow=None))
+            yield clip
+
     def training_step(self, batch: CalibrationClip, batch_idx: int) -> Tensor:
         """Return the loss of a window of the clips, (B, T, ...)."""
+        settings, (run_network, run_teacher) = self.settings, self._unrolled
         batch = with_targets(batch, self._targets, self.flow)  # the datamodule's batches have them
-        relearned = self.network.relearned
-        window = sample_clips(
-            batch,
-            self._clip_seeds(len(batch.src), batch_idx),
-            self.teacher,
-            window=self.settings.window,
-            vary=self._varied_fraction(),
-            relearned=relearned,
-        )
-        first_state = restart_state(self.network, relearned, window.first_state, window.src)
-        # Fixed weights need no quantization, and so no cache.
-        learning = quantized_layers(self.network).values() if self.settings.weight_lr > 0 else ()
-        with cached_weights(learning):
-            frames = {"src": window.src}
-            values, states = run_blocks(
-                self.network.blocks(),
-                frames,
-                first_state,
-                recompute=not learning and needs_much_memory(window.src),
-            )
-            terms = self.losses(values, states, window)
+        window = self._sampler(batch, self._clip_seeds(len(batch.src), batch_idx))
+        if is_large := self._has_large_frames():
+            window = enlarge(window)
+            run_network = partial(run_network, enlarged=ENLARGED)
+            run_teacher = partial(run_teacher, enlarged=ENLARGED)
+        # Stored clips hold the teacher's alpha and states, but neither its foreground nor features.
+        if is_large or self._sampler.vary or settings.fgr_weight or settings.feature_weight:
+            window = with_teacher_outputs(window, run_teacher)
+        network = self.network
+        first_state = restart_state(network, network.relearned, window.first_state, window.src)
+        values, states = run_network(window.src, first_state)
+        terms = self.losses(values, states, window)
         loss = sum_terms(terms)
         named = {f"gac/{name}": term for name, term in terms.items()}
         self._report_losses({**named, "gac/loss": loss})
         return loss
+
+    def _has_large_frames(self) -> bool:
+        """Return whether this step is one of ``large_frames``; all ranks decide alike."""
+        seed = derive_seed(self.seed, self.global_step)
+        return self.network.refines and is_chosen(self.settings.large_frames or 0.0, seed, "large")
 
     def _clip_seeds(self, count: int, batch_idx: int) -> list[int]:
         """Return a seed for each of this rank's clips, from its index among all clips of the step.
@@ -321,6 +355,7 @@ class GACModule(PTQPhase):
     def on_train_start(self) -> None:  # noqa: D102
         super().on_train_start()
         self._trains, self._has_ranges = True, False
+        _ = self._sampler  # it may read the DataLoader, which a step must not
 
     def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Measure the output ranges after the last step, so that its checkpoint has them."""
@@ -333,20 +368,34 @@ class GACModule(PTQPhase):
             self._measure_outputs()
 
     def _measure_outputs(self) -> None:
+        """Measure the ranges of the model that will be written, which is the average if any."""
+        self.stopwatch.switch("solver")
         has_loader = self.matting_data is None
         clips = loader_clips(self.trainer) if has_loader else self._calibration_shard()
-        with seeded(self.seed):  # a DataLoader may shuffle
+        with ExitStack() as contexts:
+            contexts.enter_context(seeded(self.seed))  # a DataLoader may shuffle
+            for average in self._averages():
+                contexts.enter_context(averaged(average, self))
             self.network.output_ranges = measure_outputs(self.network, clips)
         self._has_ranges = True
+
+    def _averages(self) -> list[WeightAveraging]:
+        callbacks: list[Callback] = self.trainer.callbacks  # type: ignore[attr-defined]
+        return [callback for callback in callbacks if isinstance(callback, WeightAveraging)]
+
+    def free_memory(self) -> None:
+        """Free the graphs and the backgrounds."""
+        super().free_memory()
+        for name in ("_unrolled", "_sampler"):
+            vars(self).pop(name, None)
 
     def on_fit_end(self) -> None:
         """Fold γ and β into the layers and write the quantized checkpoint."""
         if not self._trains:
             # The fit resumed after its last step, so Lightning skipped training and on_train_end.
+            for average in self._averages():
+                average.on_train_end(self.trainer, self)
             self._measure_outputs()  # a checkpoint of that step may precede the measurement
-            for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
-                if isinstance(callback, WeightAveraging):
-                    callback.on_train_end(self.trainer, self)
         layers = quantized_layers(self.network).values()
         if self.settings.weight_lr > 0 and not has_moved_weights(layers):
             report_unchanged_weights(self.trainer, "weight_lr", self.settings.weight_lr)

@@ -1,5 +1,6 @@
 """What the terminal shows during a fit: the block, the time left, and no needless warnings."""
 
+import math
 import sys
 import time
 from contextlib import ExitStack
@@ -13,6 +14,9 @@ from ptq4vm.phases.trainer_checks import max_epochs
 from ptq4vm.utils.progress import LINE_SECONDS, Bar, WorkBar
 from ptq4vm.utils.quiet import ignore_expected_warnings
 from ptq4vm.utils.terminal import plain_console
+
+_LOSS_SECONDS = 1.0
+"""Time between two losses in the bar. Reading one waits for the GPU."""
 
 
 class FitProgressBar(TQDMProgressBar):
@@ -53,9 +57,11 @@ class FitProgress(L.Callback):
     def on_train_start(self, trainer: L.Trainer, *_: Any) -> None:  # noqa: D102
         self._began = self._printed = time.monotonic()
         self._first_step = trainer.global_step  # not 0 in a resumed fit
+        self._shown = -math.inf
 
     def on_train_batch_end(self, trainer: L.Trainer, pl_module: Any, *_: Any) -> None:
-        """Estimate the time until the last step from the work so far, validation included."""
+        """Show the loss, and estimate the time left from the work so far, validation included."""
+        self._show_loss(trainer, pl_module.shown_loss)
         bar, steps = trainer.progress_bar_callback, trainer.estimated_stepping_batches
         has_length = trainer.global_step <= steps
         if bar is None or not has_length or trainer.global_step == self._first_step:
@@ -71,6 +77,12 @@ class FitProgress(L.Callback):
         if is_silent and now - self._printed >= LINE_SECONDS:
             self._printed = now
             plain_console().print(f"{_label(trainer)}: time left {left}")
+
+    def _show_loss(self, trainer: L.Trainer, name: str) -> None:
+        is_due = time.monotonic() - self._shown >= _LOSS_SECONDS
+        if is_due and trainer.progress_bar_callback and name in trainer.callback_metrics:
+            trainer.progress_bar_metrics[name] = float(trainer.callback_metrics[name])
+            self._shown = time.monotonic()
 
 
 def _label(trainer: L.Trainer) -> str:

@@ -178,6 +178,7 @@ class FitRecord(ReportingCallback):
         """Score the model that a fit has written, mark the fit as finished, and print a summary."""
         is_recorded = stage == "fit" and not is_fast_dev_run(trainer)
         folder = Path(self.folder or "")
+        pl_module.stopwatch.switch("scoring")
         if is_recorded and trainer.is_global_zero and pl_module.qconfig is not None:
             # Read it now: scoring may put the start into this file.
             record_facts(folder, {"made": read_header(pl_module.output)["made"]})
@@ -200,6 +201,7 @@ class FitRecord(ReportingCallback):
             if self.scores is not None:
                 _log_scores(pl_module, trainer, self.scores)
                 _write_scores(folder, pl_module, trainer, self.scores, coverage)
+            _record_times(folder, pl_module, trainer)
             _record_end(folder, pl_module, self.scores)
             if self.prints_summary:
                 print_summary(trainer, pl_module, folder, self.scores, self.in_python)
@@ -386,6 +388,15 @@ def _write_scores(
         rows.append(row)
     meta = {"scoring": phase.scoring, **coverage_values(coverage)}
     write_metrics(folder / METRICS, rows, meta)
+
+
+def _record_times(folder: Path, phase: PTQPhase, trainer: L.Trainer) -> None:
+    seconds = phase.stopwatch.read()
+    record_facts(folder, {"seconds": seconds})
+    values = {f"seconds/{part}": value for part, value in seconds.items()}
+    for logger in trainer.loggers:
+        logger.log_metrics(values, step=trainer.global_step)
+        logger.save()
 
 
 def _record_end(folder: Path, phase: PTQPhase, scores: FitScores | None) -> None:

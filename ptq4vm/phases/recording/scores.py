@@ -31,6 +31,8 @@ class FitScores(NamedTuple):
     """Per-frame scores on the held-out videos; empty if they are the evaluation clips."""
     last: Scores | None = None
     """Scores of the fit's last step, if the result is the start instead."""
+    poor_light: Mapping[str, PerFrameScores] = {}
+    """Per-frame scores of start and result on dimmed, noisy copies of the held-out clips."""
 
     @property
     def trained(self) -> str:
@@ -39,13 +41,17 @@ class FitScores(NamedTuple):
 
     def with_start_as_result(self) -> Self:
         """Return the scores of a fit that keeps its start."""
-        per_frame, held_out = (
+        per_frame, held_out, poor_light = (
             {**models, "last": models["result"], "result": models["start"]} if models else {}
-            for models in (self.per_frame, self.held_out)
+            for models in (self.per_frame, self.held_out, self.poor_light)
         )
         result = self.start or self.result
         return self._replace(
-            result=result, last=self.result, per_frame=per_frame, held_out=held_out
+            result=result,
+            last=self.result,
+            per_frame=per_frame,
+            held_out=held_out,
+            poor_light=poor_light,
         )
 
     def noise_ratio(self, model: str = "result") -> float | None:
@@ -68,6 +74,15 @@ class FitScores(NamedTuple):
         )
         return ratio(after, before) or self._mad_change()  # use MAD if noise has no effect
 
+    def _in_poor_light(self, model: str) -> float | None:
+        """Return a model's error in poor light, in multiples of the noise floor in good light."""
+        _, noise = self._held_out_scores(model)
+        return noise_ratio(self.poor_light.get(model, {}), noise)
+
+    def poor_light_change(self) -> float | None:
+        """Return :meth:`change` in poor light."""
+        return ratio(self._in_poor_light(self.trained), self._in_poor_light("start"))
+
     def _mad_change(self) -> float | None:
         if self.start is None:
             return None
@@ -87,9 +102,12 @@ class FitScores(NamedTuple):
 
     @property
     def got_worse(self) -> bool:
-        """Whether the initial model is closer to float on the held-out clips."""
+        """Whether the initial model is closer to float on the held-out clips.
+
+        The clips as filmed and in poor light count equally.
+        """
         has_diverged = self.start is not None and not math.isfinite(_mad(self.result) or 0.0)
-        return has_diverged or (self.change() or 1.0) > 1
+        return has_diverged or (self.change() or 1.0) * (self.poor_light_change() or 1.0) > 1
 
     def times_noise(self, scores: Scores) -> float | None:
         """Divide a model's mean error by the mean noise floor. Hard clips dominate this ratio."""
@@ -110,6 +128,8 @@ class FitScores(NamedTuple):
                 values[f"{group}/noise_ratio"] = times
             if self.held_out and (times := noise_ratio(*self._held_out_scores(model))) is not None:
                 values[f"{group}/held_out_noise_ratio"] = times
+            if (times := self._in_poor_light(model)) is not None:
+                values[f"{group}/poor_light_noise_ratio"] = times
         for clips, change in self.clip_changes().items():
             for name, value in change._asdict().items():
                 if value is not None:
@@ -139,6 +159,8 @@ class FitScores(NamedTuple):
         changes = self.clip_changes()
         for clips, found in reversed(changes.items()):
             lines.append(f"{SETS[clips]:17}{found.evidence}: {found.conclusion}")
+        if (in_poor_light := self.poor_light_change()) is not None:
+            lines.append(f"in poor light    {in_poor_light - 1:+.1%}")
         if not changes:
             return [*lines, "No clip can tell whether the model improved."]
         change, mad_change = self.change(), self._mad_change()

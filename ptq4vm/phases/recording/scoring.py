@@ -1,6 +1,6 @@
 """Score a finished fit, reusing the results of its last validation and of the score cache."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -17,6 +17,7 @@ from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.initial_model import copy_initial_model, load_initial_model
+from ptq4vm.phases.light import POOR_LIGHT, in_light
 from ptq4vm.phases.matting_module import FloatMattes, MattingModule, NoisyFrames
 from ptq4vm.phases.pictures import PANELS, decode_picture, last_step, log_picture, picture_loggers
 from ptq4vm.phases.recording.camera_noise import PerFrameScores
@@ -62,9 +63,10 @@ def score_fit(trainer: L.Trainer, phase: PTQPhase) -> FitScores:
             per_frame = scorer.score(clips.evaluation)
             if clips.held_out is not None:
                 held_out = scorer.score(clips.held_out)
+        poor_light = scorer.score_poor_light() if phase.keep_better_start else {}
     phase.network.to(phase.device)
     means = {name: mean_scores(per_frame[name], held_out.get(name, {})) for name in per_frame}
-    scores = FitScores(**means, per_frame=per_frame, held_out=held_out)
+    scores = FitScores(**means, per_frame=per_frame, held_out=held_out, poor_light=poor_light)
     if phase.keep_better_start and scores.got_worse:
         distributed.run_on_main(copy_initial_model, phase.checkpoint, phase.output)
         phase.restore_start()
@@ -132,10 +134,10 @@ class _Scorer:
 
     def __init__(self, trainer: L.Trainer, phase: PTQPhase, progress: Progress) -> None:
         self.trainer, self.phase, self.progress = trainer, phase, progress
-        metrics = (phase.scoring, phase.protocol)
+        metrics, device = (phase.scoring, phase.protocol), trainer.strategy.root_device
         self.modules = {
             "float_model": FloatMattes(phase.teacher, *metrics),
-            "noise": NoisyFrames(scoring_copy(phase.teacher), *metrics),
+            "noise": NoisyFrames(scoring_copy(phase.teacher.to(device)), *metrics),
             "result": MattingModule(phase.network, *metrics),
         }
         self.cached = {"noise": NOISY}
@@ -176,19 +178,37 @@ class _Scorer:
                 known[name] = self.validated[model][name]
         names = clips.source.names
         rest = clips.select(chunk for chunk in clips.chunks if names[chunk.clip] not in known)
-        loader = evaluation_loader(rest, rest.by_clip(), self.phase.calibration.num_workers)
-        count = ClipCounter(self.progress, f"scoring {_TITLES[model]}", len(rest.clips()))
-        return {**known, **self._run([model], self._on_device(loader, count))[model]}
+        chunks = self._chunks_of(rest, f"scoring {_TITLES[model]}")
+        return {**known, **self._run({model: self.modules[model]}, chunks)[model]}
 
     def score_custom_loader(self) -> dict[str, PerFrameScores]:
         """Return per-frame scores on a subclass's custom validation loader, without caching."""
+        return self._run(self.modules, self._with_float_alpha(self._custom_chunks()))
+
+    def score_poor_light(self) -> dict[str, PerFrameScores]:
+        """Return per-frame scores of start and result in poor light; prefer held-out videos."""
+        if (clips := self.phase.fit_clips) is None:
+            chunks = self._custom_chunks()
+        else:
+            chunks = self._chunks_of(clips.held_out or clips.evaluation, "scoring in poor light")
+        dimmed = (in_light(chunk, POOR_LIGHT) for chunk in chunks)
+        networks = {model: self.modules[model].network for model in ("start", "result")}
+        modules = {model: MattingModule(x, self.phase.scoring) for model, x in networks.items()}
+        return self._run(modules, self._with_float_alpha(dimmed))
+
+    def _chunks_of(self, clips: EvaluationChunks, title: str) -> Iterator[MattingClip]:
+        loader = evaluation_loader(clips, clips.by_clip(), self.phase.calibration.num_workers)
+        return self._on_device(loader, ClipCounter(self.progress, title, len(clips.clips())))
+
+    def _custom_chunks(self) -> Iterator[MattingClip]:
         loader, limit = self.phase.calibration.val_dataloader(), self.trainer.limit_val_batches
-        chunks = islice(loader, limit if isinstance(limit, int) else int(limit * len(loader)))
+        count = limit if isinstance(limit, int) else int(limit * len(loader))
+        return self._on_device(islice(loader, count))
+
+    def _with_float_alpha(self, chunks: Iterable[MattingClip]) -> Iterator[MattingClip]:
         self.phase.to(self.trainer.strategy.root_device)
-        with_targets = map(self.phase.with_float_alpha, self._on_device(chunks))
-        per_frame = self._run(list(self.modules), with_targets)
+        yield from map(self.phase.with_float_alpha, chunks)
         self.phase.cpu()
-        return per_frame
 
     def _on_device(
         self, chunks: Iterable[MattingClip], count: ClipCounter | None = None
@@ -202,9 +222,10 @@ class _Scorer:
 
     @full_float32()
     @torch.no_grad()
-    def _run(self, models: list[str], chunks: Iterable[MattingClip]) -> dict[str, PerFrameScores]:
+    def _run(
+        self, modules: Mapping[str, MattingModule], chunks: Iterable[MattingClip]
+    ) -> dict[str, PerFrameScores]:
         """Run the test loop by hand, since ``Trainer.test`` can't be called during a fit."""
-        modules = {model: self.modules[model] for model in models}
         for module in modules.values():
             module.to(self.trainer.strategy.root_device).eval().on_test_epoch_start()
         for number, chunk in enumerate(chunks):

@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import (
 )
 
 from ptq4vm.data import VideoMattingDataModule
-from ptq4vm.phases.optimizers import MovingAverage
+from ptq4vm.phases.gac.average import MovingAverage
 from ptq4vm.phases.trainer_checks import max_epochs
 from ptq4vm.utils.values import to_builtin
 

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from ptq4vm import types
 from ptq4vm.quantizers import Observer, QuantizedLayer
+from ptq4vm.types import in_image_format
 
 _LEAST_INPUT_SPREAD = 1 / 30
 """Minimum standard deviation of an input channel, as a fraction of its range."""
@@ -56,7 +56,7 @@ class RetrainedConv2d(nn.Module):
     @torch.no_grad()
     def start_(self, conv: nn.Conv2d, x: Tensor) -> None:
         """Initialize the weights from ``conv``, and the input qparams from ``x``, (B, C, h, w)."""
-        observer = Observer(self.spec, x.device)
+        observer = Observer(self.spec)
         for frame in x.split(1):
             observer.observe(frame)
         step, zero_point = observer.calculate_qparams()
@@ -88,7 +88,7 @@ class RetrainedConv2d(nn.Module):
         codes = _Round.apply(torch.addcmul(zero_point, x, inverse_step), self.highest_code)
         weight = self.weight * self.weight_unit * self._for_weight(step)
         bias = self._bias_for(weight, mean_code)
-        weight = weight.contiguous(memory_format=types.IMAGE_FORMAT)
+        weight = in_image_format(weight)
         return functional.conv2d(codes, weight, bias, self.stride, 0, self.dilation, self.groups)
 
     @torch.no_grad()

@@ -59,6 +59,8 @@ class Part(ABC):
     def __init__(self, cache: ActivationCache, seed: int) -> None:
         self.seed = seed
         self.teacher = frozen_copy(cache.networks["float"])
+        self.networks = [self.teacher]
+        """The networks that a step runs besides the student."""
 
     @classmethod
     def epochs(cls, retrain_factor: int) -> int:
@@ -73,6 +75,10 @@ class Part(ABC):
     @abstractmethod
     def draw(self, number: int, batch_size: int) -> Batch:
         """Sample the batch with this index; batches are numbered globally across ranks."""
+
+    def encode(self, batch: Batch) -> Batch:
+        """Add what earlier blocks compute from a drawn batch; by default nothing."""
+        return batch
 
     @abstractmethod
     def run(self, network: MattingModel, batch: Batch) -> Maps:

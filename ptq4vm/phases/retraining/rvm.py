@@ -10,7 +10,6 @@ import torch
 from torch import Generator, Tensor
 from torch.nn import functional
 
-from ptq4vm import types
 from ptq4vm.calibration.activation_cache import ActivationCache
 from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph import run_block, run_blocks
@@ -19,9 +18,10 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.models.dead_channels import expanding_blocks, fill_dead_channels_
 from ptq4vm.models.devices import send
 from ptq4vm.models.rvm_layers import MobileNetFeatures
-from ptq4vm.phases.augmentation import vary_frames
+from ptq4vm.phases.augmentation import Views
 from ptq4vm.phases.edge_crops import draw_crop
 from ptq4vm.phases.losses import log_error
+from ptq4vm.phases.retraining.crops import CropSampler
 from ptq4vm.phases.retraining.part import Batch, FeatureDistance, Maps, Part, Rates, record_inputs
 from ptq4vm.quantizers import QConfig, clamp_ste
 from ptq4vm.utils import distributed
@@ -73,12 +73,11 @@ class FirstPart(_RVMPart):
     def __init__(self, cache: ActivationCache, seed: int) -> None:
         super().__init__(cache, seed)
         self._crops = CropSampler(self.teacher, _gather_frames(cache))
-        self.sample = self._crops.draw(_MEASURED_CROPS, Random(seed))
+        self.sample = self._crops.draw(_MEASURED_CROPS, seed)
         self._distance = FeatureDistance(self._WEIGHTS, self.targets(self.sample))
 
     def draw(self, number: int, batch_size: int) -> Batch:  # noqa: D102
-        random = Random(derive_seed(self.seed, number))
-        return self._crops.draw(batch_size * _CROPS_PER_STEP, random)
+        return self._crops.draw(batch_size * _CROPS_PER_STEP, derive_seed(self.seed, number))
 
     def run(self, network: Any, batch: Batch) -> Maps:
         """Return the outputs of the next encoder block and of three decoder steps on the skips."""
@@ -126,10 +125,12 @@ class DeepPart(_RVMPart):
     def __init__(self, cache: ActivationCache, seed: int) -> None:
         super().__init__(cache, seed)
         self._quantized = cache.networks["quantized"]
+        self.networks.append(self._quantized)
         self._frames = _gather_frames(cache)
         fitting = math.ceil(self._MEASURED_PIXELS / self._frames[0, 0].numel())
         self._measured = min(self._MEASURED_VIEWS, fitting)
-        own = [self._views(number, 1) for number in distributed.shard(range(self._measured))]
+        numbers = distributed.shard(range(self._measured))
+        own = [self.encode(self._views(number, 1)) for number in numbers]
         views = _join(distributed.gather_shards(own))
         self.sample = {name: x.to(self._frames.device) for name, x in views.items()}
         features = self.run(self.teacher, self.sample)
@@ -139,18 +140,20 @@ class DeepPart(_RVMPart):
         return self._views(self._measured + number * batch_size, batch_size)
 
     def _views(self, first: int, count: int) -> Batch:
-        """Return consecutive augmented frames and their features from the quantized first part."""
-        src = torch.cat([self._view(first + place) for place in range(count)])
-        return {"src": src, "f3": _encode(self._quantized, src)}
+        """Return consecutive augmented frames, (B, 1, C, h, w), cycling through shuffled frames."""
+        frames, seeds = [], []
+        for number in range(first, first + count):
+            turn, place = divmod(number, len(self._frames))
+            turn_seed = derive_seed(self.seed, turn)
+            order = Random(turn_seed).sample(range(len(self._frames)), len(self._frames))
+            frames.append(self._frames[order[place]])
+            seeds.append(derive_seed(turn_seed, place))
+        src = torch.stack(frames)[:, None]
+        return {"src": Views(seeds, src).frames(src)}
 
-    def _view(self, number: int) -> Tensor:
-        """Return an augmented frame, (1, 1, C, h, w), cycling through the shuffled frames."""
-        count = len(self._frames)
-        turn, place = divmod(number, count)
-        turn_seed = derive_seed(self.seed, turn)
-        order = Random(turn_seed).sample(range(count), count)
-        frame = self._frames[order[place]]
-        return vary_frames(frame[None, None], Random(derive_seed(turn_seed, place)))
+    def encode(self, batch: Batch) -> Batch:
+        """Add the features of the quantized first part."""
+        return {**batch, "f3": _encode(self._quantized, batch["src"])}
 
     def run(self, network: MattingModel, batch: Batch) -> Maps:  # noqa: D102
         blocks = named_blocks(network, (*self.blocks, "decode4", "decode3"))
@@ -235,71 +238,6 @@ class LastPart(_RVMPart):
 
 
 PARTS: tuple[type[Part], ...] = (FirstPart, DeepPart, LastPart)
-
-
-class CropSampler:
-    """Samples color-jittered crops, most of them on the edge of a matte.
-
-    Args:
-        teacher: float RVM, at ``downsample_ratio`` 1.
-        frames: (N, 3, H, W); their mirror images are used too. All ranks pass the same frames.
-    """
-
-    _STRIDE, _CELLS = 8, 8
-    """Side of a context cell in pixels, and side of a crop in cells."""
-    _ON_EDGE, _SWAPPED_COLORS = 0.75, 0.3
-    """Fractions of the crops that are centered on an edge, and that get shuffled RGB channels."""
-    _BRIGHTNESS, _TINT, _NOISE = (0.6, 1.2), (0.85, 1.15), 0.006
-    """Ranges of the color jitter factors, and maximum standard deviation of the noise."""
-
-    def __init__(self, teacher: MattingModel, frames: Tensor) -> None:
-        views = (*frames.split(1), *frames.flip(3).split(1))
-        own = [self._find_context_and_edges(teacher, src) for src in distributed.shard(views)]
-        self._views: list[tuple[Tensor, Tensor, Tensor]] = []
-        for src, (context, edge_cells) in zip(views, distributed.gather_shards(own), strict=True):
-            self._views.append((src[0], context.to(src.device), edge_cells))
-
-    def _find_context_and_edges(self, teacher: MattingModel, src: Tensor) -> tuple[Tensor, Tensor]:
-        """Return a frame's decoder context, (C, h, w), and the cell of each soft pixel, (N, 2)."""
-        values, _ = teacher.forward_values(src, teacher.initial_state(src))
-        is_soft = (values["pha"][0, 0] - 0.5).abs() < 0.4
-        return values["hidden3"][0], is_soft.cpu().nonzero() // self._STRIDE
-
-    def draw(self, count: int, random: Random) -> Batch:
-        """Return crops ``src``, (B, 3, h, w), and the matching float decoder ``context``."""
-        crops, contexts = zip(*(self._cut(random) for _ in range(count)), strict=True)
-        batch = {"src": self._jitter_colors(crops, random), "context": torch.stack(contexts)}
-        return {name: x.contiguous(memory_format=types.IMAGE_FORMAT) for name, x in batch.items()}
-
-    def _cut(self, random: Random) -> tuple[Tensor, Tensor]:
-        stride, cells = self._STRIDE, self._CELLS
-        src, context, edge_cells = random.choice(self._views)
-        center = [random.randrange(side) for side in context.shape[1:]]
-        if len(edge_cells) and random.random() < self._ON_EDGE:
-            center = edge_cells[random.randrange(len(edge_cells))].tolist()
-        for dim, cell in enumerate(center, start=1):
-            last_start = src.shape[dim] // stride - cells
-            if last_start >= 0:  # smaller frames stay whole
-                start = min(max(cell - cells // 2, 0), last_start)
-                src = src.narrow(dim, stride * start, stride * cells)
-                context = context.narrow(dim, start, cells)
-        return src, context
-
-    def _jitter_colors(self, crops: Sequence[Tensor], random: Random) -> Tensor:
-        """Stack crops and add per-crop color jitter and noise, batched to save kernel launches."""
-        channels = []
-        for crop in crops:
-            is_swapped = random.random() < self._SWAPPED_COLORS
-            order = random.sample(range(3), 3) if is_swapped else range(3)
-            channels += [crop[channel] for channel in order]
-        src = torch.stack(channels).unflatten(0, (-1, 3))
-
-        generator = Generator().manual_seed(random.getrandbits(32))
-        brightness = torch.empty(len(src), 1, 1, 1).uniform_(*self._BRIGHTNESS, generator=generator)
-        tint = torch.empty(len(src), 3, 1, 1).uniform_(*self._TINT, generator=generator)
-        sigma = torch.empty(len(src), 1, 1, 1).uniform_(0, self._NOISE, generator=generator)
-        noise = send(sigma * torch.randn(src.shape, generator=generator), src.device)
-        return noise.addcmul_(src, send(brightness * tint, src.device)).clamp_(0, 1)
 
 
 def _gather_frames(cache: ActivationCache) -> Tensor:

@@ -1,14 +1,17 @@
 """Retrains one part within the training steps of a fit."""
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Generator, Tensor, nn
 
 from ptq4vm.calibration.activation_cache import ActivationCache
+from ptq4vm.graph.replay import Replayed
+from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
-from ptq4vm.phases.retraining.part import Maps, Part, Rates, frozen_copy, record_inputs
+from ptq4vm.phases.retraining.part import Batch, Maps, Part, Rates, frozen_copy, record_inputs
 from ptq4vm.phases.solver.blocks import solve_layer_
 from ptq4vm.phases.solver.gptq import RoundWeight, gptq_round, measure_moments
 from ptq4vm.phases.solver.layer_samples import sample_inputs, sample_positions
@@ -67,7 +70,7 @@ class Retraining(nn.Module):
             if name in ("mixing", "gates"):
                 groups.append(group | {"muon": True})
             else:
-                groups.append(group | {"betas": (0.9, 0.99), "fused": True})
+                groups.append(group | {"betas": (0.9, 0.99)})
         return groups
 
     def _grouped(self) -> dict[str, list[nn.Parameter]]:
@@ -108,12 +111,13 @@ class Retraining(nn.Module):
     # ---- training --------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def begin(self, cache: ActivationCache, seed: int) -> None:
+    def begin(self, cache: ActivationCache, seed: int, replay: bool = False) -> None:
         """Gather the data, and initialize from the float weights unless resuming this part.
 
         Args:
             cache: activation cache, not beyond the part's first block.
             seed: seed for all sampling.
+            replay: replay the networks of a step as a CUDA graph.
         """
         self.part = self.kind(cache, seed)
         student = frozen_copy(cache.networks["float"])
@@ -126,6 +130,8 @@ class Retraining(nn.Module):
             self.is_learning = True
         for name, learner in self.named_learners().items():
             student.set_submodule(name, learner)
+        networks = [student, *self.part.networks]
+        self._run = Replayed(partial(_run_networks, self.part, student), networks, replay)
 
     def _start_learners(self, student: nn.Module) -> None:
         learners = self.named_learners()
@@ -139,14 +145,14 @@ class Retraining(nn.Module):
     def run(self, step: int, batch_size: int) -> tuple[Maps, Maps]:
         """Return the outputs and the targets of a step; each rank samples its own batch."""
         number = step * distributed.world_size() + distributed.rank()
-        batch = self.part.draw(number, batch_size)
-        return self.part.run(self._student[0], batch), self.part.targets(batch)
+        return self._run(self.part.draw(number, batch_size))  # type: ignore[no-any-return]
 
     @torch.no_grad()
     def end(
         self, layers: Mapping[str, QuantizedLayer], round_weight: RoundWeight = gptq_round
     ) -> None:
         """Copy the learned qparams and weights to the quantized layers, and round the weights."""
+        del self._run  # to free the graph's memory
         learners = self.named_learners()
         own_names = distributed.shard(self.names)
         inputs = self._record_inputs({name: learners[name] for name in own_names})
@@ -159,7 +165,7 @@ class Retraining(nn.Module):
 
     def drop_data(self) -> None:
         """Free the part's crops and frames, and its float networks."""
-        for name in ("part", "_student"):
+        for name in ("part", "_student", "_run"):
             vars(self).pop(name, None)
 
     def named_learners(self) -> dict[str, RetrainedConv2d]:
@@ -182,6 +188,11 @@ class Retraining(nn.Module):
         if not self.is_learning:  # fill in the keys, so that strict loading succeeds
             state_dict.update(self.learners.state_dict(prefix=f"{prefix}learners."))
         super()._load_from_state_dict(state_dict, prefix, *args)
+
+
+def _run_networks(part: Part, student: MattingModel, batch: Batch) -> tuple[Maps, Maps]:
+    batch = part.encode(batch)
+    return part.run(student, batch), part.targets(batch)
 
 
 def _exchange_(layers: Mapping[str, nn.Module], own_names: Sequence[str]) -> None:

@@ -68,7 +68,7 @@ class SlimModule(PTQPhase):
     log_name = "slim"
     keeps_sequences = True
     output_name = SLIM_CHECKPOINT
-    _shown_loss = "slim/loss"
+    shown_loss = "slim/loss"
 
     def __init__(
         self,

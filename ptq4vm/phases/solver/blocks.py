@@ -48,6 +48,8 @@ _SAMPLES_PER_SEQUENCE, _SAMPLE_LIMIT = 100, 32000
 """Samples per sequence, which raise the count for large calibration sets, and a memory cap."""
 _BATCH_VALUES, _BATCH_SEQUENCES = 2**19, 16
 """Maximum number of input values and of sequences in one batch."""
+_GPU_BATCH_VALUES = 2**23
+"""Replaces ``_BATCH_VALUES`` on a GPU, where the launches of small batches take all the time."""
 _MANY_SEQUENCES = 32
 """With at least this many sequences, a stateless block uses one frame of each; more add little."""
 _ENOUGH_PIXELS = 2**20
@@ -109,7 +111,8 @@ class BlockSolver:
         self.sequences = sum(gather(count))
         self.frames = self.sequences * self.length
         values = self.length * sum(x[0, 0].numel() for x in inputs)
-        size = min(max(1, _BATCH_VALUES // values), _BATCH_SEQUENCES)
+        most_values = _BATCH_VALUES if inputs[0].is_cpu else _GPU_BATCH_VALUES
+        size = min(max(1, most_values // values), _BATCH_SEQUENCES)
         self.batches = [slice(start, min(start + size, count)) for start in range(0, count, size)]
         self.calls: dict[QuantizedLayer, dict[int, list[_Call]]] = {}
         """Sampled calls, keyed by layer in execution order, then by the batch's start index."""
@@ -263,10 +266,8 @@ def solve_layer_(
     only the independent ``observations`` among the samples. ``scales`` is the number of candidate
     weight scales for each output channel whose scale is unconstrained.
     """
-    # GPTQ runs tiny operations for each input, so a GPU helps only with many candidate scales.
-    # Apple's GPUs have no float64.
     device = layer.weight.device
-    compute_device = device if scales > 1 and device.type == "cuda" else torch.device("cpu")
+    compute_device = device if device.type == "cuda" else "cpu"  # Apple's GPUs have no float64
     moments = tree_map_only(Tensor, lambda x: x.to(compute_device), moments)
     groups, inputs, _ = moments.hessian.shape
     scarcity = inputs / moments.samples

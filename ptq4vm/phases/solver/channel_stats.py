@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from ptq4vm.models.devices import read_together
 from ptq4vm.quantizers import QuantizedLayer
 
 _SAMPLES = 512
@@ -59,11 +60,9 @@ def measure_channels(
         for reader in readers:
             hooks.enter_context(reader.register_forward_pre_hook(keep))
         run()
-    own = [torch.stack(calls[reader]).cpu() if calls[reader] else None for reader in readers]
+    own = read_together({reader: torch.stack(values) for reader, values in calls.items()})
     measured = {}
-    parts = gather(
-        [(values, sequences, pixels.get(x)) for x, values in zip(readers, own, strict=True)]
-    )
+    parts = gather([(own.get(reader), sequences, pixels.get(reader)) for reader in readers])
     for reader, *of_processes in zip(readers, *parts, strict=True):
         if found := [part for part in of_processes if part[0] is not None]:
             by_sequence = [x for values, count, _ in found for x in values.tensor_split(count)]

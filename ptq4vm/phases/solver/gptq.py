@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from ptq4vm.quantizers.weights import WeightGrid
+from ptq4vm.utils.threads import one_thread
 
 RoundWeight = Callable[[Tensor, Tensor, WeightGrid], Tensor]
 """A function with the arguments and the result of :func:`gptq_round`."""
@@ -110,13 +111,22 @@ def gptq_round(weight: Tensor, hessian: Tensor, grid: WeightGrid) -> Tensor:
     feedback = (factor / factor.diagonal(dim1=1, dim2=2)[:, None]).float().mT.contiguous()
     exact = exact.mT[:, order].contiguous()  # (groups, inputs, outputs)
     errors = torch.zeros_like(exact)
-    for stop in range(inputs, 0, -_BLOCK_SIZE):
-        start = max(0, stop - _BLOCK_SIZE)
-        wanted = exact[:, start:stop] + feedback[:, start:stop, stop:] @ errors[:, stop:]
-        for i in reversed(range(start, stop)):
-            codes = wanted[:, i - start].round().clamp_(grid.quant_min, grid.quant_max)
-            errors[:, i] = exact[:, i] - codes
-            wanted.addcmul_(feedback[:, start:stop, i, None], errors[:, None, i])
+    with one_thread():  # waking other threads takes longer than the operations on a column
+        for stop in range(inputs, 0, -_BLOCK_SIZE):
+            start = max(0, stop - _BLOCK_SIZE)
+            wanted = exact[:, start:stop] + feedback[:, start:stop, stop:] @ errors[:, stop:]
+            # Views are made for all columns at once: indexing takes as long as the arithmetic.
+            columns = zip(
+                wanted[:, :, None].unbind(1),
+                exact[:, start:stop, None].unbind(1),
+                errors[:, start:stop, None].unbind(1),
+                feedback[:, start:stop, start:stop, None].unbind(2),
+                strict=True,
+            )
+            for target, weights, error, share in reversed(list(columns)):
+                codes = target.round().clamp_(grid.quant_min, grid.quant_max)
+                torch.sub(weights, codes, out=error)
+                wanted.addcmul_(share, error)
     return (exact - errors).round()[:, order.argsort()].mT
 
 

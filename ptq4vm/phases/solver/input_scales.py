@@ -16,7 +16,7 @@ from ptq4vm.phases.solver.scale_search import InputScale as InputScale
 from ptq4vm.phases.solver.scale_search import ObservedInputs, scale_by_range, search_scale
 from ptq4vm.phases.solver.scales_8bit import estimate_scale
 from ptq4vm.quantizers import Observer, QuantizedLayer, QuantizedLinear, disable_quantization
-from ptq4vm.quantizers.observers import merge_observers
+from ptq4vm.quantizers.observers import gather_observer
 
 _FEW_BITS, _FINE_BITS = 4, 8
 
@@ -83,7 +83,8 @@ def choose_input_scales(
         for layer in (*inputs, *observers):
             hooks.enter_context(layer.register_forward_pre_hook(keep))
         channels = measure_channels(fine, run, sequences, gather)
-    observers = {layer: merge_observers(gather(own)) for layer, own in observers.items()}
+    for layer, own in observers.items():
+        observers[layer] = gather_observer(own, gather, layer.weight.device)
     for layer, observed in inputs.items():
         observed.join_(gather, layer.weight.device)
 

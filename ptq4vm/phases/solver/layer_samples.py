@@ -6,6 +6,7 @@ import torch
 from torch import Generator, Tensor
 from torch.nn import functional
 
+from ptq4vm.models.devices import send
 from ptq4vm.quantizers import QuantizedConv2d, QuantizedLayer
 
 _EDGE_WEIGHT = 30
@@ -34,16 +35,17 @@ def sample_positions(
     elif edges is None or not is_map or len(edges) != len(output):
         index = torch.randint(total, (count,), generator=generator)
     else:
-        # Pool on the CPU: Apple's GPUs give wrong results if the sizes aren't divisible.
-        near = functional.adaptive_max_pool2d(edges.cpu(), output.shape[2:]).flatten()
+        # Apple's GPUs pool wrongly if the sizes aren't divisible.
+        edges = edges if edges.is_cuda else edges.cpu()
+        near = functional.adaptive_max_pool2d(edges, output.shape[2:]).flatten()
         limits = (1 + _EDGE_WEIGHT * near.long()).cumsum(0)
-        drawn = torch.randint(int(limits[-1]), (count,), generator=generator)
-        index = torch.searchsorted(limits, drawn, right=True)
+        drawn = send(torch.randint(2**62, (count,), generator=generator), limits.device)
+        index = torch.searchsorted(limits, drawn % limits[-1], right=True)
     if not is_map:
-        return index[None].to(output.device)
+        return send(index[None], output.device)
     height, width = output.shape[2:]
     places = [index // (height * width), index // width % height, index % width]
-    return torch.stack(places).to(output.device)
+    return send(torch.stack(places), output.device)
 
 
 def sample_inputs(layer: QuantizedLayer, x: Tensor, places: Tensor) -> Tensor:

@@ -64,10 +64,10 @@ class ObservedInputs:
         """Add an input, (B, C, h, w)."""
         channels = x.transpose(0, 1).reshape(x.shape[1], 1, 1, -1)
         low, high = channels.aminmax(dim=-1)
-        self.low = torch.minimum(self.low.to(low), low)
-        self.high = torch.maximum(self.high.to(high), high)
+        self.low = torch.minimum(low, self.low)
+        self.high = torch.maximum(high, self.high)
         zeros = (channels == 0).float().mean(-1)
-        self._zeros = self._zeros.to(low) + zeros
+        self._zeros = zeros + self._zeros
         # A layer may be called for maps of several sizes. Only maps of the first size are compared.
         has_first_size = not self.frames or x.shape[1:] == self.frames[0].shape[1:]
         if self._calls % self._every == 0 and has_first_size:
@@ -155,8 +155,8 @@ def search_scale(
         for candidate, rounded_weight in zip(candidates, rounded, strict=True):
             rounded_x = _round_input(x, candidate, layer.activation_spec)
             output = multiply(rounded_x, rounded_weight, None)
-            errors.append(float(F.mse_loss(output, float_output(candidate.shift))))
-        return errors
+            errors.append(F.mse_loss(output, float_output(candidate.shift)))
+        return torch.stack(errors).tolist()
 
     # Depthwise outputs each have their own weight scale, so full scaling adds no weight error.
     exponents = (1.0,) if layer.weight.shape[1] == 1 else EXPONENTS
@@ -202,8 +202,7 @@ def centres(low: Tensor, high: Tensor, mean: Tensor, zeros: Tensor) -> list[Tens
 def relative_absmax(low: Tensor, high: Tensor, shift: Tensor) -> Tensor:
     """Return r, each channel's absolute maximum after the shift, relative to the largest."""
     reach = torch.maximum(high - shift, shift - low)
-    least_reach = float(reach.max()) * _LEAST_REACH
-    reach = reach.clamp(min=max(least_reach, _ABOVE_ZERO))
+    reach = reach.clamp(min=reach.max() * _LEAST_REACH).clamp(min=_ABOVE_ZERO)
     return reach / reach.max()
 
 
@@ -221,8 +220,6 @@ def _round_input(x: Tensor, input_scale: InputScale, spec: QuantSpec) -> Tensor:
     x = (x - input_scale.shift) / input_scale.scale
     observer = Observer(spec)
     observer.observe(x)
-    scale, zero_point = observer.calculate_qparams()
-    scale = scale.to(x.device)
-    zero_point = zero_point.to(x.device)
+    scale, zero_point = observer.search_qparams()
     codes = quantize_tensor(x, scale, zero_point, spec.quant_min, spec.quant_max)
     return dequantize_tensor(codes, scale, zero_point)

@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.graph.probe import PROBE, probes_match, take_probe
 from ptq4vm.model_files import CONFIG
@@ -58,6 +60,7 @@ def run_command(cli: PhaseCLI) -> None:
     """Fit, validate, test or predict."""
     cli.record.resume_option = partial(format_command, "--ckpt_path")
     cli.record.in_python = False
+    cli.model.began = psutil.Process().create_time()
     with requeue_on_signal(vars(cli.config_init.trainer)):
         if cli.command == "fit" and (folder := _finished_before_requeue(cli)):
             print_notes([f"skipped     this job had finished {folder} before its requeue"])

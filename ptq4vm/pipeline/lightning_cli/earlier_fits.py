@@ -21,7 +21,7 @@ _CODE = "fit.code."
 """Start of the keys of the digests of custom classes."""
 _GROUPS = ("model", "data", "network", "seed_everything", "optimizer", "lr_scheduler")
 _TRAINER = {f"trainer.{name}" for name in (*TRAINER_OPTIONS, "max_epochs", "devices", "num_nodes")}
-_NODE_LOCAL = ("data.root", "data.cache_dir", "data.num_workers")
+_NODE_LOCAL = ("data.root", "data.cache_dir", "data.num_workers", "model.replay")
 """Settings that may differ on each node, and so don't identify a fit."""
 
 Options = Mapping[str, Any]

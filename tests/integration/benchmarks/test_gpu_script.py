@@ -6,6 +6,7 @@ import signal
 import sys
 from argparse import Namespace
 from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
 
 import pytest
 import tiny
@@ -31,17 +32,17 @@ def gpu(script, tmp_path, monkeypatch):
     monkeypatch.setenv("PTQ4VM_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
     monkeypatch.setattr(speed, "WARMUP", 2)
-    monkeypatch.setattr("ptq4vm.types.IMAGE_FORMAT", torch.channels_last)  # the script sets it
+    monkeypatch.setattr("ptq4vm.types.CUDA_FORMAT", torch.contiguous_format)  # the script sets it
     skip_report(monkeypatch.setattr)
 
     def list_parts(*arguments):
         every = parts.list_parts(*arguments)
-        (whole,) = every["whole-w8a8"].commands
+        short, _ = every["w8a8"].commands
         return {
             "broken": parts.Part([("-m", "ptq4vm", "matte", "missing.mp4", "--alpha=a.mp4")]),
             "two-gpus": every["two-gpus"],
             "speed-192x320": every["speed-192x320"],
-            "whole-w8a8": parts.Part([(*whole, *parts.SHORT, *flags("data.", **SMALL, settle=0))]),
+            "w8a8": parts.Part([(*short, *flags("data.", **SMALL, settle=0))]),
         }
 
     def run_process(arguments, log, seconds):
@@ -72,15 +73,27 @@ def test_each_part_is_run_and_a_broken_one_stops_no_other(gpu, tmp_path, capsys)
     results = read_results(tmp_path)
     errors = {name: part["error"] for name, part in results["parts"].items()}
     assert "missing.mp4" in errors.pop("broken")
-    assert errors == {"speed-192x320": None, "whole-w8a8": None}
+    assert errors == {"speed-192x320": None, "w8a8": None}
     assert results["left_out"] == ["two-gpus"]
     assert "GPUs: two-gpus" in printed
     rows = {row["name"]: row for row in results["parts"]["speed-192x320"]["rows"]}
     distances = [row["alpha's distance"] for name, row in rows.items() if "channels" in name]
     assert distances[0] == 0 < distances[-1]
-    assert results["parts"]["whole-w8a8"]["rows"][0]["minutes"] > 0
-    titles = ("192x320, whole command, float16", "calibration, `w8a8`")
-    assert all(f"| {title} |" in printed for title in titles)
+    assert "| 192x320, whole command, float16 |" in printed
+
+
+def test_a_whole_fit_is_timed_by_part_next_to_another_checkout(script, tmp_path, monkeypatch):
+    weights = tiny.save_weights(tmp_path / "tiny.safetensors")
+    options = [*flags("data.", **SMALL, steps_per_epoch=6), f"--model.weights={weights}"]
+    line = f"--fits biq_w8a8 --against {Path(tiny.__file__).parents[1]} --model.network=tiny"
+    fits = script("gpu.fits", f"{line} --output {tmp_path}/rows.json {' '.join(options)}")
+    monkeypatch.setattr(fits, "PROGRAM", (sys.executable, tiny.__file__))
+    assert fits.main() == 0
+    now, step, earlier, _ = json.loads((tmp_path / "rows.json").read_text())["rows"]
+    assert (now["name"], earlier["name"]) == ("`biq_w8a8`, now", "`biq_w8a8`, earlier")
+    parts = ("start", "clips", "solver", "steps", "validation", "checkpoints", "scoring")
+    assert 0 < sum(now[part] for part in parts) < now["seconds"] + 1  # a start has whole seconds
+    assert 0 < step["ms"] < 1e3 * now["steps"]
 
 
 @pytest.mark.usefixtures("_coarse_ranges")
@@ -154,7 +167,7 @@ def test_a_row_that_fails_stops_no_other_and_is_named(script, tmp_path, monkeypa
 
 
 def test_sums_of_codes_are_integers_on_a_cpu(script, tmp_path, monkeypatch):
-    monkeypatch.setattr("ptq4vm.types.IMAGE_FORMAT", torch.channels_last)  # the script sets it
+    monkeypatch.setattr("ptq4vm.types.CUDA_FORMAT", torch.contiguous_format)  # the script sets it
     network = calibrated(tiny.TinyMatting(), QConfig(), (32, 48))
     path = tmp_path / "quantized.safetensors"
     save_quantized(network, QConfig(), path, {})

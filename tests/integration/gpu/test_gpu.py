@@ -21,7 +21,7 @@ from ptq4vm import evaluate
 from ptq4vm.calibration import make_teacher
 from ptq4vm.deploy import ExportOptions, backends, export
 from ptq4vm.deploy.benchmark import _Plan, _serve
-from ptq4vm.graph import SequenceStore, load_model, quantize_network, quantized_layers
+from ptq4vm.graph import SequenceStore, load_model, quantize_network
 from ptq4vm.matting import matte, open_model
 from ptq4vm.models import from_module, weights_checksum
 from ptq4vm.models.devices import full_float32
@@ -262,14 +262,12 @@ def test_a_converted_network_lies_where_the_float_one_does():
 
 
 @pytest.mark.parametrize("order", [torch.channels_last, torch.contiguous_format])
-def test_the_order_of_images_in_memory_is_one_choice(order, monkeypatch):
-    monkeypatch.setattr("ptq4vm.types.IMAGE_FORMAT", order)
-    with pretend_gpus():
+def test_convolutions_on_cuda_have_one_memory_format(order):
+    with pretend_gpus(), mock.patch("ptq4vm.types.CUDA_FORMAT", order):
         network = quantize_network(make_network(), QConfig()).to("cuda")
-        frame = torch.rand(1, 3, 32, 48, device="cuda")
+        frame = torch.rand(1, 32, 48, 3, device="cuda").permute(0, 3, 1, 2)
         values, _ = network.forward_values(frame, network.initial_state(frame))
-        kernels = [layer.weight for layer in quantized_layers(network).values()]
-    assert all(x.is_contiguous(memory_format=order) for x in (values["src"], *kernels))
+    assert all(values[name].is_contiguous(memory_format=order) for name in ("src", "f1"))
 
 
 def test_the_flow_is_estimated_where_the_teacher_computes(tmp_path):

@@ -534,6 +534,7 @@ def test_a_gpu_gets_processes_that_load_data(monkeypatch):
     monkeypatch.setattr(workers, "available_cores", lambda: 16)
     assert choose_workers(None, on_gpu=False) == choose_workers(0, on_gpu=True) == 0
     assert choose_workers(None, on_gpu=True) == 4
+    assert choose_workers(None, on_gpu=True, work="composing") > 4
     monkeypatch.setattr(distributed, "world_size", lambda: 4)
     assert choose_workers(None, on_gpu=True) == 2
 

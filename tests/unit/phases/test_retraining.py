@@ -1,6 +1,5 @@
 """Tests of the parts that retrain RVM's blocks."""
 
-from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -14,8 +13,9 @@ from ptq4vm.models import create_model
 from ptq4vm.models.dead_channels import active_channels, fill_dead_channels_
 from ptq4vm.phases.biq.plan import plan_stages
 from ptq4vm.phases.optimizers import Muon, MuonAdam
+from ptq4vm.phases.retraining.crops import CropSampler
 from ptq4vm.phases.retraining.layer import RetrainedConv2d
-from ptq4vm.phases.retraining.rvm import PARTS, CropSampler
+from ptq4vm.phases.retraining.rvm import PARTS
 from ptq4vm.phases.solver.gptq import search_scales
 from ptq4vm.quantizers import QuantizedConv2d, QuantSpec, temporary_rounding
 from ptq4vm.quantizers.weights import NoRounding, WeightGrid
@@ -94,15 +94,23 @@ POOLING = SimpleNamespace(
 
 @pytest.mark.parametrize("size", [(100, 150), (30, 70)])
 def test_the_context_of_a_crop_is_from_its_place(size, monkeypatch):
-    monkeypatch.setattr(CropSampler, "_jitter_colors", lambda self, crops, _: torch.stack(crops))
-    crops = CropSampler(POOLING, torch.rand(2, 3, *size)).draw(40, Random(0))
+    monkeypatch.setattr("ptq4vm.phases.retraining.crops._jitter_colors", lambda crops, _: crops)
+    crops = CropSampler(POOLING, torch.rand(2, 3, *size)).draw(40, 0)
     assert crops["src"].shape == (40, 3, min(size[0], 64), 64)
     torch.testing.assert_close(crops["context"], pool(crops["src"]))
 
 
+def test_three_of_four_crops_are_centered_on_the_edge(monkeypatch):
+    monkeypatch.setattr("ptq4vm.phases.retraining.crops._jitter_colors", lambda crops, _: crops)
+    frames = torch.zeros(1, 3, 400, 400)
+    frames[..., 96:104, 160:168] = 0.5
+    src = CropSampler(POOLING, frames).draw(400, 0)["src"]
+    assert (src[:, 0, 32:40, 32:40] == 0.5).float().mean() == pytest.approx(0.75, abs=0.06)
+
+
 def test_each_crop_has_its_own_light():
     red = torch.tensor([0.5, 0.1, 0.1]).view(1, 3, 1, 1).expand(1, 3, 64, 64)
-    src = CropSampler(POOLING, red).draw(400, Random(0))["src"]
+    src = CropSampler(POOLING, red).draw(400, 0)["src"]
     brightest, channels = src.mean((2, 3)).max(1)
     assert 0.5 * 0.6 * 0.85 < brightest.min() < 0.3
     assert 0.6 < brightest.max() < 0.5 * 1.2 * 1.15

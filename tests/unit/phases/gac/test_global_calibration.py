@@ -11,10 +11,10 @@ from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.phases.gac.method import (
     GlobalLossSettings,
     begin_global_calibration,
-    draw_window,
     global_loss,
     retrained_encoder,
 )
+from ptq4vm.phases.gac.samples import draw_window
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
 
 AGAINST_TEACHER = GlobalLossSettings(
