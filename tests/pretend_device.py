@@ -21,7 +21,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, distributed
 from torch._decomp.decompositions import _upsample_linear_vec
+from torch.nn.utils import clip_grad
 from torch.overrides import TorchFunctionMode
+from torch.utils._foreach_utils import _group_tensors_by_device_and_dtype
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
 from ptq4vm import types
@@ -82,6 +84,10 @@ def _answers(count, free, old, asked):
 
         return ask
 
+    def group_by_device(lists):  # torch does it in C++, which sees the CPU
+        groups = _group_tensors_by_device_and_dtype(lists).items()
+        return {(_device_of(group[0][0][0]), dtype): group for (_, dtype), group in groups}
+
     def set_device(device):
         _state["current"] = _parse(device).index
 
@@ -93,6 +99,7 @@ def _answers(count, free, old, asked):
         (workers, "_GPU_WORKERS", {"loading": 0, "composing": 0}),
         (types, "CUDA_FORMAT", torch.channels_last),  # so that values have the bits of a CPU's
         (seeds, "Generator", _Generator),
+        (clip_grad, "_group_tensors_by_device_and_dtype", group_by_device),
         (torch.cuda, "CUDAGraph", pretend_graph.PretendedGraph),
         (torch.cuda, "graph", pretend_graph.capture),
         (torch.version, "cuda", "13.0" if old else torch.version.cuda),

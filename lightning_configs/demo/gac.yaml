@@ -16,4 +16,5 @@ data:
 trainer:
   default_root_dir: runs/demo_w4a4/gac
   max_epochs: 2
+  log_every_n_steps: 1
   val_check_interval: 0.5

@@ -229,6 +229,8 @@ class SequenceStore:
         self.num_sequences = num_sequences
         self.device = torch.device(device)
         self._tensors: dict[str, Tensor] = {}
+        self._index: Tensor | None = None
+        self._index_copies: dict[torch.device, Tensor] = {}
 
     def __contains__(self, name: str) -> bool:
         return name in self._tensors
@@ -277,9 +279,17 @@ class SequenceStore:
     def read(self, name: str, index: Tensor | slice) -> Tensor:
         """Return sequences ``index`` of ``name``, (B, T, ...), on the device."""
         sequences = self._tensors[name]
-        if isinstance(index, Tensor):  # DistributedDataParallel moves a step's indices to the GPU
-            index = send(index, sequences.device)
+        if isinstance(index, Tensor):
+            index = self._index_on(index, sequences.device)
         return send(sequences[index], self.device)
+
+    def _index_on(self, index: Tensor, device: torch.device) -> Tensor:
+        """Copy a step's indices once, however many tensors it reads."""
+        if index is not self._index:
+            self._index, self._index_copies = index, {}
+        if device not in self._index_copies:
+            self._index_copies[device] = send(index, device)
+        return self._index_copies[device]
 
     def drop(self, name: str) -> None:
         """Delete a name and free its space."""

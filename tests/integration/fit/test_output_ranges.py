@@ -57,6 +57,18 @@ def test_biq_and_gac_give_models_for_onnx_runtime(cache):
     assert ExportedNetwork(exported.path).layers == {"int8": 2, "float32": 2}
 
 
+@pytest.mark.parametrize("limit", [{"max_epochs": 2}, {"max_steps": 3}])
+def test_gac_measures_the_ranges_of_the_average_that_it_writes(limit, cache):
+    data = make_data(cache, steps_per_epoch=2)
+    biq = fit_biq(data)
+    gac = GACModule(biq, lr=0.05, warmup_steps=None, average=0.99, keep_better_start=False)
+    L.Trainer(**CPU, **limit).fit(gac, data)
+    written = load_model(gac.output)
+    stored, written.output_ranges = written.output_ranges, biq.network.output_ranges
+    expected = measure_outputs(written, data.calibration_set)
+    torch.testing.assert_close(stored, expected, rtol=0.02, atol=0.005)
+
+
 @pytest.mark.parametrize("limit", [{"max_epochs": 1}, {"max_steps": 1}])
 def test_gac_measures_the_ranges_on_the_clips_of_a_loader(limit):
     clips = torch.rand(4, 2, 3, 32, 48)

@@ -72,6 +72,16 @@ def test_the_one_model_file_holds_the_start_and_the_record_both_scores(fits, mov
     assert start.cost.size_mb == model.stat().st_size / 1e6
 
 
+def test_the_logger_gets_poor_light_and_the_times_of_the_record(moved):
+    with (moved / FIT / "metrics.csv").open() as file:
+        logged = {key: float(x) for row in csv.DictReader(file) for key, x in row.items() if x}
+    assert logged["last/poor_light_noise_ratio"] > 2 * logged["start/poor_light_noise_ratio"]
+    assert logged["result/poor_light_noise_ratio"] == logged["start/poor_light_noise_ratio"]
+    seconds = read_run(moved / FIT).record["seconds"]
+    assert seconds == {part: logged[f"seconds/{part}"] for part in seconds}
+    assert all(seconds[part] > 0 for part in ("start", "clips", "steps", "validation", "scoring"))
+
+
 def test_compare_shows_what_gac_did_and_the_report_what_the_file_holds(moved, capsys):
     _, start, last = read_run(moved / FIT).rows
     assert execute("compare", moved, "--csv", moved / "table.csv") == 0

@@ -4,8 +4,6 @@ A GPU waits while the CPU launches kernels, about 10 µs for each. A bound that 
 raised only if the kernels are worth it.
 """
 
-from contextlib import nullcontext
-
 import lightning.pytorch as L
 import numpy as np
 import pytest
@@ -14,6 +12,7 @@ import torch
 from gpu_work import gpu_work
 from jobs import PLAIN_GAC, QUIET, make_data
 from pretend_device import pretend_gpus
+from tiny_parts import use_tiny_parts
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 from ptq4vm.deploy.backends import PyTorchBackend, to_float16
@@ -21,6 +20,7 @@ from ptq4vm.graph.loading import fold_learned_
 from ptq4vm.models import create_model, list_models
 from ptq4vm.models.registry import callers_models
 from ptq4vm.phases import BlockReconstructionModule, GACModule
+from ptq4vm.phases.biq.method import find_ranges, find_weight_ranges
 from ptq4vm.phases.solver.input_scales import choose_input_scales
 from ptq4vm.quantizers import QConfig, QuantizedConv2d, QuantSpec
 from ptq4vm.settings.frames import auto_downsample_ratio
@@ -73,7 +73,7 @@ def test_a_frame_takes_few_kernels_and_waits(name):
     assert work.waits <= 3  # for foreground and alpha, and whether they are finite
 
 
-@pytest.mark.parametrize(("bits", "grid", "most"), [(4, "affine", 460), (8, "symmetric", 360)])
+@pytest.mark.parametrize(("bits", "grid", "most"), [(4, "affine", 1250), (8, "symmetric", 1150)])
 def test_a_large_layer_gets_the_input_scales_of_a_cpu_in_few_kernels(bits, grid, most):
     torch.manual_seed(0)
     weight_spec = QuantSpec(bits, grid, "per_channel")
@@ -85,23 +85,34 @@ def test_a_large_layer_gets_the_input_scales_of_a_cpu_in_few_kernels(bits, grid,
         with gpu_work() as work:
             (chosen,) = choose_input_scales([layer], lambda: layer(x.to("cuda")))
         assert torch.equal(chosen.scale.cpu(), expected.scale)
-    assert 0.8 * most < work.launches < most
+    assert 0.8 * most < work.launches < most  # with the range search for each candidate
+    assert work.waits == 2  # for the errors of the shifts, and of the exponents
 
 
-class SecondSteps(L.Callback):
-    """Callback that counts the work of the second step of each epoch."""
+def test_the_ranges_of_a_block_are_searched_on_the_gpu_with_one_wait():
+    with pretend_gpus():
+        spec = QuantSpec(4, "affine", "per_channel")
+        convolutions = [torch.nn.Conv2d(4, 4, 1).to("cuda") for _ in range(3)]
+        layers = [QuantizedConv2d(conv, spec, QuantSpec(4)) for conv in convolutions]
+        x = torch.randn(1, 4, 8, 8, device="cuda")
+        with gpu_work() as work:
+            find_weight_ranges(layers, lambda own: [own])
+            find_ranges(layers, lambda: torch.nn.Sequential(*layers)(x))
+    assert (work.waits, work.copies) == (1, 0)
+
+
+class FourthSteps(L.Callback):
+    """Callback that counts the work of the fourth step of each epoch, with its logging."""
 
     def __init__(self):
         self.works = []
 
     def on_train_batch_start(self, trainer, module, batch, batch_idx):
-        self.context = gpu_work() if batch_idx == 1 else nullcontext()
-        self.work = self.context.__enter__()
-
-    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
-        self.context.__exit__(None, None, None)
-        if batch_idx == 1:
-            self.works.append(self.work)
+        if batch_idx == 3:
+            self.context = gpu_work()
+            self.works.append(self.context.__enter__())
+        elif batch_idx == 4:
+            self.context.__exit__(None, None, None)
 
 
 def test_the_last_validation_folds_on_the_cpu_as_the_end_of_the_fit_does(tmp_path, monkeypatch):
@@ -123,27 +134,48 @@ def test_the_last_validation_folds_on_the_cpu_as_the_end_of_the_fit_does(tmp_pat
     assert devices == ["cpu", "cpu"]
 
 
-def test_a_step_takes_few_kernels_and_waits(tmp_path):
-    torch.manual_seed(0)
-    network = tiny.TinyMatting().eval()
-    data = make_data(tmp_path / "cache", num_sequences=1, seq_length=3).batches(1, 3)
-    path = tmp_path / "biq.safetensors"
-    blocks, whole = SecondSteps(), SecondSteps()
-    trainer = {**QUIET, "accelerator": "gpu", "default_root_dir": tmp_path}
+def count_steps(phase, folder, monkeypatch, logged=False, **options):
+    """Return the work of a step in each epoch of a fit with a progress bar and a logger."""
+    monkeypatch.setattr("ptq4vm.phases.recording.progress._LOSS_SECONDS", 1000)
+    steps = FourthSteps()
+    options |= {"accelerator": "gpu", "enable_progress_bar": True, "logger": True}
+    options |= {"log_every_n_steps": 1 if logged else 6, "default_root_dir": folder}
+    data = make_data(folder / "cache", seq_length=3).batches(2, 6)
     with pretend_gpus():
-        phase = BlockReconstructionModule(
-            network,
-            qconfig=QConfig("W8A8", range_method="minmax"),
-            output=path,
-            rounding="codes",
-            affine_lr=1e-3,
-        )
-        L.Trainer(max_epochs=phase.epochs, callbacks=[blocks], **trainer).fit(phase, data)
-        settings = {"window": 2, "weight_lr": 1e-3, "feature_weight": 1.0, "average": 0.98}
-        phase = GACModule(path, network, **PLAIN_GAC | settings)
-        L.Trainer(max_epochs=1, callbacks=[whole], **trainer).fit(phase, data)
-    kernels = [work.launches for work in blocks.works + whole.works]
-    bounds = (115, 450, 160, 570)  # of the three blocks, and of the whole network
-    assert all(0.6 * most < count < most for count, most in zip(kernels, bounds, strict=True))
-    assert [work.waits for work in blocks.works] == [0, 0, 0]
-    assert whole.works[0].waits <= 1
+        L.Trainer(**QUIET | options, callbacks=[steps]).fit(phase, data)
+    return steps.works
+
+
+def require_launches(works, bounds):
+    launches = [work.launches for work in works]
+    assert all(0.6 * x < count < x for count, x in zip(launches, bounds, strict=True)), launches
+
+
+@pytest.mark.parametrize(
+    ("replay", "bounds"), [(False, (115, 450, 160, 570)), (True, (45, 60, 75, 240))]
+)
+def test_a_step_takes_few_kernels_and_never_waits(replay, bounds, tmp_path, monkeypatch):
+    torch.manual_seed(0)
+    qconfig = QConfig("W8A8", range_method="minmax")
+    biq = BlockReconstructionModule(
+        tiny.TinyMatting().eval(), qconfig=qconfig, rounding="codes", affine_lr=1e-3, replay=replay
+    )
+    blocks = count_steps(biq, tmp_path, monkeypatch)
+    settings = {"window": 2, "weight_lr": 1e-3, "feature_weight": 1.0, "average": 0.98}
+    gac = GACModule(biq, replay=replay, **PLAIN_GAC | settings)
+    (whole,) = count_steps(gac, tmp_path, monkeypatch, max_epochs=1)
+    require_launches([*blocks, whole], bounds)  # of the three blocks, and of the whole network
+    assert [(work.waits, work.blocking_copies) for work in (*blocks, whole)] == [(0, 0)] * 4
+    assert [work.copies for work in (*blocks, whole)] == [1, 1, 1, 9]  # indices, and GAC's batch
+
+
+@pytest.mark.usefixtures("_small_samples")
+@pytest.mark.parametrize("logged", [False, True])
+def test_retraining_and_views_wait_only_for_a_logged_step(logged, tmp_path, monkeypatch):
+    use_tiny_parts(monkeypatch.setattr)
+    network = tiny.TinyMatting().eval()
+    biq = BlockReconstructionModule(network, qconfig="W4A4", retrain_factor=1, replay=True)
+    works = count_steps(biq, tmp_path, monkeypatch, logged)
+    gac = GACModule(biq, replay=True, backgrounds=0.5, poor_light=0.5, warm_states=0.5)
+    works += count_steps(gac, tmp_path, monkeypatch, logged, max_epochs=1)
+    assert [(work.waits, work.blocking_copies) for work in works] == [(logged, 0)] * 4

@@ -40,6 +40,7 @@ from ptq4vm.data.evaluation.loader import collate_chunk
 from ptq4vm.data.sources.base import LEAST
 from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.flow import create_flow
 from ptq4vm.types import MattingOutput, Teacher
 from ptq4vm.utils import distributed
 from ptq4vm.video import open_frames, open_writer
@@ -512,6 +513,20 @@ def test_processes_that_draw_ahead_make_the_same_set(make, tmp_path, cached):
     attach(with_workers)
     for clip, expected in zip(with_workers.calibration_set, alone.calibration_set, strict=True):
         torch.testing.assert_close(clip.src, expected.src)
+
+
+@pytest.mark.parametrize("augment", [True, False])
+@pytest.mark.slow
+def test_workers_compose_the_people_that_a_gpu_has_cut_out(make, augment):
+    settings = {"source": [CUT_OUTS, COMPOSITES], "num_sequences": 7, "augment": augment}
+    alone, with_workers = make(**settings), make(**settings, num_workers=4)
+    teacher, calls = make_teacher()
+    alone.attach(teacher, create_flow("dis"))
+    count = len(calls)
+    with_workers.attach(teacher._replace(cache_folder="cuda"), create_flow("dis"))
+    assert len(calls) == 2 * count  # none in a worker, which couldn't use CUDA
+    assert with_workers.calibration_set.folder != alone.calibration_set.folder
+    torch.testing.assert_close([*with_workers.calibration_set], [*alone.calibration_set])
 
 
 @pytest.mark.parametrize(("megabytes", "count"), [(64, 0), (130, 1), (1000, 15), (1100, 16)])

@@ -47,6 +47,18 @@ def test_only_an_interval_above_zero_is_called_worse(result, said):
     assert said in scores.lines()[-1]
 
 
+@pytest.mark.parametrize(
+    ("filmed", "in_poor_light", "got_worse"),
+    [(1.1, 0.7, False), (0.9, 1.3, True), (1.5, 0.7, True), (0.9, 1.05, False)],
+)
+def test_poor_light_counts_as_much_as_the_clips_as_filmed(filmed, in_poor_light, got_worse):
+    poor_light = by_model([in_poor_light * error for error in START])
+    scores = scores_of([filmed * error for error in START])._replace(poor_light=poor_light)
+    assert scores.got_worse == got_worse
+    for shown in (scores, scores.with_start_as_result()):
+        assert f"in poor light    {in_poor_light - 1:+.1%}" in shown.lines()
+
+
 def test_the_mean_on_held_out_people_decides_which_model_is_better():
     assert scores_of(BETTER, held_out=WORSE).got_worse
     assert scores_of(BETTER, held_out=MIXED).got_worse
