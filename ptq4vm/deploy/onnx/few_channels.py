@@ -3,10 +3,14 @@
 OpenVINO's kernels vectorize over channels, but frames, mattes and guided filters have only one to
 four. At full frame size, those kernels took half of the time, and most of it with AVX-512. The
 replacements use copies and small matrix products.
+
+They count pixels in integers. A runtime may compute floats in bfloat16, which has no odd numbers
+above 256.
 """
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from fractions import Fraction
 from typing import Any
 
 import torch
@@ -21,6 +25,8 @@ _FEW = 8
 _COLORS = 3
 _ROWS = 8
 """Rows of a product; frames usually have a multiple of 8 rows and columns."""
+_PIXEL = 2**16
+"""Fixed-point unit of positions. With more, the largest frames would overflow OpenVINO's int32."""
 
 
 def faster_functions(traced: nn.Module, options: ExportOptions) -> AbstractContextManager[Any]:
@@ -160,15 +166,14 @@ def resize(x: Tensor, size: Tensor, scale: Tensor) -> Tensor:
 
 def _fewer(x: Tensor, axis: int, count: int | Tensor, ratio: float | Tensor) -> Tensor:
     """Shrink to ``count`` rows (axis 2) or columns (axis 3), each mixed from two."""
-    indices = torch.arange(count, dtype=x.dtype, device=x.device)  # type: ignore[arg-type]
-    positions = (indices + 0.5) / ratio - 0.5
-    lower = positions.floor()
-    weights = (positions - lower).reshape((-1, 1) if axis == 2 else (-1,))
-    last_index = x.shape[axis] - 1
-    lower_values, upper_values = (
-        x.index_select(axis, (lower + offset).clamp(0, last_index).long()) for offset in (0, 1)
-    )
-    return lower_values + weights * (upper_values - lower_values)
+    step: int | Tensor  # step / unit is the distance between new rows
+    if isinstance(ratio, Tensor):  # OpenVINO keeps float32 from an input to this integer
+        step, unit = (_PIXEL / ratio).round().long(), _PIXEL
+    else:
+        unit, step = Fraction(ratio).limit_denominator(_PIXEL // 2).as_integer_ratio()
+    indices = torch.arange(count, device=x.device)  # type: ignore[arg-type]
+    lower, fractions = _split((2 * indices + 1) * step - unit, 2 * unit, x.shape[axis])
+    return _mix(x, axis, lower, fractions)
 
 
 def _pick(x: Tensor, axis: int, count: int) -> Tensor:
@@ -176,21 +181,34 @@ def _pick(x: Tensor, axis: int, count: int) -> Tensor:
 
     If x has as many, both selections keep everything, and OpenVINO removes them.
     """
-    indices = torch.arange(count, dtype=x.dtype, device=x.device)
-    positions = _positions(indices, x.shape[axis], count, align_corners=False)
-    weights = (positions - positions.floor()).reshape((-1, 1) if axis == 2 else (-1,))
-    lower_values = x.index_select(axis, positions.floor().long())
-    upper_values = x.index_select(axis, positions.ceil().long())
+    indices = torch.arange(count, device=x.device)
+    lower, fractions = _positions(indices, x.shape[axis], count, align_corners=False)
+    return _mix(x, axis, lower, fractions)
+
+
+def _mix(x: Tensor, axis: int, lower: Tensor, fractions: Tensor) -> Tensor:
+    """Interpolate between the rows or columns ``lower`` and the next ones."""
+    lower_values = x.index_select(axis, lower)
+    upper_values = x.index_select(axis, lower + (fractions > 0).long())
+    weights = fractions.to(x.dtype).reshape((-1, 1) if axis == 2 else (-1,))
     return lower_values + weights * (upper_values - lower_values)
 
 
-def _positions(indices: Tensor, rows: int, count: int, align_corners: bool) -> Tensor:
-    """Return the positions of new rows in the coordinates of the old ``rows``."""
+def _positions(
+    indices: Tensor, rows: int, count: int, align_corners: bool
+) -> tuple[Tensor, Tensor]:
+    """Return the positions of ``count`` new rows among the old ``rows``, as :func:`_split` does."""
     if align_corners:
-        positions = indices * ((rows - 1) / _gaps(count))
-    else:
-        positions = (indices + 0.5) * (rows / count) - 0.5
-    return positions.clamp(0, rows - 1)
+        return _split(indices * (rows - 1), _gaps(count), rows)
+    return _split((2 * indices + 1) * rows - count, 2 * count, rows)
+
+
+def _split(numerators: Tensor, denominator: int, rows: int) -> tuple[Tensor, Tensor]:
+    """Return the integer and the fractional part of positions, clamped to [0, rows - 1]."""
+    numerators = numerators.clamp(min=0).clamp(max=(rows - 1) * denominator)
+    whole = torch.div(numerators, denominator, rounding_mode="trunc")
+    remainders = numerators - whole * denominator
+    return whole, remainders.float() / denominator
 
 
 def _gaps(count: Any) -> Any:
@@ -215,14 +233,13 @@ def _transpose(x: Tensor) -> Tensor:
 def _more_rows(x: Tensor, count: int, align_corners: bool) -> Tensor:
     rows = x.shape[2]
     groups = (count + _ROWS - 1) // _ROWS
-    indices = torch.arange(_ROWS * groups, dtype=x.dtype, device=x.device)
-    positions = _positions(indices, rows, count, align_corners).reshape(-1, _ROWS, 1)
+    indices = torch.arange(_ROWS * groups, device=x.device).reshape(-1, _ROWS, 1)
+    lower, fractions = _positions(indices, rows, count, align_corners)
     # The rows from which each group of results is mixed, shares of 0 included.
     reach = (_ROWS - 1) * rows // (_gaps(count) if align_corners else count) + 3
-    first_sources = positions[:, :1].floor()
-    sources = first_sources + torch.arange(reach, dtype=x.dtype, device=x.device)
-    weights = (1 - (positions - sources).abs()).relu()
-    source_indices = sources.clamp(max=rows - 1).long().flatten()
-    source_rows = x.index_select(2, source_indices)
+    sources = lower[:, :1] + torch.arange(reach, device=x.device)
+    distances = ((lower - sources).float() + fractions).abs()
+    weights = (1 - distances).relu().to(x.dtype)
+    source_rows = x.index_select(2, sources.clamp(max=rows - 1).flatten())
     mixed = weights @ source_rows.reshape(*x.shape[:2], groups, reach, x.shape[3])
     return mixed.flatten(2, 3)[:, :, :count]

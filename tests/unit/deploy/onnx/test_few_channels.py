@@ -1,14 +1,21 @@
 """Tests of resizing by copies and products against torch's interpolation, alone and in graphs."""
 
+import cv2
+import numpy as np
 import onnx
 import pytest
+import skimage.data
 import torch
 from networks import Enlarged, graph_of
 from torch import nn
 from torch.nn import functional as F
 
+from ptq4vm import load_model
 from ptq4vm.deploy import ExportOptions, export_onnx
-from ptq4vm.deploy.onnx.few_channels import FewChannels, MatrixProducts, enlarge
+from ptq4vm.deploy.onnx.any_size import write_any_size
+from ptq4vm.deploy.onnx.few_channels import FewChannels, MatrixProducts, enlarge, resize
+from ptq4vm.matting.runtimes import sessions
+from ptq4vm.matting.runtimes.cpu import has_bfloat16
 from ptq4vm.models import from_module
 
 
@@ -100,3 +107,41 @@ def test_other_targets_keep_what_their_runtimes_do_best(tmp_path):
     network = Enlarged().eval().requires_grad_(False)
     path = export_onnx(network, 36, 52, tmp_path / "net.onnx", ExportOptions("onnxruntime"))
     assert [node.op_type for node in onnx.load(path).graph.node].count("Resize") == 2
+
+
+@pytest.mark.parametrize("ratio", [0.4, 512 / 1920, 512 / 3840, 0.37, 1.0])
+def test_a_ratio_that_is_an_input_picks_the_rows_of_torch(ratio):
+    x = torch.arange(3840.0).expand(1, 1, 40, 3840)  # values are positions
+    expected = F.interpolate(x, scale_factor=ratio, mode="bilinear", recompute_scale_factor=False)
+    actual = resize(x, torch.tensor(expected.shape[2:]), torch.tensor([ratio, ratio]))
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["every size", "layout rvm", "dynamic size"])
+def test_pixels_are_counted_in_integers_and_bfloat16_draws_no_lines(tmp_path, form):
+    rvm, path = load_model("rvm_mobilenetv3"), tmp_path / "model.onnx"
+    rvm.downsample_ratio = 0.8
+    if form == "every size":
+        write_any_size(rvm, path, ExportOptions("openvino"), "")
+    else:
+        options = {"layout": "rvm"} if form == "layout rvm" else {"dynamic_size": True}
+        export_onnx(rvm, 64, 96, path, ExportOptions("openvino", **options))
+    graph = onnx.shape_inference.infer_shapes(onnx.load(path)).graph
+    types = {value.name: value.type.tensor_type.elem_type for value in graph.value_info}
+    counters = [node.output[0] for node in graph.node if node.op_type == "Range"]
+    assert {types[name] for name in counters} == {onnx.TensorProto.INT64}
+
+    if has_bfloat16() and form != "layout rvm":  # whose frame size is fixed
+        frame = cv2.resize(skimage.data.astronaut()[:, 40:424], (480, 640))
+        feed = {"src": np.ascontiguousarray(frame.transpose(2, 0, 1)[None], np.float32) / 255}
+        for number, channels in enumerate((16, 20, 40, 64), 1):
+            feed[f"r{number}i"] = np.zeros((1, channels, 512 >> number, 384 >> number), np.float32)
+        if form == "every size":
+            feed |= {"working_size": np.array([512, 384]), "working_scale": np.float32([0.8, 0.8])}
+        core = sessions._openvino_core(sessions.import_runtime("openvino"))
+        default, exact = (
+            core.compile_model(path, "CPU", options)(feed)["pha"]
+            for options in ({}, sessions.EXACT_FLOATS)
+        )
+        assert np.abs(default - exact).max() < 0.5
