@@ -121,6 +121,11 @@ class ExportOptions:
                 f"Target {self.graph_target} has no option {' or '.join(sorted(refused))}. Leave "
                 "it out."
             )
+        if self.layout == "rvm" and self.graph_target == "tensorrt":
+            raise PTQ4VMError(
+                "TensorRT can't parse layout rvm, in which the float input downsample_ratio sets "
+                "tensor shapes. Leave out --layout."
+            )
         if self.stateful and self.graph_target != "openvino":
             raise PTQ4VMError(
                 f"Only OpenVINO's models keep their state, not {self.graph_target}'s. Leave out "

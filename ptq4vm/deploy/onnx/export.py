@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.deploy.layers.qdq import IntegerLayer
+from ptq4vm.deploy.onnx import tensorrt
 from ptq4vm.deploy.onnx.any_ratio import AnyRatioFunction
 from ptq4vm.deploy.onnx.compilers import QuantNodeLayer, define_quant
 from ptq4vm.deploy.onnx.exporters import has_torchscript_exporter, trace_to
@@ -131,6 +132,7 @@ def finish_graph(
     if options.pack:
         simplify.pack_four_bits(model)
     if target == "tensorrt":
+        tensorrt.require_operators(model)
         simplify.store_biases_as_floats(model)
     simplify.drop_unread(model)
     simplify.share_weights(model)
@@ -206,6 +208,8 @@ def require_exportable(
     signature(network, height, width, options)
     if not options.simulate:
         require_executable(network, find_target(options.graph_target))
+    elif options.graph_target == "tensorrt":
+        tensorrt.require_symmetric_grids(network)
 
 
 def _state_scale(network: MattingModel, options: ExportOptions) -> float | None:

@@ -6,9 +6,13 @@ import pytest
 import torch
 from networks import Small, calibrated, graph_of
 from onnx import TensorProto
+from windows import Deformable
 
 from ptq4vm.deploy import ExportOptions, export_onnx, measure_parity
+from ptq4vm.deploy.onnx.tensorrt import MISSING_OPERATORS
 from ptq4vm.deploy.passes import simplify
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models import from_module
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.targets import find_target
 
@@ -56,3 +60,30 @@ def test_everything_in_a_graph_is_read(tmp_path, target, capfd):
     path = export_onnx(network, *SIZE, tmp_path / "q.onnx", ExportOptions(target))
     onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
     assert "not used by any node" not in "".join(capfd.readouterr())
+
+
+def test_the_layout_of_rvm_and_zero_points_are_refused(tmp_path):
+    with pytest.raises(PTQ4VMError, match="--layout"):
+        ExportOptions("tensorrt", layout="rvm")
+    network = calibrated(Small(), find_target("openvino").fit(QConfig()), SIZE)
+    with pytest.raises(PTQ4VMError, match=r"zero point.*--target tensorrt"):
+        export_onnx(network, *SIZE, tmp_path / "q.onnx", ExportOptions("tensorrt", simulate=True))
+
+
+@pytest.mark.slow
+def test_a_deformable_convolution_is_refused(tmp_path):
+    layers = torch.nn.Conv2d(3, 16, 1), Deformable(16), torch.nn.Conv2d(8, 1, 1)
+    network = from_module(torch.nn.Sequential(*layers), SIZE, outputs=torch.sigmoid, name="bent")
+    with pytest.raises(PTQ4VMError, match="DeformConv"):
+        export_onnx(network, *SIZE, tmp_path / "q.onnx", ExportOptions("tensorrt"))
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_the_parser_lacks_the_operators_that_are_refused():
+    trt = pytest.importorskip("tensorrt_rtx", reason="needs the extra compilers")
+    logger = trt.Logger(trt.Logger.INTERNAL_ERROR)
+    builder = trt.Builder(logger)
+    network = builder.create_network(0)
+    parser = trt.OnnxParser(network, logger)
+    assert not any(map(parser.supports_operator, MISSING_OPERATORS))
