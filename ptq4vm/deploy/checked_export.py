@@ -91,8 +91,9 @@ def export(
     """Export a network, and compare the file in its runtime with the network over a whole clip.
 
     Without ``height`` and ``width``, it writes one ONNX file for every frame size, which has only
-    the options ``target`` and ``simulate``. The file is kept only if its mean difference of alpha
-    is within ``tolerance``, plus twice the effect of camera noise on a quantized network.
+    the options ``target`` and ``simulate``. The file is kept only if the mean differences of alpha
+    and foreground are within ``tolerance``, plus twice the effect of camera noise on a quantized
+    network.
 
     Args:
         network: float or quantized network; it isn't modified.
@@ -107,7 +108,7 @@ def export(
             resized to the export size; a clip that is too short is repeated back and forth.
         frames: number of frames to compare, at least 30; by default 30. A network without a
             recurrent state gets two frames of the built-in clip.
-        tolerance: mean |Δα| that is always accepted.
+        tolerance: mean difference of alpha, and of the foreground, that is always accepted.
         progress: callback, called with (frames done, total frames, description).
         overwrite: replace a file at ``path`` even if it isn't an unchanged export of ptq4vm.
         source: digest of the network's file, by which ``matte`` finds an ONNX file next to it.

@@ -20,6 +20,8 @@ _INVISIBLE = 1e-6
 """Noise on frames in [0, 1] that changes floats as much as a different summation order does."""
 _NOISE_FACTOR = 2.0
 """Largest further difference, in multiples of the effect of noise on the model."""
+_FOREGROUND_STRIDE = 3
+"""The foreground is compared at every third row and column, which saves memory on large frames."""
 
 
 class ParityError(PTQ4VMError):
@@ -33,7 +35,7 @@ def require_tolerance(tolerance: float) -> None:
 
 
 class Parity(NamedTuple):
-    """Difference of two networks' alphas over a clip, each with its own recurrent state.
+    """Difference of two networks' mattes over a clip, each with its own recurrent state.
 
     With several streams, it describes the stream with the largest mean difference.
     """
@@ -45,12 +47,22 @@ class Parity(NamedTuple):
     """Maximum |Δα|."""
     share: float
     """Share of pixels that differ by more than 1/255, one step of 8 bits."""
+    foreground: float = 0.0
+    """Mean difference of the foreground colors, weighted by alpha; 0 if a file has none."""
+
+
+class _Mattes(NamedTuple):
+    """Outputs for one frame of each stream."""
+
+    alpha: Tensor
+    foreground: Tensor | None
+    """Only every ``_FOREGROUND_STRIDE``-th row and column; None if the file has no foreground."""
 
 
 @full_float32()
 @torch.inference_mode()
 def measure_parity(first: FrameModel, second: FrameModel, src: Tensor) -> Parity:
-    """Compare the alphas of two networks over a clip, each on its own device.
+    """Compare the mattes of two networks over a clip, each on its own device.
 
     Args:
         first: reference network.
@@ -81,37 +93,40 @@ def require_parity(
         written: that network after the export's rewrites, to find the cause of a difference.
         exported: exported model, with the attribute ``runtime``.
         src: frames (T, 3, H, W), RGB in [0, 1].
-        tolerance: mean |Δα| that is always accepted.
+        tolerance: mean difference of alpha, and of the foreground, that is always accepted.
         progress: callback, called with the number of frames done.
 
     Raises:
-        ParityError: alpha differs by more.
+        ParityError: alpha or the foreground differs by more.
     """
     expected = _simulate(network, src, exported, progress)
     parity = _difference(expected, _play(exported, src, like=exported))
-    if parity.mean <= tolerance:
+    if parity.mean <= tolerance and parity.foreground <= tolerance:
         return parity
     is_float = network.qconfig is None
     noise = _INVISIBLE if is_float else CAMERA_NOISE / 255
-    by_noise = _difference(expected, _simulate(network, src, exported, progress, noise)).mean
-    limit = tolerance + _NOISE_FACTOR * by_noise
-    if parity.mean <= limit:
-        return parity
-
-    cause = f"{exported.runtime} computes it differently. Export it for another target."
-    if written.qconfig is not None:
-        by_rewrites = _difference(expected, _simulate(written, src, exported, progress)).mean
-        if by_rewrites > parity.mean / 2:
-            cause = (
-                "The grids that the export adds clip or round too much. Their ranges come from the "
-                "fit: fit again, with clips like this one."
-            )
-    raise ParityError(
-        f"The exported alpha of {network.name} differs from the "
-        f"{'float' if is_float else 'calibrated'} model's by {parity.mean:.2g} on average, over "
-        f"{parity.frames} frames of {src.shape[2]}x{src.shape[3]}. The limit is {limit:.2g}, since "
-        f"noise changes it by {by_noise:.2g}. Nothing was written. {cause}"
-    )
+    by_noise = _difference(expected, _simulate(network, src, exported, progress, noise))
+    for output, field in (("alpha", "mean"), ("foreground", "foreground")):
+        difference, noise_effect = getattr(parity, field), getattr(by_noise, field)
+        limit = tolerance + _NOISE_FACTOR * noise_effect
+        if difference <= limit:
+            continue
+        cause = f"{exported.runtime} computes it differently. Export it for another target"
+        if written.qconfig is not None:
+            by_rewrites = _difference(expected, _simulate(written, src, exported, progress))
+            if getattr(by_rewrites, field) > difference / 2:
+                cause = (
+                    "The output grids that this export adds clip or round too much. Export it for "
+                    "another target, calibrate on more clips (--data.num_sequences)"
+                )
+        raise ParityError(
+            f"The exported {output} of {network.name} differs from the "
+            f"{'float' if is_float else 'calibrated'} model's by {difference:.2g} on average, over "
+            f"{parity.frames} frames of {src.shape[2]}x{src.shape[3]}. The limit is {limit:.2g}, "
+            f"since noise changes it by {noise_effect:.2g}. Nothing was written. {cause}, or "
+            "accept the difference with `ptq4vm export --tolerance`."
+        )
+    return parity
 
 
 def _simulate(
@@ -120,19 +135,19 @@ def _simulate(
     like: Any,
     progress: Callable[[int], None] | None,
     noise: float = 0.0,
-) -> list[Tensor]:
-    """Return the alphas of :func:`_play` for a network in PyTorch."""
-    alphas = []
+) -> list[_Mattes]:
+    """Return the mattes of :func:`_play` for a network in PyTorch."""
+    frames = []
     with network.evaluating(), cached_weights(quantized_layers(network).values()):
-        for alpha in _play(network, src, like, noise):
-            alphas.append(alpha)
+        for mattes in _play(network, src, like, noise):
+            frames.append(mattes)
             if progress is not None:
-                progress(len(alphas))
-    return alphas
+                progress(len(frames))
+    return frames
 
 
-def _play(network: FrameModel, src: Tensor, like: Any, noise: float = 0.0) -> Iterator[Tensor]:
-    """Yield a network's alpha for each frame, with the streams and number formats of ``like``.
+def _play(network: FrameModel, src: Tensor, like: Any, noise: float = 0.0) -> Iterator[_Mattes]:
+    """Yield a network's mattes for each frame, with the streams and number formats of ``like``.
 
     Each stream plays the clip from another frame on. ``noise`` is the largest change of a color.
     """
@@ -140,32 +155,46 @@ def _play(network: FrameModel, src: Tensor, like: Any, noise: float = 0.0) -> It
     starts = torch.arange(streams) * len(src) // streams
     state = network.initial_state(src[starts].to(network.runs_on))
     state_scale = None if network is like else getattr(like, "state_scale", None)
+    has_foreground = not hasattr(like, "layout") or "fgr" in like.layout.mattes
     generator = torch.Generator().manual_seed(0)
+
+    def rounded(x: Tensor) -> Tensor:  # rounding itself is no difference
+        return (255 * x).round() / 255 if like.frame_bits == 8 else x
+
     for number in range(len(src)):
-        frames = src[(starts + number) % len(src)]
-        if like.frame_bits == 8:  # rounding itself is no difference
-            frames = (255 * frames).round() / 255
+        frames = rounded(src[(starts + number) % len(src)])
         if noise:
             colors = frames[:, :3]
             colors += noise * (2 * torch.rand(colors.shape, generator=generator) - 1).to(colors)
-        _, pha, state = network.forward_frame(frames.to(network.runs_on), state)
+        fgr, pha, state = network.forward_frame(frames.to(network.runs_on), state)
         if state_scale is not None:
             grid = torch.tensor(state_scale), torch.tensor(0.0)
             state = tuple(fake_quantize(x, *grid, quant_min=-128, quant_max=127) for x in state)
-        yield ((255 * pha).round() / 255 if like.frame_bits == 8 else pha).cpu()
+        foreground = rounded(_subsample(fgr).clamp(0, 1)).cpu() if has_foreground else None
+        yield _Mattes(rounded(pha).cpu(), foreground)
 
 
-def _difference(first: Iterable[Tensor], second: Iterable[Tensor]) -> Parity:
-    """Compare two sequences of alphas, (streams, 1, H, W) each."""
+def _subsample(x: Tensor) -> Tensor:
+    return x[..., ::_FOREGROUND_STRIDE, ::_FOREGROUND_STRIDE]
+
+
+def _difference(expected: Iterable[_Mattes], actual: Iterable[_Mattes]) -> Parity:
+    """Compare two sequences of mattes."""
     rows = []
-    for one, other in zip(first, second, strict=True):
-        error = (one - other).abs().flatten(1)
-        rows.append(torch.stack([error.mean(1), error.amax(1), (error > 1 / 255).float().mean(1)]))
-    means, highest, shares = torch.stack(rows).double().permute(1, 2, 0)  # (streams, T) each
+    for one, other in zip(expected, actual, strict=True):
+        error = (one.alpha - other.alpha).abs().flatten(1)
+        color_error = torch.zeros(len(error))
+        if one.foreground is not None and other.foreground is not None:
+            visible = (one.foreground - other.foreground).abs() * _subsample(one.alpha)
+            color_error = visible.flatten(1).mean(1)
+        share = (error > 1 / 255).float().mean(1)
+        rows.append(torch.stack([error.mean(1), error.amax(1), share, color_error]))
+    means, highest, shares, colors = torch.stack(rows).double().permute(1, 2, 0)  # (streams, T)
     worst = means.mean(1).argmax()
     return Parity(
         frames=len(rows),
         mean=float(means[worst].mean()),
         highest=float(highest[worst].max()),
         share=float(shares[worst].mean()),
+        foreground=float(colors.mean(1).max()),
     )

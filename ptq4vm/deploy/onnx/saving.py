@@ -7,16 +7,19 @@ from typing import Any
 
 import onnx
 
-from ptq4vm.matting.runtimes.checksums import checksum
+from ptq4vm.matting.runtimes.checksums import BLANK_CHECKSUM, checksum, with_checksum
 from ptq4vm.matting.runtimes.description import CHECKSUM, METADATA
 
 
 def save_graph(model: onnx.ModelProto, path: Path, description: Mapping[str, Any]) -> None:
-    """Write a model with its description and checksum, and run ONNX's checker on the file."""
+    """Write a model with its description and checksums, and run ONNX's checker on the file.
+
+    The graph's checksum reveals damage. The checksum of the whole file reveals any edit.
+    """
     graph = model.graph.SerializeToString()
-    metadata = {METADATA: json.dumps(description), CHECKSUM: checksum(graph)}
-    onnx.helper.set_model_props(model, metadata)
-    onnx.save(model, path)
+    text = json.dumps({**description, "checksum": BLANK_CHECKSUM})
+    onnx.helper.set_model_props(model, {METADATA: text, CHECKSUM: checksum(graph)})
+    path.write_bytes(with_checksum(model.SerializeToString()))
     onnx.checker.check_model(str(path), full_check=True)
 
 

@@ -74,7 +74,7 @@ class StatefulModel:
     state_scale = None
 
     def __init__(self, graph: Path, layout: Layout) -> None:
-        self.frame_bits = layout.frame_bits
+        self.layout, self.frame_bits = layout, layout.frame_bits
         self._channel_axis = _channel_axis(layout)
         content = onnx.load(graph)
         fit_ffmpeg(content, layout)

@@ -11,7 +11,7 @@ from pathlib import Path
 from ptq4vm.errors import ModelError
 
 BLANK_CHECKSUM = "0" * 24
-"""Placeholder in the description of a .tflite or .pte file, for :func:`with_checksum`."""
+"""Placeholder in the description of an exported file, for :func:`with_checksum`."""
 _ENTRY = re.compile(rb'"checksum": "([0-9a-f: ]{24})"')
 
 
@@ -27,7 +27,7 @@ def require_checksum(content: bytes | memoryview, recorded: str, path: Path) -> 
 
 
 def with_checksum(content: bytes) -> bytes:
-    """Fill in the checksum of a FlatBuffer, without moving any of its bytes."""
+    """Fill in the checksum of a whole file, without moving any of its bytes."""
     return _with_entry(content, checksum(content))
 
 
@@ -43,10 +43,14 @@ def read_checked(path: Path) -> bytes:
     return content
 
 
+def has_checksum(content: bytes) -> bool:
+    """Return whether a file was written by :func:`with_checksum`. It may have been edited since."""
+    return _ENTRY.search(content) is not None
+
+
 def is_unchanged(content: bytes) -> bool:
-    """Return whether a FlatBuffer is exactly as :func:`with_checksum` returned it."""
-    has_entry = _ENTRY.search(content) is not None
-    return has_entry and with_checksum(_with_entry(content, BLANK_CHECKSUM)) == content
+    """Return whether a file is exactly as :func:`with_checksum` returned it."""
+    return has_checksum(content) and with_checksum(_with_entry(content, BLANK_CHECKSUM)) == content
 
 
 def _with_entry(content: bytes, value: str) -> bytes:

@@ -112,6 +112,17 @@ class Description(TypedDict):
     """Digest of the file that this one was exported from."""
     model: NotRequired[str]
     """Checksum of the weights that it was exported from."""
+    checksum: NotRequired[str]
+    """Length and CRC-32 of the whole file. ONNX files up to 0.12 have only that of their graph."""
+
+
+def counts_pixels_in_floats(description: Description) -> bool:
+    """Return True for OpenVINO's files for every size of versions up to 0.12.
+
+    In bfloat16, OpenVINO's default on some CPUs, they draw transparent lines through the person.
+    """
+    is_dynamic = description["size"] is None or description["layout"].short_start
+    return is_dynamic and description["target"] == "openvino" and "checksum" not in description
 
 
 def read_metadata(path: Path) -> tuple[str, int]:
@@ -128,11 +139,16 @@ def read_metadata(path: Path) -> tuple[str, int]:
     return metadata.get(METADATA, ""), inputs
 
 
-def is_unchanged(path: Path) -> bool:
-    """Return whether an ONNX file has the graph and the metadata that ptq4vm gave it."""
+def has_unchanged_graph(path: Path) -> bool:
+    """Return whether an ONNX file has the graph and the metadata keys that ptq4vm gave it.
+
+    This is for files of versions up to 0.12, which lack a checksum of the whole file.
+    """
     try:
         graph, metadata, _ = _read_outer_fields(path)
     except ModelError:
+        return False
+    if read_fields(memoryview(path.read_bytes())).keys() & _NOTES:
         return False
     return metadata.keys() == {METADATA, CHECKSUM} and metadata[CHECKSUM] == checksum(graph)
 
@@ -157,6 +173,8 @@ def _read_outer_fields(path: Path) -> tuple[memoryview, dict[str, str], int]:
 
 GRAPH, _METADATA_ENTRY, _INPUT = 7, 14, 11
 """Numbers of fields in onnx.proto: ModelProto.graph, .metadata_props, and GraphProto.input."""
+_NOTES = {4, 5, 6}
+"""ModelProto.domain, .model_version and .doc_string, which ptq4vm doesn't write."""
 
 
 def has_description(path: Path) -> bool:

@@ -31,9 +31,13 @@ def is_exported(path: str | Path) -> bool:
 
 def is_unchanged_export(path: Path) -> bool:
     """Return whether ptq4vm wrote an ONNX, LiteRT or ExecuTorch file, and nobody has edited it."""
-    if _flatbuffer_class(path) is None:
-        return description.is_unchanged(path)
-    return checksums.is_unchanged(path.read_bytes())
+    try:
+        content = path.read_bytes()
+    except OSError:
+        return False
+    if checksums.has_checksum(content):
+        return checksums.is_unchanged(content)
+    return description.has_unchanged_graph(path)
 
 
 def _flatbuffer_class(path: Path) -> type[LiteRTModel | ProgramModel] | None:

@@ -125,7 +125,7 @@ def test_plain_frames_are_played_until_the_state_has_settled(long_memory):
 def test_a_file_whose_grids_clip_is_refused_with_the_cause(long_memory):
     ranges = long_memory.output_ranges
     ranges["net.recall"] = (0.06 * torch.tensor(ranges["net.recall"])).tolist()  # of two frames
-    with pytest.raises(ParityError, match=r"calibrated model's .* 30 frames .* fit again"):
+    with pytest.raises(ParityError, match=r"calibrated model.* 30 frames .* grids.*--tolerance"):
         export(long_memory, path="a.onnx", options=ExportOptions("onnxruntime"))
     assert not Path("a.onnx").exists()
     assert export(long_memory, path="a.onnx").target == "openvino"  # which needs no such grids

@@ -94,6 +94,22 @@ def add_metadata(path):
     onnx.save(model, path)
 
 
+def add_doc_string(path):
+    model = onnx.load(path)
+    model.doc_string = "checked"
+    onnx.save(model, path)
+
+
+def lower_ir_version(path):
+    model = onnx.load(path)
+    model.ir_version -= 1
+    onnx.save(model, path)
+
+
+def edit_description(path):
+    path.write_bytes(path.read_bytes().replace(b'"target": "openvino"', b'"target": "tensorrt"'))
+
+
 def append_bytes(path):
     path.write_bytes(path.read_bytes() + b"    ")
 
@@ -102,6 +118,9 @@ def append_bytes(path):
 @pytest.mark.parametrize(("name", "options", "edited", "edit"), [
     ("a.onnx", {}, "a.onnx", edit_graph),
     ("a.onnx", {}, "a.onnx", add_metadata),
+    ("a.onnx", {}, "a.onnx", add_doc_string),
+    ("a.onnx", {}, "a.onnx", lower_ir_version),
+    ("a.onnx", {}, "a.onnx", edit_description),
     ("a.tflite", {}, "a.tflite", append_bytes),
     ("a.pte", {}, "a.pte", append_bytes),
     ("a.xml", {"stateful": True}, "a.xml", append_bytes),
@@ -149,3 +168,18 @@ def test_two_targets_get_two_files_and_matting_takes_the_right_one(tmp_path, mon
     assert open_model(tmp_path, runtime="onnxruntime").path.name == "model_onnxruntime.onnx"
     monkeypatch.setattr("ptq4vm.matting.runtimes.sessions.is_arm", lambda: True)
     assert open_model(tmp_path).path.name == "model_onnxruntime.onnx"
+
+
+@pytest.mark.slow
+def test_a_file_with_a_black_foreground_is_not_written(tmp_path, monkeypatch):
+    forward_frame = ExportedNetwork.forward_frame
+
+    def blacken(self, src, state):
+        output = forward_frame(self, src, state)
+        return output._replace(fgr=0 * output.fgr)
+
+    monkeypatch.setattr(ExportedNetwork, "forward_frame", blacken)
+    with pytest.raises(PTQ4VMError, match=r"exported foreground .*--tolerance"):
+        export(PerFrame().eval(), *SIZE, tmp_path / "a.onnx")
+    assert not list(tmp_path.iterdir())
+    export(PerFrame().eval(), *SIZE, tmp_path / "a.onnx", ExportOptions(outputs="alpha"))

@@ -195,7 +195,7 @@ def test_parity_is_that_of_the_worst_stream():
     alphas[1, :, :2] = 0.5
     alphas[1, :, 2:] = 0.001
     parity = measure_parity(Constant(0 * alphas), Constant(alphas), torch.rand(3, 3, 4, 4))
-    assert tuple(parity) == pytest.approx((3, 0.2505, 0.5, 0.5))
+    assert tuple(parity) == pytest.approx((3, 0.2505, 0.5, 0.5, 0.0))
 
 
 @pytest.mark.parametrize(("name", "ratio", "size", "layout", "message"), [
