@@ -471,10 +471,25 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         chunks.source.prepare()
         return chunks
 
-    def unscaled_clips(self) -> scored.EvaluationChunks:
-        """Return the held-out videos at native size, or the evaluation clips if there are none."""
-        self._prepared.unscaled.source.prepare()
-        return self._prepared.unscaled
+    @property
+    def warmup(self) -> int:
+        """Number of frames that the attached network's state needs; 0 unless it grows slowly."""
+        return self._prepared.warmup
+
+    @property
+    def has_held_out_clips(self) -> bool:
+        """Whether :meth:`unscaled_clips` are clips of the data, and not the built-in ones."""
+        return not isinstance(self._prepared.unscaled(0).source, Builtin)
+
+    def unscaled_clips(self, warmup: int = 0) -> scored.EvaluationChunks:
+        """Return the held-out videos at native size, or the evaluation clips if there are none.
+
+        Args:
+            warmup: Number of frames to add to ``eval_frames``.
+        """
+        chunks = self._prepared.unscaled(warmup)
+        chunks.source.prepare()
+        return chunks
 
     def val_dataloader(self) -> DataLoader[MattingClip]:
         """Return a loader like :meth:`test_dataloader`, limited to ``val_clips`` in a phase."""

@@ -60,6 +60,7 @@ class PreparedData:
     """Number of frames that are scored beyond ``eval_frames``."""
     _settling: dict[str, int | None] = field(default_factory=dict)
     _chunks: dict[int, scored.EvaluationChunks] = field(default_factory=dict)
+    _unscaled: dict[int, scored.EvaluationChunks] = field(default_factory=dict)
 
     @cached_property
     def settings(self) -> DataSettings:
@@ -78,10 +79,12 @@ class PreparedData:
         warn_if_incomplete(clip.path for clip in source.used_entries)
         return source
 
-    @cached_property
-    def unscaled(self) -> scored.EvaluationChunks:
-        """The held-out videos at native size, or the evaluation clips if there are none."""
-        return scored.open_unscaled(self.settings, self.evaluation_source)
+    def unscaled(self, warmup: int) -> scored.EvaluationChunks:
+        """Return the held-out videos at native size, or the evaluation clips if there are none."""
+        if warmup not in self._unscaled:
+            source = self.evaluation_source
+            self._unscaled[warmup] = scored.open_unscaled(self.settings, source, warmup)
+        return self._unscaled[warmup]
 
     @cached_property
     def roles(self) -> Roles:

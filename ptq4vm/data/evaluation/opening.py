@@ -37,11 +37,16 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
     return Builtin().open(settings)
 
 
-def open_unscaled(settings: DataSettings, evaluation: ClipSource) -> EvaluationChunks:
-    """Return the held-out videos at native size, or the evaluation clips if there are none."""
+def open_unscaled(
+    settings: DataSettings, evaluation: ClipSource, warmup: int = 0
+) -> EvaluationChunks:
+    """Return the held-out videos at native size, or the evaluation clips if there are none.
+
+    ``warmup`` adds frames for a recurrent state that grows slowly.
+    """
     is_named = names_videos(settings) or (settings.score_held_out and type(evaluation) is Videos)
     source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
-    frames = settings.eval_frames or HELD_OUT_VIDEO_FRAMES
+    frames = (settings.eval_frames or HELD_OUT_VIDEO_FRAMES) + warmup
     return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
 
 
