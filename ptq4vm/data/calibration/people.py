@@ -34,7 +34,7 @@ def describe_sequences(
     clips = f"{used} of {len(contents)} clip{'s' * (len(contents) > 1)}"
     lines = [f"data        calibrating on {sequences} from {clips} ({', '.join(parts)})"]
     if counts.keys() == {"built-in photograph"}:
-        lines[0] += "; use your own clips with --data.root CLIPS"
+        lines[0] += "; use your own clips: --data.root in a fit, --data in quantize"
     elif 2 * used < len(contents):
         lines.append(
             "            Most clips are left out. To use more, raise --data.num_sequences."

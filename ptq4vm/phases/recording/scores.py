@@ -10,6 +10,7 @@ from ptq4vm.phases.recording.camera_noise import (
     noise_ratio,
     worst_first,
 )
+from ptq4vm.phases.recording.cells import one_line
 from ptq4vm.phases.recording.clip_change import SETS, ClipChange, compare_clips
 from ptq4vm.phases.recording.results import Scores
 from ptq4vm.utils.terminal import format_number, ratio
@@ -142,12 +143,15 @@ class FitScores(NamedTuple):
         ratios = worst_first(*self._held_out_scores("result"))
         if sum(times > 0 for times in ratios.values()) > 1:
             name, times = next(iter(ratios.items()))
-            lines.append(f"worst clip       {format_number(times)} times camera noise, in {name}")
-        if any(ratios.values()):
+            worst = f"{format_number(times)} times camera noise, in {one_line(name)}"
+            lines.append(f"worst clip       {worst}")
+        if (noise_ratio(*self._held_out_scores("result")) or 0.0) > 1:
+            lines.append(f"{'':17}That is above 1: alpha changes more than by invisible noise.")
+        elif any(ratios.values()):
             lines.append(f"{'':17}Below 1 is good: invisible noise then changes alpha more.")
         errors = self.per_frame.get("result", {})
         for name, alpha in fog_without_people(errors, self.per_frame.get("noise", {})).items():
-            lines.append(f"fog              MAD {alpha:.2f} in {name}, which shows no person")
+            lines.append(f"fog              MAD {alpha:.2f} in {one_line(name)}, without people")
         if self.start is None:
             return lines
 

@@ -203,4 +203,4 @@ def test_many_people_get_more_sequences_than_one(tmp_path):
 
 def test_built_in_data_says_how_to_use_other_clips(cache):
     (line,) = VideoMattingDataModule(source=Builtin(), cache_dir=cache).describe()
-    assert line.endswith("built-in photographs); use your own clips with --data.root CLIPS")
+    assert "built-in photographs); use your own clips: --data.root in a fit, --data in" in line
