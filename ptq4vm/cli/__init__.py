@@ -39,6 +39,7 @@ Use it:
   ptq4vm matte VIDEO --model RUN --alpha alpha.mp4
                                               cut people out of a video
   ptq4vm export RUN                           write a file for other programs
+  ptq4vm release RUN --max_difference 1       export, time and judge files, and write the report
   ptq4vm web RUN --out DIR                    write a web page that mattes in the browser
 Compare:
   ptq4vm evaluate MODEL --data CLIPS          score mattes against ground truth or the float model
@@ -67,6 +68,7 @@ _COMMANDS = {
     "sensitivity": ("cli.commands.sensitivity.run_sensitivity", _RESUME),
     "matte": ("cli.commands.matte.run_matte", _RESUME),
     "export": ("cli.commands.export.run_export", _NOTHING),
+    "release": ("cli.commands.runs.run_release", _RESUME),
     "web": ("cli.commands.export.run_web", _AGAIN),
     "evaluate": ("cli.commands.evaluate.run_evaluate", _AGAIN),
     "benchmark": ("cli.commands.export.run_benchmark", _NOTHING),
@@ -91,7 +93,7 @@ def main(args: list[str] | None = None) -> int:
             expected to exit next, and a signal during interpreter shutdown causes no traceback.
 
     Returns:
-        Exit status: 0; 2 after an error; 3 if a file fails ``--max_difference``; 130, 143 or 129
+        Exit status: 0; 2 after an error; 3 if a file fails its limit; 130, 143 or 129
         after SIGINT, SIGTERM or SIGHUP; 141 if standard output was closed by its reader.
     """
     is_program = args is None

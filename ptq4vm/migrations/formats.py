@@ -29,7 +29,8 @@ _MIGRATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     "run": (runs.run_settings,),
     "scores": (runs.scores,),
     "sensitivity": (runs.sensitivity,),
-    "verdict": (dict, runs.verdict_of_one_file),  # format 2 adds fog
+    # Format 2 adds fog. Format 4 scores every clip and the foreground, and limits the worst clip.
+    "verdict": (dict, runs.verdict_of_one_file, dict),
 }
 """For each kind of file, the migrations from format 1 to 2, from 2 to 3, and so on."""
 

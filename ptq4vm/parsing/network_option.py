@@ -10,7 +10,7 @@ from ptq4vm.settings.sources import read_sources
 
 _TAKE_WEIGHTS = ("matte", "export", "evaluate", "benchmark")
 """Commands whose model may be a file of float weights, which needs the network's name."""
-COMMANDS = (*_TAKE_WEIGHTS, "web", "adapt", "report")
+COMMANDS = (*_TAKE_WEIGHTS, "web", "adapt", "release", "report")
 HELP = """
 a network of your own:
   --network PATH        function that returns it, such as my_file.make

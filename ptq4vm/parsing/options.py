@@ -1,9 +1,10 @@
 """Options and helpers shared by several commands."""
 
+import re
 from collections.abc import Callable
 from inspect import getfullargspec
 from types import NoneType
-from typing import get_args
+from typing import Any, get_args
 
 import docstring_parser
 import yaml
@@ -89,6 +90,11 @@ def parse_settings(parser: ArgumentParser, args: list[str]) -> Namespace:
         # jsonargparse accepts some nulls, e.g. `data: null`, and fails on them later. The same
         # happens with numbers of hundreds of digits and with very deep nesting.
         raise PTQ4VMError(f"Invalid configuration: {error}. Check for empty values.") from error
+
+
+def parse_list(text: str | None) -> Any:
+    """Return the names in ``a``, ``a,b`` or ``[a, b]``; None for None."""
+    return None if text is None else re.findall(r"[^][,'\"\s]+", text)
 
 
 def split_print_config(args: list[str]) -> tuple[list[str], list[str]]:

@@ -1,115 +1,64 @@
 """Judge exported files against the float model, running them the same way as `ptq4vm matte`."""
 
-import platform
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from functools import lru_cache
+from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
 import cv2
 import numpy as np
-import torch
-from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.evaluation.chunks import Chunk
 from ptq4vm.data.inputs import scored_part
-from ptq4vm.data.masks import frames_for
-from ptq4vm.data.scan.files import cover_crop_clip
 from ptq4vm.data.sources.base import Progress
-from ptq4vm.data.sources.videos import working_size
-from ptq4vm.graph.teacher import make_teacher, scoring_copy
-from ptq4vm.matting import MatteFunction, open_model
-from ptq4vm.matting.runtimes.cpu import integer_instructions
+from ptq4vm.graph.teacher import make_teacher
+from ptq4vm.matting import MatteFunction
+from ptq4vm.matting.runtimes.cpu import cpu_kind, cpu_name
+from ptq4vm.matting.runtimes.description import counts_pixels_in_floats
 from ptq4vm.matting.runtimes.exported_files import open_exported
-from ptq4vm.matting.runtimes.model import Backend, ExportedModel, Ratio
+from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.matting.runtimes.sessions import import_runtime
 from ptq4vm.model_files import megabytes
-from ptq4vm.models.base import MattingModel, on_cpu
+from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.matting_module import noise_levels
-from ptq4vm.phases.recording.camera_noise import fog_without_people, noise_ratio
+from ptq4vm.phases.recording.camera_noise import DTSSD_FLOOR, MAD_FLOOR
 from ptq4vm.phases.recording.verdict import ClipScore, Verdict
-from ptq4vm.pipeline.report.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
-from ptq4vm.settings.scoring import FLOAT_ALPHA
-from ptq4vm.types import MattingClip
+from ptq4vm.pipeline.clip_player import ClipPlayer, Mattes, View
+from ptq4vm.pipeline.clip_player import to_bytes as to_bytes
+from ptq4vm.settings.scoring import FLOAT_ALPHA, has_person
 from ptq4vm.utils.digests import sha256_of
+from ptq4vm.utils.progress import print_notes
 from ptq4vm.video import Frame
 
-
-class _View(NamedTuple):
-    """How a file sees a clip. Files with the same view share the float model's mattes."""
-
-    size: tuple[int, int]
-    ratio: float
+_PAGE_FRAMES = 24
+_MAD, _DTSSD, _COLOR = "mad_to_float", "dtssd_to_float", "foreground_to_float"
 
 
 def judge(
-    files: Sequence[ExportedModel],
-    teacher: MattingModel,
-    data: VideoMattingDataModule,
-    float_file: Path | None = None,
-    size: tuple[int, int] | None = None,
-    ratio: Ratio = "auto",
-    threads: int | None = None,
-    progress: Progress | None = None,
-) -> tuple[list[Verdict], list[PlayedClip]]:
-    """Score exported files on held-out clips, at the clips' own size.
-
-    A file of one size gets the clips scaled and cropped to it.
+    files: Sequence[ExportedModel], player: ClipPlayer, progress: Progress | None = None
+) -> list[Verdict]:
+    """Score exported files on held-out clips, and return a verdict without limits for each.
 
     Args:
         files: exported models, each in its runtime.
-        teacher: float model. If it takes a mask, the evaluation clips are used: they have masks.
-        data: datamodule with the clips.
-        float_file: export of the teacher for the files' sizes and ratios; by default one is made.
-        size: frame height and width for files that take every size.
-        ratio: downsample ratio.
-        threads: maximum number of threads for a frame.
+        player: has the clips and the float model.
         progress: called after each clip.
-
-    Returns:
-        A verdict for each file, and the first file's worst clips without true alpha. Their alphas
-        are by path, for the files that see them at the same size.
     """
-    chunks = data.evaluation_set
-    if teacher.mask is None:
-        chunks = data.unscaled_clips()
-        chunks.find_people(make_teacher(scoring_copy(teacher)))
-    reference = open_model(float_file or on_cpu(teacher))
-
-    @lru_cache(2 * len(files))  # consecutive clips often have the same size
-    def opened(model: Backend, view: _View) -> MatteFunction:
-        return model.open(*view, "alpha", threads)
-
-    def view_of(file: ExportedModel, of_clip: tuple[int, int]) -> _View:
-        seen = file.description["size"] or size or of_clip
-        return _View(seen, file.choose_ratio(ratio, seen))
-
+    for file in files:
+        if counts_pixels_in_floats(file.description):
+            advice = "at OpenVINO's default precision it can draw lines. Export it again."
+            print_notes([f"outdated    {file.path} is from ptq4vm 0.12 or earlier: {advice}"])
     scores: dict[ExportedModel, list[ClipScore]] = defaultdict(list)
-    worst: list[tuple[float, PlayedClip]] = []
-    clips = chunks.clips()
-    for done, frames in enumerate(clips, 1):
-        scorers: dict[_View, _ClipScorer] = {}
-        for part in chunks.parts(frames):
-            for file in files if not scorers else ():
-                view = view_of(file, (part.src.shape[-2], part.src.shape[-1]))
-                scorers.setdefault(view, _ClipScorer(view, reference, opened)).add(file)
-            for scorer in scorers.values():
-                scorer.update(part, teacher)
-        for scorer in scorers.values():
-            for file, score in scorer.scores(part.name).items():
+    for done, clip in enumerate(player.clips, 1):
+        for view, group in player.group_by_view(files, clip).items():
+            for file, score in _score_clip(player, clip, view, group).items():
                 scores[file].append(score)
-        if played := next(iter(scorers.values())).played(part.name):
-            worst.append((scores[files[0]][-1].difference or 0.0, played))
-            worst = sorted(worst, key=lambda pair: -pair[0])[:PLAYED_CLIPS]
         if progress is not None:
-            progress(done, len(clips), "scoring the exported models")
-    opened.cache_clear()
-    pictures = [tree_map_only(Tensor, lambda codes: codes / 255, played) for _, played in worst]
-    return [_verdict(file, scores[file]) for file in files], pictures
+            progress(done, len(player.clips), "scoring the exported models")
+    return [_verdict(file, scores[file]) for file in files]
 
 
 def judge_page(
@@ -119,10 +68,20 @@ def judge_page(
     place: dict[str, Any] = (
         {"height": size[0], "width": size[1]} if clip is None else scored_part(clip)
     )
-    data = VideoMattingDataModule(**place, eval_clips=1, eval_frames=PLAYED_FRAMES)
+    data = VideoMattingDataModule(**place, eval_clips=1, eval_frames=_PAGE_FRAMES)
     data.attach(make_teacher(teacher))
-    (verdict,), _ = judge([open_exported(file)], teacher, data, float_file, size)
+    (verdict,) = judge([open_exported(file)], ClipPlayer(teacher, data, float_file, size))
     return verdict
+
+
+def is_current(verdict: Verdict, file: ExportedModel) -> bool:
+    """Return whether a stored verdict on an unchanged file is what :func:`judge` would give here.
+
+    It must follow today's rules, and come from this version of the runtime on this kind of CPU.
+    """
+    has_all_scores = all(clip.noise is not None for clip in verdict.clips)
+    here = file.runtime, _version_of(file.runtime), cpu_kind()
+    return has_all_scores and (verdict.runtime, verdict.runtime_version, verdict.cpu) == here
 
 
 def _verdict(file: ExportedModel, clips: list[ClipScore]) -> Verdict:
@@ -133,9 +92,11 @@ def _verdict(file: ExportedModel, clips: list[ClipScore]) -> Verdict:
         model=file.description.get("model", ""),
         bits=file.description["bits"],
         size_mb=megabytes(file.path),
+        target=file.description["target"],
         runtime=file.runtime,
         runtime_version=_version_of(file.runtime),
-        cpu=f"{platform.machine()} {integer_instructions()}".strip(),
+        cpu=cpu_kind(),
+        cpu_name=cpu_name(),
     )
 
 
@@ -145,64 +106,52 @@ def _version_of(runtime: str) -> str:
     return version(package) if package else str(import_runtime(runtime).__version__)
 
 
-class _ClipScorer:
-    """Mattes one clip with the float model, with it after camera noise, and with some files."""
+def _score_clip(
+    player: ClipPlayer, clip: Chunk, view: View, files: Sequence[ExportedModel]
+) -> dict[ExportedModel, ClipScore]:
+    """Matte a clip with the float model, with it after camera noise, and with each file."""
+    float_stream = player.start(player.float_model, view)
+    noisy_stream = player.start(player.float_model, view)
+    streams = {file: player.start(file, view) for file in files}
+    noise = ClipErrors()
+    errors = {file: ClipErrors() for file in files}
+    for number, (frame, _) in enumerate(player.frames(clip, view)):
+        target = float_stream(frame)
+        noise.compare_mattes(noisy_stream(with_noise(frame, number)), target)
+        for file, stream in streams.items():
+            errors[file].compare_mattes(stream(frame), target)
 
-    def __init__(
-        self, view: _View, reference: Backend, opened: Callable[..., MatteFunction]
-    ) -> None:
-        self._view, self._opened = view, opened
-        self._reference, self._state = opened(reference, view), None
-        self._noise = ClipErrors()
-        self._errors: dict[ExportedModel, ClipErrors] = {}
-        self._pictures: list[list[Tensor]] = []
+    scores = {}
+    for file in files:
+        if "fgr" not in file.description["layout"].mattes:
+            del errors[file].curves[_COLOR]
+        scores[file] = _clip_score(player.name_of(clip), view, errors[file], noise)
+    return scores
 
-    def add(self, file: ExportedModel) -> None:
-        self._errors[file] = ClipErrors()
 
-    def update(self, part: MattingClip, teacher: MattingModel) -> None:
-        src = cover_crop_clip(frames_for(teacher, part), self._view.size).clamp(0, 1)
-        for number, frame in enumerate(to_bytes(src), part.start):
-            _, target, self._state = self._reference(frame, self._state)
-            self._noise.update(self._reference, with_noise(frame, number), target)
-            images = [frame[..., :3], target]
-            for file, errors in self._errors.items():
-                images.append(errors.update(self._opened(file, self._view), frame, target))
-            if part.pha is None and len(self._pictures) < PLAYED_FRAMES:
-                self._pictures.append([_shrink(image) for image in images])
-
-    def scores(self, name: str) -> dict[ExportedModel, ClipScore]:
-        scores = {}
-        for file, errors in self._errors.items():
-            curves = {name: errors.curves}, {name: self._noise.curves}
-            changes = errors.curves.get("dtssd_to_float")
-            scores[file] = ClipScore(
-                name=name,
-                frames=len(errors.curves[FLOAT_ALPHA]),
-                size=self._view.size,
-                difference=noise_ratio(*curves),
-                flicker=noise_ratio(*curves, "dtssd_to_float"),
-                fog=fog_without_people(*curves).get(name),
-                downsample_ratio=self._view.ratio,
-                mad=fmean(errors.curves["mad_to_float"]),
-                dtssd=fmean(changes) if changes else None,
-            )
-        return scores
-
-    def played(self, name: str) -> PlayedClip | None:
-        """Return the first frames for a report, as uint8 to save memory."""
-        if not self._pictures:
+def _clip_score(name: str, view: View, errors: ClipErrors, noise: ClipErrors) -> ClipScore:
+    def times_noise(metric: str, floor: float) -> float | None:
+        if metric not in errors.curves:
             return None
-        src, float_alpha, *alphas = map(torch.stack, zip(*self._pictures, strict=True))
-        paths = [str(file.path) for file in self._errors]
-        return PlayedClip(name, src, None, float_alpha, dict(zip(paths, alphas, strict=True)))
+        return fmean(errors.curves[metric]) / max(fmean(noise.curves[metric]), floor)
 
-
-def _shrink(image: Frame) -> Tensor:
-    """Return a frame or an alpha at the working size, (C, h, w) uint8."""
-    height, width = working_size(*image.shape[:2])
-    small = cv2.resize(image, (width, height), interpolation=cv2.INTER_AREA)
-    return torch.from_numpy(small).view(height, width, -1).permute(2, 0, 1)
+    difference, foreground = times_noise(_MAD, MAD_FLOOR), times_noise(_COLOR, MAD_FLOOR)
+    worse_metric = _COLOR if (foreground or 0.0) > (difference or 0.0) else _MAD
+    mad = fmean(errors.curves[_MAD])
+    return ClipScore(
+        name=name,
+        frames=len(errors.curves[_MAD]),
+        size=view.size,
+        difference=difference,
+        flicker=times_noise(_DTSSD, DTSSD_FLOOR),
+        fog=None if has_person(noise.curves[FLOAT_ALPHA]) else mad,
+        downsample_ratio=view.ratio,
+        mad=mad,
+        dtssd=fmean(errors.curves[_DTSSD]) if _DTSSD in errors.curves else None,
+        foreground=foreground,
+        noise=fmean(noise.curves[_MAD]),
+        worst_frame=int(np.argmax(errors.curves[worse_metric])),
+    )
 
 
 class ClipErrors:
@@ -226,11 +175,16 @@ class ClipErrors:
         """Compare the next alpha, (H, W) uint8, with the float model's alpha."""
         error = alpha.astype(np.int16) - target
         self.curves[FLOAT_ALPHA].append(cv2.norm(target, cv2.NORM_L1) / 255 / error.size)
-        self.curves["mad_to_float"].append(1e3 * cv2.norm(error, cv2.NORM_L1) / 255 / error.size)
+        self.curves[_MAD].append(1e3 * cv2.norm(error, cv2.NORM_L1) / 255 / error.size)
         if self._last_error is not None:
             change = cv2.norm(error - self._last_error, cv2.NORM_L2)
-            self.curves["dtssd_to_float"].append(1e2 * change / 255 / error.size**0.5)
+            self.curves[_DTSSD].append(1e2 * change / 255 / error.size**0.5)
         self._last_error = error
+
+    def compare_mattes(self, mattes: Mattes, target: Mattes) -> None:
+        """Compare the next alpha and foreground with those of the float model."""
+        self.compare(mattes.alpha, target.alpha)
+        self.curves[_COLOR].append(1e3 * cv2.mean(mattes.color_error(target))[0])
 
 
 def with_noise(frame: Frame, number: int) -> Frame:
@@ -239,8 +193,3 @@ def with_noise(frame: Frame, number: int) -> Frame:
     for color, levels in enumerate(noise_levels((3, *frame.shape[:2]), number).numpy()):
         planes[color] = cv2.add(planes[color], levels, dtype=cv2.CV_8U)  # which saturates
     return np.asarray(cv2.merge(planes), np.uint8)
-
-
-def to_bytes(src: Tensor) -> Frame:
-    """Return frames, (T, C, H, W) in [0, 1], as (T, H, W, C) uint8."""
-    return (src * 255).round_().byte().permute(0, 2, 3, 1).contiguous().numpy()

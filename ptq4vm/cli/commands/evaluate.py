@@ -32,8 +32,14 @@ def _make_parser() -> ArgumentParser:
         "--max_difference",
         type=float | None,
         default=None,
-        help="limit on each exported file's difference to float, in multiples of camera noise; the "
-        "exit status is 3 if a file fails",
+        help="limit on each exported file's mean difference to float, in multiples of camera "
+        "noise; the exit status is 3 if a file fails",
+    )
+    parser.add_argument(
+        "--max_worst_clip",
+        type=float | None,
+        default=None,
+        help="limit on each single clip; by default three times --max_difference",
     )
     parser.add_argument(
         "--suite",
@@ -63,7 +69,7 @@ def _make_parser() -> ArgumentParser:
         "--scoring",
         choices=get_args(Scoring),
         default="float",
-        help="png8 truncates mattes to 8 bits before scoring",
+        help="png8 truncates mattes to 8 bits before scoring; it doesn't apply to verdicts",
     )
     add_network_option(parser)
     parser.add_argument(

@@ -1,5 +1,6 @@
 """Execution of `ptq4vm evaluate`."""
 
+import reprlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -25,6 +26,7 @@ from ptq4vm.graph.float_model import FLOAT_MODEL, find_weights
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.matting import open_model
+from ptq4vm.matting.runtimes.cpu import count_threads
 from ptq4vm.matting.runtimes.exported_files import is_exported
 from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.model_files import find_fitted, original_model
@@ -34,6 +36,7 @@ from ptq4vm.parsing.devices import print_device, trainer_device
 from ptq4vm.parsing.options import console
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
+from ptq4vm.phases.recording.advice import failure_lines
 from ptq4vm.phases.recording.camera_noise import PerFrameScores, noise_ratio
 from ptq4vm.phases.recording.coverage import SCORED, coverage_values
 from ptq4vm.phases.recording.repetitions import without_seed
@@ -55,8 +58,9 @@ from ptq4vm.phases.recording.run_folder import (
     values_by_frame,
 )
 from ptq4vm.phases.recording.score_cache import mean_scores
-from ptq4vm.phases.recording.verdict import Verdict, require_limit, require_passed, verdict_lines
+from ptq4vm.phases.recording.verdict import Limits, Verdict, require_passed, verdict_lines
 from ptq4vm.phases.saved_mattes import require_matte_folders
+from ptq4vm.pipeline.clip_player import ClipPlayer
 from ptq4vm.pipeline.evaluation import cache_noise, score_frames
 from ptq4vm.pipeline.judge import judge
 from ptq4vm.pipeline.report.run_files import run_files
@@ -127,20 +131,29 @@ def run_job(config: Namespace) -> None:
         # The rows that come from verdicts also count calibration clips.
         counted = {scores.row.name: scores.coverage for scores in scored if not scores.per_frame}
         _print_coverage(counted.get(verdict.file, verdict.coverage) for verdict in judged)
+        if config.scoring != "float":
+            console.print(f"--scoring {config.scoring} doesn't apply to verdicts.")
+        for line in failure_lines(judged):
+            console.print(line, soft_wrap=True)
     if config.json is not None:
         facts = {name: method.describe() for name, method in methods.items()}
         _write_json(config, scored, facts, judged, missing)
     require_passed(judged)
 
 
+def _limits(config: Namespace) -> Limits:
+    return Limits(config.max_difference, config.max_worst_clip)
+
+
 def _check_options(config: Namespace) -> None:
-    require_limit(config.max_difference)
+    limit = _limits(config).option
+    count_threads(config.threads)
     others = [name for name in config.models if not is_exported(name)]
     if len(set(config.models)) < len(config.models):
-        raise PTQ4VMError(f"Expected each file once, got {config.models}.")
+        raise PTQ4VMError(f"Expected each file once, got {reprlib.repr(config.models)}.")
     for needs_files, what in (
         (len(config.models) > 1, "Several models"),
-        (config.max_difference is not None, "Models with --max_difference"),
+        (limit is not None, f"Models with --{limit}"),
     ):
         if needs_files and others:
             raise PTQ4VMError(
@@ -186,13 +199,11 @@ def _judge(
         backends = [cast(ExportedModel, file.backend) for file in group]
         with WorkBar(console=console, transient=True) as bar:
             data.attach(make_teacher(teacher), progress=bar)
-            if teacher.mask is not None:  # the masks are stored with the float mattes
-                data.add_references(make_teacher(teacher), progress=bar)
             options = {"ratio": config.downsample_ratio, "threads": config.threads}
-            judged, _ = judge(backends, teacher, data, **options, progress=bar)
+            player = ClipPlayer(teacher, data, **options, warms_up=config.frames is None)
+            judged = judge(backends, player, bar)
         for file, verdict in zip(group, judged, strict=True):
-            limit = config.max_difference
-            verdicts[file.name] = replace(verdict, file=file.name, max_difference=limit)
+            verdicts[file.name] = replace(verdict, file=file.name).with_limits(_limits(config))
     return {file.name: verdicts[file.name] for file in files}
 
 
@@ -233,7 +244,8 @@ def _write_json(
     verdicts: Sequence[Verdict],
     missing: list[str],
 ) -> None:
-    meta = {"data": config.data, "scoring": config.scoring, "start": describe_start(now())}
+    scoring = config.scoring if any(scores.per_frame for scores in scored) else None
+    meta = {"data": config.data, "scoring": scoring, "start": describe_start(now())}
     meta["verdicts"] = [verdict.values() for verdict in verdicts]
     conditions = {}
     for scores in scored:
@@ -266,6 +278,7 @@ def _from_verdict(
     }
     conditions = {
         "protocol": None,
+        "scoring": None,
         "downsample_ratio": min(coverage.ratios, default=None),
         "settings": data.settings(),
         "scored_clips": short_hash(content),
@@ -360,7 +373,7 @@ class _Model:
         try:
             self.reference = _float_network(self.described, self.run, config)
         except PTQ4VMError as error:
-            is_asked_for = config.max_difference is not None or config.weights is not None
+            is_asked_for = _limits(config).option is not None or config.weights is not None
             if is_asked_for or not has_true_alpha or isinstance(error, OutputError):
                 raise
             console.print(f"not compared with the float network: {error}", style="yellow")

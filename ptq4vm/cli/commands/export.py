@@ -19,7 +19,7 @@ from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint, for_t
 from ptq4vm.parsing.options import command, console, make_parser, parse_size
 from ptq4vm.phases.recording.advice import matte_command
 from ptq4vm.phases.recording.run_folder import is_run, read_run
-from ptq4vm.phases.recording.verdict import verdict_lines
+from ptq4vm.phases.recording.verdict import rename_judged_file, verdict_lines
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.settings.export import (
     ANY_SIZE_TARGETS,
@@ -90,7 +90,8 @@ def _export(
             (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
         clip: video or folder of images for the check; a built-in clip by default
         frames: number of frames to compare, at least 30; by default 30
-        tolerance: mean difference of alpha between the model and the file that is always accepted
+        tolerance: mean difference between the model and the file that is always accepted, in alpha
+            and in the foreground
         overwrite: replace the output even if it isn't an unchanged export of ptq4vm
     """
     checkpoint = find_checkpoint(model)
@@ -164,6 +165,8 @@ def _print_summary(
         f"{100 * parity.share:.2f} % of pixels more than 1/255 apart, over {parity.frames} "
         f"frames in {exported.runtime}"
     )
+    if "fgr" in exported.layout.mattes:
+        lines["parity"] += f"; foreground {parity.foreground:.1e}"
     # ptq4vm can't time other runtimes, or a model that keeps its state.
     if exported.target in RUNTIMES and path.suffix != ".xml":
         height, width = frame or (network.example_size if network.working_multiple is None else _HD)
@@ -217,7 +220,7 @@ def _move_aside(out: Path, target: str) -> None:
     if (other := _target_of(out)) not in (None, target):
         moved = for_target(out, other)
         check_output(moved, is_ours=is_unchanged_export)
-        out.replace(moved)
+        rename_judged_file(out, moved)
         console.print(f"moved       the file for {TARGETS[other].title} to {moved}", soft_wrap=True)
 
 

@@ -1,12 +1,10 @@
 """Command `ptq4vm quantize`. Its help needs no slow imports."""
 
 import argparse
-import re
 import sys
-from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.parsing.options import console, parse_size
+from ptq4vm.parsing.options import console, parse_list, parse_size
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe, list_recipes
 
 _USAGE = "ptq4vm quantize [NETWORK] --data CLIPS [--OPTION VALUE ...]"
@@ -24,8 +22,10 @@ recipe, exports the result, and writes a report. Run the same command to resume 
   --bits [W8A8]     bits of weights (W) and activations (A), 2 to 8 each; one or more, or auto
   --target [NAME]   one or more of openvino (default), onnxruntime, litert, executorch; or tensorrt
   --max_difference X
-                    limit on each file's difference to float, in multiples of camera noise; exit
-                    status 3 if it fails. Of several bits, find the smallest that pass
+                    limit on each file's mean difference to float, in multiples of camera noise;
+                    exit status 3 if it fails. Of several bits, find the smallest that pass
+  --max_worst_clip X
+                    limit on each single clip; by default three times --max_difference
   --size HxW        frame size for which speed is measured; by default 720x1280
   --export false    no exported models, and no speed
   --output DIR      run folder; by default a new one in runs/
@@ -46,6 +46,7 @@ def run_quantize(args: list[str]) -> None:
     for name in ("data", "bits", "target", "size", "output"):
         parser.add_argument(f"--{name}")
     parser.add_argument("--max_difference", type=float)
+    parser.add_argument("--max_worst_clip", type=float)
     parser.add_argument("--recipe", default=DEFAULT_RECIPE)
     parser.add_argument("--export", default="true")
     parser.add_argument("--help", "-h", action="store_true")
@@ -71,9 +72,10 @@ def run_quantize(args: list[str]) -> None:
         network,
         named.data,
         recipe=named.recipe,
-        bits=_as_list(named.bits),
-        target=_as_list(named.target),
+        bits=parse_list(named.bits),
+        target=parse_list(named.target),
         max_difference=named.max_difference,
+        max_worst_clip=named.max_worst_clip,
         size=size,
         export=named.export.lower() == "true",
         output=named.output,
@@ -84,9 +86,5 @@ def run_quantize(args: list[str]) -> None:
         if len(run.fits) > 1 and not study_tables(run):  # which the summary has
             render_table(table_rows(run), console, noise=run.noise)
         console.print(str(result), soft_wrap=True)
-        if named.max_difference is not None and not result.passed:
+        if named.export.lower() == "true" and result.passed is False:
             require_passed(result.verdicts)
-
-
-def _as_list(text: str | None) -> Any:
-    return None if text is None else re.findall(r"[^][,'\"\s]+", text)

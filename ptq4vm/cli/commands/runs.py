@@ -1,4 +1,4 @@
-"""Commands on run folders: `adapt`, `report`, `runs` and `compare`."""
+"""Commands on run folders: `adapt`, `release`, `report`, `runs` and `compare`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -6,10 +6,11 @@ from itertools import chain
 from pathlib import Path
 
 from ptq4vm.model_files import FITS
-from ptq4vm.parsing.options import command, console
+from ptq4vm.parsing.options import command, console, parse_list, parse_size
+from ptq4vm.phases.recording.advice import failure_lines
 from ptq4vm.phases.recording.repetitions import is_same_experiment
 from ptq4vm.phases.recording.run_folder import RunFolder, is_run, read_run
-from ptq4vm.phases.recording.verdict import read_verdicts, verdict_lines
+from ptq4vm.phases.recording.verdict import read_verdicts, require_passed, verdict_lines
 from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
 from ptq4vm.pipeline.report.evaluations import read_evaluations
 from ptq4vm.pipeline.report.run_files import run_files
@@ -51,26 +52,76 @@ def run_adapt(
 
 
 @command
+def run_release(
+    run: Path,
+    *,
+    target: str | None = None,
+    max_difference: float | None = None,
+    max_worst_clip: float | None = None,
+    size: str | None = None,
+) -> None:
+    """Export, time and judge the model of a finished fit or run, and write its report.
+
+    This is what `ptq4vm quantize` does after its fits. The files go next to the model, and are
+    judged on the fit's held-out clips. Rerun the command to add a target or to change a limit.
+
+    Args:
+        run: folder of a fit or run; if it contains several, the last to finish is used
+        target: one or more of openvino, onnxruntime, litert and executorch, as in "[openvino,
+            litert]"; or tensorrt. By default the target that the model was calibrated for
+        max_difference: limit on each file's mean difference to float, in multiples of camera noise;
+            the exit status is 3 if a file fails
+        max_worst_clip: limit on each single clip; by default three times --max_difference
+        size: height x width for which speed is measured, and of files of one size; by default
+            720x1280
+    """
+    frame = None if size is None else parse_size(size)
+    run = _find_finished(run)
+    from ptq4vm.pipeline import release_run
+
+    result = release_run(
+        run,
+        target=parse_list(target),
+        max_difference=max_difference,
+        max_worst_clip=max_worst_clip,
+        size=frame,
+    )
+    console.print(str(result), soft_wrap=True)
+    if result.passed is False:
+        require_passed(result.verdicts)
+
+
+def _find_finished(folder: Path) -> Path:
+    """Return a run, or the last finished fit below a folder. This needs no slow imports."""
+    if not (folder / FITS).is_file():
+        fits, _ = _read_runs([folder])
+        folder = max(fits, key=lambda fit: fit.record.get("finished") or "").folder
+    read_finished_run(folder)
+    return folder
+
+
+@command
 def run_report(run: Path, *, out: Path | None = None, overwrite: bool = False) -> None:
     """Write the report of a finished run or fit, with frames of its evaluation clips.
 
-    Files that `ptq4vm export` has written into its folder are timed and scored too.
+    Files that `ptq4vm export` has written into its folder are timed and judged too. For new
+    files and a limit, see `ptq4vm release`.
 
     Args:
         run: folder of a run or fit; if it contains several, the last to finish is used
         out: HTML file; by default RUN/report.html
         overwrite: replace that file even if ptq4vm didn't write it
     """
-    if not (run / FITS).is_file():
-        run = max(_read_runs([run])[0], key=lambda found: found.record.get("finished") or "").folder
-    read_finished_run(run)  # fail before the slow PyTorch import
+    run = _find_finished(run)
     from ptq4vm.pipeline import report_run
 
     path, problem = report_run(run, out, overwrite)
     if problem is not None:
         console.print(f"no frames   {problem}", style="yellow", soft_wrap=True)
-    if verdicts := read_finished_run(run).all_verdicts():
-        console.print("\n".join(verdict_lines(verdicts)), soft_wrap=True)
+    finished = read_finished_run(run)
+    if verdicts := finished.all_verdicts():
+        lines = verdict_lines(verdicts) + failure_lines(finished.named_verdicts(finished.best_bits))
+        console.print("\n".join(lines), soft_wrap=True)
     console.print(f"report      {path}", soft_wrap=True)
 
 

@@ -59,6 +59,21 @@ def is_arm() -> bool:
     return platform.machine() in ("aarch64", "arm64", "ARM64")
 
 
+def cpu_kind() -> str:
+    """Return the architecture and the integer instructions, which decide a runtime's kernels."""
+    return f"{platform.machine()} {integer_instructions()}".strip()
+
+
+def cpu_name() -> str:
+    """Return the CPU's model name; empty if the system doesn't tell it."""
+    try:
+        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
+    except OSError:  # not on Linux
+        return platform.processor()
+    listed = (line for line in lines if line.startswith("model name"))
+    return next(listed, "").partition(":")[2].strip()
+
+
 def cpu_features() -> set[str]:
     """Return names of the CPU's features, in lower case."""
     try:

@@ -3,6 +3,7 @@
 import hashlib
 import importlib
 import os
+import re
 import sys
 import threading
 from collections import Counter
@@ -37,6 +38,7 @@ _OPENVINO_LAYERS = ("Convolution", "FullyConnected")
 _ARITHMETIC = {"i8": "int8", "u8": "int8", "bf16": "bfloat16"}
 _ELEMENT_TYPES = {"f32": "float32", "i8": "int8", "u8": "uint8"}
 """NumPy type names by OpenVINO type name."""
+_OUT_OF_MEMORY = re.compile(r"(?i)failed to allocate|bad.alloc|out of memory")
 EXACT_FLOATS = {"INFERENCE_PRECISION_HINT": "f32", "DYNAMIC_QUANTIZATION_GROUP_SIZE": 0}
 """Options that keep OpenVINO's float layers in float32. Depending on the CPU, it would use
 bfloat16, and quantize the inputs of linear layers on grids of its own."""
@@ -330,9 +332,12 @@ def naming_model(path: Path, runtime: str) -> Iterator[None]:
     except PTQ4VMError:
         raise
     except Exception as error:  # each runtime has its own exception types
-        problem = f"{runtime} can't run {path}"
-        details = f"{problem}: {error}. {REMEDY}"  # runtimes name their own files
-        raise ModelError(f"{problem}. {REMEDY}", path, details) from error
+        problem, remedy = f"{runtime} can't run {path}", REMEDY
+        if isinstance(error, MemoryError) or _OUT_OF_MEMORY.search(str(error)):
+            problem = f"{runtime} ran out of memory for {path}"
+            remedy = "Use smaller frames, or a lower downsample ratio."
+        details = f"{problem}: {error}. {remedy}"  # runtimes name their own files
+        raise ModelError(f"{problem}. {remedy}", path, details) from error
 
 
 def import_runtime(runtime: str) -> Any:

@@ -1,11 +1,13 @@
-"""Which model of a run to use, and the options that a command needs to open it."""
+"""Which model of a run to use, how to open it, and what to try if its file fails."""
 
 from collections.abc import Sequence
 from pathlib import Path
 
 from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT, START_CHECKPOINT
+from ptq4vm.phases.recording.cells import one_line
 from ptq4vm.phases.recording.results import ResultRow
 from ptq4vm.phases.recording.run_folder import RunFolder
+from ptq4vm.phases.recording.verdict import Verdict, leading_verdict
 from ptq4vm.recipes import read_settings
 from ptq4vm.utils.terminal import format_command
 
@@ -67,3 +69,53 @@ def _has_no_gain(row: ResultRow, start: ResultRow) -> bool:
 def checkpoint_of(run: RunFolder, row: ResultRow) -> str | None:
     """Return the user's checkpoint that a row only scores; None for a row that the run made."""
     return run.settings["rows"][row.method].get("checkpoint")  # type: ignore[no-any-return]
+
+
+def describe_failures(verdicts: Sequence[Verdict]) -> list[str]:
+    """Return a sentence for each rule that a file breaks."""
+    sentences = []
+    for verdict in verdicts:
+        sentences += [f"{one_line(verdict.file)} has {failure}." for failure in verdict.failures]
+    return sentences
+
+
+def what_to_try(verdicts: Sequence[Verdict]) -> list[str]:
+    """Return the next steps for the file that fails by most; none if all pass."""
+    worst = leading_verdict(verdicts)
+    if worst is None or not worst.failures:
+        return []
+    failure = worst.failures[0]  # alpha comes before the foreground, the mean before one clip
+    steps = []
+    for other in verdicts:
+        if other.passed and other.model == worst.model:
+            steps.append(f"Use {one_line(other.file)}, which passes in {other.runtime}.")
+    if failure.score == "foreground":
+        steps.append(
+            "Alpha passes. Export it alone (`ptq4vm export --outputs alpha --size HxW`), and take "
+            "the colors from the frame."
+        )
+    if worst.bits not in ("W8A8", "W32A32"):
+        steps.append(
+            "Use more bits. `ptq4vm quantize --recipe smallest` with this limit finds the fewest "
+            "that pass."
+        )
+    if worst.bits == "W32A32":  # a slim model, which can't be calibrated
+        return [*steps, "Use the full model instead of this float file."]
+    scene = ", also without people," if failure.clip.fog is not None else ""
+    steps.append(
+        f"Add footage like {one_line(failure.clip.name)}{scene} to the calibration clips, and fit "
+        "again. Keep that clip itself held out."
+    )
+    if worst.bits == "W8A8":
+        steps.append(
+            "Find the layers that lose most with `ptq4vm sensitivity`, and keep them in float: add "
+            "them to --model.qconfig.ignored_modules."
+        )
+    option = "--max_difference" if failure.rule == "mean" else "--max_worst_clip"
+    return [*steps, f"If the mattes of that clip look good enough, raise {option}."]
+
+
+def failure_lines(verdicts: Sequence[Verdict]) -> list[str]:
+    """Return the broken rules and the next steps, for the terminal."""
+    lines = [f"failed      {sentence}" for sentence in describe_failures(verdicts)]
+    return lines + [f"try         {step}" for step in what_to_try(verdicts)]

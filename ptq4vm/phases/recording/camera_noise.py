@@ -8,6 +8,13 @@ from ptq4vm.settings.scoring import FLOAT_ALPHA, has_person
 
 PerFrameScores = Mapping[str, Mapping[str, Sequence[float]]]
 """Values of each frame, by clip and metric."""
+MAD_FLOOR = 0.1
+"""Least effect of camera noise that a verdict divides by, as MAD ×10³.
+
+That is one grey level in every 40th pixel. In an empty room, noise may change nothing at all.
+"""
+DTSSD_FLOOR = 0.1
+"""The same for flicker, as dtSSD ×10²."""
 
 
 def noise_ratio(

@@ -35,7 +35,7 @@ from ptq4vm.phases.recording.camera_noise import noise_ratio, worst_first
 from ptq4vm.phases.recording.cells import escape_csv, unescape_csv
 from ptq4vm.phases.recording.coverage import SCORED, read_coverage
 from ptq4vm.phases.recording.results import START, ResultRow, Scores, read_rows, read_scores
-from ptq4vm.phases.recording.verdict import Verdict, read_verdicts
+from ptq4vm.phases.recording.verdict import Verdict, leading_verdict, read_verdicts
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.digests import digest_file
@@ -184,7 +184,12 @@ class RunFolder:
 
     @property
     def name(self) -> str:
-        """Name of the folder; of a fit, ``NAME/version_N``, as in ``NAME/lightning_logs``."""
+        """Name of the folder; of a fit, ``NAME/version_N``, as in ``NAME/lightning_logs``.
+
+        Scores of `evaluate` have the name of their JSON file, or of one of its exported files.
+        """
+        if self.is_evaluation:
+            return str(self.settings["rows"]["fit"]["title"])
         folder = self.folder.resolve()
         if not self.is_fit or not folder.name.startswith("version_"):
             return folder.name
@@ -279,19 +284,38 @@ class RunFolder:
 
     @property
     def smallest_passing(self) -> str | None:
-        """The first bits whose files all pass their limit; None without a limit, or if none do."""
+        """The bits with the smallest files that all pass; None without a limit, or if none do."""
+        sizes = {}
         for bits in self.bits:
-            if {each.passed for each in self.verdicts(bits)} - {None} == {True}:
-                return bits
-        return None
+            limited = [each for each in self.verdicts(bits) if each.passed is not None]
+            if limited and all(each.passed for each in limited):
+                sizes[bits] = sum(each.size_mb or 0.0 for each in limited)
+        return min(sizes, key=sizes.__getitem__, default=None)
+
+    @property
+    def passed(self) -> bool | None:
+        """Whether the files of some bits all pass; None without a limit."""
+        has_limit = any(verdict.passed is not None for verdict in self.all_verdicts())
+        return self.smallest_passing is not None if has_limit else None
+
+    @property
+    def best_bits(self) -> str:
+        """The smallest bits that pass; or else those closest to passing; or else the first."""
+        excesses = {}
+        for bits in self.bits:
+            if (verdict := leading_verdict(self.verdicts(bits))) and verdict.passed is False:
+                excesses[bits] = verdict.excess
+        closest = min(excesses, key=excesses.__getitem__, default=self.bits[0])
+        return self.smallest_passing or closest
+
+    def named_verdicts(self, bits: str) -> list[Verdict]:
+        """Return :meth:`verdicts`, with the files named relative to the folder."""
+        prefix = "" if self.is_fit else f"{bits.lower()}/"
+        return [replace(each, file=prefix + each.file) for each in self.verdicts(bits)]
 
     def all_verdicts(self) -> list[Verdict]:
         """Return the verdicts on all exported files, named relative to the folder."""
-        verdicts = []
-        for bits in self.bits:
-            prefix = "" if self.is_fit else f"{bits.lower()}/"
-            verdicts += [replace(each, file=prefix + each.file) for each in self.verdicts(bits)]
-        return verdicts
+        return [verdict for bits in self.bits for verdict in self.named_verdicts(bits)]
 
     def fit_of(self, row: ResultRow) -> RunFolder:
         """Return the folder that has the scores and the record of a row."""

@@ -3,33 +3,39 @@
 import math
 import posixpath
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, Literal, NamedTuple, Self, TypedDict
 
 from ptq4vm.errors import LimitError, PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, latest, read_stored
-from ptq4vm.phases.recording.camera_noise import mean_ratio
+from ptq4vm.phases.recording.camera_noise import MAD_FLOOR, mean_ratio
+from ptq4vm.phases.recording.cells import one_line
 from ptq4vm.settings.scoring import Coverage
+from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import sha256_of
 from ptq4vm.utils.files import parsed, write_json
 from ptq4vm.utils.terminal import Cells, format_number
 
 VERDICT = "verdict.json"
+WORST_CLIP_FACTOR = 3
+"""The default limit on the worst clip, in multiples of the limit on the mean."""
+Score = Literal["difference", "foreground", "flicker"]
+"""A score of a clip in multiples of camera noise."""
 
 
 @dataclass(frozen=True)
 class ClipScore:
-    """Errors of alpha on one clip, against the float model."""
+    """Errors on one clip, against the float model."""
 
     name: str
     frames: int
     size: tuple[int, int]
     """Height and width at which it was matted."""
     difference: float | None
-    """MAD in multiples of camera noise; None without people, or if noise has no effect."""
+    """MAD of alpha in multiples of camera noise; None if a version up to 0.12 skipped it."""
     flicker: float | None
-    """dtSSD in multiples of camera noise; None also for a single frame."""
+    """dtSSD of alpha in multiples of camera noise; None also for a single frame."""
     fog: float | None = None
     """In a clip without people: MAD to the float model, ×10³."""
     downsample_ratio: float | None = None
@@ -38,6 +44,16 @@ class ClipScore:
     """MAD to the float model, ×10³."""
     dtssd: float | None = None
     """dtSSD to the float model, ×10²."""
+    foreground: float | None = None
+    """MAD of the visible colors in multiples of camera noise; None if the file has only alpha."""
+    noise: float | None = None
+    """MAD by which camera noise changes the float model's alpha, ×10³; None up to version 0.12."""
+    worst_frame: int = 0
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the clip shows nobody, or camera noise has almost no effect on it."""
+        return self.fog is not None or (self.noise is not None and self.noise < MAD_FLOOR)
 
 
 @dataclass(frozen=True)
@@ -51,6 +67,57 @@ class Timing:
     """At the float model's faster precision."""
     float_precision: str
     float_mb: float
+    float32_ms: float | None = None
+    """Of the float model in float32; None up to version 0.12."""
+
+
+@dataclass(frozen=True)
+class Limits:
+    """Limits on a file's alpha and foreground, in multiples of camera noise.
+
+    Raises:
+        PTQ4VMError: A limit isn't a positive number.
+    """
+
+    max_difference: float | None = None
+    """Limit on the mean over the clips."""
+    max_worst_clip: float | None = None
+    """Limit on each clip; by default three times ``max_difference``."""
+
+    def __post_init__(self) -> None:
+        for name, limit in asdict(self).items():
+            if limit is not None and not 0 < limit < math.inf:
+                raise PTQ4VMError(
+                    f"Expected {name} to be a positive multiple of camera noise, such as 1.0, got "
+                    f"{limit}."
+                )
+
+    @property
+    def option(self) -> str | None:
+        """Name of a limit that is set; None if there is none."""
+        return next((name for name, limit in asdict(self).items() if limit is not None), None)
+
+
+class Failure(NamedTuple):
+    """A rule that a file breaks."""
+
+    score: Score
+    rule: Literal["mean", "worst_clip"]
+    value: float | None
+    """None if a version up to 0.12 skipped all clips."""
+    limit: float
+    clip: ClipScore
+    """The clip on which this score is worst."""
+
+    def __str__(self) -> str:
+        if self.value is None:
+            return "no clip that could be scored"
+        output = "foreground" if self.score == "foreground" else "alpha"
+        figure = f"{format_number(self.value)} times camera noise in {output}"
+        clip = one_line(self.clip.name)
+        if self.rule == "mean":
+            return f"a mean of {figure}, above the limit of {self.limit:g}; it is worst on {clip}"
+        return f"{figure} on {clip}, above the limit of {self.limit:g} for a single clip"
 
 
 @dataclass(frozen=True)
@@ -70,29 +137,94 @@ class Verdict:
     """Architecture and integer instructions, which decide the runtime's kernels."""
     timing: Timing | None = None
     max_difference: float | None = None
-    """The limit on :attr:`difference`, if one was given."""
+    """The limit on the means of alpha and foreground, if one was given."""
+    max_worst_clip: float | None = None
+    """The limit on their worst clips."""
+    target: str = ""
+    """Runtime that the file is for. It differs from ``runtime`` if ptq4vm can't run that one."""
+    cpu_name: str = ""
+
+    @property
+    def limits(self) -> Limits:
+        """The limits that apply."""
+        return Limits(self.max_difference, self.max_worst_clip)
+
+    def with_limits(self, limits: Limits) -> Self:
+        """Return the verdict under other limits."""
+        mean, worst = limits.max_difference, limits.max_worst_clip
+        if worst is None and mean is not None:
+            worst = WORST_CLIP_FACTOR * mean
+        return replace(self, max_difference=mean, max_worst_clip=worst)
+
+    def mean(self, score: Score) -> float | None:
+        """Return the geometric mean of a score over the clips.
+
+        A quiet clip can raise the mean, but not lower it. Otherwise a few empty rooms, which any
+        file gets almost right, would hide the errors on people.
+        """
+        usual = mean_ratio(getattr(clip, score) for clip in self.clips if not clip.is_quiet)
+        values = []
+        for clip in self.clips:
+            if (value := getattr(clip, score)) is not None:
+                values.append(max(value, usual or 0.0) if clip.is_quiet else value)
+        return mean_ratio(values)
+
+    def worst(self, score: Score) -> ClipScore:
+        """Return the clip on which a score is largest."""
+        return max(self.clips, key=lambda clip: getattr(clip, score) or 0.0)
 
     @property
     def difference(self) -> float | None:
-        """Geometric mean of the clips' differences, in multiples of camera noise."""
-        return mean_ratio(clip.difference for clip in self.clips)
+        """Mean difference of alpha, in multiples of camera noise."""
+        return self.mean("difference")
+
+    @property
+    def foreground(self) -> float | None:
+        """Mean difference of the foreground, in multiples of camera noise."""
+        return self.mean("foreground")
 
     @property
     def flicker(self) -> float | None:
-        """Geometric mean of the clips' flicker, in multiples of camera noise."""
-        return mean_ratio(clip.flicker for clip in self.clips)
+        """Mean flicker, in multiples of camera noise."""
+        return self.mean("flicker")
 
     @property
     def worst_clip(self) -> ClipScore:
-        """The clip with the largest difference."""
-        return max(self.clips, key=lambda clip: clip.difference or 0.0)
+        """The clip with the largest difference of alpha."""
+        return self.worst("difference")
+
+    @property
+    def failures(self) -> list[Failure]:
+        """The rules that the file breaks."""
+        failures = []
+        if self.max_difference is not None and self.difference is None:
+            return [Failure("difference", "mean", None, self.max_difference, self.worst_clip)]
+        scores: tuple[Score, ...] = ("difference", "foreground")
+        for score in scores:
+            mean, clip = self.mean(score), self.worst(score)
+            worst = getattr(clip, score)
+            if self.max_difference and mean and mean > self.max_difference:
+                failures.append(Failure(score, "mean", mean, self.max_difference, clip))
+            if self.max_worst_clip and worst and worst > self.max_worst_clip:
+                failures.append(Failure(score, "worst_clip", worst, self.max_worst_clip, clip))
+        return failures
 
     @property
     def passed(self) -> bool | None:
-        """Whether the difference is known and within the limit; None without a limit."""
-        if self.max_difference is None:
-            return None
-        return self.difference is not None and self.difference <= self.max_difference
+        """Whether the file is within all limits; None without a limit."""
+        return None if self.limits.option is None else not self.failures
+
+    @property
+    def excess(self) -> float:
+        """The largest factor by which the file exceeds a limit; 0 if it doesn't fail."""
+        factors = [(failure.value or math.inf) / failure.limit for failure in self.failures]
+        return max(factors, default=0.0)
+
+    @property
+    def worst_first(self) -> list[ClipScore]:
+        """The clips that break a rule, then the others by their difference."""
+        by_difference = sorted(self.clips, key=lambda clip: -(clip.difference or 0.0))
+        return list(dict.fromkeys([*(failure.clip for failure in self.failures), *by_difference]))
 
     @property
     def coverage(self) -> Coverage:
@@ -111,27 +243,27 @@ class Verdict:
 
     def values(self) -> dict[str, Any]:
         """Return the fields and the results as JSON values."""
-        results = {"difference": self.difference, "flicker": self.flicker, "passed": self.passed}
-        return results | {"worst_clip": self.worst_clip.name} | asdict(self)
+        results = {
+            "difference": self.difference,
+            "foreground": self.foreground,
+            "flicker": self.flicker,
+            "passed": self.passed,
+            "failed_rules": [f"{failure.score}.{failure.rule}" for failure in self.failures],
+            "worst_clip": self.worst_clip.name,
+        }
+        return results | asdict(self)
 
 
-def require_limit(max_difference: float | None) -> None:
-    """Raise a PTQ4VMError unless the limit is missing, or a positive number."""
-    if max_difference is not None and not 0 < max_difference < math.inf:
-        raise PTQ4VMError(
-            f"Expected max_difference to be a positive multiple of camera noise, such as 1.0, got "
-            f"{max_difference}."
-        )
+def leading_verdict(verdicts: Sequence[Verdict]) -> Verdict | None:
+    """Return the verdict that headlines show: the file that fails by most, or else the first."""
+    return max(verdicts, key=lambda verdict: verdict.excess, default=None)
 
 
 def require_passed(verdicts: Sequence[Verdict]) -> None:
     """Raise a LimitError that names the files which have failed, if any."""
-    failed = [verdict for verdict in verdicts if verdict.passed is False]
+    failed = [one_line(verdict.file) for verdict in verdicts if verdict.passed is False]
     if failed:
-        figures = ", ".join(f"{each.file} has {format_number(each.difference)}" for each in failed)
-        raise LimitError(
-            f"failed: the limit is {failed[0].max_difference:g} times camera noise, and {figures}."
-        )
+        raise LimitError(f"{', '.join(failed)} failed the limit. See above for what to try.")
 
 
 # ---- verdict.json --------------------------------------------------------------------------------
@@ -162,7 +294,19 @@ def read_verdicts(folder: Path) -> list[Verdict]:
 
 
 def _describes(verdict: Verdict, file: Path) -> bool:
-    return not verdict.sha256 or (file.is_file() and sha256_of(file) == verdict.sha256)
+    if verdict.sha256:
+        return file.is_file() and sha256_of(file) == verdict.sha256
+    # Versions up to 0.11 stored no hash. Only later files have this key in their description.
+    return not file.is_file() or b'"model": "' not in file.read_bytes()
+
+
+def rename_judged_file(path: Path, new_path: Path) -> None:
+    """Rename a file within its folder. It keeps its verdict."""
+    verdicts = {verdict.file: verdict for verdict in read_verdicts(path.parent)}
+    path.replace(new_path)
+    if verdict := verdicts.pop(path.name, None):
+        verdicts[new_path.name] = replace(verdict, file=new_path.name)
+        write_verdicts(path.parent, list(verdicts.values()))
 
 
 # ---- tables --------------------------------------------------------------------------------------
@@ -176,40 +320,74 @@ def verdict_row(verdict: Verdict) -> dict[str, Any]:
         "runtime": verdict.runtime or None,
         "MB": verdict.size_mb,
         "ms": timing.ms if timing else None,
-        "×float speed": timing.float_ms / timing.ms if timing else None,
+        "float ms": timing.float_ms if timing else None,
         "difference": verdict.difference,
         "worst clip": verdict.worst_clip.difference,
+        "foreground": verdict.foreground,
         "flicker": verdict.flicker,
         "limit": {None: None, True: "pass", False: "fail"}[verdict.passed],
     }
 
 
 def verdict_cells(verdicts: Sequence[Verdict]) -> Cells:
-    """Return a table with a row for each file. Columns without a value are left out."""
-    rows = [verdict_row(verdict) for verdict in verdicts]
-    headings = [heading for heading in rows[0] if any(row[heading] is not None for row in rows)]
-    values = [[row[heading] for heading in headings] for row in rows]
-    return headings, [
-        [x if isinstance(x, str) else format_number(x) for x in row] for row in values
-    ]
+    """Return a table with a row for each file."""
+    return _cells([verdict_row(verdict) for verdict in verdicts])
 
 
 def clip_cells(verdict: Verdict) -> Cells:
-    """Return a table with a row for each clip of a file."""
+    """Return a table with a row for each clip of a file, the worst first."""
+    rows = []
+    for clip in verdict.worst_first:
+        note = "nobody in it" if clip.fog is not None else "noise below the floor"
+        row = {
+            "clip": clip.name,
+            "size": f"{clip.size[1]}×{clip.size[0]}",
+            "frames": str(clip.frames),
+            "difference": clip.difference,
+            "foreground": clip.foreground,
+            "flicker": clip.flicker,
+            "note": note if clip.is_quiet else None,
+        }
+        rows.append(row)
+    return _cells(rows)
+
+
+def _cells(rows: Sequence[dict[str, Any]]) -> Cells:
+    """Format rows of values by heading. Columns without a value are left out."""
+    headings = [heading for heading in rows[0] if any(row[heading] is not None for row in rows)]
     body = []
-    for clip in verdict.clips:
-        numbers = [format_number(clip.difference), format_number(clip.flicker)]
-        body.append([clip.name, f"{clip.size[1]}×{clip.size[0]}", *numbers])
-    return ["clip", "size", "difference", "flicker"], body
+    for row in rows:
+        values = [row[heading] for heading in headings]
+        body.append([one_line(x) if isinstance(x, str) else format_number(x) for x in values])
+    return headings, body
+
+
+def describe_runtimes(verdicts: Sequence[Verdict]) -> str:
+    """Say in which runtimes and on which CPUs files were judged; empty if that wasn't stored."""
+    runtimes_by_cpu: dict[str, dict[str, None]] = {}
+    for verdict in verdicts:
+        if verdict.runtime not in TARGETS:
+            continue
+        version = verdict.runtime_version.partition("-")[0]  # without OpenVINO's build number
+        runtime = f"{TARGETS[verdict.runtime].title} {version}"
+        if verdict.target in TARGETS and verdict.target != verdict.runtime:
+            runtime += f" (not in {TARGETS[verdict.target].title})"
+        cpu = ", ".join(filter(None, [verdict.cpu_name, verdict.cpu]))
+        runtimes_by_cpu.setdefault(cpu, {})[runtime] = None
+    places = [f"in {', '.join(runtimes)} on {cpu}" for cpu, runtimes in runtimes_by_cpu.items()]
+    return "; ".join(places)
 
 
 def verdict_lines(verdicts: Sequence[Verdict], by_clip: bool = False) -> list[str]:
     """Return the table of the files for the terminal, after their tables of clips."""
     lines = []
     for verdict in verdicts if by_clip else ():
-        lines += [f"{verdict.file} in {verdict.runtime}:", *_aligned(clip_cells(verdict)), ""]
+        lines += [f"{one_line(verdict.file)}:", *_aligned(clip_cells(verdict)), ""]
     lines += _aligned(verdict_cells(verdicts))
-    return [*lines, "Difference and flicker are multiples of camera noise; lower is better."]
+    lines.append("Scores are multiples of camera noise; lower is better.")
+    if runtimes := describe_runtimes(verdicts):
+        lines.append(f"Judged {runtimes}.")
+    return lines
 
 
 def _aligned(cells: Cells) -> list[str]:

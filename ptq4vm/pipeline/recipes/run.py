@@ -1,6 +1,7 @@
-"""`quantize`: run the fits of a recipe, then export the result and write its report."""
+"""`quantize` runs the fits of a recipe. It and `release` then export, judge and report."""
 
 import os
+import reprlib
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -8,26 +9,31 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
+import lightning.pytorch as L
 import torch
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.model_files import FITS, MODEL_FILE, REPORT
+from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, REPORT
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.callbacks import log_run
 from ptq4vm.phases.recording.run_folder import RunFolder
-from ptq4vm.phases.recording.verdict import VERDICT, Verdict, read_verdicts
+from ptq4vm.phases.recording.verdict import VERDICT, Limits, Verdict, read_verdicts
 from ptq4vm.phases.resume.fingerprint import fit_seed
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
-from ptq4vm.pipeline.recipes.export import Release, release_models
+from ptq4vm.pipeline.recipes.export import (
+    Release,
+    release_models,
+    require_own_clips,
+    require_target_runtime,
+)
 from ptq4vm.pipeline.recipes.row_loader import RowLoader
 from ptq4vm.pipeline.recipes.rows import canonical_label, read_recipe
 from ptq4vm.pipeline.recipes.run_fits import FolderTaken, RecipeFits
 from ptq4vm.pipeline.recipes.timing import choose_size
-from ptq4vm.pipeline.report.build import load_networks, write_report
-from ptq4vm.pipeline.report.page import PlayedClip
+from ptq4vm.pipeline.report.build import load_networks, open_teacher_and_data, write_report
 from ptq4vm.pipeline.report.run_index import read_finished_run, read_index, write_index
 from ptq4vm.pipeline.report.summary import summary_lines
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
@@ -35,6 +41,7 @@ from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import TargetName, require_target
 from ptq4vm.settings.qconfig import bits_of, stored_weight_bits
 from ptq4vm.utils import distributed
+from ptq4vm.utils.files import locked
 from ptq4vm.utils.progress import WorkBar, print_notes
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 from ptq4vm.utils.seeds import SEEDS, isolated_seed
@@ -43,7 +50,7 @@ from ptq4vm.video import require_size
 
 @dataclass(frozen=True, repr=False)
 class QuantizeResult:
-    """Result of :func:`quantize`. Printed, or in a notebook, it shows the summary of the run."""
+    """Result of :func:`quantize` or :func:`release_run`. Printed, it shows the summary."""
 
     folder: Path
 
@@ -61,7 +68,10 @@ class QuantizeResult:
     @property
     def models(self) -> dict[str, Path]:
         """The exported models, by bits; empty without an export."""
-        return {bits: self.folder / name for bits, name in read_index(self.folder).exported.items()}
+        run = self.run
+        if run.is_fit:
+            return dict.fromkeys(run.bits if self.verdicts else (), self.folder / MODEL_FILE)
+        return {bits: self.folder / name for bits, name in run.record.get("exported", {}).items()}
 
     @property
     def verdicts(self) -> list[Verdict]:
@@ -70,14 +80,13 @@ class QuantizeResult:
 
     @property
     def smallest(self) -> str | None:
-        """The smallest bits whose files all pass ``max_difference``; None if there are none."""
+        """The bits with the smallest files that all pass the limits; None if there are none."""
         return self.run.smallest_passing
 
     @property
     def passed(self) -> bool | None:
         """Whether there are such bits; None without a limit."""
-        has_limit = any(verdict.passed is not None for verdict in self.verdicts)
-        return self.smallest is not None if has_limit else None
+        return self.run.passed
 
     @property
     def report(self) -> Path:
@@ -99,6 +108,7 @@ def quantize(
     bits: str | Sequence[str] | None = None,
     target: TargetName | Sequence[TargetName] | None = None,
     max_difference: float | None = None,
+    max_worst_clip: float | None = None,
     size: tuple[int, int] | None = None,
     export: bool = True,
     output: str | Path | None = None,
@@ -116,8 +126,9 @@ def quantize(
         bits: one or more of W8A8, W4A8, W4A4, ...; by default those of the recipe. ``auto`` chooses
             the bits of each layer by its sensitivity, at the total cost of W4A4.
         target: one or more runtimes, each of which gets a file; by default OpenVINO.
-        max_difference: limit on each file's difference to float, in multiples of camera noise. Of
-            several bits, the smallest go first, and the run ends with the first that pass.
+        max_difference: limit on each file's mean difference to float, in multiples of camera noise.
+            Of several bits, the smallest go first, and larger ones are left out once some pass.
+        max_worst_clip: limit on each single clip; by default three times ``max_difference``.
         size: frame height and width for the speed benchmark. Defaults to 720x1280, or to the clip
             size if the model doesn't downsample frames. An explicit size also exports fixed-size
             models for other programs.
@@ -134,12 +145,9 @@ def quantize(
         >>> result.checkpoints  # doctest: +SKIP
         {'W8A8': PosixPath('runs/quick/w8a8/quantized.safetensors')}
     """
-    if size is not None:
-        require_size(*size)
-    if not export and (size is not None or max_difference is not None):
-        name = "max_difference" if size is None else "size"
+    release = _make_release(target, size, Limits(max_difference, max_worst_clip))
+    if not export and (name := "size" if size else release.limits.option):
         raise PTQ4VMError(f"{name} is for exported models. Leave it out, or set export to true.")
-    release = Release(_list_targets(target), size, max_difference)
     if not export and len(release.targets) > 1:
         raise PTQ4VMError("Several targets need an export. Give one, or set export to true.")
     datamodule = data if isinstance(data, VideoMattingDataModule) else None
@@ -157,9 +165,40 @@ def quantize(
     path = find_recipe(recipe)
     loader = RowLoader(read_recipe(path), argv, objects, datamodule, seed)
     labels = _list_bits(loader.default_bits() if bits is None else bits, loader.bits)
-    if max_difference is not None:
-        labels.sort(key=lambda label: _file_size(label, loader.bits.get(label, {})))
+    if release.limits.option is not None:
+        labels.sort(key=lambda label: _file_size(label, loader))
     return run_rows(loader, labels, output, Path("runs", path.stem), release if export else None)
+
+
+@quiet_lightning()
+@short_warnings()
+@full_float32()
+def release_run(
+    folder: str | Path,
+    *,
+    target: TargetName | Sequence[TargetName] | None = None,
+    max_difference: float | None = None,
+    max_worst_clip: float | None = None,
+    size: tuple[int, int] | None = None,
+) -> QuantizeResult:
+    """Export, time and judge the model of a finished fit or run, and write its report.
+
+    This is what :func:`quantize` does after its fits, and the arguments are the same. Without a
+    ``target``, it is the one that the model was calibrated for.
+
+    Raises:
+        PTQ4VMError: The fit is unfinished, its clips or float weights are gone, or an export fails.
+    """
+    release = _make_release(target, size, Limits(max_difference, max_worst_clip))
+    for name in release.targets:
+        require_target_runtime(name, size)
+    run = read_finished_run(Path(folder))
+    teacher, data = open_teacher_and_data(run, load_networks(run))
+    if release.limits.option is not None:
+        require_own_clips(data, run.settings["data"])
+    with locked(run.folder, folder=True):
+        _export_and_report(run.folder, release, teacher, data)
+    return QuantizeResult(run.folder)
 
 
 @quiet_lightning()
@@ -176,19 +215,25 @@ def run_rows(
     """Fit, export and report in ``output``, or else in a numbered folder like ``default``."""
     numbered = chain([default], (default.with_name(f"{default.name}_{n}") for n in count(2)))
     fits, threads = RecipeFits(loader, bits, release), torch.get_num_threads()
+    passing: list[str] = []
 
-    def passes(folder: Path, cli: PhaseCLI, label: str) -> bool:
-        if fits.release is None or fits.release.max_difference is None:
+    def suffices(folder: Path, cli: PhaseCLI, label: str) -> bool:
+        """Return whether some bits have passed, and all later ones have larger files."""
+        if fits.release is None or fits.release.limits.option is None:
             return False
-        with distributed.alone():
-            _release(folder, [label], fits.release, *_teacher_and_data(cli))
-        verdicts = read_verdicts(folder / label.lower())
-        return all(verdict.passed is not False for verdict in verdicts)
+        place = folder / label.lower()
+        with distributed.alone(), WorkBar(transient=True) as bar:
+            checkpoints = {place: place / FINAL_CHECKPOINT}
+            release_models(folder, checkpoints, fits.release, *_teacher_and_data(cli), bar)
+        if all(verdict.passed is not False for verdict in read_verdicts(place)):
+            passing.append(label)
+        following = bits[bits.index(label) + 1]
+        return bool(passing) and _file_size(following, loader) > _file_size(label, loader)
 
     for folder in numbered if output is None else [Path(output).expanduser()]:
         with ExitStack() as held:
             try:
-                cli = fits.run(folder, held, passes)
+                cli = fits.run(folder, held, suffices)
             except FolderTaken:
                 if output is not None:
                     raise
@@ -199,34 +244,39 @@ def run_rows(
             distributed.leave()
             if is_first:
                 torch.set_num_threads(threads)  # Lightning has split them among the ranks
-                _export_and_report(folder, cli, fits.release)
+                _export_and_report(folder, fits.release, *_teacher_and_data(cli), cli.trainer)
             break
     return QuantizeResult(folder)
 
 
-def _list_targets(target: str | Sequence[str] | None) -> tuple[TargetName, ...]:
+def _make_release(
+    target: str | Sequence[str] | None, size: tuple[int, int] | None, limits: Limits
+) -> Release:
+    if size is not None:
+        require_size(*size)
     given = [target] if isinstance(target, str) else target
     if given is not None and (not given or len(set(given)) < len(given)):
-        raise PTQ4VMError(f"Expected at least one target, each once, got {list(given)}.")
-    return tuple(map(require_target, given or ()))
+        raise PTQ4VMError(f"Expected at least one target, each once, got {reprlib.repr(given)}.")
+    return Release(tuple(map(require_target, given or ())), size, limits)
 
 
 def _list_bits(bits: str | Sequence[str], of_recipe: Collection[str]) -> list[str]:
     given = [bits] if isinstance(bits, str) else bits
     labels = [canonical_label(name) for name in given]
     if not labels or len(set(labels)) < len(labels):
-        raise PTQ4VMError(f"Expected at least one of bits, each once, got {list(given)}.")
+        raise PTQ4VMError(f"Expected at least one of bits, each once, got {reprlib.repr(given)}.")
     for label in labels:
         if label != bits_of(label) and label not in of_recipe:
             raise PTQ4VMError(f"The recipe has no bits named {label}. Choose e.g. W8A8 or W4A8.")
     return labels
 
 
-def _file_size(label: str, options: Mapping[str, Any]) -> tuple[int, float]:
-    """Return a key that orders bits by the size of their files."""
+def _file_size(label: str, loader: RowLoader) -> tuple[int, float]:
+    """Return a key that orders bits by the expected size of their files."""
     if label == AUTO:  # some layers have 8 bits
         return 4, 1.0
-    return stored_weight_bits(bits_of(label)), options.get("model.qconfig.small_layers", 0.0)
+    small_layers = loader.bits.get(label, {}).get("model.qconfig.small_layers", 0.0)
+    return stored_weight_bits(bits_of(label)), small_layers
 
 
 def _teacher_and_data(cli: PhaseCLI) -> tuple[MattingModel, VideoMattingDataModule]:
@@ -235,36 +285,43 @@ def _teacher_and_data(cli: PhaseCLI) -> tuple[MattingModel, VideoMattingDataModu
     return teacher, data
 
 
-def _release(
+def _export_and_report(
     folder: Path,
-    bits: Sequence[str],
-    release: Release,
+    release: Release | None,
     teacher: MattingModel,
     data: VideoMattingDataModule,
-) -> list[PlayedClip]:
-    with WorkBar(transient=True) as bar:
-        return release_models(folder, bits, release, teacher, data, bar)
+    trainer: L.Trainer | None = None,
+) -> None:
+    """Make the exported models and the report, unless the folder has them.
 
-
-def _export_and_report(folder: Path, cli: PhaseCLI, release: Release | None) -> None:
-    """Make the exported models and the report, unless the folder has them."""
-    index = read_index(folder)
-    teacher, data = _teacher_and_data(cli)
-    played: list[PlayedClip] = []
+    The loggers of ``trainer`` get them too.
+    """
     try:
         if release is not None:
-            played = _release(folder, [*index.fits], release, teacher, data)
-            exported = {bits: f"{bits.lower()}/{MODEL_FILE}" for bits in index.fits}
-            size = release.size or index.size or choose_size(teacher, data.size)
-            if (exported, size) != (index.exported, index.size):
-                write_index(folder, replace(index, exported=exported, size=size))
+            _export(read_finished_run(folder), release, teacher, data)
     finally:  # the report of the fits is useful after a failed export too
         if not _has_current_report(folder):
             run = read_finished_run(folder)
-            write_report(run, data, teacher, load_networks(run), played)
-            log_run(cli.trainer, run)
+            write_report(run, data, teacher, load_networks(run))
+            if trainer is not None:
+                log_run(trainer, run)
+
+
+def _export(
+    run: RunFolder, release: Release, teacher: MattingModel, data: VideoMattingDataModule
+) -> None:
+    checkpoints = {run.files_folder(bits): run.checkpoint(bits) for bits in run.bits}
+    with WorkBar(transient=True) as bar:
+        release_models(run.folder, checkpoints, release, teacher, data, bar)
+    if (run.folder / FITS).is_file():
+        index = read_index(run.folder)
+        exported = {bits: f"{bits.lower()}/{MODEL_FILE}" for bits in index.fits}
+        size = release.size or index.size or choose_size(teacher, data.size)
+        if (exported, size) != (index.exported, index.size):
+            write_index(run.folder, replace(index, exported=exported, size=size))
 
 
 def _has_current_report(folder: Path) -> bool:
-    report, sources = folder / REPORT, [folder / FITS, *folder.glob(f"*/{VERDICT}")]
+    report = folder / REPORT
+    sources = chain(folder.glob(FITS), folder.glob(VERDICT), folder.glob(f"*/{VERDICT}"))
     return report.is_file() and all(x.stat().st_mtime <= report.stat().st_mtime for x in sources)

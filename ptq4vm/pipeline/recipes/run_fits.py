@@ -34,7 +34,7 @@ from ptq4vm.pipeline.lightning_cli.earlier_fits import (
 from ptq4vm.pipeline.lightning_cli.launch import runs_command_in_each_rank
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.recipes.auto_bits import choose_layer_bits
-from ptq4vm.pipeline.recipes.export import Release, require_target_runtime
+from ptq4vm.pipeline.recipes.export import Release, require_own_clips, require_target_runtime
 from ptq4vm.pipeline.recipes.row_loader import RowLoader
 from ptq4vm.pipeline.report.run_index import RunIndex, read_index, write_index
 from ptq4vm.pipeline.sensitivity import BASE_BITS
@@ -156,6 +156,8 @@ class RecipeFits:
 
 
 def _require_exportable(cli: PhaseCLI, release: Release, labels: Sequence[str]) -> None:
+    if release.limits.option is not None:
+        require_own_clips(cli.datamodule, cli.datamodule.settings())
     narrow = [label for label in labels if label == AUTO or parse_bits(bits_of(label))[1] < 8]
     for target in release.targets or (None,):
         if narrow and target is not None and not TARGETS[target].reads_onnx:

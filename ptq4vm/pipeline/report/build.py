@@ -12,20 +12,19 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
-from ptq4vm.deploy import as_network
 from ptq4vm.deploy.checked_export import onnx_target
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.graph.float_model import find_weights
 from ptq4vm.graph.teacher import find_people
-from ptq4vm.matting.opening import open_model
-from ptq4vm.model_files import MODEL_FILE, REPORT
+from ptq4vm.model_files import REPORT
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases.recording.run_folder import RunFolder
-from ptq4vm.pipeline.recipes.export import is_export_of, judge_found_files
+from ptq4vm.pipeline.recipes.export import judge_found_files
+from ptq4vm.pipeline.report.judged_clips import play_judged_files
 from ptq4vm.pipeline.report.layers import describe_layers, learned_blocks, measure_signal
 from ptq4vm.pipeline.report.page import (
     PLAYED_CLIPS,
@@ -53,7 +52,7 @@ def report_run(
 ) -> tuple[Path, str | None]:
     """Write the report of a finished run from its folder and some frames of its evaluation clips.
 
-    Exported files next to the model are timed and scored first, if they haven't been.
+    Exported files next to the model are timed and judged first, unless their verdict is current.
 
     Args:
         folder: folder of a run or of a fit.
@@ -75,25 +74,40 @@ def report_run(
     clips: list[PlayedClip] = []
     teacher = problem = None
     try:
-        *_, last = networks.values()
-        has_weights = (last.float_model or {}).get("weights") or origin_of(last.name)
-        if run.settings["weights"] is None and not has_weights:
-            raise PTQ4VMError("the float model was given in memory")
-        weights = run.settings["weights"] or find_weights(last.name, last.float_model)
-        teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
-        data = _evaluation_data(run)
-        data.attach(make_teacher(teacher))
-        clips = play_clips(data, run, teacher, networks)
+        teacher, data = open_teacher_and_data(run, networks)
     except PTQ4VMError as error:  # data or float weights were moved; report the rest
         problem = str(error)
     else:
         with WorkBar(transient=True) as bar:
             for bits, network in networks.items():
                 judge_found_files(run.files_folder(bits), network, teacher, data, bar)
+        try:
+            clips = play_clips(data, run, teacher, networks)
+        except PTQ4VMError as error:
+            problem = str(error)
     inside = analyze_layers(networks, teacher, clips)
     check_output(path, overwrite, _is_report)
     write_page(run, clips, inside, path, problem)
     return path, problem
+
+
+def open_teacher_and_data(
+    run: RunFolder, networks: Mapping[str, MattingModel]
+) -> tuple[MattingModel, VideoMattingDataModule]:
+    """Return the float model of a finished run, and a datamodule with its evaluation clips.
+
+    Raises:
+        PTQ4VMError: The float weights or the clips are gone.
+    """
+    *_, last = networks.values()
+    has_weights = (last.float_model or {}).get("weights") or origin_of(last.name)
+    if run.settings["weights"] is None and not has_weights:
+        raise PTQ4VMError("The float model was given in memory, so it can't be loaded again.")
+    weights = run.settings["weights"] or find_weights(last.name, last.float_model)
+    teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
+    data = _evaluation_data(run)
+    data.attach(make_teacher(teacher))
+    return teacher, data
 
 
 def _is_report(path: Path) -> bool:
@@ -106,7 +120,6 @@ def write_report(
     data: VideoMattingDataModule,
     teacher: MattingModel,
     networks: dict[str, MattingModel],
-    clips: Sequence[PlayedClip] = (),
 ) -> None:
     """Write the report of a run, from clips and models that are already loaded.
 
@@ -115,12 +128,11 @@ def write_report(
         data: datamodule with the evaluation clips.
         teacher: float model.
         networks: final quantized models by bits.
-        clips: clips that are matted already; by default :func:`play_clips` mattes some.
 
     Raises:
         PTQ4VMError: A file in the run folder is damaged, or the report can't be written.
     """
-    clips = clips or play_clips(data, run, teacher, networks)
+    clips = play_clips(data, run, teacher, networks)
     inside = analyze_layers(networks, teacher, clips)
     require_replaceable([run.folder / REPORT], _is_report)
     write_page(run, clips, inside, run.folder / REPORT)
@@ -129,14 +141,6 @@ def write_report(
 def load_networks(run: RunFolder) -> dict[str, MattingModel]:
     """Load the final models of a run or fit, keyed by bits."""
     return {bits: load_model(run.checkpoint(bits)) for bits in run.bits}
-
-
-def _open_exported(folder: Path, bits: str, network: MattingModel) -> FrameModel:
-    """Return the run's exported model (several times faster) if it exists, else ``network``."""
-    path = folder / bits.lower() / MODEL_FILE
-    if not is_export_of(network, path):
-        return network
-    return as_network(open_model(path), network.downsample_ratio)
 
 
 def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
@@ -210,25 +214,31 @@ def _find_runtimes(network: MattingModel) -> dict[str, str | None]:
     return problems
 
 
-@torch.inference_mode()
 def play_clips(
     data: VideoMattingDataModule,
     run: RunFolder,
     teacher: MattingModel,
     networks: Mapping[str, MattingModel],
-    count: int = PLAYED_CLIPS,
 ) -> list[PlayedClip]:
-    """Matte the first frames of the clips on which the last model was scored, worst clip first.
+    """Matte the worst clips with the judged files, or with the checkpoints if there are none.
 
     Args:
         data: datamodule with evaluation clips.
-        run: the run, whose exported models are used.
-        teacher: float model, for clips without a cached float matte.
+        run: the run.
+        teacher: float model.
         networks: quantized models by bits.
-        count: maximum number of clips.
     """
-    float_model = _open_exported(run.folder, "W32A32", teacher)
-    models = {bits: _open_exported(run.folder, bits, network) for bits, network in networks.items()}
+    return play_judged_files(run, teacher, data) or _play_checkpoints(data, run, teacher, networks)
+
+
+@torch.inference_mode()
+def _play_checkpoints(
+    data: VideoMattingDataModule,
+    run: RunFolder,
+    teacher: MattingModel,
+    networks: Mapping[str, MattingModel],
+) -> list[PlayedClip]:
+    """Matte the first frames of the clips on which the last model was scored, worst clip first."""
     differences = rank_clips(run, run.final[run.rows[-1].plan])
     chunks = data.evaluation_set
     is_held_out = bool(differences.keys() - set(chunks.source.names))
@@ -236,16 +246,17 @@ def play_clips(
         chunks = data.unscaled_clips()
     numbers = [clip.clip for clip in chunks.clips()]
     numbers.sort(key=lambda number: -differences.get(chunks.source.names[number], 0.0))
-    chunks = chunks.select(chunk for chunk in chunks.chunks if chunk.clip in numbers[:count])
+    numbers = numbers[:PLAYED_CLIPS]
+    chunks = chunks.select(chunk for chunk in chunks.chunks if chunk.clip in numbers)
     if is_held_out:
         _shrink_and_find_people_(chunks, teacher)
     played = []
-    for number in numbers[:count]:
+    for number in numbers:
         clip = _beginning(chunks, number)
         if teacher.mask is not None and clip.pha is None and clip.mask is None:
             clip = clip._replace(mask=find_people(teacher.runs_on, clip.src[None]).pha[0])
-        float_alpha = _matte(float_model, clip) if clip.float_pha is None else clip.float_pha
-        quantized = {bits: _matte(model, clip) for bits, model in models.items()}
+        float_alpha = _matte(teacher, clip) if clip.float_pha is None else clip.float_pha
+        quantized = {bits: _matte(model, clip) for bits, model in networks.items()}
         played.append(PlayedClip(clip.name, clip.src, clip.pha, float_alpha, quantized))
     return played
 

@@ -7,19 +7,22 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-import cv2
 import numpy as np
 import torch
 from jinja2 import Environment, PackageLoader, StrictUndefined
-from matplotlib import colormaps
 from torch import Tensor
 
-from ptq4vm.phases.recording.advice import export_command
-from ptq4vm.phases.recording.camera_noise import PerFrameScores, noise_ratio
+from ptq4vm.phases.recording.advice import describe_failures, export_command, what_to_try
+from ptq4vm.phases.recording.camera_noise import MAD_FLOOR, PerFrameScores, noise_ratio
 from ptq4vm.phases.recording.coverage import caption
 from ptq4vm.phases.recording.results import ResultRow
 from ptq4vm.phases.recording.run_folder import SHEET, RunFolder
-from ptq4vm.phases.recording.verdict import clip_cells, verdict_cells
+from ptq4vm.phases.recording.verdict import (
+    clip_cells,
+    describe_runtimes,
+    leading_verdict,
+    verdict_cells,
+)
 from ptq4vm.pipeline.report.charts import (
     block_charts,
     curves,
@@ -30,6 +33,7 @@ from ptq4vm.pipeline.report.charts import (
 from ptq4vm.pipeline.report.layers import Layer, Signal
 from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.row_files import read_losses, read_timings, row_files, values_by_frame
+from ptq4vm.pipeline.report.stills import ERROR_MAX, Still, encode_still
 from ptq4vm.pipeline.report.study import study_tables
 from ptq4vm.pipeline.report.summary import next_command, summarise_run, table_rows
 from ptq4vm.pipeline.report.tables import LEGEND, speed_cells, table_cells
@@ -39,9 +43,6 @@ from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.terminal import format_number, ratio
 from ptq4vm.video import open_writer
 
-_ERROR_MAX = 0.25
-"""Error in alpha at the upper end of the heat maps' color scale."""
-_LONGEST_SIDE = 640
 _VIDEO_RATE = 10
 """Frames per second of the videos, slow enough to see flicker."""
 PLAYED_CLIPS, PLAYED_FRAMES = 4, 24
@@ -51,7 +52,7 @@ SETTLED = 12
 
 
 class PlayedClip(NamedTuple):
-    """First frames of an evaluation clip, and their alpha by all models, on the CPU."""
+    """Some frames of an evaluation clip, and their alpha by all models, on the CPU."""
 
     name: str
     src: Tensor
@@ -61,7 +62,10 @@ class PlayedClip(NamedTuple):
     float_alpha: Tensor
     """(T, 1, H, W) alpha of the float model."""
     quantized: Mapping[str, Tensor]
-    """(T, 1, H, W) alpha of the quantized models, by bits."""
+    """(T, 1, H, W) alpha of the quantized models, by bits or by file."""
+    stills: Sequence[Still] = ()
+    """Frames as judged files have matted them. The tensors above are then scaled down."""
+    caption: str = ""
 
     @property
     def shown_frames(self) -> list[int]:
@@ -120,13 +124,25 @@ def write_page(
     several = len(run.bits) > 1
     headings, body = table_cells(table_rows(run), run.noise)
     verdicts = run.all_verdicts()
+    best = run.named_verdicts(run.best_bits)
+    names = [f"{row.name} {run.fit_of(row).phase}" for row in run.rows]
     bold_rows = (run.rows[0], *run.final.values())
     curve_legend, curve_charts = curves(rows, several)
     losses = [fit for fit in map(read_losses, rows[1:]) if fit is not None]
+    loss_curve = loss_chart([fit for fit in losses if fit.loss], several)
     blocks = {bits: network.blocks for bits, network in inside.items()}
     html = environment.get_template("report.html").render(
         run=run,
         name=run.name,
+        passed=run.passed,
+        leading=leading_verdict(best),
+        limited_files=[verdict.file for verdict in best if verdict.passed is not None],
+        failures=describe_failures(best),
+        steps=what_to_try(best),
+        runtimes=describe_runtimes(verdicts),
+        floor=MAD_FLOOR,
+        has_gac=loss_curve is not None or any("GAC" in name for name in names),
+        shows_files=any(clip.stills for clip in clips),
         summaries=summarise_run(run),
         caption=caption(run.coverage),
         next_command=command,
@@ -146,7 +162,7 @@ def write_page(
         clips_of_files={verdict.file: clip_cells(verdict) for verdict in verdicts},
         video_rate=_VIDEO_RATE,
         problem=problem,
-        error_max=_ERROR_MAX,
+        error_max=ERROR_MAX,
         camera_noise=CAMERA_NOISE,
         curve_legend=curve_legend,
         curve_charts=curve_charts,
@@ -158,7 +174,7 @@ def write_page(
         layer_groups={bits: _group_layers(network.layers) for bits, network in inside.items()},
         block_charts=block_charts(losses, blocks),
         retraining_charts=retraining_charts(losses),
-        loss_chart=loss_chart([fit for fit in losses if fit.loss], several),
+        loss_chart=loss_curve,
         target=TARGETS.get(run.target or ""),
         format=format_number,
     )
@@ -206,24 +222,19 @@ def _mean(clips: PerFrameScores, metric: str) -> float | None:
 
 
 def _pictures(clip: PlayedClip) -> dict[str, Any]:
-    """Return the shown frames of a clip as data URIs."""
-    frames = []
-    for frame in clip.shown_frames:
-        truth = None if clip.true_alpha is None else clip.true_alpha[frame]
-        float_alpha = clip.float_alpha[frame]
-        pictures: dict[str, Any] = {
-            "frame": frame,
-            "source": _encode(_pixels(clip.src[frame])),
-            "truth": "" if truth is None or not truth.isfinite().all() else _encode(_pixels(truth)),
-            "float": _encode(_pixels(float_alpha)),
-            "quantized": {},
-            "error": {},
-        }
-        for bits, alpha in clip.quantized.items():
-            pictures["quantized"][bits] = _encode(_pixels(alpha[frame]))
-            pictures["error"][bits] = _encode(_heat(alpha[frame], float_alpha))
-        frames.append(pictures)
-    return {"name": clip.name, "size": tuple(clip.src.shape[-2:]), "frames": frames}
+    """Return the shown frames of a clip, and what describes them."""
+    stills = clip.stills or [_still(clip, frame) for frame in clip.shown_frames]
+    models = list(clip.quantized)
+    return {"name": clip.name, "caption": clip.caption, "models": models, "frames": list(stills)}
+
+
+def _still(clip: PlayedClip, frame: int) -> Still:
+    true_alpha = None
+    if clip.true_alpha is not None and clip.true_alpha[frame].isfinite().all():
+        true_alpha = _pixels(clip.true_alpha[frame])
+    alphas = {bits: _pixels(alpha[frame]) for bits, alpha in clip.quantized.items()}
+    src, float_alpha = _pixels(clip.src[frame]), _pixels(clip.float_alpha[frame])
+    return encode_still(frame, src, true_alpha, float_alpha, alphas, {})
 
 
 def _encode_file(path: Path) -> str:
@@ -243,33 +254,14 @@ def _encode_video(clip: PlayedClip) -> str:
         path = Path(folder, "clip.mp4")
         with open_writer(path, (height, width), Fraction(_VIDEO_RATE)) as writer:
             for frame in joined:
-                rgb = _pixels(frame)[..., ::-1]
-                writer.write(np.ascontiguousarray(rgb))
+                writer.write(_pixels(frame))
         return "data:video/mp4;base64," + base64.b64encode(path.read_bytes()).decode()
 
 
 def _pixels(picture: Tensor) -> np.ndarray:
-    """Convert to uint8 (H, W, 3) in BGR or (H, W, 1), for OpenCV."""
-    levels = picture.clamp(0, 1).permute(1, 2, 0).numpy() * 255
-    pixels = np.rint(levels).astype(np.uint8)
-    return pixels[..., ::-1]
-
-
-def _heat(alpha: Tensor, reference: Tensor) -> np.ndarray:
-    """Color the error of an alpha (1, H, W), as uint8 (H, W, 3) in BGR."""
-    error = (alpha - reference).abs()[0].numpy() / _ERROR_MAX
-    rgba = colormaps["inferno"](error.clip(0, 1), bytes=True)
-    rgb = rgba[..., :3]
-    return np.ascontiguousarray(rgb[..., ::-1])
-
-
-def _encode(pixels: np.ndarray) -> str:
-    scale = _LONGEST_SIDE / max(pixels.shape[:2])
-    if scale < 1:
-        pixels = cv2.resize(pixels, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA)
-    options = [cv2.IMWRITE_WEBP_QUALITY, 85]
-    webp = cv2.imencode(".webp", np.ascontiguousarray(pixels), options)[1]
-    return "data:image/webp;base64," + base64.b64encode(webp.tobytes()).decode()
+    """Convert (C, H, W) to uint8 (H, W, 3), or (H, W) for alpha."""
+    levels = picture.clamp(0, 1).permute(1, 2, 0).squeeze(2).numpy() * 255
+    return np.ascontiguousarray(np.rint(levels), np.uint8)
 
 
 # ---- layers ------------------------------------------------------------------------------------

@@ -135,6 +135,7 @@ def timing_of(
         float_ms=fastest.median_ms,
         float_precision=fastest.precision,
         float_mb=fastest.size_mb,
+        float32_ms=of_twin[0].median_ms,  # `measure_speed` lists bfloat16 last
     )
 
 

@@ -11,15 +11,24 @@ from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.phases.recording.advice import (
     better_start,
     checkpoint_of,
+    failure_lines,
     fit_model,
     matte_command,
     network_option,
 )
 from ptq4vm.phases.recording.camera_noise import fog_without_people, worst_first
+from ptq4vm.phases.recording.cells import one_line
 from ptq4vm.phases.recording.clip_change import SETS, ClipChange
 from ptq4vm.phases.recording.results import ResultRow
 from ptq4vm.phases.recording.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
-from ptq4vm.phases.recording.verdict import VERDICT, Timing, Verdict, verdict_lines
+from ptq4vm.phases.recording.verdict import (
+    VERDICT,
+    Timing,
+    Verdict,
+    describe_runtimes,
+    leading_verdict,
+    verdict_lines,
+)
 from ptq4vm.pipeline.report.row_files import read_latencies, timing_of, values_by_frame
 from ptq4vm.pipeline.report.study import print_tables, study_tables
 from ptq4vm.settings.qconfig import parse_bits, stored_weight_bits
@@ -42,19 +51,20 @@ class Fact(NamedTuple):
 
 
 def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
-    """Describe the final model of a finished run for each of its bits, by its first file."""
+    """Describe the final model of a finished run for each of its bits, by its leading file."""
     speeds = read_latencies(run)
     on_gpu = next((speed for speed in speeds if Path(speed.model).parent.name == GPU), None)
     summary = {}
     for bits, row in run.final.items():
         verdicts = run.verdicts(bits)
-        file = _first_file(run, row, verdicts, speeds)
+        file = _leading_file(run, row, verdicts, speeds)
         summary[bits] = [
             _difference(run, row, file),
-            *_limit(verdicts),
+            *_limit(file),
+            *_judged(file),
             *_result_row(run, row),
             *_mixed_bits(row),
-            _speed(run, file.timing),
+            _speed(run, file),
             *_no_faster(run, file),
             *_speed_on_gpu(file.timing, on_gpu),
             _file_size(run, row, file),
@@ -65,11 +75,11 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
     return summary
 
 
-def _first_file(
+def _leading_file(
     run: RunFolder, row: ResultRow, verdicts: Sequence[Verdict], speeds: Sequence[Speed]
 ) -> Verdict:
     """Return the verdict that the summary leads with; one without clips if there is none."""
-    file = verdicts[0] if verdicts else Verdict(MODEL_FILE, [])
+    file = leading_verdict(verdicts) or Verdict(MODEL_FILE, [])
     is_outdated = not verdicts and (run.files_folder(row.plan) / VERDICT).is_file()
     if file.sha256 or is_outdated:
         return file
@@ -82,15 +92,19 @@ def _first_file(
     return replace(file, file=Path(own.model).name, size_mb=own.size_mb, timing=timing)
 
 
-def _limit(verdicts: Sequence[Verdict]) -> list[Fact]:
-    limited = [verdict for verdict in verdicts if verdict.passed is not None]
-    if not limited:
+def _limit(file: Verdict) -> list[Fact]:
+    if file.passed is None:
         return []
-    failed = ", ".join(verdict.file for verdict in limited if not verdict.passed)
-    limit = f"{limited[0].max_difference:g} times camera noise"
-    return [
-        Fact("limit", "fail", f"{failed} above {limit}") if failed else Fact("limit", "pass", limit)
-    ]
+    if file.failures:
+        return [Fact("limit", "fail", f"{file.file} has {file.failures[0]}")]
+    limits = {"the mean": file.max_difference, "each clip": file.max_worst_clip}
+    parts = [f"{limit:g} for {name}" for name, limit in limits.items() if limit is not None]
+    return [Fact("limit", "pass", f"{' and '.join(parts)}, in times camera noise")]
+
+
+def _judged(file: Verdict) -> list[Fact]:
+    runtime, _, cpu = describe_runtimes([file]).partition(" on ")
+    return [Fact("judged", runtime, f"on {cpu}")] if runtime else []
 
 
 def _result_row(run: RunFolder, row: ResultRow) -> list[Fact]:
@@ -104,15 +118,19 @@ def _mixed_bits(row: ResultRow) -> list[Fact]:
     return [Fact("bits", figure, detail)] if "mixed" in figure else []
 
 
-def _speed(run: RunFolder, timing: Timing | None) -> Fact:
+def _speed(run: RunFolder, file: Verdict) -> Fact:
+    timing = file.timing
     if timing is None:
-        return Fact("speed", "not measured", _why_not_measured(run))
+        return Fact("speed", "not measured", _why_not_measured(run, file))
     size = "" if timing.size is None else f"{timing.size[0]}x{timing.size[1]} "
-    times = f"{timing.ms:.0f} ms per frame, float {timing.float_ms:.0f} ms"
+    baseline = f"{timing.float_ms:.0f} ms in {timing.float_precision}"
+    if timing.float32_ms is not None and timing.float32_ms != timing.float_ms:
+        baseline += f" and {timing.float32_ms:.0f} ms in float32"
     return Fact(
         "speed",
         f"{timing.float_ms / timing.ms:.2f} times as fast as float",
-        f"{times} in {timing.float_precision}; {size}in {timing.runtime} on this CPU",
+        f"{timing.ms:.0f} ms per frame, {size}in {timing.runtime}; float is ptq4vm's optimized "
+        f"export, not the authors' file, and takes {baseline}",
     )
 
 
@@ -121,9 +139,8 @@ def _no_faster(run: RunFolder, file: Verdict) -> list[Fact]:
     timing = file.timing
     if timing is None or timing.float_ms >= _CLEARLY_FASTER * timing.ms:
         return []
-    twin = (
-        "a float export" if run.is_fit else f"the float export {run.folder / 'w32a32' / file.file}"
-    )
+    path = run.folder / "w32a32" / file.file
+    twin = f"the float export {path}" if path.is_file() or not run.is_fit else "a float export"
     saved = timing.float_mb - (file.size_mb or 0.0)
     saving = f"still saves {format_number(saved)} MB of" if saved > 0 else "saves no"
     place = " at OpenVINO's default precision" if timing.float_precision == "bfloat16" else ""
@@ -131,8 +148,10 @@ def _no_faster(run: RunFolder, file: Verdict) -> list[Fact]:
     return [Fact("advice", "the quantized model is no faster than float on this CPU", detail)]
 
 
-def _why_not_measured(run: RunFolder) -> str:
+def _why_not_measured(run: RunFolder, file: Verdict) -> str:
     target = run.target
+    if file.target and file.target not in RUNTIMES:
+        return f"ptq4vm runs no models in {file.target}"
     if "not_exported" in run.record:
         return str(run.record["not_exported"])
     if "exported" not in run.record:
@@ -173,7 +192,7 @@ def _file_size(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
 
 def _difference(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
     """Compare the exported model with camera noise; without one, the checkpoint."""
-    clips = [clip for clip in file.clips if clip.fog is None]
+    clips = [clip for clip in file.clips if clip.difference is not None]
     times = file.difference
     mad = row.fidelity and row.fidelity.mad
     if times is not None:
@@ -185,6 +204,9 @@ def _difference(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
             times, mad = row.held_out_noise_ratio, row.held_out.mad
         scored = f"checkpoint at its working size, {count_scored(run, row, _judged_by(run, row))}"
     ratios = rank_clips(run, row)
+    if file.difference is not None:
+        by_difference = sorted(clips, key=lambda clip: -(clip.difference or 0.0))
+        ratios = {clip.name: clip.difference or 0.0 for clip in by_difference}
     if any(name.startswith("builtin_") for name in ratios):
         scored += ", made from one built-in photograph"
         if not run.is_fit and sum(other.plan == row.plan for other in run.rows) > 1:
@@ -204,10 +226,7 @@ def _judged_by(run: RunFolder, row: ResultRow) -> str:
 
 
 def rank_clips(run: RunFolder, row: ResultRow) -> dict[str, float]:
-    """Return the difference of a final model in times camera noise by clip, the worst first."""
-    if verdicts := run.verdicts(row.plan):
-        clips = sorted(verdicts[0].clips, key=lambda clip: -(clip.difference or 0.0))
-        return {clip.name: clip.difference or 0.0 for clip in clips}
+    """Return the difference of a checkpoint in times camera noise by clip, the worst first."""
     suffix = _judged_by(run, row)
     errors = values_by_frame(run.row_path(row), suffix)
     return worst_first(errors, values_by_frame(run.noise_path(row), suffix))
@@ -223,7 +242,9 @@ def _fog(run: RunFolder, row: ResultRow, file: Verdict) -> list[Fact]:
     if not fog:
         return []
     name = max(fog, key=lambda name: fog[name])
-    detail = f"in {name}; clips without a person don't count in the difference"
+    detail = f"in {name}, which shows nobody"
+    if not any(clip.name == name and clip.difference is not None for clip in file.clips):
+        detail += "; it doesn't count in the difference"
     return [Fact("fog", f"{format_number(fog[name] / 10)} % of alpha", detail)]
 
 
@@ -294,7 +315,7 @@ def summary_lines(run: RunFolder) -> list[str]:
             lines.append(f"model       {run.folder / bits.lower()}")
         for fact in facts:
             detail = f" ({fact.detail})" if fact.detail else ""
-            lines.append(f"{fact.name:11} {fact.figure}{detail}")
+            lines.append(one_line(f"{fact.name:11} {fact.figure}{detail}"))
     verdicts = run.all_verdicts()
     if len(verdicts) > 1:
         lines += ["", *verdict_lines(verdicts), ""]
@@ -303,14 +324,15 @@ def summary_lines(run: RunFolder) -> list[str]:
         lines.append(f"            exported files on {coverage}")
     if run.has_several_bits and run.smallest_passing is not None:
         lines.append(f"smallest    {run.folder / run.smallest_passing.lower()} passes the limit")
+    lines += failure_lines(run.named_verdicts(run.best_bits))
     lines.append(f"report      {run.folder / 'report.html'}")
     lines.append(f"next        {next_command(run)}")
     return lines
 
 
 def next_command(run: RunFolder) -> str:
-    """Return the command that mattes one of the run's clips with the first model that passes."""
-    bits = run.smallest_passing or run.bits[0]
+    """Return the command that mattes one of the run's clips with its best model."""
+    bits = run.best_bits
     model = run.folder / bits.lower() if run.has_several_bits else run.folder
     row = run.final.get(bits)
     if row is not None and (start := better_start(run, row)) is not None:

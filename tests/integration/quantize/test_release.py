@@ -2,17 +2,20 @@
 
 import hashlib
 import json
+import re
 import shutil
 from importlib.metadata import version
 from pathlib import Path
 
+import onnx
 import pytest
 import tiny
 import torch
 import yaml
-from jobs import ROWS, SMALL, contents, execute, quantize, refused
+from jobs import ROWS, SMALL, contents, end_wandb, execute, quantize, refused
 from layouts import shot, write_all, write_evaluation
 
+from ptq4vm.deploy.onnx.saving import save_graph, stored_description
 from ptq4vm.pipeline import QuantizeResult
 from ptq4vm.pipeline.report.evaluations import read_evaluations
 
@@ -76,7 +79,10 @@ def test_held_out_videos_are_scored_once_and_compare_shows_it(command, capsys):
 @pytest.mark.usefixtures("_no_speed")
 def test_a_failed_limit_has_its_own_status_and_keeps_the_files(command, capsys):
     assert command(RELEASE, "--max_difference=0.001") == 3
-    assert "w8a8/model.onnx has" in capsys.readouterr().err
+    said = capsys.readouterr()
+    assert "w8a8/model.onnx failed" in said.err
+    worst = RUN.verdicts[0].worst_clip.name
+    assert re.search(f"failed .*w8a8/model.onnx has a mean .*{worst}.*\ntry ", said.out, re.DOTALL)
     assert (RUN.passed, RUN.smallest) == (False, None)
     assert ">fail<" in RUN.report.read_text()
     written = RUN.models["W8A8"].stat().st_mtime_ns
@@ -104,7 +110,8 @@ def test_the_search_goes_upward_and_ends_with_the_first_that_passes():
     result = search(0.001)
     assert (result.passed, [*result.checkpoints]) == (False, ["W2A8", "W2A8_mixed", "W8A8"])
     assert "mixed" in result.run.final["W2A8_mixed"].bits
-    *others, best = (verdict.difference for verdict in result.verdicts)
+    assert f"--model {Path('run/w8a8')}" in str(result), "the closest"
+    *others, best = (0.001 * verdict.excess for verdict in result.verdicts)
     result = search((best + min(others)) / 2)
     assert [verdict.passed for verdict in result.verdicts] == [False, False, True]
     assert f"--model {Path('run/w8a8')}" in str(result)
@@ -142,7 +149,7 @@ def test_evaluate_and_the_report_judge_the_files_of_a_fit(command, capsys):
     evaluate = "evaluate --data clips --frames 2 --json scores.json"
     capsys.readouterr()
     assert execute(evaluate, *files, "--max_difference=0.001") == 3
-    assert capsys.readouterr().out.count("held_out/wide") == 2
+    assert capsys.readouterr().out.count("\nheld_out/wide") == 2
     content = json.loads(Path("scores.json").read_text())
     every, one = content["meta"]["verdicts"]
     assert [clip["size"] for clip in every["clips"]] == [[48, 32], [64, 576]]
@@ -151,8 +158,12 @@ def test_evaluate_and_the_report_judge_the_files_of_a_fit(command, capsys):
     assert [row["cost"]["bit_operations"] is None for row in content["rows"]] == [True, False]
     rows = [run.rows[0] for run in read_evaluations(Path("scores.json"))]
     assert [row.noise_ratio for row in rows] == [every["difference"], one["difference"]]
-    assert execute("compare scores.json") == 0
-    assert execute(evaluate, files[1], "--max_difference=1000", "--alpha=mattes") == 0
+    assert execute("compare scores.json --csv table.csv") == 0
+    assert all(str(file) in Path("table.csv").read_text() for file in files)
+    assert execute(evaluate, files[1], "--max_difference=1000", "--max_worst_clip=0.001") == 3
+    options = "--max_difference=1000", "--alpha=mattes", "--scoring=png8"
+    assert execute(evaluate, files[1], *options) == 0
+    assert json.loads(Path("scores.json").read_text())["meta"]["scoring"] is None
     assert len([*Path("mattes").rglob("*.png")]) == 4
 
     assert execute("evaluate --data clips/a", files[0]) == 0
@@ -167,6 +178,7 @@ def test_evaluate_and_the_report_judge_the_files_of_a_fit(command, capsys):
 
     assert "must be exported files" in refused(capsys, evaluate, fit, "--max_difference=1")
     assert "positive" in refused(capsys, evaluate, files[0], "--max_difference=-1")
+    assert "4096" in refused(capsys, evaluate, files[0], "--threads=4097")
 
 
 @pytest.mark.parametrize(
@@ -176,6 +188,9 @@ def test_evaluate_and_the_report_judge_the_files_of_a_fit(command, capsys):
         ("--target [openvino,tensorrt]", "calibration of its own"),
         ("--target litert --bits [W8A8,W4A4]", "activations of 8 bits"),
         ("--max_difference 0", "positive"),
+        ("--max_worst_clip 0", "positive"),
+        ("--max_worst_clip 1 --export false", "is for exported models"),
+        ("--data clips/a --max_difference 1", "no held-out clip"),
         ("--max_difference 1 --export false", "is for exported models"),
         ("--bits W4A8_mine", "no bits named"),
         ("--recipe smallest --model.qconfig.bits W4A8", "Choose with --bits"),
@@ -197,3 +212,92 @@ def test_a_file_of_the_user_in_a_run_stays_with_advice_that_works(command, capsy
     assert "Move or remove it" in said
     assert "--overwrite" not in said
     assert Path("run", name).read_text() == "mine"
+
+
+def pictures(page):
+    return json.loads(re.search(r'id="pictures">(.*?)</script>', page.read_text(), re.DOTALL)[1])
+
+
+def test_one_command_releases_an_existing_fit(command, capsys):
+    assert command("fit --config fit/biq_w8a8.yaml --data.root clips --data.eval_clips 2") == 0
+    (fit,) = Path("runs").glob("*/*/version_0")
+    assert execute("export --target onnxruntime", fit) == execute("report", fit) == 0
+    result = QuantizeResult(fit)
+    (before,) = result.verdicts
+    assert (before.file, before.runtime) == ("model.onnx", "onnxruntime")
+
+    release = "release runs --target [openvino,litert]"
+    assert execute(release, "--max_difference=1000", "--max_worst_clip=0.001") == 3
+    assert "try " in capsys.readouterr().out
+    verdicts = {verdict.file: verdict for verdict in result.verdicts}
+    assert {name: (verdict.runtime, verdict.passed) for name, verdict in verdicts.items()} == {
+        "model.onnx": ("openvino", False),
+        "litert_32x48.tflite": ("litert", False),
+        "model_onnxruntime.onnx": ("onnxruntime", None),
+    }
+    assert verdicts["model_onnxruntime.onnx"].clips == before.clips
+    assert all(verdict.timing.ms > 0 for verdict in verdicts.values())
+
+    leading = max(verdicts.values(), key=lambda verdict: verdict.excess)
+    assert f"Failed: {leading.file}" in result.report.read_text()
+    worst, shown = leading.failures[0].clip, pictures(result.report)[0]
+    assert (shown["name"], shown["models"]) == (worst.name, [leading.file])
+    assert shown["frames"][0]["frame"] == worst.worst_frame
+
+    assert execute("release runs --max_difference 1000") == 0
+    assert (result.passed, result.models) == (True, {"W8A8": fit / "model.onnx"})
+    sizes = {clip["name"]: clip["frames"][0]["size"] for clip in pictures(result.report)}
+    assert sizes == {"held_out/wide": [64, 576], "held_out/tall": [48, 32]}
+
+
+@pytest.mark.parametrize("again", [RELEASE + " --max_difference 1000", "report run"])
+@pytest.mark.usefixtures("_no_speed")
+def test_a_verdict_of_another_runtime_version_or_cpu_is_made_again(command, again):
+    assert command(RELEASE, "--max_difference=1000") == 0
+    (verdict,) = RUN.verdicts
+    written, path = RUN.models["W8A8"].stat().st_mtime_ns, Path("run/w8a8/verdict.json")
+    for key in ("runtime_version", "cpu"):
+        content = json.loads(path.read_text())
+        content["files"][0][key] = "another"
+        path.write_text(json.dumps(content))
+        assert (execute if again == "report run" else command)(again) == 0
+        assert RUN.verdicts == [verdict]
+    assert RUN.models["W8A8"].stat().st_mtime_ns == written
+
+
+@pytest.mark.usefixtures("_no_speed")
+def test_a_verdict_of_version_0_11_stays_next_to_a_new_one(command):
+    assert command(RELEASE) == 0
+    model = onnx.load(RUN.models["W8A8"])
+    description = stored_description(model)
+    del description["model"]
+    save_graph(model, RUN.models["W8A8"], description)
+    clip = {"name": "held_out/tall", "frames": 2, "size": [48, 32], "difference": 7.0}
+    stored = {"format_version": 2, "clips": [clip | {"flicker": None}]}
+    Path("run/w8a8/verdict.json").write_text(json.dumps(stored))
+    assert execute("export run --size 32x48") == execute("report run") == 0
+    old, new = RUN.verdicts
+    assert (old.file, old.difference) == ("w8a8/model.onnx", pytest.approx(7))
+    assert new.file == "w8a8/model_32x48.onnx"
+
+
+@pytest.mark.usefixtures("_no_speed")
+def test_bits_that_are_stored_alike_are_compared_by_their_bytes(command):
+    assert command(RELEASE, "--bits=[W6A6,W8A8]", "--max_difference=10000") == 0
+    sizes = {bits: path.stat().st_size for bits, path in RUN.models.items()}
+    assert sizes["W8A8"] < sizes["W6A6"]
+    assert RUN.smallest == "W8A8"
+
+
+@pytest.mark.usefixtures("_no_speed")
+def test_the_summary_of_wandb_has_the_verdict(command):
+    wandb = pytest.importorskip("wandb")
+    try:
+        assert command(RELEASE, "--config=logger/wandb.yaml", "--max_difference=0.001") == 3
+        summary = dict(wandb.run.summary)
+    finally:
+        end_wandb()
+    assert (summary["verdict/passed"], summary["verdict/file"]) == (False, "w8a8/model.onnx")
+    assert summary["verdict/difference"] == RUN.verdicts[0].difference
+    assert "difference.mean" in summary["verdict/failed_rules"]
+    assert "held_out/" not in str([x for key, x in summary.items() if key.startswith("verdict/")])

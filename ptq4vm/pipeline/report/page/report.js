@@ -10,15 +10,18 @@ document.querySelectorAll("[data-clip]").forEach((card) => {
 
   const show = () => {
     const shot = clip.frames[Number(chosen("frame", 0))];
-    const bits = chosen("bits", Object.keys(shot.quantized)[0]);
+    const bits = chosen("bits", clip.models[0]);
     const where = `${clip.name}, frame ${shot.frame}`;
     const set = (kind, source, text) => {
       const image = picture(kind);
-      if (image) { image.src = source; image.alt = `${text} of ${where}`; }
+      if (!image) return;
+      image.closest("figure").hidden = !source;
+      if (source) { image.src = source; image.alt = `${text} of ${where}`; }
     };
     set("float", shot.float, "Alpha of the float model");
     set("quantized", shot.quantized[bits], `Alpha of the ${bits} model`);
     set("error", shot.error[bits], `Heat map of the difference between ${bits} and float alpha`);
+    set("color_error", shot.color_error[bits], `Heat map of the difference between the foregrounds of ${bits} and float`);
     set("source", shot.source, "Source picture");
     set("truth", shot.truth, "True alpha");
     card.querySelector("[data-label=bits]").textContent = bits;

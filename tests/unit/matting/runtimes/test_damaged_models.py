@@ -11,6 +11,7 @@ from ptq4vm.deploy import ExportOptions, export
 from ptq4vm.errors import ModelError
 from ptq4vm.graph import fold_batch_norm_
 from ptq4vm.matting import ExportedModel, matte, open_model
+from ptq4vm.matting.runtimes.sessions import naming_model
 
 FRAMES = np.zeros((1, 36, 52, 3), np.uint8)
 
@@ -83,3 +84,11 @@ def test_a_model_that_was_edited_with_onnx_still_runs(content, tmp_path):
     onnx.save(model, tmp_path / "model.onnx")
     _, alpha, _ = ExportedModel(tmp_path / "model.onnx").open((36, 52))(FRAMES[0], None)
     assert alpha.shape == (36, 52)
+
+
+def test_a_lack_of_memory_is_not_blamed_on_the_file(tmp_path):
+    with (
+        pytest.raises(ModelError, match=r"ran out of memory.* smaller frames"),
+        naming_model(tmp_path / "model.onnx", "openvino"),
+    ):
+        raise RuntimeError("Failed to allocate 4246732800 bytes of memory")

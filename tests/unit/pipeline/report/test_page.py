@@ -92,11 +92,11 @@ def test_an_old_run_without_frames_is_said_so(tmp_path):
     html = page(run, clips=[], problem="the <evaluation> was moved")
     for text in (
         "no scores of single frames",
-        "no CSV logs",
         "no record of versions",
         "the &lt;evaluation&gt; was moved",
     ):
         assert text in html
+    assert "Losses" not in html
 
 
 @pytest.mark.parametrize(("path", "message"), [

@@ -1,0 +1,160 @@
+"""Play held-out clips through the float model and exported files, for verdicts and reports."""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple
+
+import cv2
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.evaluation.chunks import Chunk
+from ptq4vm.data.masks import frames_for
+from ptq4vm.data.scan.files import cover_crop_clip
+from ptq4vm.graph.teacher import make_teacher, scoring_copy
+from ptq4vm.matting import MatteFunction, open_model
+from ptq4vm.matting.runtimes.model import Backend, ExportedModel, Ratio
+from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
+from ptq4vm.video import Frame
+
+_MAX_VALUES = 2**26
+"""Most values of one layer's input or output. A runtime needs about twice as many, in float32."""
+
+
+class View(NamedTuple):
+    """How a file sees a clip. Files with the same view share the float model's mattes."""
+
+    size: tuple[int, int]
+    ratio: float
+
+
+class Mattes(NamedTuple):
+    """Outputs of a model for one frame, as uint8."""
+
+    foreground: Frame
+    alpha: Frame
+
+    def color_error(self, target: Mattes) -> np.ndarray:
+        """Return the foreground's error in [0, 1], weighted by the target's alpha, (H, W)."""
+        red, green, blue = cv2.split(cv2.absdiff(self.foreground, target.foreground))
+        total = red.astype(np.uint16) + green + blue
+        return cv2.multiply(total, target.alpha, scale=1 / (3 * 255 * 255), dtype=cv2.CV_32F)
+
+
+class ClipPlayer:
+    """The held-out clips at their own size, and the float model to compare files with.
+
+    A file of one size gets the clips scaled and cropped to it. Large frames are scaled down for a
+    network that doesn't downsample them itself.
+
+    Args:
+        teacher: float model. If it takes a mask, the evaluation clips are used: they have masks.
+        data: datamodule with the clips, to which the teacher is attached.
+        float_file: export of the teacher for the files' sizes and ratios; by default one is made.
+        size: frame height and width for files that take every size.
+        ratio: downsample ratio.
+        threads: maximum number of threads for a frame.
+        warms_up: play as many more frames as a slowly growing state needs.
+    """
+
+    def __init__(
+        self,
+        teacher: MattingModel,
+        data: VideoMattingDataModule,
+        float_file: Path | None = None,
+        size: tuple[int, int] | None = None,
+        ratio: Ratio = "auto",
+        threads: int | None = None,
+        warms_up: bool = True,
+    ) -> None:
+        self._teacher = on_cpu(teacher)
+        self._size, self._ratio, self._threads = size, ratio, threads
+        self._warmup = data.warmup if warms_up else 0
+        if teacher.mask is None:
+            self._chunks = data.unscaled_clips(self._warmup)
+            self._chunks.find_people(make_teacher(scoring_copy(teacher)))
+        else:
+            if not data.evaluation_set.has_true_alpha:  # masks are stored with the float mattes
+                data.add_references(make_teacher(teacher))
+            self._chunks = data.evaluation_set
+        self.clips = self._chunks.clips()
+        self.float_model = open_model(float_file or self._teacher)
+        self._opened: dict[tuple[Backend, View], MatteFunction] = {}
+
+    def name_of(self, clip: Chunk) -> str:
+        """Return the name of one of :attr:`clips`."""
+        return self._chunks.source.names[clip.clip]
+
+    def group_by_view(
+        self, files: Sequence[ExportedModel], clip: Chunk
+    ) -> dict[View, list[ExportedModel]]:
+        """Group files by how they see a clip, and close the models that were open for others."""
+        height, width = next(self._chunks.parts(clip)).src.shape[-2:]
+        groups: dict[View, list[ExportedModel]] = {}
+        for file in files:
+            size = file.description["size"] or self._size or self._within_memory(height, width)
+            view = View(size, file.choose_ratio(self._ratio, size))
+            groups.setdefault(view, []).append(file)
+        self._opened = {key: matte for key, matte in self._opened.items() if key[1] in groups}
+        return groups
+
+    def frames(self, clip: Chunk, view: View) -> Iterator[tuple[Frame, Tensor | None]]:
+        """Yield each frame as the models take it, and its true alpha (1, H, W) if it has one.
+
+        A clip that is shorter than the network's memory is repeated.
+        """
+        for _ in range(self._warmup // clip.stop + 1):
+            for part in self._chunks.parts(clip):
+                src = cover_crop_clip(frames_for(self._teacher, part), view.size).clamp(0, 1)
+                for number, frame in enumerate(to_bytes(src)):
+                    yield frame, None if part.pha is None else part.pha[number]
+
+    def start(self, model: Backend, view: View) -> Callable[[Frame], Mattes]:
+        """Return a function that mattes the frames of one clip in order, and keeps the state."""
+        if (model, view) not in self._opened:
+            self._opened[model, view] = model.open(*view, "both", self._threads)
+        matte, state = self._opened[model, view], None
+
+        def matte_next(frame: Frame) -> Mattes:
+            nonlocal state
+            foreground, alpha, state = matte(frame, state)
+            return Mattes(foreground, alpha)
+
+        return matte_next
+
+    def _within_memory(self, height: int, width: int) -> tuple[int, int]:
+        """Return a frame size, scaled down to multiples of 16 if it has too many pixels."""
+        if self._teacher.working_multiple is not None or height * width <= self._max_pixels:
+            return height, width
+        scale = math.sqrt(self._max_pixels / (height * width))
+        return max(int(height * scale) // 16, 1) * 16, max(int(width * scale) // 16, 1) * 16
+
+    @cached_property
+    @torch.no_grad()
+    def _max_pixels(self) -> int:
+        """Number of pixels at which the float model's widest layer has ``_MAX_VALUES``."""
+        network = self._teacher
+        src = torch.zeros(1, frame_channels(network), *network.example_size)
+        sizes = [src.numel()]
+
+        def measure(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+            sizes.extend(tensor.numel() for tensor in (*inputs[:1], output))
+
+        with ExitStack() as contexts:
+            contexts.enter_context(network.evaluating())
+            for layer in network.modules():
+                if isinstance(layer, nn.Conv2d | nn.ConvTranspose2d | nn.Linear):
+                    contexts.enter_context(layer.register_forward_hook(measure))
+            network.forward_frame(src, network.initial_state(src))
+        pixels = math.prod(network.example_size)
+        return max(pixels * _MAX_VALUES // max(sizes), pixels)
+
+
+def to_bytes(src: Tensor) -> Frame:
+    """Return frames, (T, C, H, W) in [0, 1], as (T, H, W, C) uint8."""
+    return (src * 255).round_().byte().permute(0, 2, 3, 1).contiguous().numpy()
