@@ -11,7 +11,7 @@ from ptq4vm.graph.lineage import Lineage, read_lineage
 from ptq4vm.model_files import FINAL_CHECKPOINT, REPORT, SLIM_CHECKPOINT
 from ptq4vm.phases.loggers import wants_pictures
 from ptq4vm.phases.recording.run_folder import RunFolder
-from ptq4vm.phases.recording.verdict import verdict_row
+from ptq4vm.phases.recording.verdict import leading_verdict, verdict_row
 
 
 def log_model(logger: WandbLogger, path: Path) -> None:
@@ -28,7 +28,7 @@ def use_start(logger: WandbLogger, path: Path) -> None:
 
 
 def log_release(logger: WandbLogger, run: RunFolder) -> None:
-    """Upload the exported files of a run, the table of their verdicts, and the report."""
+    """Upload the exported files of a run, their verdicts, and the report."""
     import wandb
 
     verdicts = run.all_verdicts()
@@ -39,6 +39,11 @@ def log_release(logger: WandbLogger, run: RunFolder) -> None:
         logger.experiment.log_artifact(artifact)
     if rows := [verdict_row(verdict) for verdict in verdicts]:
         logger.log_table("verdicts", [*rows[0]], [[*row.values()] for row in rows])
+    if leading := leading_verdict(run.named_verdicts(run.best_bits)):
+        summary = verdict_row(leading) | {"passed": run.passed}
+        summary["failed_rules"] = leading.values()["failed_rules"]
+        for name, value in summary.items():
+            logger.experiment.summary[f"verdict/{name.replace(' ', '_')}"] = value
     if wants_pictures(logger):  # the report shows the user's footage
         page = (run.folder / REPORT).read_text(encoding="utf-8")
         logger.experiment.log({"report": wandb.Html(page, inject=False, data_is_not_path=True)})
