@@ -17,6 +17,7 @@ _CLASS_PATH = re.compile(r"(?:given class_path|'class_path':) '(\w+\.[\w.]+)'")
 _TYPE = re.compile(r"a <class '([^']+)'>")
 _NOISE = ("Does not validate", "Subtypes:", "Errors:", "Given value", "Expected NoneType")
 """Beginnings of the lines of a message that tell users nothing."""
+_MAX_LENGTH = 1000
 
 
 class ShortErrors:
@@ -32,7 +33,10 @@ class ShortErrors:
             super().error(message, ex)  # type: ignore[misc]
         options = _names(self.get_defaults())
         command = self.prog.replace(" [options]", "")
-        raise PTQ4VMError(f"{explain(message, options)} See `{command} --help`.") from ex
+        text = explain(message, options)
+        if len(text) > _MAX_LENGTH:  # it quotes a huge value
+            text = f"{text[: _MAX_LENGTH // 2]} ... {text[-_MAX_LENGTH // 2 :]}"
+        raise PTQ4VMError(f"{text} See `{command} --help`.") from ex
 
 
 class ArgumentParser(ShortErrors, jsonargparse.ArgumentParser):

@@ -22,7 +22,8 @@ tqdm.set_lock(threading.RLock())
 
 class _Console(Console):
     def print(self, *objects: Any, **options: Any) -> None:
-        """Print above the progress bars."""
+        """Print above the progress bars. A file's name can't send escape sequences."""
+        objects = tuple(x.replace("\x1b", " ") if isinstance(x, str) else x for x in objects)
         with tqdm.external_write_mode(self.file):
             super().print(*objects, **options)
 

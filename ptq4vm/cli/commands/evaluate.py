@@ -81,7 +81,10 @@ def _make_parser() -> ArgumentParser:
     )
     parser.add_argument("--clips", type=int | None, default=None, help="maximum number of clips")
     parser.add_argument(
-        "--frames", type=int | None, default=None, help="maximum number of frames per clip"
+        "--frames",
+        type=int | None,
+        default=None,
+        help="maximum number of frames per clip, warm-up frames included",
     )
     parser.add_argument(
         "--accelerator",

@@ -301,3 +301,10 @@ def test_the_summary_of_wandb_has_the_verdict(command):
     assert summary["verdict/difference"] == RUN.verdicts[0].difference
     assert "difference.mean" in summary["verdict/failed_rules"]
     assert "held_out/" not in str([x for key, x in summary.items() if key.startswith("verdict/")])
+
+
+@pytest.mark.parametrize("option", ["--target", "--bits", "--data.seq_length"])
+def test_a_huge_list_is_not_printed_whole(command, capsys, option):
+    name = "W8A8" if option == "--bits" else "openvino"
+    assert command(RELEASE, option, f"[{','.join([name] * 20_000)}]") == 2
+    assert len(capsys.readouterr().err) < 1200

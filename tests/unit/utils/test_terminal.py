@@ -75,3 +75,8 @@ def test_words_are_quoted_for_cmd_and_powershell(monkeypatch, word, in_cmd, in_p
     assert format_command("ptq4vm", word) == f"ptq4vm {in_cmd}"
     monkeypatch.delenv("PROMPT")
     assert format_command("ptq4vm", word) == f"ptq4vm {in_powershell}"
+
+
+def test_a_name_sends_no_escape_sequence(capsys):
+    plain_console().print("clip\x1b[2J.mp4")
+    assert capsys.readouterr().out == "clip [2J.mp4\n"
