@@ -43,7 +43,8 @@ class MovingAverage(WeightAveraging):
         """Move the average to the module's device. Lightning has copied it on the CPU."""
         self._copy_additions(pl_module)
         self._average.to(pl_module.device)
-        self._parameters = [*self._average.module.parameters()], [*pl_module.parameters()]
+        self._averages: list[Tensor] = [*self._average.module.parameters()]
+        self._parameters: list[Tensor] = [*pl_module.parameters()]
         self._owners = list(zip(self._average.module.modules(), pl_module.modules(), strict=True))
 
     @torch.no_grad()
@@ -51,7 +52,8 @@ class MovingAverage(WeightAveraging):
         """Average the parameters after each optimizer step, and copy the buffers."""
         if trainer.global_step <= self._latest_update_step:
             return
-        torch._foreach_lerp_(*self._parameters, 1 - self.decay if self._latest_update_step else 1.0)
+        weight = 1 - self.decay if self._latest_update_step > 0 else 1.0
+        torch._foreach_lerp_(self._averages, self._parameters, weight)
         # Tensors of one type are copied by one kernel.
         by_type: dict[torch.dtype, list[tuple[Tensor, Tensor]]] = defaultdict(list)
         for copied, module in self._owners:
@@ -59,7 +61,8 @@ class MovingAverage(WeightAveraging):
                 if buffer is not None:
                     by_type[buffer.dtype].append((getattr(copied, name), buffer))
         for pairs in by_type.values():
-            torch._foreach_copy_(*zip(*pairs, strict=True))
+            copies, buffers = zip(*pairs, strict=True)
+            torch._foreach_copy_(copies, buffers)
         self._average.n_averaged += 1
         self._latest_update_step = trainer.global_step
 
