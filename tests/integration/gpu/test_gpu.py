@@ -220,13 +220,21 @@ def test_a_fit_goes_on_on_another_device(tmp_path):
 
 def test_the_average_of_the_weights_lies_beside_them(jobs, tmp_path):
     network, data = make_network(), make_data(tmp_path, batch_size=1, steps_per_epoch=1)
+    seen = []
+
+    def look(trainer, *_):
+        (averaging,) = [each for each in trainer.callbacks if isinstance(each, WeightAveraging)]
+        seen.append(devices(averaging._average_model))
+
+    options = {**QUIET, "accelerator": "gpu", "devices": [1]}
     with pretend_gpus(2):
         phase = GACModule(jobs / "cpu" / "auto" / "biq", network, average=0.9)
-        trainer = L.Trainer(max_epochs=1, **{**QUIET, "accelerator": "gpu", "devices": [1]})
+        trainer = L.Trainer(
+            max_epochs=1, callbacks=[LambdaCallback(on_train_batch_end=look)], **options
+        )
         trainer.fit(phase, datamodule=data)
-        callbacks = trainer.callbacks
-        (averaging,) = [callback for callback in callbacks if isinstance(callback, WeightAveraging)]
-        assert devices(averaging._average_model) == {"cuda:1"}
+        look(trainer)
+    assert seen == [{"cuda:1"}, {"cpu"}]
 
 
 def test_a_scored_network_stays_where_it_was(tmp_path):
