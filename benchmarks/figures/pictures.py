@@ -20,7 +20,7 @@ from skimage import data
 from benchmarks import common
 from benchmarks.common import make_parser
 from ptq4vm import load_model
-from ptq4vm.deploy.backends import to_tensor
+from ptq4vm.deploy.levels import to_tensor
 from ptq4vm.settings.frames import auto_downsample_ratio
 
 FRAMES = 8

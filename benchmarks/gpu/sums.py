@@ -16,7 +16,7 @@ from torch import Tensor
 from benchmarks.common import CONSOLE, make_parser
 from benchmarks.gpu.speed import make_frames
 from ptq4vm import load_model, types
-from ptq4vm.deploy.backends import to_tensor
+from ptq4vm.deploy.levels import to_tensor
 from ptq4vm.graph import quantized_layers
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32

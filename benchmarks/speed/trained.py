@@ -18,7 +18,7 @@ from torch.nn import functional
 from torchvision.transforms import Normalize
 
 from benchmarks.common import make_parser
-from ptq4vm.deploy.backends import to_tensor
+from ptq4vm.deploy.levels import to_tensor
 from ptq4vm.models import MattingModel, create_model, from_module
 from ptq4vm.video import open_frames
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from ptq4vm.deploy.exported import ExportedNetwork
+from ptq4vm.deploy.levels import from_levels, to_levels
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
 from ptq4vm.graph.replay import Replayed, is_replayable
@@ -257,7 +258,7 @@ class PyTorchBackend:
             if state:  # a state restored from disk consists of NumPy arrays
                 state = tuple(torch.as_tensor(part, device=levels.device) for part in state)
             else:
-                state = network.initial_state(_from_levels(levels, dtype)[None])
+                state = network.initial_state(from_levels(levels, dtype)[None])
             evaluating = network.evaluating() if is_training else nullcontext()
             with self._lock, evaluating:
                 pictures, is_finite, state = run(levels, state)
@@ -273,7 +274,7 @@ def _matte_levels(
     network: FrameModel, dtype: torch.dtype, outputs: OutputNames, levels: Tensor, state: Any
 ) -> tuple[list[Tensor], Tensor, State]:
     """Matte (H, W, C) uint8; return alpha and any foreground, whether all is finite, the state."""
-    output = network.forward_frame(_from_levels(levels, dtype)[None], state)
+    output = network.forward_frame(from_levels(levels, dtype)[None], state)
     height, width = levels.shape[:2]
     for name, picture, channels in (("fgr", output.fgr, 3), ("pha", output.pha, 1)):
         if picture.shape != (1, channels, height, width):  # a custom network may get this wrong
@@ -285,29 +286,7 @@ def _matte_levels(
     sums = [picture.sum(dtype=torch.float32) for picture in (output.fgr, output.pha)]
     pictures = (output.pha, output.fgr) if outputs == "both" else (output.pha,)
     is_finite = torch.stack(sums).isfinite().all()
-    return [_to_levels(picture[0]) for picture in pictures], is_finite, output.state
-
-
-def _from_levels(levels: Tensor, dtype: torch.dtype) -> Tensor:
-    return levels.permute(2, 0, 1).to(dtype) / 255
-
-
-def _to_levels(picture: Tensor) -> Tensor:
-    levels = picture.float().mul(255).round_().clamp_(0, 255).to(torch.uint8)
-    return levels.permute(1, 2, 0).contiguous()
-
-
-def to_tensor(
-    frame: Frame, device: torch.device | str, dtype: torch.dtype = torch.float32
-) -> Tensor:
-    """Convert (H, W, C) uint8 to (C, H, W) in [0, 1]."""
-    return _from_levels(torch.from_numpy(np.ascontiguousarray(frame)).to(device), dtype)
-
-
-def to_frame(picture: Tensor) -> Frame:
-    """Convert (1, 3 or 4, H, W) in [0, 1] to rounded uint8 (H, W) or (H, W, 3 or 4)."""
-    frame = _to_levels(picture).numpy(force=True)
-    return frame[..., 0] if len(picture) == 1 else frame
+    return [to_levels(picture[0]) for picture in pictures], is_finite, output.state
 
 
 def choose_downsample_ratio(model: FrameModel, ratio: Ratio, height: int, width: int) -> float:

@@ -14,10 +14,10 @@ from torch.nn.functional import interpolate
 from ptq4vm.data import Builtin
 from ptq4vm.data.masks import with_dummy_mask
 from ptq4vm.data.sources.videos import working_size
-from ptq4vm.deploy.backends import to_tensor
 from ptq4vm.deploy.dry_run import without_output
 from ptq4vm.deploy.executorch_export import export_program
 from ptq4vm.deploy.exported import ExportedNetwork
+from ptq4vm.deploy.levels import to_tensor
 from ptq4vm.deploy.litert.translate import export_litert
 from ptq4vm.deploy.onnx.any_size import choose_target, only_size, write_any_size
 from ptq4vm.deploy.onnx.compilers import encodings_path, split_encodings

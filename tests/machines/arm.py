@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from ptq4vm import cli, load_model
-from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.checked_export import _frames, export_for_matting
+from ptq4vm.deploy.levels import to_frame
 from ptq4vm.parsing.options import parse_size
 from ptq4vm.video import open_frames, open_writer
 

@@ -20,8 +20,8 @@ from ai_edge_litert.options import Options
 from arm import run_here
 
 from ptq4vm import load_model
-from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.checked_export import _frames
+from ptq4vm.deploy.levels import to_frame
 from ptq4vm.parsing.options import parse_size
 
 TOLERANCE = 5e-4

@@ -13,7 +13,8 @@ from tiny import TinyMatting
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from ptq4vm.deploy import export_onnx
-from ptq4vm.deploy.backends import to_float16, to_tensor
+from ptq4vm.deploy.backends import to_float16
+from ptq4vm.deploy.levels import to_tensor
 from ptq4vm.graph import save_quantized
 from ptq4vm.models import create_model, registry
 from ptq4vm.quantizers import QConfig

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from ptq4vm.deploy.backends import to_frame
+from ptq4vm.deploy.levels import to_frame
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting import matte
 

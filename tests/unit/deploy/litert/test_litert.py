@@ -16,8 +16,8 @@ from torchvision.ops import Permute
 
 from ptq4vm import cli
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, export, measure_parity
-from ptq4vm.deploy.backends import to_frame
 from ptq4vm.deploy.dry_run import check_exportable
+from ptq4vm.deploy.levels import to_frame
 from ptq4vm.deploy.litert.translate import export_litert
 from ptq4vm.deploy.rewrites import as_written
 from ptq4vm.errors import ModelError, PTQ4VMError
