@@ -108,8 +108,8 @@ def main(args: list[str] | None = None) -> int:
             status, message = _explain(end, stopped)
             if status is None and (shortage := explain_memory(end, args[0] if args else "")):
                 status, message = _ERROR, shortage
-            if is_program and "ptq4vm.utils.distributed" in sys.modules:
-                atexit.register(sys.modules["ptq4vm.utils.distributed"].end_run, status or 1)
+            if is_program and "ptq4vm.utils.watchdog" in sys.modules:
+                atexit.register(sys.modules["ptq4vm.utils.watchdog"].end_run, status or 1)
             if status is None:
                 raise
             if message:
@@ -129,7 +129,7 @@ def _begin_program() -> list[str]:
     if sys.argv[1:2] != ["matte"]:  # whose peak must not grow over a folder of clips
         keep_freed_memory()
     if "LOCAL_RANK" in os.environ:
-        import_module("ptq4vm.utils.distributed").exit_with_parent()
+        import_module("ptq4vm.utils.watchdog").exit_with_parent()
     if sys.platform == "win32":
         # Files and pipes default to a Windows code page, which lacks Δ and other alphabets.
         for stream in (sys.stdout, sys.stderr):
@@ -274,12 +274,13 @@ def _explain(end: BaseException, stopped: str) -> tuple[int | None, str]:
             distributed is None or distributed.is_main_process() or distributed.world_size() > 1
         )
         return _ERROR, getattr(mistake, "details", str(mistake)) if speaks else ""
-    lost = None if distributed is None else distributed.lost(end)
-    if distributed is None or lost is None:
+    watchdog = sys.modules.get("ptq4vm.utils.watchdog")
+    lost = None if watchdog is None else watchdog.lost(end)
+    if watchdog is None or lost is None:
         refusal = _refused_setting(end)
         return (None, "") if refusal is None else (_ERROR, refusal)
-    is_lowest_live_rank = distributed.is_lowest_live_rank()
-    distributed.end_others()
+    is_lowest_live_rank = watchdog.is_lowest_live_rank()
+    watchdog.end_others()
     return _ERROR, f"{lost}; {stopped}" if is_lowest_live_rank else ""
 
 
@@ -291,11 +292,10 @@ def _refused_setting(error: BaseException) -> str | None:
 
 def _stop_all(message: str) -> str:
     """Terminate the other ranks. Return the message in the main process, and "" elsewhere."""
+    if watchdog := sys.modules.get("ptq4vm.utils.watchdog"):
+        watchdog.end_others()
     distributed = sys.modules.get("ptq4vm.utils.distributed")
-    if distributed is None:
-        return message
-    distributed.end_others()
-    return message if distributed.is_main_process() else ""
+    return message if distributed is None or distributed.is_main_process() else ""
 
 
 def _is_stdout_closed() -> bool:

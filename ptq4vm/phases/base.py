@@ -58,7 +58,7 @@ from ptq4vm.settings.choices import custom_parameters
 from ptq4vm.settings.defaults import Values
 from ptq4vm.settings.phases import FlowSettings
 from ptq4vm.types import Teacher
-from ptq4vm.utils import distributed
+from ptq4vm.utils import distributed, watchdog
 from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.progress import print_notes
 from ptq4vm.utils.terminal import plain_console
@@ -276,7 +276,7 @@ class PTQPhase(MattingModule):
             self._unfold()  # a second fit continues training
             self._is_finished, self._clip_digests, self.resume_position = False, None, (0, 0)
         self._log_data_hparams()
-        distributed.register_ranks(joint_work=stage != "predict")  # predicting ranks end alone
+        watchdog.register_ranks(joint_work=stage != "predict")  # predicting ranks end alone
         teacher = self._teacher[0].to(self.trainer.strategy.root_device)
         self.protocol = "lr"
         if self.matting_data is None and (self.takes_loader or stage != "fit"):
@@ -367,7 +367,7 @@ class PTQPhase(MattingModule):
         if stage == "fit":
             distributed.gather(None)  # each rank of a script may look for this fit's record next
         if stage != "predict":
-            distributed.end_joint_work()
+            watchdog.end_joint_work()
 
     def free_memory(self) -> None:
         """Free the state that is needed only while a trainer runs."""

@@ -40,7 +40,7 @@ from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import TargetName, require_target
 from ptq4vm.settings.qconfig import bits_of, stored_weight_bits
-from ptq4vm.utils import distributed
+from ptq4vm.utils import distributed, watchdog
 from ptq4vm.utils.files import locked
 from ptq4vm.utils.progress import WorkBar, print_notes
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings
@@ -241,7 +241,7 @@ def run_rows(
                 continue
             # Rank 0 does the rest. The other ranks exit, and free their GPUs.
             is_first = distributed.rank() == 0
-            distributed.leave()
+            watchdog.leave()
             if is_first:
                 torch.set_num_threads(threads)  # Lightning has split them among the ranks
                 _export_and_report(folder, fits.release, *_teacher_and_data(cli), cli.trainer)

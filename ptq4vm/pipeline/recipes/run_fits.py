@@ -42,7 +42,7 @@ from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.qconfig import bits_of, parse_bits
 from ptq4vm.settings.targets import TARGETS
-from ptq4vm.utils import distributed
+from ptq4vm.utils import distributed, watchdog
 from ptq4vm.utils.digests import sha256_of
 from ptq4vm.utils.files import atomic_write, locked, remove_abandoned
 from ptq4vm.utils.overwrite import require_replaceable
@@ -146,7 +146,7 @@ class RecipeFits:
         start_ranks(cli)
         if runs_command_in_each_rank(cli.trainer):
             cli.trainer.strategy.setup_environment()  # so that rank 0 can decide for all
-            distributed.register_ranks()
+            watchdog.register_ranks()
             # The launched ranks have inherited the first row's seed in place of the caller's.
             self._loader.seed = distributed.broadcast_from_main(lambda: self._loader.seed)
         if label != AUTO or not takes_bits:

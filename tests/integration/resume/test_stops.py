@@ -21,7 +21,7 @@ from jobs import quantize as quantize_here
 
 from ptq4vm import cli
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.utils import distributed
+from ptq4vm.utils import distributed, watchdog
 from ptq4vm.utils.processes import is_running, this_process
 
 STOPS = 12
@@ -177,17 +177,17 @@ def test_a_lost_rank_is_told_in_a_line_and_the_same_command_goes_on(tmp_path, qu
 def connect():
     """Join the group of two ranks, as a fit does."""
     L.Trainer(accelerator="cpu", devices=2, logger=False).strategy.setup_environment()
-    distributed.register_ranks()
+    watchdog.register_ranks()
 
 
 def deaf_second_rank(folder, is_lost, jointly=True):
     """Let the second rank hear no signal, as in a call of NCCL, and the first one end."""
-    distributed._GRACE = 1.0
+    watchdog._GRACE = 1.0
     connect()
     if distributed.rank() > 0:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         if not jointly:
-            distributed.end_joint_work()
+            watchdog.end_joint_work()
         (folder / "rank1").write_text(str(os.getpid()))
         time.sleep(300 if jointly else 4)
         (folder / "finished").touch()
@@ -195,7 +195,7 @@ def deaf_second_rank(folder, is_lost, jointly=True):
         time.sleep(0.05)
     if is_lost:
         os.kill(os.getpid(), signal.SIGKILL)
-    distributed.end_others()
+    watchdog.end_others()
     return int(runs((folder / "rank1").read_text()))
 
 
@@ -259,19 +259,19 @@ def test_two_runs_make_one_calibration_cache_side_by_side(tmp_path, quantize):
 def wait_at_exit(folder):
     """Wait until the other rank has ended, as Lightning does at exit to end NCCL."""
     (folder / "waits").touch()
-    other = next(name for name in distributed._known if name != this_process())
+    other = next(name for name in watchdog._known if name != this_process())
     while is_running(other):
         time.sleep(0.05)
 
 
 def failing_rank(folder, failing, is_command):
     """Let one rank fail while the other hears nothing, as in a call of NCCL."""
-    distributed._GRACE = 1.0
+    watchdog._GRACE = 1.0
     atexit._clear()  # what the tests' own process has to do
     connect()
-    atexit.unregister(distributed._end_joint_run)
+    atexit.unregister(watchdog._end_joint_run)
     atexit.register(wait_at_exit, folder)
-    distributed.register_ranks()
+    watchdog.register_ranks()
 
     def work(_):
         (folder / f"rank{distributed.rank()}").write_text(str(os.getpid()))
@@ -310,8 +310,8 @@ def test_a_rank_that_fails_ends_the_run_though_its_exit_waits_for_the_others(
 
 
 def fail_before_the_others_are_known(folder):
-    distributed._GRACE = 1.0
-    distributed.exit_with_parent()
+    watchdog._GRACE = 1.0
+    watchdog.exit_with_parent()
     if os.environ["LOCAL_RANK"] == "1":
         (folder / "rank1").write_text(str(os.getpid()))
         time.sleep(300)

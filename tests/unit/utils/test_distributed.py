@@ -1,8 +1,5 @@
 """Tests of processes that share a run."""
 
-import sys
-from types import SimpleNamespace
-
 import pytest
 
 from ptq4vm.errors import PTQ4VMError
@@ -48,17 +45,6 @@ def test_only_the_first_process_looks_for_a_file(monkeypatch):
     monkeypatch.setattr(distributed, "rank", lambda: 1)
     monkeypatch.setattr(distributed, "gather", lambda value: next(sent))
     assert distributed.broadcast_from_main(pytest.fail, "the second process has looked") is True
-
-
-def test_wandb_gets_the_status_and_uploads_before_the_timer_starts(monkeypatch):
-    log = []
-    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(finish=log.append))
-    monkeypatch.setattr(distributed, "world_size", lambda: 2)
-    monkeypatch.setattr(distributed, "rank", lambda: 0)
-    monkeypatch.setattr(distributed, "_known", [])
-    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: log.append("timer"))
-    distributed.end_run(143)
-    assert log == [143, "timer"]
 
 
 VARIABLES = ("RANK", "LOCAL_RANK", "NODE_RANK", "GROUP_RANK", "SLURM_PROCID")
