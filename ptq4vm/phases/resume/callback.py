@@ -11,6 +11,7 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from ptq4vm.phases.resume.checkpoints import AtomicCheckpointIO
+from ptq4vm.phases.resume.last_checkpoint import force_save, save_now
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.utils.progress import print_notes
 
@@ -32,7 +33,7 @@ class Resumable(L.Callback):
                 trainer.save_checkpoint(callback.ckpt_path)
             elif isinstance(callback, ModelCheckpoint) and callback.save_on_exception:
                 callback.save_last = True
-                callback._save_last_checkpoint(trainer, callback._monitor_candidates(trainer))
+                force_save(callback, trainer)
 
     def on_exception(self, trainer: L.Trainer, phase: Any, exception: BaseException) -> None:
         """Keep the checkpoint callbacks from saving; Lightning calls them after all others."""
@@ -50,20 +51,3 @@ class Resumable(L.Callback):
 
 def _skip_once(callback: L.Callback, *_: Any) -> None:
     del callback.on_exception  # this restores the method of the class
-
-
-def save_now(trainer: L.Trainer, filename: str | None = None) -> None:
-    """Make the trainer's ModelCheckpoints save now, optionally only those with ``filename``.
-
-    A callback that monitors a metric skips its top-k checkpoint.
-    """
-    for callback in trainer.checkpoint_callbacks:
-        if not isinstance(callback, ModelCheckpoint) or is_fast_dev_run(trainer):
-            continue
-        if filename not in (None, callback.filename):
-            continue
-        # ModelCheckpoint has no public API to save on demand.
-        metrics = callback._monitor_candidates(trainer)
-        if callback.monitor is None:
-            callback._save_topk_checkpoint(trainer, metrics)
-        callback._save_last_checkpoint(trainer, metrics)

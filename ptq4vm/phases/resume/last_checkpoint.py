@@ -8,6 +8,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from ptq4vm.model_files import newest_first, record_of
 from ptq4vm.phases.resume.fingerprint import fit_seed
+from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.utils.walk import find_below
 
 _LAST = "last.ckpt"
@@ -27,7 +28,7 @@ class LastCheckpoint(ModelCheckpoint):
         for saver in _savers(trainer):
             is_stale = saver._last_global_step_saved != self._last_global_step_saved
             if is_stale and saver.save_last is True and saver.last_model_path != self.path:
-                saver._save_last_checkpoint(trainer, saver._monitor_candidates(trainer))
+                force_save(saver, trainer)
 
     @property
     def path(self) -> str:
@@ -73,6 +74,25 @@ def direct_checkpoints_(trainer: L.Trainer, folder: Path) -> None:
             if saver.save_last is True and not saver.save_weights_only:
                 # Share the file. Otherwise Lightning would name this one last-v1.ckpt.
                 saver.last_model_path = str(folder / "checkpoints" / _LAST)
+
+
+def save_now(trainer: L.Trainer, filename: str | None = None) -> None:
+    """Make the trainer's ModelCheckpoints save now, optionally only those with ``filename``.
+
+    A callback that monitors a metric skips its top-k checkpoint.
+    """
+    for saver in () if is_fast_dev_run(trainer) else _savers(trainer):
+        if filename in (None, saver.filename):
+            force_save(saver, trainer, top_k=saver.monitor is None)
+
+
+def force_save(saver: ModelCheckpoint, trainer: L.Trainer, top_k: bool = False) -> None:
+    """Write a callback's last checkpoint, and with ``top_k`` its regular one too."""
+    # ModelCheckpoint has no public API to save on demand.
+    metrics = saver._monitor_candidates(trainer)
+    if top_k:
+        saver._save_topk_checkpoint(trainer, metrics)
+    saver._save_last_checkpoint(trainer, metrics)
 
 
 def _savers(trainer: L.Trainer) -> list[ModelCheckpoint]:
