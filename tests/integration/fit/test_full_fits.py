@@ -107,7 +107,8 @@ def test_no_model_is_scored_twice_on_a_frame(monkeypatch):
     frames.clear()
     mattes = {path: path.stat().st_mtime_ns for path in Path("cache").rglob("*.safetensors")}
     assert execute(GAC, *DATA, "--trainer.val_check_interval=1.0") == 0
-    assert frames == {"quantized": scored}
+    in_poor_light = HELD_OUT * FRAMES  # for float, the start and the result
+    assert frames == {"quantized": scored + 2 * in_poor_light, "float": in_poor_light}
     assert mattes == {
         path: path.stat().st_mtime_ns for path in Path("cache").rglob("*.safetensors")
     }
