@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from copy import copy
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +23,7 @@ from ptq4vm.matting.runtimes.model import Backend, ExportedModel, Ratio
 from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
 from ptq4vm.video import Frame
 
+_FULL_HD = 1080 * 1920
 _MAX_VALUES = 2**26
 """Most values of one layer's input or output. A runtime needs about twice as many, in float32."""
 
@@ -92,8 +94,11 @@ class ClipPlayer:
 
     def group_by_view(
         self, files: Sequence[ExportedModel], clip: Chunk
-    ) -> dict[View, list[ExportedModel]]:
-        """Group files by how they see a clip, and close the models that were open for others."""
+    ) -> Iterator[tuple[View, list[ExportedModel]]]:
+        """Yield the files that see a clip alike, and close the models that were open for others.
+
+        On frames above full HD, each file is a group of its own, to bound the memory.
+        """
         height, width = next(self._chunks.parts(clip)).src.shape[-2:]
         groups: dict[View, list[ExportedModel]] = {}
         for file in files:
@@ -101,7 +106,14 @@ class ClipPlayer:
             view = View(size, file.choose_ratio(self._ratio, size))
             groups.setdefault(view, []).append(file)
         self._opened = {key: matte for key, matte in self._opened.items() if key[1] in groups}
-        return groups
+        for view, group in groups.items():
+            if math.prod(view.size) <= _FULL_HD:
+                yield view, group
+                continue
+            for file in group:
+                kept = (self.float_model, view), (file, view)
+                self._opened = {key: matte for key, matte in self._opened.items() if key in kept}
+                yield view, [file]
 
     def frames(self, clip: Chunk, view: View) -> Iterator[tuple[Frame, Tensor | None]]:
         """Yield each frame as the models take it, and its true alpha (1, H, W) if it has one.
@@ -110,14 +122,17 @@ class ClipPlayer:
         """
         for _ in range(self._warmup // clip.stop + 1):
             for part in self._chunks.parts(clip):
-                src = cover_crop_clip(frames_for(self._teacher, part), view.size).clamp(0, 1)
+                src = cover_crop_clip(frames_for(self._teacher, part), view.size)
                 for number, frame in enumerate(to_bytes(src)):
                     yield frame, None if part.pha is None else part.pha[number]
 
     def start(self, model: Backend, view: View) -> Callable[[Frame], Mattes]:
         """Return a function that mattes the frames of one clip in order, and keeps the state."""
         if (model, view) not in self._opened:
-            self._opened[model, view] = model.open(*view, "both", self._threads)
+            backend = copy(model)
+            if isinstance(backend, ExportedModel):
+                backend.saves_memory = math.prod(view.size) > _FULL_HD
+            self._opened[model, view] = backend.open(*view, "both", self._threads)
         matte, state = self._opened[model, view], None
 
         def matte_next(frame: Frame) -> Mattes:
@@ -157,4 +172,4 @@ class ClipPlayer:
 
 def to_bytes(src: Tensor) -> Frame:
     """Return frames, (T, C, H, W) in [0, 1], as (T, H, W, C) uint8."""
-    return (src * 255).round_().byte().permute(0, 2, 3, 1).contiguous().numpy()
+    return (src * 255).clamp_(0, 255).round_().byte().permute(0, 2, 3, 1).contiguous().numpy()

@@ -53,7 +53,7 @@ def judge(
             print_notes([f"outdated    {file.path} is from ptq4vm 0.12 or earlier: {advice}"])
     scores: dict[ExportedModel, list[ClipScore]] = defaultdict(list)
     for done, clip in enumerate(player.clips, 1):
-        for view, group in player.group_by_view(files, clip).items():
+        for view, group in player.group_by_view(files, clip):
             for file, score in _score_clip(player, clip, view, group).items():
                 scores[file].append(score)
         if progress is not None:

@@ -157,6 +157,8 @@ class ExportedModel:
     device = "cpu"
     takes_streams = True
     bfloat16 = False
+    saves_memory = False
+    """See :class:`ModelSettings`."""
 
     def __init__(
         self,
@@ -267,7 +269,7 @@ class ExportedModel:
             )
         ratio = self.choose_ratio(ratio, size)
         state_shapes = self._state_shapes(size, ratio)
-        settings = ModelSettings(bfloat16=self.bfloat16)
+        settings = ModelSettings(bfloat16=self.bfloat16, saves_memory=self.saves_memory)
         if self.takes_any_ratio:
             settings = settings._replace(constants=self._working_constants(size, ratio))
         if fixed_size is None and not layout.short_start:

@@ -37,6 +37,8 @@ class ModelSettings(NamedTuple):
     """Frames and mattes are uint8 instead of floats in [0, 1]; in OpenVINO only."""
     bfloat16: bool = False
     """Float layers compute in bfloat16; in OpenVINO only."""
+    saves_memory: bool = False
+    """Free each tensor after its last use, which is slower; in ONNX Runtime only."""
 
 
 class Session(Protocol):

@@ -227,6 +227,7 @@ class ONNXRuntimeSession:
         options = package.SessionOptions()
         self._process, self._threads = os.getpid(), threads
         options.intra_op_num_threads = threads
+        options.enable_cpu_mem_arena = not settings.saves_memory
         # Threads that wait in a loop gain nothing on an idle machine, and slow down a busy one.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
         if exact_sums:

@@ -11,6 +11,7 @@ from ptq4vm.phases.recording.verdict import Verdict, leading_verdict
 from ptq4vm.recipes import read_settings
 from ptq4vm.utils.terminal import format_command
 
+_OPTIONS = {"mean": "--max_difference", "worst_clip": "--max_worst_clip"}
 _MASK_OPTIONS = {None: [], "first": ["--mask", "first.png"], "each": ["--mask", "masks.mp4"]}
 
 
@@ -111,8 +112,8 @@ def what_to_try(verdicts: Sequence[Verdict]) -> list[str]:
             "Find the layers that lose most with `ptq4vm sensitivity`, and keep them in float: add "
             "them to --model.qconfig.ignored_modules."
         )
-    option = "--max_difference" if failure.rule == "mean" else "--max_worst_clip"
-    return [*steps, f"If the mattes of that clip look good enough, raise {option}."]
+    options = dict.fromkeys(_OPTIONS[each.rule] for each in worst.failures)
+    return [*steps, f"If the mattes of that clip look good enough, raise {' and '.join(options)}."]
 
 
 def failure_lines(verdicts: Sequence[Verdict]) -> list[str]:

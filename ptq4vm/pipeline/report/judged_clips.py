@@ -48,7 +48,7 @@ def play_judged_files(
     played = []
     for score in scores[:PLAYED_CLIPS]:
         clip = clips[score.name]
-        for view, group in player.group_by_view(list(files.values()), clip).items():
+        for view, group in player.group_by_view(list(files.values()), clip):
             shown = {name: file for name, file in files.items() if file in group}
             pictures = _play(player, clip, view, shown, score)
             if best.file in shown:

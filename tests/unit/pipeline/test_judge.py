@@ -132,3 +132,18 @@ def test_frames_shrink_until_the_widest_layer_fits(tmp_path, monkeypatch):
     teacher = constant("wide", 1.0, channels=64)
     data = held_out(tmp_path, np.resize(FRAMES, (2, 128, 192, 3)), teacher)
     assert verdict_of(teacher, teacher, data, tmp_path).clips[0].size == (64, 96)
+
+
+def test_large_frames_get_one_file_at_a_time_and_the_same_scores(tmp_path, monkeypatch):
+    teacher = constant("half", 0.5)
+    data = held_out(tmp_path, FRAMES, teacher)
+    paths = [export_every_size(constant(f"c{x}", x / 10), tmp_path / f"{x}.onnx") for x in (4, 7)]
+    files = [open_model(path) for path in paths]
+    together = judge(files, ClipPlayer(teacher, data))
+    monkeypatch.setattr(clip_player, "_FULL_HD", 100)
+    player = ClipPlayer(teacher, data)
+    assert [group for _, group in player.group_by_view(files, player.clips[0])] == [
+        [files[0]],
+        [files[1]],
+    ]
+    assert judge(files, player) == together
