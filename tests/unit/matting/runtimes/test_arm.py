@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import tiny
+import torch
 from networks import calibrated
 from packaging.markers import Marker
 
@@ -20,6 +21,7 @@ SIZE = (32, 48)
 
 
 def quantized(placement):
+    torch.manual_seed(0)  # or the network would depend on the tests before
     config = QConfig("W8A8", placement=placement, depthwise_granularity="per_tensor")
     return calibrated(tiny.TinyMatting().eval().requires_grad_(False), config, SIZE)
 
