@@ -63,7 +63,8 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     fastest = min((row for row in speeds if row["bits"] == "W32A32"), key=itemgetter("median_ms"))
     precision = "bfloat16" if "bfloat16" in fastest["layers"] else "float32"
     summary = " ".join(output.split())
-    assert f"{fastest['median_ms'] / speeds[1]['median_ms']:.2f} times as fast as float" in summary
+    (own,) = (row for row in speeds if row["bits"] != "W32A32")
+    assert f"{fastest['median_ms'] / own['median_ms']:.2f} times as fast as float" in summary
     assert f"ms in {precision}" in summary
     assert "w4a8/model.onnx" in (run / "report.html").read_text()
 
