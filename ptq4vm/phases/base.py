@@ -639,7 +639,8 @@ class PTQPhase(MattingModule):
         values = torch.stack(list(losses.values())).detach()
         trainer = self.trainer
         is_logged = bool(trainer.loggers) and trainer._logger_connector.should_update_logs
-        if trainer.world_size > 1 and (is_logged or trainer.is_last_batch):
+        is_read = (is_logged or trainer.is_last_batch) and not trainer.fit_loop._should_accumulate()
+        if trainer.world_size > 1 and is_read:
             self._losses = dict(zip(losses, values, strict=True))  # averaged with the gradients
         else:
             self._log_losses(dict(zip(losses, values.cpu() if is_logged else values, strict=True)))

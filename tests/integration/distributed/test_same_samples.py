@@ -6,6 +6,7 @@ import tiny
 import torch
 from forked import Forked, ranks
 from jobs import QUIET, make_data
+from lightning.pytorch.loggers import CSVLogger
 from safetensors.torch import load_file, save_file
 
 from ptq4vm.phases import BlockReconstructionModule, GACModule
@@ -31,6 +32,7 @@ def fit(folder, processes, accumulated):
     data = make_data(folder / "cache", num_sequences=5, seq_length=3, **batches)
     phase = Watched(folder / "start.safetensors", window=2, vary=0.7)
     options = QUIET | {"devices": processes, "accumulate_grad_batches": accumulated}
+    options |= {"logger": CSVLogger(folder), "log_every_n_steps": 1}
     trainer = L.Trainer(**options, max_epochs=EPOCHS)
     trainer.fit(phase, data)
     seen = {name: torch.stack(values) for name, values in phase.seen.items()}
@@ -38,13 +40,13 @@ def fit(folder, processes, accumulated):
 
 
 def watch(folder, processes, accumulated):
-    """Return the frames of all ranks, in turns, and the logged loss of each step."""
+    """Return the frames of all ranks, in turns, and the loss that each step logs."""
     job = Forked(ranks, processes, fit, folder, processes, accumulated, folder=folder)
     _, errors = job.communicate()
     assert job.returncode == 0, errors
     seen = [load_file(folder / f"rank{rank}") for rank in range(processes)]
     src = torch.stack([rank["src"] for rank in seen], 1).flatten(0, 1)
-    return src, seen[0]["loss"].view(-1, accumulated).mean(1)
+    return src, seen[0]["loss"].view(-1, accumulated)[:, -1]
 
 
 @pytest.fixture(scope="module")
@@ -66,6 +68,8 @@ def alone(folder):
 def test_frames_and_logged_losses_are_those_of_one_process(folder, alone, processes, accumulated):
     src, losses = watch(folder, processes, accumulated)
     expected_src, expected_losses = alone
+    if accumulated > 1:  # Lightning logs the last batch of a step
+        _, expected_losses = watch(folder, 1, accumulated)
     assert len(src) == BATCH * STEPS * EPOCHS
     assert torch.equal(src, expected_src)
     torch.testing.assert_close(losses, expected_losses, rtol=5e-3, atol=0)

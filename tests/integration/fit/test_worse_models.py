@@ -42,7 +42,7 @@ def fits(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
         assert execute(BIQ, *DATA) == 0
-        assert execute(GAC, *DATA, f"--model.checkpoint={START}") == 0
+        assert execute(GAC, *DATA, f"--model.checkpoint={START}", "--config=logger/csv.yaml") == 0
     return folder
 
 
@@ -72,8 +72,8 @@ def test_the_one_model_file_holds_the_start_and_the_record_both_scores(fits, mov
     assert start.cost.size_mb == model.stat().st_size / 1e6
 
 
-def test_the_logger_gets_poor_light_and_the_times_of_the_record(moved):
-    with (moved / FIT / "metrics.csv").open() as file:
+def test_the_logger_gets_poor_light_and_the_times_of_the_record(fits, moved):
+    with (fits / "runs/csv/version_0/metrics.csv").open() as file:
         logged = {key: float(x) for row in csv.DictReader(file) for key, x in row.items() if x}
     assert logged["last/poor_light_noise_ratio"] > 2 * logged["start/poor_light_noise_ratio"]
     assert logged["result/poor_light_noise_ratio"] == logged["start/poor_light_noise_ratio"]
