@@ -18,7 +18,7 @@ from torch import Tensor
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.convert import layer_bits, quantize_network, quantized_layers
-from ptq4vm.graph.float_model import FLOAT_MODEL
+from ptq4vm.graph.float_model import FLOAT_MODEL, with_folder, without_folder
 from ptq4vm.graph.probe import PROBE, require_same_network, take_probe
 from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.migrations.formats import upgrade
@@ -72,6 +72,7 @@ def save_quantized(
         codes = layer.weight_quantizer.codes(layer.weight).contiguous()
         tensors[f"{name}.weight"] = _pack(codes, layer.weight_quantizer.spec.bits)
     header = {**describe_quantized(network, qconfig), "made": provenance}
+    header[FLOAT_MODEL] = without_folder(network.float_model)
     # Fingerprint the quantized network, so that loading can verify it without the float weights.
     if (probe := take_probe(network)) is not None:
         header[PROBE] = probe
@@ -163,6 +164,8 @@ def read_header(path: str | Path) -> dict[str, Any]:
             f"{path} isn't a quantized checkpoint of ptq4vm ({type(error).__name__}: {error}). "
             "Create one with `ptq4vm quantize`."
         ) from error
+    if FLOAT_MODEL in header:
+        header[FLOAT_MODEL] = with_folder(header[FLOAT_MODEL], path)
     return checked_header(header, path)
 
 

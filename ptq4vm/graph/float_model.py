@@ -2,24 +2,32 @@
 
 import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.probe import PROBE, Probe, require_same_network, take_probe
+from ptq4vm.model_files import record_of
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.download import are_official
 from ptq4vm.models.registry import list_models, origin_of
+from ptq4vm.utils.digests import short_hash
+from ptq4vm.utils.files import cache_folder, read_json, write_json
 
 FLOAT_MODEL = "float_model"
 """Key of the float model's description in the header of a checkpoint or an exported model."""
+FLOAT_WEIGHTS = "float_weights"
+"""Key of the path of the float weights in the record of a fit."""
 
 
 def describe_float_model(
     network: MattingModel, weights: str | Path | None, probe: Probe | None = None
 ) -> dict[str, Any]:
     """Return the weights path, the checksum and the output fingerprint of a float model.
+
+    The cache notes the path, since the file of a model has only its last part.
 
     Args:
         network: the float model, before BatchNorm is folded.
@@ -28,11 +36,34 @@ def describe_float_model(
     """
     if weights == "official" and origin_of(network.name) is not None:
         weights = None  # The weights come from the user's function and may change.
+    checksum = weights_checksum(network)
     if weights is not None and weights != "official":
         weights = str(Path(weights).resolve())
-    described = {"weights": weights, "checksum": weights_checksum(network)}
+        with suppress(PTQ4VMError):  # without a cache, the fit's record still has the path
+            write_json(_note_of(checksum), {"weights": weights})
+    described = {"weights": weights, "checksum": checksum}
     probe = probe or take_probe(network)
     return described if probe is None else {**described, PROBE: probe}
+
+
+def _note_of(checksum: object) -> Path:
+    return cache_folder() / "float_weights" / f"{short_hash({'checksum': checksum})}.json"
+
+
+def without_folder(recorded: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+    """Keep only the file name of the weights in a description, since models get shared."""
+    if recorded is None or recorded.get("weights") is None:
+        return recorded
+    return {**recorded, "weights": Path(recorded["weights"]).name}
+
+
+def with_folder(recorded: Any, model: Path) -> Any:
+    """Undo :func:`without_folder` for a model that is in the folder of its fit."""
+    weights = record_of(model).get(FLOAT_WEIGHTS)
+    if not isinstance(recorded, Mapping) or not isinstance(weights, str):
+        return recorded
+    is_there = Path(weights).name == recorded.get("weights") and Path(weights).is_file()
+    return {**recorded, "weights": weights} if is_there else recorded
 
 
 def without_path(recorded: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
@@ -82,6 +113,9 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
             _require_same_code(name, candidate, recorded)
             return candidate
         problem = "which have changed since"
+    if stored is not None and (noted := _find_noted(name, recorded)):
+        _require_same_code(name, noted, recorded)
+        return noted
     if stored is None and origin_of(name) is not None:
         raise PTQ4VMError(
             f"The function that makes {name} returns other weights than this model was quantized "
@@ -94,6 +128,15 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
         "pass the float network: GACModule takes weights=network, and load_fit the option "
         '"network".'
     )
+
+
+def _find_noted(name: str, recorded: Mapping[str, Any]) -> str | None:
+    """Return the file from which a fit on this machine last read these weights, if it has them."""
+    try:
+        weights = str(read_json(_note_of(recorded.get("checksum"))).get("weights"))
+        return weights if _are_recorded(name, weights, recorded) else None
+    except PTQ4VMError:  # the note or the file is missing
+        return None
 
 
 def _require_same_code(name: str, weights: str, recorded: Mapping[str, Any]) -> None:

@@ -11,7 +11,7 @@ from torch import Tensor
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.checkpoint import check_tensors, has_header
 from ptq4vm.graph.convert import fold_batch_norm_
-from ptq4vm.graph.float_model import FLOAT_MODEL
+from ptq4vm.graph.float_model import FLOAT_MODEL, with_folder, without_folder
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import create_described
 from ptq4vm.utils.files import atomic_write, parse_json, validate
@@ -43,8 +43,9 @@ def describe_slim(network: MattingModel) -> dict[str, Any]:
 def save_slim(network: MattingModel, path: Path) -> None:
     """Write a slim network atomically."""
     tensors = {name: value.contiguous() for name, value in network.state_dict().items()}
+    header = describe_slim(network) | {FLOAT_MODEL: without_folder(network.float_model)}
     with atomic_write(path) as part:
-        part.write_bytes(save(tensors, metadata={SLIM_HEADER: json.dumps(describe_slim(network))}))
+        part.write_bytes(save(tensors, metadata={SLIM_HEADER: json.dumps(header)}))
 
 
 def is_slim_checkpoint(path: Path) -> bool:
@@ -79,5 +80,5 @@ def build_slim(header: Any, tensors: Mapping[str, Tensor], path: Path) -> Mattin
     fold_batch_norm_(network)
     check_tensors(network, tensors, path)
     network.load_state_dict(tensors)
-    network.float_model = header[FLOAT_MODEL]
+    network.float_model = with_folder(header[FLOAT_MODEL], path)
     return network

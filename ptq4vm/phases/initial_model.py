@@ -1,7 +1,6 @@
 """Finds and loads the model that a phase starts from, in the folders of previous fits."""
 
 import os
-import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any, NamedTuple
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import FINAL_CHECKPOINT, load_quantized, read_header, save_quantized
+from ptq4vm.graph.lineage import copy_model
 from ptq4vm.graph.loading import load_checkpoint
 from ptq4vm.graph.slim_checkpoint import load_slim
 from ptq4vm.migrations.models import name_retrained_blocks
@@ -25,7 +25,6 @@ from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.resume.checkpoints import FINGERPRINT, RETRAINED, AtomicCheckpointIO, in_memory
 from ptq4vm.phases.resume.requeue import slurm_job
 from ptq4vm.quantizers import QConfig
-from ptq4vm.utils.files import atomic_write
 from ptq4vm.utils.progress import print_notes
 from ptq4vm.utils.walk import find_below
 
@@ -126,9 +125,8 @@ def copy_initial_model(path: Path, target: Path) -> None:
         network, qconfig = load_initial_model(path)
         origin = {"solved": is_solved(path), "retrained_blocks": retrained_blocks(path, network)}
         save_quantized(network, qconfig, target, origin)
-        return
-    with atomic_write(target) as part:
-        shutil.copyfile(path, part)
+    else:
+        copy_model(path, target)
 
 
 def is_solved(path: Path) -> bool:

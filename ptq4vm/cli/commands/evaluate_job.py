@@ -16,6 +16,7 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.coverage import describe_clips
 from ptq4vm.data.inputs import scored_part
+from ptq4vm.data.privacy import hide_clips
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER
 from ptq4vm.data.sources.image_folders import advise_on_cutouts, find_suite
 from ptq4vm.deploy import ExportedNetwork, as_network
@@ -47,7 +48,7 @@ from ptq4vm.phases.recording.results import (
     Scores,
     read_scores,
     row_values,
-    write_metrics,
+    write_results,
 )
 from ptq4vm.phases.recording.run_folder import (
     RunFolder,
@@ -63,6 +64,7 @@ from ptq4vm.phases.saved_mattes import require_matte_folders
 from ptq4vm.pipeline.clip_player import ClipPlayer
 from ptq4vm.pipeline.evaluation import cache_noise, score_frames
 from ptq4vm.pipeline.judge import judge
+from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.pipeline.report.tables import render_table
 from ptq4vm.pipeline.stored_mattes import StoredMattes, holds_mattes
@@ -245,8 +247,9 @@ def _write_json(
     missing: list[str],
 ) -> None:
     scoring = config.scoring if any(scores.per_frame for scores in scored) else None
-    meta = {"data": config.data, "scoring": scoring, "start": describe_start(now())}
-    meta["verdicts"] = [verdict.values() for verdict in verdicts]
+    start = describe_start(now())
+    start.pop("command", None)  # it may name clips
+    meta = {"data": config.data, "scoring": scoring, "start": start}
     conditions = {}
     for scores in scored:
         row, noise = scores.row, scores.noise
@@ -259,8 +262,11 @@ def _write_json(
         meta |= {"suite": config.suite, "conditions": conditions, "not_found": missing}
     else:
         meta |= {"conditions": conditions} if len(scored) > 1 else conditions[config.models[0]]
+    meta = hide_clips(meta) | {"verdicts": [verdict.values() for verdict in verdicts]}
+    rows = [row_values(scores.row) for scores in scored]
+    shorten = PathShortener(rows, meta)
     with recorded_write(config.json, config.overwrite) as part:
-        write_metrics(part, [scores.row for scores in scored], meta)
+        write_results(part, shorten(rows), shorten(meta))
 
 
 def _from_verdict(

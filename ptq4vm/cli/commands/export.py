@@ -332,6 +332,7 @@ def run_benchmark(
 
     from ptq4vm.deploy import measure_speed
     from ptq4vm.phases.recording.results import write_speeds
+    from ptq4vm.pipeline.report.private_paths import PathShortener
     from ptq4vm.pipeline.report.tables import render_cells, speed_cells
 
     if json is not None:
@@ -353,6 +354,8 @@ def run_benchmark(
         )
     render_cells(speed_cells(speeds), console)
     if json is not None:
+        shorten = PathShortener([speed.model for speed in speeds])
+        speeds = [replace(speed, model=shorten(speed.model)) for speed in speeds]
         with recorded_write(json, overwrite) as part:
             write_speeds(part, speeds, {"size": size, **settings, "machine": platform.machine()})
 

@@ -13,6 +13,7 @@ from jsonargparse import Namespace
 from lightning.pytorch.cli import SaveConfigCallback
 
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.privacy import shareable
 from ptq4vm.model_files import CONFIG
 from ptq4vm.phases.ranks import ReportingCallback
 from ptq4vm.phases.recording.record import FitRecord as FitRecord  # `pipeline` exports it
@@ -110,7 +111,7 @@ class SavedConfig(SaveConfigCallback):
                 config, folder / CONFIG, skip_unset=False, overwrite=True, multifile=False
             )
         for logger in trainer.loggers:
-            logger.log_hyperparams(logged)
+            logger.log_hyperparams(shareable(logged))
 
     def _describe_data(self, data: VideoMattingDataModule | None) -> Namespace | None:
         """Return the settings of the datamodule that runs, which a script may have replaced."""

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Sequence
 from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -50,6 +51,8 @@ def add_speeds(path: Path, speeds: Sequence[Speed], size: tuple[int, int]) -> No
     """Add speeds to the earlier ones at this size. A file that is timed again keeps its place."""
     meta = {"size": f"{size[0]}x{size[1]}", "rounds": _ROUNDS}
     earlier = read_speeds(path) if is_recorded(path) and read_json(path)["meta"] == meta else []
+    # Named as in the run, BITS/FILE, since the file gets shared.
+    earlier, speeds = ([_without_run(speed) for speed in each] for each in (earlier, speeds))
     names = {speed.model for speed in speeds}
     merged = [speed for speed in earlier if speed.model not in names] + [*speeds]
     order = [speed.model for speed in (*earlier, *speeds)]  # tables compare with the first
@@ -57,6 +60,10 @@ def add_speeds(path: Path, speeds: Sequence[Speed], size: tuple[int, int]) -> No
     require_replaceable([path])
     with recorded_write(path) as part:
         write_speeds(part, merged, meta)
+
+
+def _without_run(speed: Speed) -> Speed:
+    return replace(speed, model=Path(*Path(speed.model).parts[-2:]).as_posix())
 
 
 def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[Speed]:
