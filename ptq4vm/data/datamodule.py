@@ -20,6 +20,7 @@ from ptq4vm.data.fit_clips import FitClips
 from ptq4vm.data.hyperparameters import open_sources, plain_arguments, stored_arguments
 from ptq4vm.data.inputs import Auto, Builtin, SourceSettings, default_source, list_sources
 from ptq4vm.data.prepared import PreparedData
+from ptq4vm.data.privacy import shareable
 from ptq4vm.data.sources.base import DataSettings, Framing, Progress, check_numbers
 from ptq4vm.data.sources.roles import Roles, describe_roles
 from ptq4vm.data.teacher_keys import with_cache_key
@@ -295,6 +296,11 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         """Load the datamodule as Lightning does, but import nothing that the checkpoint names."""
         kwargs = {**stored_arguments(checkpoint_path), **kwargs, "_instantiator": None}
         return super().load_from_checkpoint(checkpoint_path, *args, **kwargs)
+
+    @property
+    def hparams_initial(self) -> Any:
+        """The hyperparameters that Lightning gives to loggers, without paths and names of clips."""
+        return shareable(super().hparams_initial)
 
     def settings(self) -> dict[str, Any]:
         """Return the JSON-serializable settings that affect the result, with `Auto` resolved.

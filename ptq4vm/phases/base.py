@@ -18,6 +18,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from ptq4vm.calibration import make_teacher
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.fit_clips import FitClips
+from ptq4vm.data.privacy import shareable
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.flow import create_flow
 from ptq4vm.graph import add_description, quantized_layers, require_calibrated, save_quantized
@@ -658,9 +659,14 @@ class PTQPhase(MattingModule):
         data.save_hyperparameters(dict(data.hparams), logger=False)  # Lightning refuses to merge
         if self.trainer.enable_autolog_hparams:  # type: ignore[attr-defined]
             for logger in self.trainer.loggers:
-                logger.log_hyperparams({"data": dict(data.hparams)})
+                logger.log_hyperparams({"data": data.hparams_initial})
 
     # ---- settings --------------------------------------------------------------------------------
+
+    @property
+    def hparams_initial(self) -> Any:
+        """The hyperparameters that Lightning gives to loggers, without the user's paths."""
+        return shareable(super().hparams_initial)
 
     def save_settings(self, **arguments: Any) -> None:
         """Save these arguments and the settings as JSON-serializable hyperparameters."""

@@ -125,8 +125,7 @@ def _log_pictures(trainer: L.Trainer, scores: FitScores, pictures: dict[str, byt
     pictures = distributed.merge({name: pictures[name] for name in shown.keys() & pictures.keys()})
     for name, jpeg in pictures.items() if trainer.is_global_zero else ():
         key = f"{scores.trained}/alpha/{shown[name]}"
-        picture, caption = decode_picture(jpeg), f"{name}: {PANELS}"
-        log_picture(picture_loggers(trainer), key, picture, last_step(trainer), caption)
+        log_picture(picture_loggers(trainer), key, decode_picture(jpeg), last_step(trainer), PANELS)
 
 
 class _Scorer:
