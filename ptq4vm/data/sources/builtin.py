@@ -217,8 +217,8 @@ class Builtin(LayeredSource):
             seed: Seed of all clips.
             cutout: Function that computes the portrait's alpha. It is called once, on the first
                 read; reading fails while it is None.
-            labels: True if the alpha is a training target or evaluation reference; a warning is
-                then issued if the network finds no person.
+            labels: True if the alpha is a training target or evaluation reference. Test clips then
+                issue a warning if the network finds no person.
 
         Raises:
             PTQ4VMError: A photograph is missing.
@@ -300,7 +300,7 @@ class Builtin(LayeredSource):
         # Some models only accept sizes that are multiples of 32 pixels.
         picture = read_bundled(name)[..., :512, :512]
         pha = cut_out_person(picture, cutout)
-        if self.labels and pha.max() < 0.5:
+        if self.labels and self.split == "test" and pha.max() < 0.5:
             warnings.warn(
                 f"The model finds no person in the built-in portrait {name}, so scores on the "
                 "built-in clips say nothing about it. Use your own clips: --data.root in a fit, "
