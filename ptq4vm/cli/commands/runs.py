@@ -147,15 +147,15 @@ def run_compare(
 
     Runs that differ only in their seed count as one, with mean and standard deviation. The table
     shows the settings that differ between rows, and says if they were scored on different clips.
-    Fits are paired by seed with their start, with the first fit, and with the first of that start.
-    Runs of `quantize` also show the verdicts on their exported files.
+    Fits are paired by seed with their start, and with the first fit: of all, of their bits, and of
+    that start. Runs of `quantize` also show the verdicts on their exported files.
 
     Args:
         runs: run folders, folders of fits, folders with several of them, or JSON files of
             `evaluate`, whose rows are named after the file
         json: write all results and settings to this file
-        csv: write the means and deviations to this file
-        latex: write the table to this file, for \\input in a paper
+        csv: write the means, deviations and paired changes to this file
+        latex: write the tables to this file, for \\input in a paper
         overwrite: replace these files even if ptq4vm didn't write them
     """
     require_not_inputs([json, csv, latex], chain.from_iterable(map(run_files, runs)))

@@ -20,6 +20,7 @@ _LATEX = {
     "×10²": r"$\times 10^2$",
     "×noise": r"$\times$ noise",
     "×": r"$\times$",
+    "±": r"$\pm$",
     "–": "--",
 }
 

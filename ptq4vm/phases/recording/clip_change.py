@@ -9,6 +9,7 @@ from ptq4vm.phases.recording.camera_noise import PerFrameScores, shows_person
 
 FEWEST_CLIPS = 5
 """Clips that an interval needs. With fewer, their spread says little about other footage."""
+_MOST_DECIMALS = 3
 SETS = {"evaluation": "evaluation clips", "held_out": "held-out people"}
 """Titles of the sets of clips that a fit scores."""
 
@@ -78,8 +79,16 @@ class Change(NamedTuple):
     high: float
 
     def __str__(self) -> str:
-        center, low, high = (f"{100 * share:+z.0f}" for share in self)
+        center, low, high = format_percent(self)
         return f"{center} ({low} to {high})"
+
+
+def format_percent(shares: Sequence[float]) -> list[str]:
+    """Format changes in % with their signs: two digits of the largest, and a digit of each."""
+    sizes = [100 * abs(share) for share in shares if share] or [1.0]
+    needed = max(1 - math.floor(math.log10(max(sizes))), -math.floor(math.log10(min(sizes))))
+    decimals = min(max(needed, 0), _MOST_DECIMALS)
+    return [f"{100 * share:+.{decimals}f}" for share in shares]
 
 
 def paired_change(scores: Sequence[float], baselines: Sequence[float]) -> Change:

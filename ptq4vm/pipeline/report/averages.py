@@ -8,6 +8,7 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from statistics import mean, stdev
 from typing import NamedTuple
 
@@ -44,6 +45,7 @@ _SHRINK = (
     r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
 )
 """Opens two groups around a LaTeX table."""
+_CAPITALIZED = ("runs", "method", "against", "clips", "bits")
 _WIDEST_SETTING = 16
 """Characters that those columns leave for a setting."""
 
@@ -66,6 +68,10 @@ class AverageRow(NamedTuple):
     """Name of the set of scored clips; empty if the whole table has one set."""
     coverage: tuple[str, ...] = ()
     """What the scores cover: a line for each set of clips; empty if unknown."""
+    results: tuple[ResultRow, ...] = ()
+    """The row of each seed."""
+    changes: Mapping[str, float] = {}
+    """Paired changes in %, by the names of their columns in a CSV file."""
 
 
 def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
@@ -96,7 +102,7 @@ def average_runs(groups: Sequence[Group]) -> list[AverageRow]:
             title = name if group[0].is_fit and row.method != FLOAT else row.name
             own = {} if row.method == FLOAT else telling
             average = AverageRow(name, title, bits, len(group), means, deviations, own, label)
-            rows.append(average._replace(coverage=coverage))
+            rows.append(average._replace(coverage=coverage, results=seeds))
     return rows
 
 
@@ -260,7 +266,7 @@ def _format(row: AverageRow, key: str, decimals: int, sign: str) -> str:
     return f"{text} {sign}{deviation:.{decimals}f}" if deviation else text
 
 
-def csv_table(rows: Sequence[AverageRow]) -> str:
+def table_values(rows: Sequence[AverageRow]) -> list[dict[str, object]]:
     """Return all numbers without rounding, each with a column ``NAME_std`` if there are seeds."""
     rows = _without_paths(rows)
     lines = []
@@ -276,11 +282,15 @@ def csv_table(rows: Sequence[AverageRow]) -> str:
             line[key] = value
             if key in row.deviations:
                 line[f"{key}_std"] = row.deviations[key]
-        lines.append(line)
-    names = dict.fromkeys(name for line in lines for name in line)  # each once, in order
-    names["scored"] = None
-    for line, row in zip(lines, rows, strict=True):
-        line["scored"] = "; ".join(row.coverage)
+        lines.append(line | dict(row.changes) | {"scored": "; ".join(row.coverage)})
+    return lines
+
+
+def csv_table(rows: Sequence[AverageRow]) -> str:
+    """Return :func:`table_values` as text. The means come first, and the paired changes last."""
+    lines = table_values(rows)
+    headings = dict.fromkeys(name for line in lines for name in line)  # each once, in order
+    names = sorted(headings, key=lambda name: ("_vs_" in name, name == "scored"))
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(map(_csv_cell, names))
@@ -289,44 +299,105 @@ def csv_table(rows: Sequence[AverageRow]) -> str:
     return text.getvalue()
 
 
-def latex_table(rows: Sequence[AverageRow]) -> str:
-    """Return a ``tabular`` for the package booktabs. With graphicx, it shrinks to fit the line."""
+def latex_table(rows: Sequence[AverageRow], changes: Mapping[str, Cells] = {}) -> str:
+    """Return ``tabular``s for the package booktabs. With graphicx, they shrink to fit the line.
+
+    Their notes replace a caption, since the user's ``table`` environment has the ``\\caption``.
+
+    Args:
+        rows: the means, for the first table.
+        changes: a further table of paired changes for each set of clips.
+    """
     rows = _without_paths(rows)
     winners = best_rows(rows)
     best = [row in winners for row in rows]
-    if len({(row.name, row.bits) for row in rows}) == len(rows):  # no reader needs the classes
-        rows = [
-            x._replace(settings={k: v for k, v in x.settings.items() if k != "class"}) for x in rows
-        ]
+    if len({(row.name, row.bits) for row in rows}) == len(rows):  # the names tell the rows apart
+        rows = [row._replace(settings={}) for row in rows]
     to_truth = [key for key in HEADINGS if _first_known([key], rows)]
     to_float = ["mad_to_float", _first_known(_TIMES_NOISE, rows)]
-    if not to_truth:
+    if not to_truth:  # the float model would have only zeros
         to_float += ["worst_clip", "dtssd_to_float"]
-    headings, body = average_cells(rows, filter(None, [*to_truth, *to_float, "size_mb"]), r"\pm ")
-    names = headings[: headings.index("bits") + 1]
-    alignment = "l" * len(names) + "r" * (len(headings) - len(names))
+        if len(rows) > 1 and rows[0].means.get("mad_to_float") == 0:
+            rows, best = rows[1:], best[1:]
+    cells = average_cells(rows, filter(None, [*to_truth, *to_float, "size_mb"]), r"\pm ")
+    names = cells[0][: cells[0].index("bits") + 1]
+    quantized = [row.means.get("mad_to_float") != 0 for row in rows]
+    cells, constant = _without_constant(cells, ("bits", "MB"), quantized)
+
+    seeds = " or ".join(map(str, sorted({row.seeds for row in rows})))
+    notes = ["One seed." if seeds == "1" else f"Mean ± standard deviation over {seeds} seeds."]
+    notes[0] += " Lower is better."
+    if "bits" in constant:
+        notes[0] += f" All methods are {constant['bits']}."
+    if "MB" in constant:
+        notes[0] += f" Each model has {constant['MB']} MB."
+    if any("×noise" in heading for heading in cells[0]):
+        notes.append("×noise: difference to the float model, in multiples of that by camera noise.")
+        notes[-1] += " Bold: the lowest of its bits." if winners else ""
+    breaks = [n for n, row in enumerate(rows) if n == 0 or row.bits != rows[n - 1].bits]
+    tables = [_tabular(cells, names, [*notes, *captions(rows)], breaks, best)]
+    for clips, paired in PathShortener(changes)(changes).items():
+        paired, constant = _without_constant(paired, ("bits", "seeds"), [True] * len(paired[1]))
+        seeds = constant.get("seeds", "the same")
+        pairs = "one seed" if seeds == "1" else f"{seeds} seeds"
+        notes = [f"Change in % on {clips}, paired over {pairs}. Negative is better."]
+        if seeds != "1":
+            notes.append(
+                "In parentheses: the 95 % confidence interval (Student's t of log ratios)."
+            )
+        tables.append(_tabular(paired, ["method", "against", "bits"], notes, [0], []))
+    return "\\par\\medskip\n".join(tables)
+
+
+def _without_constant(
+    cells: Cells, candidates: Sequence[str], counts: Sequence[bool]
+) -> tuple[Cells, dict[str, str]]:
+    """Remove the candidate columns that have one value in all rows that count; return those too."""
+    headings, body = cells
+    constant = {}
+    for place, heading in enumerate(headings):
+        # File sizes vary by a few bytes between seeds.
+        values = [row[place].partition(r" \pm")[0] for row in compress(body, counts)]
+        if heading in candidates and len(set(values)) == 1:
+            constant[heading] = values[0]
+    kept = [heading not in constant for heading in headings]
+    return (list(compress(headings, kept)), [list(compress(row, kept)) for row in body]), constant
+
+
+def _tabular(
+    cells: Cells,
+    names: Sequence[str],
+    notes: Sequence[str],
+    breaks: Sequence[int],
+    bold: Sequence[bool],
+) -> str:
+    """Return one table. ``names`` are the headings of texts, and ``breaks`` rows below a rule."""
+    headings, body = cells
+    alignment = "".join("l" if heading in names else "r" for heading in headings)
+    titles = [x.capitalize() if x in _CAPITALIZED else escape_latex(x) for x in headings]
     lines = [*_SHRINK, rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
-    settings = _setting_names(rows)
-    titles = [escape_latex(name) if name in settings else name.capitalize() for name in names]
-    titles += [escape_latex(heading) for heading in headings[len(names) :]]
     lines.append(" & ".join(titles) + r" \\")
-    bits = ""
-    for row, cells, is_best in zip(rows, body, best, strict=True):
-        if row.bits != bits:
+    for number, row in enumerate(body):
+        if number in breaks:
             lines.append(r"\midrule")
-            bits = row.bits
-        texts = [escape_latex(cell) for cell in cells[: len(names)]]
-        if is_best:
-            texts[names.index("method")] = rf"\textbf{{{texts[names.index('method')]}}}"
-        for number in cells[len(names) :]:
-            texts.append(f"${number}$" if r" \pm " in number else escape_latex(number))
+        texts = []
+        for heading, cell in zip(headings, row, strict=True):
+            text = escape_latex(cell) if heading in names else _latex_number(cell)
+            is_bold = heading == "method" and bold and bold[number]
+            texts.append(rf"\textbf{{{text}}}" if is_bold else text)
         lines.append(" & ".join(texts) + r" \\")
     lines.append(r"\bottomrule")
-    for caption in captions(rows):  # as notes: the user's table environment has the \caption
-        note = rf"\footnotesize {escape_latex(caption)}"
-        lines.append(rf"\multicolumn{{{len(headings)}}}{{l}}{{{note}}} \\")
-    lines += [r"\end{tabular}}}", ""]
-    return "\n".join(lines)
+    for note in notes:
+        text = rf"\footnotesize {escape_latex(note)}"
+        lines.append(rf"\multicolumn{{{len(headings)}}}{{l}}{{{text}}} \\")
+    return "\n".join([*lines, r"\end{tabular}}}", ""])
+
+
+def _latex_number(cell: str) -> str:
+    """Set deviations and signed numbers in math mode, which has a real minus."""
+    if r" \pm " in cell:
+        return f"${cell}$"
+    return re.sub(r"[-+][\d.]+", r"$\g<0>$", escape_latex(cell))
 
 
 def _csv_cell(value: object) -> object:

@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from ptq4vm.data.privacy import hide_clips
 from ptq4vm.errors import PTQ4VMError, flat_settings
 from ptq4vm.phases.recording.coverage import coverage_values
 from ptq4vm.phases.recording.repetitions import group_by_settings, is_same_phase, list_caveats
@@ -24,10 +25,17 @@ from ptq4vm.pipeline.report.averages import (
     csv_table,
     latex_table,
 )
+from ptq4vm.pipeline.report.paired import paired_tables
 from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.pipeline.report.run_index import find_fits
-from ptq4vm.pipeline.report.study import change_tables, means_table, print_tables
+from ptq4vm.pipeline.report.study import (
+    change_tables,
+    means_table,
+    pair_groups,
+    print_tables,
+    with_changes,
+)
 from ptq4vm.pipeline.report.tables import LEGEND, STYLE, table_cells
 from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
 from ptq4vm.utils.terminal import NOTHING, format_number, plain_console
@@ -116,8 +124,8 @@ def compare_runs(
         runs: finished runs.
         console: console to print to; None for the standard output.
         path: JSON file with all results, settings and records; None for no file.
-        csv: CSV file with all means and deviations; None for no file.
-        latex: LaTeX file with the table of the scores; None for no file.
+        csv: CSV file with all means, deviations and paired changes; None for no file.
+        latex: LaTeX file with the tables of the means and of the paired changes; None for no file.
         overwrite: replace these files even if ptq4vm didn't write them.
 
     Raises:
@@ -136,8 +144,8 @@ def compare_runs(
         _print_side_by_side(runs, console)
     else:
         print_tables([means_table(groups, averages)], console)
-    changes, unpaired = change_tables(groups)
-    print_tables(changes, console)
+    pairings, unpaired = pair_groups(groups)
+    print_tables(change_tables(pairings), console)
     for line in unpaired:
         console.print(line, style="yellow", highlight=False, markup=False, soft_wrap=True)
     for line in captions(averages):
@@ -150,9 +158,9 @@ def compare_runs(
         content = {"runs": [_run_values(run) for run in runs], "differing": differing}
         _write(path, json.dumps(PathShortener(content)(content), indent=2) + "\n", overwrite)
     if csv is not None:
-        _write(csv, csv_table(averages), overwrite)
+        _write(csv, csv_table(with_changes(averages, pairings)), overwrite)
     if latex is not None:
-        _write(latex, latex_table(averages), overwrite)
+        _write(latex, latex_table(averages, paired_tables(pairings)), overwrite)
 
 
 def _write(path: str | Path, text: str, overwrite: bool) -> None:
@@ -230,10 +238,13 @@ def _differing_keys(runs: Sequence[RunFolder], settings: Sequence[Mapping[str, A
 
 def _run_values(run: RunFolder) -> dict[str, Any]:
     """Return a run's content for a JSON file."""
+    record = hide_clips(run.record)
+    for start in record.get("starts", ()):
+        start.pop("command", None)  # it may name clips
     return {
         "folder": str(run.folder),
-        "settings": run.settings,
-        "record": run.record,
+        "settings": hide_clips(run.settings),
+        "record": record,
         **coverage_values(run.coverage),
         "final": {bits: row_values(row) for bits, row in run.final.items()},
         "rows": [row_values(row) for row in run.rows],

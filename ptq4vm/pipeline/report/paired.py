@@ -1,13 +1,14 @@
 """Differences between two methods or two fits, paired by seed, with confidence intervals."""
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
-from ptq4vm.phases.recording.clip_change import paired_change
+from ptq4vm.phases.recording.clip_change import Change, format_percent, paired_change
 from ptq4vm.phases.recording.repetitions import Group, have_same_scoring, is_start_of
 from ptq4vm.phases.recording.results import ResultRow
 from ptq4vm.phases.recording.run_folder import RunFolder
-from ptq4vm.pipeline.report.averages import describe_groups
+from ptq4vm.pipeline.report.averages import AverageRow, describe_groups
 from ptq4vm.utils.terminal import NOTHING, Cells
 
 _COLUMNS = {
@@ -35,6 +36,16 @@ class Pairing(NamedTuple):
     name: str
     baseline: str
     pairs: list[tuple[ResultRow, ResultRow]]
+
+    def change(self, key: str) -> Change | float | None:
+        """Return the change of a score, with an interval from two seeds on; None if unmeasured."""
+        scores = [row.numbers().get(key, 0.0) for row, _ in self.pairs]
+        baselines = [row.numbers().get(key, 0.0) for _, row in self.pairs]
+        if min(*scores, *baselines) <= 0:
+            return None
+        if len(self.pairs) == 1:
+            return scores[0] / baselines[0] - 1
+        return paired_change(scores, baselines)
 
 
 def pair_rows(group: Group, prefix: str = "") -> list[Pairing]:
@@ -64,7 +75,7 @@ def _baselines(
 
 
 def pair_fits(groups: Sequence[Group]) -> tuple[list[Pairing], list[str]]:
-    """Pair each fit with its start, with the first fit, and with the first fit of that start.
+    """Pair each fit with its start, and with the first fit: of all, of its bits, of that start.
 
     Args:
         groups: rows of the comparison, each with runs that differ only in their seed.
@@ -79,7 +90,10 @@ def pair_fits(groups: Sequence[Group]) -> tuple[list[Pairing], list[str]]:
         start_name, start_group = _find_start(group, fits)
         siblings = [x for x in fits if start_group and _find_start(x[1], fits)[1] is start_group]
         baselines = []
-        for other_name, others in dict([fits[0], *siblings[:1]]).items():
+        same_bits = next(x for x in fits if x[1][0].bits == group[0].bits)
+        # A study's rows have the same names for all bits, so the groups tell them apart.
+        firsts = {id(x[1]): x for x in (fits[0], same_bits, *siblings[:1])}
+        for other_name, others in firsts.values():
             if others is not group and others is not start_group:
                 baselines.append((other_name, [_same_seed(fit, others) for fit in group]))
         if start_group or group[0].start:
@@ -129,7 +143,7 @@ def paired_tables(pairings: Sequence[Pairing]) -> dict[str, Cells]:
     for clips, scores in _COLUMNS.items():
         columns = {}
         for key, heading in scores.items():
-            changes = [_format(pairing.pairs, key) for pairing in pairings]
+            changes = [_format(pairing.change(key)) for pairing in pairings]
             if any(change != NOTHING for change in changes):
                 columns[heading] = changes
         body = []
@@ -142,11 +156,26 @@ def paired_tables(pairings: Sequence[Pairing]) -> dict[str, Cells]:
     return tables
 
 
-def _format(pairs: Sequence[tuple[ResultRow, ResultRow]], key: str) -> str:
-    scores = [row.numbers().get(key, 0.0) for row, _ in pairs]
-    baselines = [row.numbers().get(key, 0.0) for _, row in pairs]
-    if min(*scores, *baselines) <= 0:  # not measured
+def _format(change: Change | float | None) -> str:
+    if change is None:
         return NOTHING
-    if len(pairs) == 1:
-        return f"{100 * (scores[0] / baselines[0] - 1):+z.0f}"
-    return str(paired_change(scores, baselines))
+    return str(change) if isinstance(change, Change) else format_percent([change])[0]
+
+
+def paired_values(row: AverageRow, pairings: Sequence[Pairing]) -> dict[str, float]:
+    """Return a row's changes in % as ``SCORE_vs_BASELINE``, and their ``_low`` and ``_high``."""
+    values: dict[str, float] = {}
+    for pairing in pairings:
+        own, baseline = pairing.pairs[0]
+        if not any(result is own for result in row.results):
+            continue
+        name = pairing.baseline.strip() + ("" if baseline.plan == own.plan else f" {baseline.plan}")
+        values[f"seeds_vs_{name}"] = len(pairing.pairs)
+        for key in chain.from_iterable(_COLUMNS.values()):
+            change = pairing.change(key)
+            if isinstance(change, Change):
+                for suffix, share in zip(("", "_low", "_high"), change, strict=True):
+                    values[f"{key}_vs_{name}{suffix}"] = 100 * share
+            elif change is not None:
+                values[f"{key}_vs_{name}"] = 100 * change
+    return values

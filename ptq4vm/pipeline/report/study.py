@@ -1,11 +1,14 @@
 """The tables of a study: means over seeds, and paired changes. For `compare` and for a run."""
 
-from collections.abc import Sequence
-from typing import NamedTuple
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from rich.console import Console
 
+from ptq4vm.data.privacy import shareable
 from ptq4vm.phases.recording.repetitions import Group, group_by_settings
+from ptq4vm.phases.recording.results import ResultRow
 from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.pipeline.report.averages import (
     AverageRow,
@@ -15,8 +18,15 @@ from ptq4vm.pipeline.report.averages import (
     describe_groups,
     main_columns,
     settings_cells,
+    table_values,
 )
-from ptq4vm.pipeline.report.paired import pair_fits, pair_rows, paired_tables
+from ptq4vm.pipeline.report.paired import (
+    Pairing,
+    pair_fits,
+    pair_rows,
+    paired_tables,
+    paired_values,
+)
 from ptq4vm.pipeline.report.tables import render_cells
 from ptq4vm.utils.terminal import Cells
 
@@ -44,25 +54,59 @@ def means_table(groups: Sequence[Group], averages: Sequence[AverageRow]) -> Stud
     return StudyTable("" if seeds == [1] else title, cells, cells[0].index("bits") + 1, notes)
 
 
-def change_tables(groups: Sequence[Group]) -> tuple[list[StudyTable], list[str]]:
-    """Return how each method changes the scores of its baselines, and what has no partner."""
+def pair_groups(groups: Sequence[Group]) -> tuple[list[Pairing], list[str]]:
+    """Return each method with its baselines, and a sentence on each fit that has no partner."""
     pairings, unpaired = pair_fits(groups)
     for name, group in zip(describe_groups(groups), groups, strict=True):
         pairings += pair_rows(group, prefix=f"{name}: " if len(groups) > 1 else "")
-    tables = [
+    return pairings, unpaired
+
+
+def change_tables(pairings: Sequence[Pairing]) -> list[StudyTable]:
+    """Return how each method changes the scores of its baselines."""
+    return [
         StudyTable(f"Change in % on {clips}, paired by seed (with 95 % interval)", cells, 3)
         for clips, cells in paired_tables(pairings).items()
     ]
-    return tables, unpaired
+
+
+def with_changes(averages: Sequence[AverageRow], pairings: Sequence[Pairing]) -> list[AverageRow]:
+    """Return the rows with their paired changes."""
+    return [row._replace(changes=paired_values(row, pairings)) for row in averages]
+
+
+def _study_groups(run: RunFolder) -> list[list[RunFolder]]:
+    """Return the seeds of each row of a run; nothing if no row has several."""
+    fits = {fit.folder: fit for fit in run.fits.values()}  # all bits share a slim model
+    groups = group_by_settings(fits.values())
+    return groups if len(groups) < len(fits) else []
 
 
 def study_tables(run: RunFolder) -> list[StudyTable]:
     """Return the tables of a run whose rows have several seeds; none for any other run."""
-    fits = {fit.folder: fit for fit in run.fits.values()}  # all bits share a slim model
-    groups = group_by_settings(fits.values())
-    if len(groups) == len(fits):
+    if not (groups := _study_groups(run)):
         return []
-    return [means_table(groups, average_runs(groups)), *change_tables(groups)[0]]
+    return [means_table(groups, average_runs(groups)), *change_tables(pair_groups(groups)[0])]
+
+
+def study_values(run: RunFolder) -> list[dict[str, Any]]:
+    """Return the rows of a study's CSV file, for a tracker; none for any other run."""
+    if not (groups := _study_groups(run)):
+        return []
+    averages = with_changes(average_runs(groups), pair_groups(groups)[0])
+    # A column of W&B has one type, and a setting may be a number or a text.
+    rows = [row._replace(settings=_as_texts(shareable(row.settings))) for row in averages]
+    return table_values(rows)
+
+
+def _as_texts(settings: Mapping[str, object]) -> dict[str, str]:
+    return {key: x if isinstance(x, str) else json.dumps(x) for key, x in settings.items()}
+
+
+def seeds_of(run: RunFolder, row: ResultRow) -> Group:
+    """Return the fits of all seeds of a study's row; nothing for any other run."""
+    fit = run.fit_of(row)
+    return next((group for group in _study_groups(run) if any(x is fit for x in group)), [])
 
 
 def print_tables(tables: Sequence[StudyTable], console: Console) -> None:

@@ -29,8 +29,9 @@ from ptq4vm.phases.recording.verdict import (
     leading_verdict,
     verdict_lines,
 )
+from ptq4vm.pipeline.report.averages import average_runs
 from ptq4vm.pipeline.report.row_files import read_latencies, timing_of, values_by_frame
-from ptq4vm.pipeline.report.study import print_tables, study_tables
+from ptq4vm.pipeline.report.study import print_tables, seeds_of, study_tables
 from ptq4vm.settings.qconfig import parse_bits, stored_weight_bits
 from ptq4vm.utils.terminal import format_number, plain_console, ratio
 from ptq4vm.video.listing import is_video
@@ -59,7 +60,7 @@ def summarise_run(run: RunFolder) -> dict[str, list[Fact]]:
         verdicts = run.verdicts(bits)
         file = _leading_file(run, row, verdicts, speeds)
         summary[bits] = [
-            _difference(run, row, file),
+            *_differences(run, row, file),
             *_limit(file),
             *_judged(file),
             *_result_row(run, row),
@@ -110,7 +111,7 @@ def _judged(file: Verdict) -> list[Fact]:
 def _result_row(run: RunFolder, row: ResultRow) -> list[Fact]:
     if sum(bits == row.plan for bits, _ in run.fits) < 2:
         return []
-    return [Fact("result", row.name, "the last fit of the recipe, which these figures describe")]
+    return [Fact("result", row.name, "the last fit of the recipe, which is the run's model")]
 
 
 def _mixed_bits(row: ResultRow) -> list[Fact]:
@@ -188,6 +189,21 @@ def _file_size(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
     if stored > parse_bits(bits)[0]:
         details.append(f"as large as with {stored}-bit weights")
     return Fact("file size", f"{format_number(size)} MB", "; ".join(details))
+
+
+def _differences(run: RunFolder, row: ResultRow, file: Verdict) -> list[Fact]:
+    """Return the difference of the result. A study leads with the mean over its seeds."""
+    own, seeds = _difference(run, row, file), seeds_of(run, row)
+    if len(seeds) < 2:
+        return [own]
+    average = average_runs([seeds])[-1]
+    key = "held_out_noise_ratio" if "held_out_noise_ratio" in average.means else "noise_ratio"
+    if key not in average.means:
+        return [own]
+    figure = f"{format_number(average.means[key])} ± {format_number(average.deviations[key])}"
+    detail = f"{average.name}: mean and standard deviation of the checkpoints of {len(seeds)} seeds"
+    mean = Fact("difference", f"{figure} times camera noise", detail)
+    return [mean, own._replace(name="one seed", detail=f"{row.name}; {own.detail}")]
 
 
 def _difference(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
