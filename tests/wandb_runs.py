@@ -22,6 +22,19 @@ def read_history(folder):
     return rows
 
 
+def read_artifacts(folder):
+    """Return name, aliases and run of each artifact that the runs in a folder have logged."""
+    from wandb.proto.wandb_internal_pb2 import Record
+
+    artifacts = []
+    for path in sorted(folder.glob("offline-run-*/*.wandb")):
+        for record in map(Record.FromString, _records(path.read_bytes())):
+            if record.HasField("artifact") and record.artifact.type in ("model", "export"):
+                run = path.stem.removeprefix("run-")
+                artifacts.append((record.artifact.name, [*record.artifact.aliases], run))
+    return artifacts
+
+
 def _records(data):
     """Join the parts of each record; a part has a checksum, its size and its kind before it."""
     place, parts = _HEADER, b""

@@ -21,12 +21,18 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.headers.get("Content-Encoding") == "gzip":
             body = gzip.decompress(body)
+        self.server.sent.append(body)
         request = json.loads(body or "{}")
         if self.path.endswith("file_stream"):
             self._note_summary(request)
             self._answer({"exitcode": None, "limits": {}})
         else:
             self._answer({"data": self._query(request["query"], request.get("variables") or {})})
+
+    def do_PUT(self):
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.server.sent.append(body)
+        self._answer({})
 
     def _note_summary(self, request):
         run = self.server.runs[self.path.split("/")[-2]]
@@ -41,10 +47,22 @@ class _Handler(BaseHTTPRequestHandler):
             run["config"] |= json.loads(variables.get("config") or "{}")
             bucket = {"id": name, "name": name, "displayName": name, "project": _PROJECT}
             return {"upsertBucket": {"bucket": bucket}}
-        if "createArtifact(" in query:  # as if the server had its files already
-            artifact = {"id": "model", "state": "COMMITTED", "artifactSequence": {}}
+        upload = {"uploadUrl": f"http://127.0.0.1:{self.server.server_port}/", "uploadHeaders": []}
+        if "createArtifact(" in query:
+            artifact = {"id": "model", "state": "PENDING", "artifactSequence": {}}
             self.server.artifacts.append(variables["input"])
             return {"createArtifact": {"artifact": artifact}}
+        if "createArtifactManifest(" in query:
+            manifest = {"id": "manifest", "file": {"id": "file", **upload}}
+            return {"createArtifactManifest": {"artifactManifest": manifest}}
+        if "createArtifactFiles(" in query:
+            node = {**upload, "artifact": {"id": "model"}}
+            edges = [{"node": node} for _ in variables["input"]["artifactFiles"]]
+            return {"createArtifactFiles": {"files": {"edges": edges}}}
+        if "commitArtifact(" in query:
+            return {"commitArtifact": {"artifact": {"id": "model", "digest": "0"}}}
+        if "query ArtifactMembershipByName" in query:
+            return {"project": {"artifactCollectionMembership": self._find(variables["name"])}}
         if "query ArtifactByID" in query:
             return {"artifact": _ARTIFACT}
         if "useArtifact(" in query:
@@ -52,11 +70,25 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.runs[used["runName"]].setdefault("inputs", []).append(used["artifactID"])
             artifact = {"id": "model", "state": "COMMITTED"}
             return {"useArtifact": {"artifact": artifact}}
-        if "createRunFiles" in query:  # without an address to upload them to
-            return {"createRunFiles": {"runID": variables["run"], "uploadHeaders": [], "files": []}}
+        if "createRunFiles" in query:
+            files = [{"name": name, **upload} for name in variables["files"]]
+            created = {"runID": variables["run"], "uploadHeaders": [], "files": files}
+            return {"createRunFiles": created}
         if "viewer" in query:
             return {"viewer": {"id": "user", "entity": "team", "username": "user", "flags": "{}"}}
         return {"project": None}
+
+    def _find(self, version):
+        name, alias = version.split(":")
+        wanted = {"artifactCollectionName": name, "alias": alias}
+        if not any(wanted in artifact["aliases"] for artifact in self.server.artifacts):
+            return None
+        project = {"name": "ptq4vm", "entity": {"name": "team"}}
+        collection = {"__typename": "ArtifactSequence", "name": name, "project": project}
+        return {
+            "__typename": "ArtifactCollectionMembership", "id": "member", "versionIndex": 0,
+            "aliases": [], "artifactCollection": collection, "artifact": _ARTIFACT, "createdAt": "",
+        }  # fmt: skip
 
     def _answer(self, content):
         body = json.dumps(content).encode()
@@ -71,13 +103,14 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def wandb_server(artifacts=None):
+def wandb_server(artifacts=None, sent=None):
     """Serve on loopback; yield the variables that lead W&B there, and the runs by their IDs.
 
-    The list ``artifacts`` receives the requests that create one.
+    The list ``artifacts`` receives the requests that create one, and ``sent`` every body.
     """
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         server.runs, server.artifacts = {}, [] if artifacts is None else artifacts
+        server.sent = [] if sent is None else sent
         threading.Thread(target=server.serve_forever, daemon=True).start()
         variables = {
             "WANDB_BASE_URL": f"http://127.0.0.1:{server.server_port}",

@@ -17,8 +17,7 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.masks import frames_for
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import at_scoring_ratio
-from ptq4vm.phases.artifacts import log_model, log_release, use_start
-from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run
+from ptq4vm.phases.artifacts import Table, log_missing, log_model, use_start
 from ptq4vm.phases.pictures import PANELS, last_step, log_picture, picture_loggers, side_by_side
 from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.phases.saved_mattes import require_matte_folders, save_matte
@@ -120,8 +119,8 @@ def default_logging_callbacks(trainer: L.Trainer) -> list[L.Callback]:
 class AlphaStrips(_PictureCallback):
     """Logs images and videos of the first clips: source, float and quantized alpha, difference.
 
-    Each clip has its own key, ``val/alpha/<set>/<clip>``. Weights & Biases also gets videos, under
-    ``val/video``. With a CSV logger, the images are saved in its log folder.
+    The keys are ``val/alpha/clip_0`` and so on, since a tracker gets no names of clips. Weights &
+    Biases also gets videos, under ``val/video``. A CSV logger saves the images in its log folder.
 
     Args:
         clips: number of clips.
@@ -151,7 +150,7 @@ class AlphaStrips(_PictureCallback):
         if float_pha is None or pl_module.hooks_change_frames:  # custom clips have no cached alpha
             with at_scoring_ratio(teacher, batch.downsample_ratio):
                 float_pha = teacher.unroll(frames_for(teacher, batch)).pha
-        self._strips[batch.name] = side_by_side(batch.src[0], float_pha[0], outputs.pha[0])
+        self._strips[f"clip_{number}"] = side_by_side(batch.src[0], float_pha[0], outputs.pha[0])
 
     def on_validation_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
         """Gather the clips of all ranks and log them on rank 0."""
@@ -230,20 +229,18 @@ class ResultLog(L.Callback):
                 use_start(logger, start)
 
     def teardown(self, trainer: L.Trainer, pl_module: Any, stage: str) -> None:
-        """Log the model that a fit has written."""
+        """Log the model that a fit has made. A start that it has kept is another fit's model."""
         output = getattr(pl_module, "output", None)
-        if stage == "fit" and output and Path(output).is_file():
+        if stage == "fit" and output and Path(output).is_file() and not pl_module.kept_start:
             for logger in _wandb_loggers(trainer):
                 log_model(logger, Path(output))
 
 
-def log_run(trainer: L.Trainer, run: RunFolder) -> None:
-    """Log the exported files, verdicts and report of a run, if its last fit logs results."""
+def log_run(trainer: L.Trainer, run: RunFolder, study: Table) -> None:
+    """Log what W&B lacks of a run of `quantize`, if the trainer of its last fit logs results."""
     if any(isinstance(callback, ResultLog) for callback in trainer.callbacks):  # type: ignore[attr-defined]
-        name_wandb_run(trainer.loggers, f"{run.name}/export", run.name, "export")
-        continue_wandb_run(trainer.loggers, None)  # a reused fit has no open run
         for logger in _wandb_loggers(trainer):
-            log_release(logger, run)
+            log_missing(logger, run, study)
 
 
 def _wandb_loggers(trainer: L.Trainer) -> list[WandbLogger]:

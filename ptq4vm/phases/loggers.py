@@ -15,13 +15,15 @@ _RUNS_OF_JOBS: set[str] = set()
 """IDs of the W&B runs that jobs of this process have started."""
 _FINISHED_RUNS: set[str] = set()
 """Those among them that a later job has finished."""
+_NAMES_OF_JOBS: set[tuple[str, str]] = set()
+"""Options of W&B runs that jobs have set, with their values."""
 
 
 class WandbPictureLogger(WandbLogger):
     """Lightning's logger for Weights & Biases, with a switch for pictures.
 
     Args:
-        log_pictures: also log frames and videos of your clips, and the report of `quantize`.
+        log_pictures: also log frames and videos of your clips.
         kwargs: as for Lightning's logger.
     """
 
@@ -65,6 +67,30 @@ def name_wandb_run(loggers: Sequence[Logger], name: str, group: str, job_type: s
             options = logger._wandb_init  # type: ignore[attr-defined]  # no public way after creation
             if options.get(key) is None and variable not in os.environ:
                 options[key] = values[key]
+                _NAMES_OF_JOBS.add((key, values[key]))
+
+
+def switch_wandb_run(
+    logger: WandbLogger, run_id: str | None, name: str, group: str, job_type: str
+) -> bool:
+    """Let a logger continue the run of a finished fit, or start one if ``run_id`` is None.
+
+    Returns:
+        False if that run is open already, or if the user has named or started another.
+    """
+    import wandb  # optional dependency
+
+    if wandb.run is not None and wandb.run.id == run_id:
+        logger._experiment = wandb.run  # the logger has no public way to change its run
+        return False
+    if logger.version in _RUNS_OF_JOBS:
+        logger._experiment = None
+    for key in ("name", "group", "job_type"):
+        if (key, logger._wandb_init.get(key)) in _NAMES_OF_JOBS:
+            del logger._wandb_init[key]
+    name_wandb_run([logger], name, group, job_type)
+    continue_wandb_run([logger], run_id)
+    return logger.version in _RUNS_OF_JOBS
 
 
 def wandb_run_id(loggers: Sequence[Logger]) -> str | None:
@@ -119,3 +145,4 @@ def continue_wandb_run(loggers: Sequence[Logger], run_id: str | None) -> None:
             logger._wandb_init["id"] = None
             run = logger.experiment
         _RUNS_OF_JOBS.add(run.id)
+        _FINISHED_RUNS.discard(run.id)

@@ -13,6 +13,7 @@ from jsonargparse._postponed_annotations import get_global_vars
 from ptq4vm.settings.choices import Choice, import_class
 from ptq4vm.settings.sources import Source
 from ptq4vm.utils.annotations import user_signature
+from ptq4vm.utils.yaml_files import as_yaml
 
 
 def merge_network(sources: Sequence[Source]) -> Choice | None:
@@ -54,7 +55,7 @@ def _parse(
     parser.add_argument("--config", action="config")
     try:
         parser.add_argument("--value", type=_evaluate(parameter, make))
-        argv = [f"--config={json.dumps({'value': value})}" for value in values]
+        argv = [f"--config={as_yaml({'value': value})}" for value in values]
         return parser, parser.parse_args(argv)
     except ArgumentError, NameError, TypeError, ValueError:  # annotations are often inexact
         kind = parameter.annotation

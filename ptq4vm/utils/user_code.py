@@ -5,12 +5,15 @@ of its custom bases, but not the files that these import. A class without such a
 notebook, has a digest of its compiled methods and its constants.
 """
 
+import os
 import sys
+import sysconfig
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from functools import cached_property
 from inspect import unwrap
+from itertools import product
 from pathlib import Path, PurePath
 from types import CodeType, FunctionType
 
@@ -28,8 +31,16 @@ _BOOKKEEPING = (
     "__slotnames__",
 )
 """Attributes that Python gives a class, some of them later, and that change no result."""
-_STARTED = time.time()
-"""A file that was edited after this time may not be the one that Python has read."""
+_LOOKS: list[tuple[float, frozenset[str]]] = [(time.time(), frozenset())]
+"""Times, each with the modules that were imported by then. Others were imported later."""
+
+
+def note_imports() -> None:
+    """Note which modules are imported. Files that the next imports read then count as unedited."""
+    now, names = time.time(), frozenset(sys.modules)
+    if _LOOKS[-1][1] == names:
+        _LOOKS.pop()
+    _LOOKS.append((now, names))
 
 
 def digest_classes(classes: Iterable[type]) -> dict[str, str]:
@@ -39,6 +50,43 @@ def digest_classes(classes: Iterable[type]) -> dict[str, str]:
         is_taken = kind.__name__ in digests
         digests[f"{kind.__module__}.{kind.__name__}" if is_taken else kind.__name__] = _digest(kind)
     return digests
+
+
+def custom_modules() -> dict[str, Path]:
+    """Return the files of all imported modules that belong to no installed package.
+
+    These are the user's: classes that a configuration names, and a script that calls ptq4vm.
+    """
+    folders = [Path(__file__).parents[1], *map(Path, sysconfig.get_paths().values())]
+    installed = tuple(os.path.normcase(folder) + os.sep for folder in folders)
+    files = {}
+    for name, module in sorted(sys.modules.items()):
+        file = str(getattr(module, "__file__", None))
+        # As text, since paths take a tenth of a second for these thousands of modules.
+        if os.path.normcase(file).startswith(installed) or name == "__mp_main__":
+            continue
+        path = Path(file)
+        if path.suffix == ".py" and "site-packages" not in path.parts and path.is_file():
+            files[name] = path
+    return files
+
+
+def digest_modules(also: Iterable[str] = ()) -> dict[str, str]:
+    """Return the digests of :func:`custom_modules`, and of these modules without importing them."""
+    files = custom_modules()
+    for name in set(also) - files.keys():
+        stem = name.replace(".", "/")
+        for folder, ending in product(sys.path, (".py", "/__init__.py")):
+            if (path := Path(folder, stem + ending)).is_file():
+                files.setdefault(name, path)
+    return {name: digest_file(path) for name, path in files.items()}
+
+
+def is_edited(module: str, file: Path) -> bool:
+    """Return whether the file of a module may differ from what this process has imported."""
+    before_import = max(when for when, names in _LOOKS if module not in names)
+    status = file.stat()
+    return max(status.st_mtime, status.st_ctime) > before_import
 
 
 def is_custom(kind: type) -> bool:
@@ -89,8 +137,7 @@ def _unchanged_file(kind: type) -> Path | None:
     name = getattr(sys.modules.get(kind.__module__), "__file__", None)
     if name is None or not Path(name).is_file():
         return None
-    status = Path(name).stat()
-    return Path(name) if max(status.st_mtime, status.st_ctime) <= _STARTED else None
+    return None if is_edited(kind.__module__, Path(name)) else Path(name)
 
 
 def _describe_member(member: object) -> list[str]:

@@ -1,5 +1,6 @@
 """YAML settings, read as people write them."""
 
+import json
 import os
 import re
 from collections.abc import Callable
@@ -194,3 +195,8 @@ def expand_paths(settings: Any) -> Any:
     if isinstance(settings, str):
         return os.path.expanduser(os.path.expandvars(settings))  # noqa: PTH111  Path drops a slash
     return settings
+
+
+def as_yaml(value: Any) -> str:
+    """Return JSON values in one line. YAML refuses the escapes that JSON has for an emoji."""
+    return json.dumps(value, ensure_ascii=False)

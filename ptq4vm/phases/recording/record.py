@@ -15,10 +15,12 @@ from ptq4vm.data.coverage import cost_on
 from ptq4vm.data.sources.roles import fingerprint_files
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import bits_label, read_header
-from ptq4vm.graph.lineage import Lineage, write_lineage
+from ptq4vm.graph.float_model import FLOAT_WEIGHTS
+from ptq4vm.graph.lineage import Lineage, read_lineage, write_lineage
 from ptq4vm.graph.probe import PROBE
 from ptq4vm.model_files import original_model
 from ptq4vm.models import weights_checksum
+from ptq4vm.models.registry import origin_of
 from ptq4vm.phases.initial_model import sweep_trial
 from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
 from ptq4vm.phases.ranks import ReportingCallback
@@ -47,6 +49,7 @@ from ptq4vm.phases.recording.run_folder import (
     METRICS,
     NOISE,
     SHEET,
+    SOURCE,
     now,
     read_record,
     read_run,
@@ -73,6 +76,7 @@ from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import atomic_write, parsed, write_sorted_json
 from ptq4vm.utils.terminal import plain_console
+from ptq4vm.utils.user_code import custom_modules, digest_modules, is_edited
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
@@ -80,6 +84,9 @@ if TYPE_CHECKING:
 _ROW = "fit"
 """Method name of a fit's row in the results table."""
 _DEFAULT_LOG_INTERVAL = 50
+_INPUTS = {"float_network", "start", "slim"}
+_CLIPS = {"root", "seed", "sources", "held_out", "evaluation"}
+"""Settings of a fit and of its data that say what its method was applied to."""
 _CUSTOM_LOADER_SETTINGS = {
     "root": "",
     "size": (0, 0),
@@ -202,6 +209,7 @@ class FitRecord(ReportingCallback):
                 _log_scores(pl_module, trainer, self.scores)
                 _write_scores(folder, pl_module, trainer, self.scores, coverage)
             _record_times(folder, pl_module, trainer)
+            _keep_source(folder)
             _record_end(folder, pl_module, self.scores)
             if self.prints_summary:
                 print_summary(trainer, pl_module, folder, self.scores, self.in_python)
@@ -268,6 +276,7 @@ def _begin_record(
     facts = {
         "seed": settings["data"]["seed"],
         "weights_checksum": settings[_ROW]["float_network"],
+        FLOAT_WEIGHTS: phase.hparams.get("weights"),
         "qconfig": settings["qconfig"],
         "settings": settings,
         "start": start,
@@ -276,6 +285,7 @@ def _begin_record(
         "sweep_trial": sweep_trial(),
         "slurm_job": slurm_job(),
         "chosen": phase.chosen,
+        "labels": {"row": _title(phase, trainer), "bits": phase.model_bits},
         **of_command,
         PROBE: phase._probe or {},
         "mask": phase.network.mask,
@@ -291,9 +301,36 @@ def _begin_record(
     record_start(folder, as_json(facts), began)
     if data is not None:
         write_roles(folder, data)
-    if start is not None and trainer.enable_autolog_hparams:  # type: ignore[attr-defined]
-        for logger in trainer.loggers:
-            logger.log_hyperparams({"start": {name: start[name] for name in ("model", "seed")}})
+    _keep_source(folder)
+
+    logged = dict(facts["labels"])
+    if start is not None:
+        model = Path(start["model"])
+        name = f"{model.parent.name}/{model.name}" if start["settings"] else model.name
+        logged["start"] = {"model": name, "seed": start["seed"]}
+    for logger in trainer.loggers if trainer.enable_autolog_hparams else ():  # type: ignore[attr-defined]
+        logger.log_hyperparams(logged)
+
+
+def _keep_source(folder: Path) -> None:
+    """Copy the user's imported files, if the fit has a class or a network of the user's.
+
+    The end of a fit calls this again, for the files that were imported in between.
+    """
+    record = read_record(folder)
+    settings, starts = record["settings"], record["starts"]
+    if "code" not in settings[_ROW] and origin_of(settings["network"]) is None:
+        return
+    files, known = custom_modules(), starts[-1].get("custom_modules", {})
+    for name, file in files.items():
+        packages = name.split(".") if file.stem == "__init__" else name.split(".")[:-1]
+        copy = Path(folder, SOURCE, *packages, file.name)
+        if name not in known or not copy.is_file():
+            with atomic_write(copy) as part:
+                part.write_bytes(file.read_bytes())
+    starts[-1]["custom_modules"] = digest_modules() | known
+    edited = any(is_edited(name, file) for name, file in files.items())
+    record_facts(folder, {"starts": starts, "code_edited": edited})
 
 
 def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
@@ -314,10 +351,13 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
 
 
 def _add_lineage(folder: Path, phase: PTQPhase, scores: FitScores | None) -> None:
-    settings, path = read_record(folder)["settings"], Path(phase.output or "")
+    record, path = read_record(folder), Path(phase.output or "")
+    settings = record["settings"]
     logged = {} if scores is None else scores.logged()
     lineage = Lineage(
         network=settings["network"],
+        method=record["labels"]["row"],
+        settings=_hash_method(settings, phase),
         phase=type(phase).__name__,
         bits=phase.model_bits,
         seed=settings["data"]["seed"],
@@ -332,6 +372,20 @@ def _add_lineage(folder: Path, phase: PTQPhase, scores: FitScores | None) -> Non
         },
     )
     write_lineage(path, lineage)
+
+
+def _hash_method(settings: Mapping[str, Any], phase: PTQPhase) -> str:
+    """Hash the settings of a fit and of its start, without seed, clips and float weights."""
+    start = phase.checkpoint or getattr(phase, "slim", None)
+    of_start = read_lineage(start) if isinstance(start, Path) else None
+    method = {
+        "fit": {key: value for key, value in settings[_ROW].items() if key not in _INPUTS},
+        "data": {key: value for key, value in settings["data"].items() if key not in _CLIPS},
+        "qconfig": settings["qconfig"],
+        "downsample_ratio": settings["downsample_ratio"],
+        "start": of_start and of_start.get("settings", of_start["model"]),
+    }
+    return short_hash(method)
 
 
 def _log_scores(phase: PTQPhase, trainer: L.Trainer, scores: FitScores) -> None:

@@ -5,6 +5,7 @@
 * ``noise.json``: scores of the float network on frames with camera noise
 * ``ROW.frames.json``: a row's MAD and dtSSD by frame, ``{clip: {metric: [...]}}``
 * ``ROW.held_out.frames.json``: the same for held-out people
+* ``source/``: the user's Python files, if the fit has a class or a network of the user's
 * ``data.csv``: the role of each file of the data
 * ``calibration.jpg``: first frames of the calibration set
 * ``sensitivity.json``, ``auto/sensitivity.json``: errors of layers quantized alone
@@ -15,10 +16,8 @@ its bits. For today's runs, see :mod:`ptq4vm.pipeline.report.run_index`.
 """
 
 import csv
-import os
 import platform
 import sys
-import sysconfig
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -38,10 +37,10 @@ from ptq4vm.phases.recording.results import START, ResultRow, Scores, read_rows,
 from ptq4vm.phases.recording.verdict import Verdict, leading_verdict, read_verdicts
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.settings.scoring import Coverage
-from ptq4vm.utils.digests import digest_file
 from ptq4vm.utils.files import atomic_write, parsed, read_json, validate, write_json
 from ptq4vm.utils.processes import run_program
 from ptq4vm.utils.terminal import format_command
+from ptq4vm.utils.user_code import digest_modules
 from ptq4vm.utils.walk import find_below
 
 if TYPE_CHECKING:  # run folders are read without torch
@@ -54,6 +53,7 @@ FRAMES = ".frames.json"
 HELD_OUT_FRAMES = ".held_out.frames.json"
 ROLES = "data.csv"
 SHEET = "calibration.jpg"
+SOURCE = "source"
 SPEED = "speed.json"
 GPU = "gpu"
 """Name of the float model on the GPU among the speeds; it has no folder."""
@@ -159,6 +159,12 @@ class Record(TypedDict, total=False):
     seed: int
     wandb_run: str | None
     """ID of the run in Weights & Biases, which a resumed job continues."""
+    wandb_logged: dict[str, str | None]
+    """What W&B has got of a fit, each with the folder of its run if that is offline."""
+    labels: dict[str, str]
+    """A fit's ``row`` and ``bits``, by which a tracker can group the seeds of a study."""
+    code_edited: bool
+    """Whether a file of the user's changed while the process of the fit was running."""
     weights_checksum: str
     trainer: dict[str, Any]
     stated: list[str]
@@ -538,7 +544,7 @@ def record_start(folder: Path, facts: dict[str, Any], time: str) -> None:
 def describe_start(time: str) -> dict[str, Any]:
     """Return commit, versions, machine and command of this process, which began at ``time``."""
     start = {"time": time, "git": _git(), "machine": platform.platform(), "versions": _versions()}
-    start["custom_modules"] = custom_modules()
+    start["custom_modules"] = digest_modules()
     if Path(sys.argv[0]).stem in ("ptq4vm", "__main__"):  # and not a script, or a notebook
         start["command"] = format_command("ptq4vm", *sys.argv[1:])
     return start
@@ -560,25 +566,6 @@ def _versions() -> dict[str, str]:
         with suppress(PackageNotFoundError):  # another build of it, such as opencv-python
             versions[name] = version(name)
     return versions
-
-
-def custom_modules() -> dict[str, str]:
-    """Return the digests of all imported Python files that belong to no installed package.
-
-    These are the user's: classes that a configuration names, and a script that calls ptq4vm.
-    """
-    folders = [Path(__file__).parents[2], *map(Path, sysconfig.get_paths().values())]
-    installed = tuple(os.path.normcase(folder) + os.sep for folder in folders)
-    digests = {}
-    for name, module in sorted(sys.modules.items()):
-        file = str(getattr(module, "__file__", None))
-        # As text, since paths take a tenth of a second for these thousands of modules.
-        if os.path.normcase(file).startswith(installed) or name == "__mp_main__":
-            continue
-        path = Path(file)
-        if path.suffix == ".py" and "site-packages" not in path.parts and path.is_file():
-            digests[name] = digest_file(path)
-    return digests
 
 
 def _git() -> _Git | None:

@@ -7,12 +7,13 @@ from typing import Any
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
 from ptq4vm.phases.recording.folder import read_if_intact
-from ptq4vm.phases.recording.run_folder import RECORD, Record, custom_modules, read_record
+from ptq4vm.phases.recording.run_folder import RECORD, Record, read_record
 from ptq4vm.phases.resume.fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.phases.resume.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.settings.phases import without_unused_flow
 from ptq4vm.settings.sources import Source
+from ptq4vm.utils.user_code import digest_modules, is_of_module
 from ptq4vm.utils.walk import find_below
 
 _GLOBS = {"last": "last*.ckpt", "hpc": REQUEUED}
@@ -162,9 +163,12 @@ def identify(record: Mapping[str, Any]) -> dict[str, Any]:
 def can_skip(record: Record) -> bool:
     """Return whether a recorded fit can stand for a new one with the same fingerprint.
 
-    A fit of a custom class can't, since the files that the class imports may have changed.
+    A fit of a class in a script or a notebook can't, since the class may read variables. Nor can
+    a fit whose files were edited while it ran. For later edits, see :func:`edited_modules`.
     """
-    return bool(record.get("finished")) and "code" not in record["settings"]["fit"]
+    digests = record["settings"]["fit"].get("code", {}).values()
+    is_known = all(map(is_of_module, digests)) and not (digests and record.get("code_edited"))
+    return bool(record.get("finished")) and is_known
 
 
 def why_outdated(before: Mapping[str, Any], now: Mapping[str, Any], has_start: bool) -> str:
@@ -189,6 +193,7 @@ def edited_modules(record: Record) -> list[str]:
     """Return the user's imported files that have changed since a fit of a custom class began."""
     if "code" not in record["settings"]["fit"]:
         return []
-    before, now = record["starts"][-1].get("custom_modules", {}), custom_modules()
+    before = record["starts"][-1].get("custom_modules", {})
+    now = digest_modules(also=before)  # a fit may import more than its loading does
     names = (before.keys() & now.keys()) - {"__main__"}  # its classes have their own digests
     return sorted(f"{name}.py" for name in names if before[name] != now[name])

@@ -1,6 +1,5 @@
 """Convert the options of `load_fit` to a command line, and to objects that it can't express."""
 
-import json
 import os
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
@@ -15,6 +14,7 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.utils.values import to_builtin, with_class_paths
+from ptq4vm.utils.yaml_files import as_yaml
 
 _NETWORK_KEYS = ("network", "model.network", "model.weights")
 _IN_MEMORY = "weights-in-memory-"
@@ -34,7 +34,7 @@ class PythonOptions:
     def _add(self, key: str, value: Any) -> None:
         name = key.replace(".init_args.", ".").removesuffix("+")
         if _is_plain(value):
-            self.argv.append(f"--{key}={value if isinstance(value, str) else json.dumps(value)}")
+            self.argv.append(f"--{key}={value if isinstance(value, str) else as_yaml(value)}")
         elif isinstance(value, nn.Module) and name in _NETWORK_KEYS:
             self._add_network(float_network(value))  # type: ignore[arg-type]
         elif isinstance(value, dict):

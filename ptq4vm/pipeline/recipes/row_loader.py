@@ -1,8 +1,7 @@
 """Load the fit of a row, with the options that the user has given to all rows."""
 
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -18,21 +17,24 @@ from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
 from ptq4vm.pipeline.recipes.rows import Recipe, Row
 from ptq4vm.recipes import find_classes_beside
 from ptq4vm.settings.choices import import_class
+from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.qconfig import QConfig
 from ptq4vm.settings.sources import read_sources
+from ptq4vm.utils.yaml_files import as_yaml
 
 _SET_BY_QUANTIZE = {
     "trainer.default_root_dir": "Give --output instead",
     "model.output": "Give --output instead",
     "ckpt_path": "The same command resumes by itself",
 }
+_SEEDS = ("seed_everything", "data.seed")
 
 
 class RowLoader:
     """Loads the rows of a recipe as `ptq4vm fit` would.
 
-    The user's files and options override those of a row. ``--model.NAME`` goes to the rows whose
-    class has that argument, and every other option to all rows.
+    The user's files and options override those of a row. Of these, and of the options that the
+    recipe gives to all rows, ``model.NAME`` goes to the rows whose class has that argument.
 
     Args:
         recipe: the rows, and the options of its bits.
@@ -51,7 +53,7 @@ class RowLoader:
         seed: int | None = None,
     ) -> None:
         self.rows, self.bits, self.seed = recipe.rows, recipe.bits, seed
-        self._objects, self._data = objects, data
+        self.recipe, self._objects, self._data = recipe, objects, data
         self._of_models, self._of_all = split_options(argv, "--model")
         typed = {arg.partition("=")[0].removeprefix("--") for arg in argv}
         for name in typed & _SET_BY_QUANTIZE.keys():
@@ -60,18 +62,36 @@ class RowLoader:
             raise PTQ4VMError(
                 "The datamodule has all settings of the data. Leave their options out."
             )
-        if recipe.seeds and "seed_everything" in _read_settings(argv):
-            raise PTQ4VMError("The recipe has seeds. Leave --seed_everything out.")
-        self._classes = {name: self._find_class(row) for name, row in self.rows.items()}
+        # The seeds of a row have the same class, so each row is read once.
+        self._examples = {recipe.split_name(name)[0]: name for name in self.rows}
+        if recipe.seeds:
+            self._require_no_seed(argv)
+        classes = {row: self._find_class(self.rows[name]) for row, name in self._examples.items()}
+        self._classes = {name: classes[recipe.split_name(name)[0]] for name in self.rows}
         if self.is_slim([*self.rows][-1]):
             raise PTQ4VMError("The last row gives a float model. Add a row that quantizes it.")
         self._require_starts("model.checkpoint" in typed)
 
+    def _require_no_seed(self, argv: Sequence[str]) -> None:
+        """Refuse every seed that would replace those of a study, or that they would replace."""
+        places = {"the options of quantize": argv}
+        places["the config and options of all rows"] = _row_argv(self.recipe.shared)
+        for row, name in self._examples.items():
+            places[row] = _row_argv(self.rows[name])
+        for label, options in self.bits.items():
+            places[f"the bits {label}"] = _row_argv(Row(options=options))
+        for place, arguments in places.items():
+            settings = _read_settings(arguments)
+            for key in _SEEDS:
+                if settings.get(key, AUTO) != AUTO:
+                    raise PTQ4VMError(f"The recipe has seeds. Leave {key} out of {place}.")
+        if self._data is not None and "seed" in self._data._stated:
+            raise PTQ4VMError("The recipe has seeds. Leave seed out of the datamodule.")
+
     def _require_starts(self, is_given: bool) -> None:
         """Check that GAC tunes the model that the user means, and not a shipped file's example."""
-        tuning = [
-            name for name, kind in self._classes.items() if issubclass(kind, phases.GACModule)
-        ]
+        names = self._examples.values()
+        tuning = [name for name in names if issubclass(self._classes[name], phases.GACModule)]
         loose = [name for name in tuning if self.rows[name].start is None]
         if is_given and tuning and not loose:
             raise PTQ4VMError("Each row of GAC has a start. Leave --model.checkpoint out.")
@@ -79,8 +99,8 @@ class RowLoader:
             sources = read_sources(normalize_arguments("fit", self._argv(name))[0])
             if all(each.is_shipped for each in sources if "model.checkpoint" in each.paths):
                 raise PTQ4VMError(
-                    f"The row {name} tunes a quantized model. Name an earlier row as its start, or "
-                    "a model with model.checkpoint in its options."
+                    f"The row {self.recipe.split_name(name)[0]} tunes a quantized model. Name an "
+                    "earlier row as its start, or a model with model.checkpoint in its options."
                 )
 
     def is_slim(self, name: str) -> bool:
@@ -99,7 +119,7 @@ class RowLoader:
             return [*self.bits]
         bits = {
             str(_read_settings(self._argv(name)).get("model.qconfig.bits", QConfig.bits))
-            for name in filter(self.takes_bits, self.rows)
+            for name in filter(self.takes_bits, self._examples.values())
         }
         if len(bits) != 1:
             raise PTQ4VMError(
@@ -131,6 +151,8 @@ class RowLoader:
         argv = [*self._argv(name, label), *PythonOptions(last).argv]
         argv, configurations = normalize_arguments("fit", argv)
         cli = PhaseCLI("fit", argv, configurations, self._objects)
+        bits = label if label and not self.is_slim(name) else cli.model.model_bits
+        cli.record.facts["labels"] = {"row": self.recipe.split_name(name)[0], "bits": bits}
         if self._data is not None:
             cli.datamodule = self._data
             chosen = cli.model.chosen  # what was chosen for the row's own data isn't used
@@ -139,29 +161,30 @@ class RowLoader:
         return cli
 
     def _argv(self, name: str, label: str = "") -> list[str]:
-        row = self.rows[name]
-        if self.takes_bits(name):
-            row = replace(row, options=row.options | self.bits.get(label, {}))
-        argv = [*_row_argv(row), *self._of_all, *self._model_argv(name)]
+        row, shared, (_, seed) = self.rows[name], self.recipe.shared, self.recipe.split_name(name)
+        of_all = {key: x for key, x in shared.options.items() if self._takes(name, key)}
+        of_bits = self.bits.get(label, {}) if self.takes_bits(name) else {}
+        of_seed = {} if seed is None else {"seed_everything": seed}
+        row = Row([*row.files, *shared.files], None, of_all | row.options | of_bits | of_seed)
+        of_models = [x for x in self._of_models if self._takes(name, x.partition("=")[0])]
+        argv = [*_row_argv(row), *self._of_all, *of_models]
         if self.seed is None:
             return argv
-        return [f"--config={json.dumps({'seed_everything': self.seed})}", *argv]
+        return [f"--config={as_yaml({'seed_everything': self.seed})}", *argv]
 
-    def _model_argv(self, name: str) -> list[str]:
-        """Return the row's share of the ``--model`` options. Its parser refuses unknown ones."""
-        if len(self.rows) == 1 or not self._of_models:
-            return self._of_models
-        arguments = {row: _list_arguments(kind) for row, kind in self._classes.items()}
-        argv = []
-        for option in self._of_models:
-            key = option.partition("=")[0].replace(".init_args.", ".").removesuffix("+")
-            argument = key.removeprefix("--model.").partition(".")[0]
-            takers = [row for row in self.rows if argument in arguments[row]]
-            if name in takers or not takers:
-                argv.append(option)
-        return argv
+    def _takes(self, name: str, option: str) -> bool:
+        """Return whether a row gets an option of all rows. Its parser refuses unknown ones."""
+        key = option.removeprefix("--").replace(".init_args.", ".").removesuffix("+")
+        kinds = set(self._classes.values())
+        if len(kinds) == 1 or not key.startswith("model."):
+            return True
+        argument = key.split(".")[1]
+        takers = {kind for kind in kinds if argument in _list_arguments(kind)}
+        return self._classes[name] in takers or not takers
 
     def _find_class(self, row: Row) -> type:
+        shared = self.recipe.shared
+        row = Row([*row.files, *shared.files], None, shared.options | row.options)
         argv, _ = normalize_arguments("fit", [*_row_argv(row), *self._of_all, *self._of_models])
         sources = read_sources(argv)
         find_classes_beside([*row.files, *(source.file for source in sources if source.file)])
@@ -170,14 +193,14 @@ class RowLoader:
             model = source.settings.get("model", source.settings.get("model.class_path"))
             path = (model.get("class_path") if isinstance(model, dict) else model) or path
         if not isinstance(path, str):
-            raise PTQ4VMError(f"{json.dumps(row.config)} names no phase. Give model a class_path.")
+            raise PTQ4VMError(f"{as_yaml(row.config)} names no phase. Give model a class_path.")
         return import_class(path if "." in path else f"{phases.__name__}.{path}")  # type: ignore[no-any-return]
 
 
 def _row_argv(row: Row) -> list[str]:
     """Return a row's files and options. Both become configurations, which the user's follow."""
     options, _ = normalize_arguments("fit", PythonOptions(row.options).argv)
-    texts = [json.dumps(source.settings) for source in read_sources(options)]
+    texts = [as_yaml(source.settings) for source in read_sources(options)]
     return [f"--config={config}" for config in (*row.files, *texts)]
 
 
@@ -187,6 +210,7 @@ def _read_settings(argv: Sequence[str]) -> dict[str, Any]:
     return {key: value for source in sources for key, value in source.paths.items()}
 
 
+@cache
 def _list_arguments(kind: type) -> set[str]:
     names = ArgumentParser().add_class_arguments(kind, fail_untyped=False)
     return {name.partition(".")[0] for name in names}

@@ -1,5 +1,6 @@
 """A recipe is a list of fits, its rows. Each has its files, its start, and options of `fit`."""
 
+import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,12 +16,14 @@ from ptq4vm.utils.files import parsed
 from ptq4vm.utils.seeds import SEEDS
 from ptq4vm.utils.yaml_files import read_yaml
 
+MOST_FITS = 1000
+
 
 @dataclass(frozen=True)
 class Row:
     """One fit of a recipe."""
 
-    config: str | list[str]
+    config: str | list[str] = field(default_factory=list)
     """Files of the fit, as for ``--config``."""
     start: str | None = None
     """Name of the earlier row whose model this fit starts from."""
@@ -43,6 +46,13 @@ class Recipe:
     """Options of the rows that quantize, by a label such as ``W4A8`` or ``W4A8_mixed``."""
     seeds: Sequence[int] = ()
     """The seeds that the rows are repeated for."""
+    shared: Row = field(default_factory=Row)
+    """Files and options of all rows. They follow a row's files, and come before its options."""
+
+    def split_name(self, name: str) -> tuple[str, int | None]:
+        """Return the name that a row has in the recipe's file, and its seed in a study."""
+        row, _, seed = name.rpartition("_seed")
+        return (row, int(seed)) if self.seeds else (name, None)
 
 
 def read_recipe(path: Path) -> Recipe:
@@ -55,31 +65,51 @@ def read_recipe(path: Path) -> Recipe:
         recipe = read_yaml(path)
     except (yaml.YAMLError, ValueError) as error:  # the latter for an impossible number or date
         raise PTQ4VMError(f"{path} isn't YAML: {' '.join(str(error).split())}") from error
-    _require_keys(recipe, ("rows", "bits", "seeds"), str(path))
+    _require_keys(recipe, ("rows", "bits", "seeds", "config", "options"), str(path))
     if not isinstance(recipe.get("rows"), dict) or not recipe["rows"]:
         raise PTQ4VMError(f"{path} has no rows. List its fits below the key rows.")
+    common = {key: recipe[key] for key in ("config", "options") if key in recipe}
+    shared = parsed(common, Row, "files and options of all rows", path, "Correct them.")
+    shared = Row([_find_file(file, path.parent) for file in shared.files], None, shared.options)
     rows: dict[str, Row] = {}
     for name, values in recipe["rows"].items():
         place = f"the row {name} of {path}"
         if not isinstance(name, str) or not name.isidentifier():
             raise PTQ4VMError(f"Name {place} with letters, digits and _ alone: it names a folder.")
+        values = {} if values is None else values
         _require_keys(values, ("config", "start", "options"), place)
         row = parsed(values, Row, "a row", path, f"Correct the row {name}.")
+        if not row.files and not shared.files:
+            raise PTQ4VMError(
+                f"No config is given for {place}. Name one such as fit/biq_w8a8.yaml."
+            )
         if row.start is not None and row.start not in rows:
             raise PTQ4VMError(f"The start of {place} is {row.start}, which is no earlier row.")
         files = [_find_file(file, path.parent) for file in row.files]
         rows[name] = Row(files, row.start, row.options)
     bits = _read_bits(recipe.get("bits", {}), path)
     if "seeds" not in recipe:
-        return Recipe(rows, bits)
+        require_few_fits(len(rows))
+        return Recipe(rows, bits, shared=shared)
     seeds = _read_seeds(recipe["seeds"], path)
-    return Recipe(_for_each_seed(rows, seeds), bits, seeds)
+    require_few_fits(len(rows) * len(seeds))
+    return Recipe(_for_each_seed(rows, seeds), bits, seeds, shared)
+
+
+def require_few_fits(count: int) -> None:
+    """Refuse a run with more than :data:`MOST_FITS` fits."""
+    if count > MOST_FITS:
+        raise PTQ4VMError(
+            f"This run has {count:,} fits, and the limit is {MOST_FITS:,}. Use fewer rows, seeds "
+            "or bits."
+        )
 
 
 def _read_seeds(seeds: Any, path: Path) -> list[int]:
     are_seeds = isinstance(seeds, list) and all(type(x) is int and 0 <= x < SEEDS for x in seeds)
     if not are_seeds or not seeds or len(set(seeds)) < len(seeds):
-        raise PTQ4VMError(f"Expected different seeds such as [0, 1, 2] in {path}, got {seeds!r}.")
+        given = reprlib.repr(seeds)
+        raise PTQ4VMError(f"Expected different seeds such as [0, 1, 2] in {path}, got {given}.")
     return list(seeds)
 
 
@@ -88,11 +118,8 @@ def _for_each_seed(rows: Mapping[str, Row], seeds: Sequence[int]) -> dict[str, R
     repeated = {}
     for seed in seeds:
         for name, row in rows.items():
-            if "seed_everything" in row.options:
-                raise PTQ4VMError(f"The recipe has seeds. Leave seed_everything out of {name}.")
             start = row.start and f"{row.start}_seed{seed}"
-            options = row.options | {"seed_everything": seed}
-            repeated[f"{name}_seed{seed}"] = Row(row.config, start, options)
+            repeated[f"{name}_seed{seed}"] = Row(row.config, start, row.options)
     return repeated
 
 

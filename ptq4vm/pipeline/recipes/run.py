@@ -30,11 +30,12 @@ from ptq4vm.pipeline.recipes.export import (
     require_target_runtime,
 )
 from ptq4vm.pipeline.recipes.row_loader import RowLoader
-from ptq4vm.pipeline.recipes.rows import canonical_label, read_recipe
+from ptq4vm.pipeline.recipes.rows import canonical_label, read_recipe, require_few_fits
 from ptq4vm.pipeline.recipes.run_fits import FolderTaken, RecipeFits
 from ptq4vm.pipeline.recipes.timing import choose_size
 from ptq4vm.pipeline.report.build import load_networks, open_teacher_and_data, write_report
 from ptq4vm.pipeline.report.run_index import read_finished_run, read_index, write_index
+from ptq4vm.pipeline.report.study import study_values
 from ptq4vm.pipeline.report.summary import summary_lines
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
 from ptq4vm.settings.defaults import AUTO
@@ -116,7 +117,8 @@ def quantize(
 ) -> QuantizeResult:
     """Quantize a model, compare it with the float model, and measure its speed.
 
-    Repeating a call resumes an interrupted run, or returns the result of a finished run.
+    Repeating a call resumes an interrupted run, or returns the result of a finished run. With
+    more seeds, rows or bits, it runs only the new fits.
 
     Args:
         network: name of the model, or the float model itself; by default RVM.
@@ -165,6 +167,7 @@ def quantize(
     path = find_recipe(recipe)
     loader = RowLoader(read_recipe(path), argv, objects, datamodule, seed)
     labels = _list_bits(loader.default_bits() if bits is None else bits, loader.bits)
+    require_few_fits(len(labels) * len(loader.rows))
     if release.limits.option is not None:
         labels.sort(key=lambda label: _file_size(label, loader))
     return run_rows(loader, labels, output, Path("runs", path.stem), release if export else None)
@@ -276,7 +279,12 @@ def _file_size(label: str, loader: RowLoader) -> tuple[int, float]:
     if label == AUTO:  # some layers have 8 bits
         return 4, 1.0
     small_layers = loader.bits.get(label, {}).get("model.qconfig.small_layers", 0.0)
-    return stored_weight_bits(bits_of(label)), small_layers
+    try:
+        return stored_weight_bits(bits_of(label)), float(small_layers)  # YAML reads 9e-1 as text
+    except TypeError, ValueError:
+        raise PTQ4VMError(
+            f"Expected a number such as 0.12 as small_layers of {label}, got {small_layers!r}."
+        ) from None
 
 
 def _teacher_and_data(cli: PhaseCLI) -> tuple[MattingModel, VideoMattingDataModule]:
@@ -294,17 +302,17 @@ def _export_and_report(
 ) -> None:
     """Make the exported models and the report, unless the folder has them.
 
-    The loggers of ``trainer`` get them too.
+    W&B gets what it lacks of the run, if ``trainer`` logs there.
     """
     try:
         if release is not None:
             _export(read_finished_run(folder), release, teacher, data)
     finally:  # the report of the fits is useful after a failed export too
+        run = read_finished_run(folder)
         if not _has_current_report(folder):
-            run = read_finished_run(folder)
             write_report(run, data, teacher, load_networks(run))
-            if trainer is not None:
-                log_run(trainer, run)
+        if trainer is not None:
+            log_run(trainer, run, study_values(run))
 
 
 def _export(

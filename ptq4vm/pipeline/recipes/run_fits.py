@@ -1,7 +1,8 @@
 """Run the rows of a recipe in a run folder, one fit after the other."""
 
+import json
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -9,11 +10,12 @@ from typing import Any, NamedTuple
 
 from ptq4vm.deploy.dry_run import check_exportable
 from ptq4vm.errors import OutputError, PTQ4VMError, differences
+from ptq4vm.matting.runtimes.exported_files import is_exported, is_unchanged_export
 from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD, REPORT
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.loggers import name_wandb_run
 from ptq4vm.phases.recording.run_folder import SETTINGS, SPEED, Record
-from ptq4vm.phases.recording.verdict import VERDICT
+from ptq4vm.phases.recording.verdict import VERDICT, read_verdicts
 from ptq4vm.phases.resume.requeue import requeue_on_signal
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.lightning_cli.command import (
@@ -45,7 +47,7 @@ from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils import distributed, watchdog
 from ptq4vm.utils.digests import sha256_of
 from ptq4vm.utils.files import atomic_write, locked, remove_abandoned
-from ptq4vm.utils.overwrite import require_replaceable
+from ptq4vm.utils.overwrite import is_recorded, require_replaceable
 from ptq4vm.utils.progress import print_notes
 
 _FLOAT = "W32A32"
@@ -70,6 +72,12 @@ class RecipeFits:
         self._plan = {label: list(loader.rows) for label in bits}
         self._first: tuple[PhaseCLI, Path] | None = None
         """The first fit and its place in a run, as it was loaded for an earlier folder."""
+        self._loaded: dict[Path, tuple[PhaseCLI, Path | None]] = {}
+        """The row that was loaded to claim the folder, by its place, until a row runs."""
+        self._models: dict[Path, Path] = {}
+        """The model of each finished row, by its place."""
+        self._last: dict[str, PhaseCLI] = {}
+        """The last row of each of the bits, which has the float model and the clips."""
 
     def run(
         self, folder: Path, held: ExitStack, suffices: Callable[[Path, PhaseCLI, str], bool]
@@ -90,45 +98,92 @@ class RecipeFits:
         """
         if self._first is not None:  # this tells most other runs apart without drawing clips again
             _on_main_or_taken(_find_earlier, *self._first, folder)
-        models: dict[Path, Path] = {}
+        self._models, self._last = {}, {}
+        label, name = next((label, names[0]) for label, names in self._plan.items())
+        self._loaded = {self._place(label, name): self._load(name, label, folder, None)}
+        ((place, (cli, _)),) = self._loaded.items()
+        self._first = cli, place
+        held.enter_context(requeue_on_signal(vars(cli.config_init.trainer)))
+        # A run that grows checks its earlier rows first, so other settings add nothing to it.
+        for label, name in _on_main_or_taken(self._claim, folder, cli, held):
+            self._provide(folder, label, name)
+        distributed.run_on_main(_write_plan, folder, self._plan)
+
         fits: dict[str, dict[str, Path]] = {}
         for label, names in self._plan.items():
-            fits[label] = {}
-            for name in names:
-                place = Path((_FLOAT if self._loader.is_slim(name) else label).lower(), name)
-                if place not in models:  # all bits share a slim model
-                    start = fits[label].get(self._loader.rows[name].start or "")
-                    cli, sensitivity = self._load(name, label, folder / place, start)
-                    cli.model.scores_held_out = self._needs_held_out_scores(cli.model)
-                    if not models:
-                        self._first = cli, place
-                        held.enter_context(requeue_on_signal(vars(cli.config_init.trainer)))
-                        _on_main_or_taken(_claim, folder, self._plan, cli, held)
-                    models[place] = _fit_or_reuse(cli, place, folder, start is not None)
-                    self._first = None  # frees its networks
-                    if sensitivity is not None:
-                        distributed.run_on_main(_copy, sensitivity, folder / AUTO / _SENSITIVITY)
-                fits[label][name] = models[place]
-            distributed.run_on_main(_copy_result, folder, label, fits[label][names[-1]])
+            fits[label] = {name: self._provide(folder, label, name) for name in names}
+            cli = self._last.pop(label)
+            distributed.run_on_main(_copy_result, folder, label, fits[label])
             is_last = len(fits) == len(self._plan)
             if not is_last and distributed.broadcast_from_main(suffices, folder, cli, label):
                 break
-        distributed.run_on_main(_mark_finished, folder, self._plan, fits)
+        distributed.run_on_main(_mark_finished, folder, fits)
         return cli
+
+    def _place(self, label: str, name: str) -> Path:
+        """Return the folder of a row in a run. All bits share a slim model."""
+        return Path((_FLOAT if self._loader.is_slim(name) else label).lower(), name)
+
+    def _provide(self, folder: Path, label: str, name: str) -> Path:
+        """Return the model of a row, after fitting it and its start if they are missing."""
+        place, start_row = self._place(label, name), self._loader.rows[name].start
+        if place in self._models:
+            return self._models[place]
+        start = None if start_row is None else self._provide(folder, label, start_row)
+        # Loading a row sets the seed of the process, so only the row loaded last can run.
+        loaded, self._loaded = self._loaded.get(place), {}
+        if loaded is None:
+            self._first = None
+        cli, sensitivity = loaded or self._load(name, label, folder, start)
+        self._models[place] = _fit_or_reuse(cli, place, folder, start is not None)
+        self._first = None  # frees its networks
+        if name == self._plan[label][-1]:
+            self._last[label] = cli
+        if sensitivity is not None:
+            distributed.run_on_main(_copy, sensitivity, folder / AUTO / _SENSITIVITY)
+        return self._models[place]
+
+    def _claim(self, folder: Path, cli: PhaseCLI, held: ExitStack) -> list[tuple[str, str]]:
+        """Lock the folder. If it has a run of fewer rows, return bits and name of its fits."""
+        cli.model.check(cli.trainer, cli.datamodule, "fit")  # wrong data must leave no folder
+        _lock(folder, held)
+        earlier = read_index(folder).rows if (folder / FITS).is_file() else {}
+        fitted = _list_fitted(folder, earlier)
+        for label, name in fitted:
+            if name not in self._plan.get(label, ()):
+                raise FolderTaken(
+                    f"{folder} has a run of other rows or bits, such as {label} {name}. To add to "
+                    "that run, name its seeds, rows and bits too. Or choose another --output."
+                )
+        for label in (_FLOAT, *earlier) if earlier else ():
+            _remove_leftovers(folder / label.lower())
+        if earlier == self._plan:
+            return []
+        new = [label for label in self._plan if label not in dict(fitted)]
+        outputs = [] if fitted else [folder / REPORT, folder / SPEED]
+        for label in new if fitted else (_FLOAT, *new):
+            names = (FINAL_CHECKPOINT, MODEL_FILE, VERDICT, _SENSITIVITY)
+            outputs += [folder / label.lower() / name for name in names]
+        require_replaceable(outputs)
+        if not fitted:
+            write_index(folder, RunIndex(self._plan))
+        return fitted
 
     def _needs_held_out_scores(self, phase: PTQPhase) -> bool:
         """Return False if the verdict on a fit's file makes its simulated scores redundant."""
-        is_compared = len(self._loader.rows) > 1 or phase.keep_better_start
+        is_study = len(self._loader.rows) > 1 or bool(self._loader.recipe.seeds)
+        is_compared = is_study or phase.keep_better_start
         # The files of a network that takes a mask are judged on the evaluation clips.
         return self.release is None or is_compared or phase.network.mask is not None
 
     def _load(
-        self, name: str, label: str, root: Path, start: Path | None
+        self, name: str, label: str, folder: Path, start: Path | None
     ) -> tuple[PhaseCLI, Path | None]:
         """Load a row. Also return the file of sensitivities, if they have chosen its bits."""
         bits = BASE_BITS if label == AUTO else bits_of(label)
         takes_bits = self._loader.takes_bits(name)
         options: dict[str, object] = {"model.qconfig.bits": bits} if takes_bits else {}
+        root = folder / self._place(label, name)
         cli = self._loader.load(name, root, start, options, label)
         if is_fast_dev_run(cli.trainer) or not cli.trainer.limit_val_batches:
             raise PTQ4VMError(
@@ -149,10 +204,12 @@ class RecipeFits:
             watchdog.register_ranks()
             # The launched ranks have inherited the first row's seed in place of the caller's.
             self._loader.seed = distributed.broadcast_from_main(lambda: self._loader.seed)
-        if label != AUTO or not takes_bits:
-            return cli, None
-        options["model.qconfig.layer_bits"], sensitivity = choose_layer_bits(cli)
-        return self._loader.load(name, root, start, options, label), sensitivity
+        sensitivity = None
+        if label == AUTO and takes_bits:
+            options["model.qconfig.layer_bits"], sensitivity = choose_layer_bits(cli)
+            cli = self._loader.load(name, root, start, options, label)
+        cli.model.scores_held_out = self._needs_held_out_scores(cli.model)
+        return cli, sensitivity
 
 
 def _require_exportable(cli: PhaseCLI, release: Release, labels: Sequence[str]) -> None:
@@ -184,9 +241,7 @@ def _on_main_or_taken(work: Callable[..., Any], *arguments: Any) -> Any:
     return result
 
 
-def _claim(folder: Path, plan: dict[str, list[str]], cli: PhaseCLI, held: ExitStack) -> None:
-    """Lock the folder, and mark it as that of a run with these rows."""
-    cli.model.check(cli.trainer, cli.datamodule, "fit")  # wrong data must leave no folder behind
+def _lock(folder: Path, held: ExitStack) -> None:
     if (folder / SETTINGS).is_file() or (folder / RECORD).is_file():
         raise FolderTaken(f"{folder} has another run. Choose another --output.")
     try:
@@ -195,17 +250,24 @@ def _claim(folder: Path, plan: dict[str, list[str]], cli: PhaseCLI, held: ExitSt
         if error.path != folder:
             raise
         raise FolderTaken(str(error)) from None
-    if (folder / FITS).is_file():
-        if read_index(folder).rows == plan:
-            for label in (_FLOAT, *plan):
-                _remove_leftovers(folder / label.lower())
-            return
-        if list_fits(folder):
-            raise FolderTaken(f"{folder} has a run of other rows or bits. Choose another --output.")
-    names = (FINAL_CHECKPOINT, MODEL_FILE, VERDICT, _SENSITIVITY)
-    of_bits = [folder / label.lower() / name for label in (_FLOAT, *plan) for name in names]
-    require_replaceable([folder / REPORT, folder / SPEED, *of_bits])
-    write_index(folder, RunIndex(plan))
+
+
+def _list_fitted(folder: Path, plan: Mapping[str, Sequence[str]]) -> list[tuple[str, str]]:
+    """Return bits and name of the rows that have a finished or a stopped fit."""
+    fitted = []
+    for label, names in plan.items():
+        for name in names:
+            if list_fits(folder / label.lower() / name) or list_fits(
+                folder / _FLOAT.lower() / name
+            ):
+                fitted.append((label, name))
+    return fitted
+
+
+def _write_plan(folder: Path, plan: dict[str, list[str]]) -> None:
+    index = read_index(folder)
+    if index.rows != plan:
+        write_index(folder, replace(index, rows=plan))
 
 
 def _remove_leftovers(rows: Path) -> None:
@@ -252,7 +314,7 @@ def _find_earlier(cli: PhaseCLI, place: Path, folder: Path, has_start: bool = Fa
     if earlier.model is None:
         reason = earlier.why_not or f"its row {place.as_posix()} is gone"
     elif not can_skip(records[earlier.model.parent]):
-        reason = "your classes may have changed"  # or the files that they read
+        reason = "your classes may have changed"
     else:
         return earlier
     raise FolderTaken(f"{folder} has a finished run, but {reason}. Choose another --output.")
@@ -292,28 +354,54 @@ def _has_result(folder: Path, place: Path) -> bool:
     return False
 
 
-def _copy_result(folder: Path, label: str, model: Path) -> None:
+def _copy_result(folder: Path, label: str, models: Mapping[str, Path]) -> None:
     """Make the last row's model the result of these bits."""
-    result = folder / label.lower() / FINAL_CHECKPOINT
-    if result.is_file() and sha256_of(result) == sha256_of(model):
+    result, model = folder / label.lower() / FINAL_CHECKPOINT, [*models.values()][-1]
+    digest = sha256_of(result) if result.is_file() else None
+    if digest == sha256_of(model):
         return
-    if result.is_file() and label in read_index(folder).fits:
-        raise PTQ4VMError(
-            f"{result} is not the model of its fit in {model.parent}. Move it away, and repeat the "
-            "command."
-        )
+    if digest is not None and label in read_index(folder).fits:
+        former = next((each for each in models.values() if sha256_of(each) == digest), None)
+        if former is None:
+            raise PTQ4VMError(
+                f"{result} is not the model of its fit in {model.parent}. Move it away, and repeat "
+                "the command."
+            )
+        _move_exports(result.parent, former.parent)
     _copy(model, result)
+    index = read_index(folder)
+    if index.fits:  # the run has grown, and its index must name the new result
+        _mark_finished(folder, {label: models}, index.fits)
+
+
+def _move_exports(results: Path, fit: Path) -> None:
+    """Move the exported files of a run's former result to its fit, with their verdicts."""
+    names = {MODEL_FILE, *(verdict.file for verdict in read_verdicts(results))}
+    files = [results / name for name in sorted(names) if is_exported(results / name)]
+    require_replaceable([fit / file.name for file in files], is_unchanged_export)
+    for file in (*files, *results.glob(VERDICT)):
+        file.replace(fit / file.name)
+    if files:
+        print_notes([f"moved       the files of the former result to {fit}"])
+        if is_recorded(speeds := results.parent / SPEED):
+            speeds.unlink()  # it has their times under the names of the new files
 
 
 def _mark_finished(
-    folder: Path, plan: dict[str, list[str]], models: dict[str, dict[str, Path]]
+    folder: Path,
+    models: Mapping[str, Mapping[str, Path]],
+    others: Mapping[str, dict[str, str]] = {},
 ) -> None:
-    fits: dict[str, dict[str, str]] = {label: {} for label in models}
+    """Write the fits of these models into the index, next to the fits of ``others`` bits."""
+    fits = dict(others)
     for label, by_row in models.items():
+        fits[label] = {}
         for name, model in by_row.items():
             fits[label][name] = model.parent.resolve().relative_to(folder.resolve()).as_posix()
-    if list(fits.items()) != list(read_index(folder).fits.items()):
-        write_index(folder, RunIndex(plan, fits))
+    index = read_index(folder)
+    if json.dumps(fits) != json.dumps(index.fits):  # the order counts
+        exported = {label: x for label, x in index.exported.items() if (folder / x).is_file()}
+        write_index(folder, replace(index, fits=fits, exported=exported))
 
 
 def _copy(source: Path, target: Path) -> None:

@@ -133,7 +133,9 @@ def test_a_notebook_forks_for_each_row():
     assert errors.count("was finished before") == 2
 
 
-def test_a_row_runs_a_phase_next_to_the_recipe_and_is_never_reused(command, capsys, monkeypatch):
+def test_a_row_runs_a_phase_next_to_the_recipe_and_is_reused_until_an_edit(
+    command, capsys, monkeypatch
+):
     monkeypatch.setattr(sys, "path", [*sys.path])
     Path("study").mkdir()
     Path("study/frozen_phase.py").write_text(OWN_PHASE)
@@ -141,8 +143,12 @@ def test_a_row_runs_a_phase_next_to_the_recipe_and_is_never_reused(command, caps
     write_recipe(Path("study/rows.yaml"), {**ROWS, "gac": ROWS["gac"] | {"config": "frozen.yaml"}})
     assert command("quantize --recipe study/rows.yaml --output run") == 0
     assert config_of("gac")["model"]["class_path"] == "frozen_phase.Frozen"
+    capsys.readouterr()
+    assert command("quantize --recipe study/rows.yaml --output run") == 0
+    assert capsys.readouterr().err.count("was finished before") == 2
+    Path("study/frozen_phase.py").write_text(OWN_PHASE + "# edited")
     assert command("quantize --recipe study/rows.yaml --output run") == 2
-    assert "your classes may have changed" in capsys.readouterr().err
+    assert "has changed" in " ".join(capsys.readouterr().err.split())
 
 
 def test_auto_gives_layers_their_own_bits_for_the_operations_of_w4a4(command, monkeypatch):

@@ -8,13 +8,18 @@ from pathlib import Path
 import pytest
 import tiny
 from forked import Forked, ranks
-from jobs import SMALL, end_wandb, execute, flags, program_without_report
+from jobs import SMALL, contents, end_wandb, execute, flags, program_without_report, refused
 from safetensors import safe_open
 from wandb_server import wandb_server
 
 from ptq4vm import GACModule
 from ptq4vm.matting import open_model
 from ptq4vm.pipeline import QuantizeResult
+from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
+from ptq4vm.pipeline.recipes.row_loader import RowLoader, _read_settings
+from ptq4vm.pipeline.recipes.rows import read_recipe
+from ptq4vm.pipeline.recipes.run import _file_size
+from ptq4vm.utils.terminal import format_number
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.usefixtures("command")]
 STUDY = """
@@ -108,7 +113,80 @@ def test_after_an_edit_rows_are_fitted_again_and_no_table_counts_the_old_ones():
     assert said.count("was finished before") == 4
     assert study("whole")[0] == 0
     assert table("run") == table("whole")
-    assert "your classes may have changed" in study("run")[1]
+    assert study("run")[1].count("was finished before") == 6
+    (kept,) = Path("whole").glob("w8a8/mine_seed0/*/*/source/my_weights.py")
+    assert kept.read_text() == "MEAN = 100.0"
+    Path("my_weights.py").write_text("MEAN = 2.0")
+    assert "has a finished run, but my_weights.py has changed" in study("run")[1]
+
+
+@pytest.mark.slow
+@pytest.mark.posix
+def test_a_study_grows_in_two_processes_and_gives_the_table_of_a_whole_one():
+    Path("study.yaml").write_text(STUDY.replace("[0, 1]", "[1]").partition("  mine")[0])
+    assert study("grown", 2)[0] == 0
+    Path("study.yaml").write_text(STUDY)
+    status, said = study("grown", 2)
+    assert status == 0, said
+    assert said.count("was finished before") == 2
+    assert len(list(Path("grown").rglob("run.json"))) == 6
+    assert study("whole", 2)[0] == 0
+    assert table("grown") == table("whole")
+
+
+@pytest.mark.usefixtures("_no_report")
+def test_only_more_of_the_same_joins_a_run(capsys):
+    recipe = "config: fit/biq_w8a8.yaml\nrows: {biq: }\nseeds: "
+    Path("study.yaml").write_text(recipe + "[1]")
+    line = " ".join([*WORDS, "--output=run"])
+    assert execute(line) == 0
+    before = contents(Path("run"))
+    Path("study.yaml").write_text(recipe + "[0, 1]")
+    assert "has another run" in refused(capsys, line, "--data.num_sequences=3")
+    assert "such as W8A8 biq_seed1" in refused(capsys, line, "--bits=W6A6")
+    assert contents(Path("run")) == before
+    assert execute(line, "--bits=[W6A6, W8A8]") == 0
+    assert len(list(Path("run").rglob("run.json"))) == 4
+    rows = table("run")[1:]
+    assert [(row["bits"], row["seeds"]) for row in rows] == [("W6A6", "2"), ("W8A8", "2")]
+
+
+@pytest.mark.slow
+def test_the_files_of_a_former_result_move_to_its_fit(monkeypatch):
+    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
+    for seeds, export in (("[0]", "true"), ("[0, 1]", "false")):
+        Path("study.yaml").write_text(STUDY.replace("[0, 1]", seeds).partition("  gac")[0])
+        assert execute(" ".join(WORDS), "--output=run", f"--export={export}") == 0
+    result = QuantizeResult(Path("run"))
+    assert not result.models
+    (file,) = Path("run/w8a8").rglob("model.onnx")
+    former = result.run.fits["W8A8", "biq_seed0"]
+    assert file.parent == former.folder
+    assert former.verdicts("W8A8")[0].model == lineage(former.checkpoint("W8A8"))["model"]
+    ratios = [fit.rows[-1].noise_ratio for fit in result.run.fits.values()]
+    assert f"difference  {format_number(sum(ratios) / 2)} ± " in str(result)
+
+
+def test_shared_options_go_to_the_rows_that_take_them():
+    shared = "options: {model.lr: 0.5, model.drop_prob: 0.25, trainer.max_epochs: 7}"
+    rows = STUDY.partition("  mine")[0]
+    Path("study.yaml").write_text(f"config: more.yaml\n{shared}{rows}")
+    Path("more.yaml").write_text("data: {seq_length: 3}")
+    loader = RowLoader(read_recipe(Path("study.yaml")), [], PythonOptions({}))
+    biq, gac = (_read_settings(loader._argv(name)) for name in ("biq_seed1", "gac_seed1"))
+    assert (biq["model.drop_prob"], gac["model.lr"]) == (0.25, 0.5)
+    assert "model.lr" not in biq
+    assert (biq["trainer.max_epochs"], gac["trainer.max_epochs"]) == (7, 2)
+    assert biq["data.seq_length"] == gac["data.seq_length"] == 3
+
+
+def test_text_in_a_recipe_reaches_its_fit():
+    bits = "bits: {W4A8: {model.qconfig.small_layers: 9e-1}}"
+    row = "rows: {a: {config: fit/biq_w8a8.yaml, options: {data.held_out: [🎬]}}}"
+    Path("study.yaml").write_text(f"{bits}\n{row}", encoding="utf-8")
+    loader = RowLoader(read_recipe(Path("study.yaml")), [], PythonOptions({}))
+    assert _read_settings(loader._argv("a"))["data.held_out"] == ["🎬"]
+    assert _file_size("W4A8", loader) == (4, 0.9)
 
 
 @pytest.mark.slow
@@ -140,7 +218,11 @@ def test_models_and_exports_name_their_origin_in_files_and_in_wandb(command, mon
     assert str(Path.cwd()) not in json.dumps(sent)
     inputs = [len(runs[fit.record["wandb_run"]].get("inputs", ())) for fit in fits.values()]
     assert inputs == [0, 1, 0, 1]
-    assert any({"verdicts", "report"} <= run["summary"].keys() for run in runs.values())
+    assert {"verdicts", "study"} <= runs[fits["gac_seed1"].record["wandb_run"]]["summary"].keys()
+    assert [run["config"]["row"]["value"] for run in runs.values()] == ["biq", "gac"] * 2
+    names = [x["artifactCollectionName"] for x in artifacts if x["artifactTypeName"] == "model"]
+    assert names[:2] == names[2:]
+    assert [name.split("-")[1] for name in names[:2]] == ["biq", "gac"]
     assert "standard deviation over 2 seeds" in result.report.read_text()
 
 
@@ -150,7 +232,13 @@ def test_models_and_exports_name_their_origin_in_files_and_in_wandb(command, mon
         ("[0, 1]", "[0, 0]", "", "different seeds"),
         ("[0, 1]", "3", "", "different seeds"),
         ("trainer.max_epochs", "seed_everything", "", "Leave seed_everything out of gac"),
-        ("", "", "--seed_everything=1", "Leave --seed_everything out"),
+        ("", "", "--seed_everything=1", "Leave seed_everything out"),
+        ("", "", "--data.seed=1", "Leave data.seed out"),
+        ("trainer.max_epochs", "data.seed", "", "Leave data.seed out of gac"),
+        ("rows:", "bits: {W8A8: {seed_everything: 1}}\nrows:", "", "out of the bits W8A8"),
+        ("rows:", "options: {data.seed: 1}\nrows:", "", "options of all rows"),
+        pytest.param("[0, 1]", str([*range(501)]), "", "1,002 fits", id="seeds"),
+        pytest.param("[0, 1]", str([*range(251)]), "--bits=[W8A8,W4A8]", "1,004 fits", id="bits"),
         ("start: biq, options: &", "options: &", "", "Name an earlier row as its start"),
         ("mine.yaml", "fit/gac_w8a8.yaml", "--model.checkpoint=a", "Leave --model.checkpoint out"),
     ],

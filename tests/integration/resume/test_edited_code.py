@@ -2,7 +2,6 @@
 
 import importlib
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -10,12 +9,15 @@ import tiny
 from jobs import SMALL, execute, flags, refused
 from slurm import use_slurm
 
+from ptq4vm.utils.user_code import note_imports
+
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
     pytest.mark.usefixtures("_coarse_ranges", "_no_report"),
 ]
 CODE = """
 from pathlib import Path
+from ptq4vm.utils.user_code import note_imports
 from ptq4vm.phases import Solver
 
 class Shrunk(Solver):
@@ -43,13 +45,13 @@ def _folder(tmp_path, monkeypatch, cache):
 
 
 @pytest.fixture
-def write(monkeypatch):
+def write():
     """Return a function that writes the user's file before a new job starts."""
 
     def write_solver(factor=0.9):
         Path("mine.py").write_text(CODE.format(factor=factor))
-        monkeypatch.setattr("ptq4vm.utils.user_code._STARTED", time.time())
         sys.modules.pop("mine", None)
+        note_imports()
         importlib.invalidate_caches()
 
     write_solver()

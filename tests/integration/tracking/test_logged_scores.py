@@ -50,7 +50,7 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     version = Path("runs/csv/version_0")
     (row,) = rows_of(version / "metrics.csv")  # once, after the last block
     assert all(float(row[name]) > 0 for name in SCORES)
-    pictures = sorted(version.glob("val/alpha/*/*.png"))
+    pictures = sorted(version.glob("val/alpha/*.png"))
     assert len(pictures) == 2
     height, width = SMALL["height"], SMALL["width"]
     assert cv2.imread(str(pictures[0])).shape == (height, 4 * width, 3)

@@ -22,7 +22,7 @@ DATA = flags("data.", **SMALL, settle=1)
 FIT = "--config fit/biq_w8a8.yaml --model.network tiny --model.weights tiny.pth"
 QUANTIZE = "quantize tiny --model.weights tiny.pth --data builtin --export false"
 BOARD = "--config logger/tensorboard.yaml"
-OF_FIT = {"calibration/sheet", "val/alpha/builtin_test/0000", "result/alpha/worst"}
+OF_FIT = {"calibration/sheet", "val/alpha/clip_0", "result/alpha/worst"}
 OFF = "--trainer.logger.init_args.log_pictures false"
 
 
