@@ -66,7 +66,7 @@ class _Handler(BaseHTTPRequestHandler):
         if "query ArtifactByID" in query:
             return {"artifact": _ARTIFACT}
         if "useArtifact(" in query:
-            used = variables["input"]
+            used = variables.get("input", variables)
             self.server.runs[used["runName"]].setdefault("inputs", []).append(used["artifactID"])
             artifact = {"id": "model", "state": "COMMITTED"}
             return {"useArtifact": {"artifact": artifact}}
@@ -83,8 +83,13 @@ class _Handler(BaseHTTPRequestHandler):
         wanted = {"artifactCollectionName": name, "alias": alias}
         if not any(wanted in artifact["aliases"] for artifact in self.server.artifacts):
             return None
-        project = {"name": "ptq4vm", "entity": {"name": "team"}}
-        collection = {"__typename": "ArtifactSequence", "name": name, "project": project}
+        project = {**_PROJECT, "internalId": "project"}
+        collection = {
+            "__typename": "ArtifactSequence",
+            "id": name,
+            "name": name,
+            "project": project,
+        }
         return {
             "__typename": "ArtifactCollectionMembership", "id": "member", "versionIndex": 0,
             "aliases": [], "artifactCollection": collection, "artifact": _ARTIFACT, "createdAt": "",

@@ -54,8 +54,6 @@ def log_model(logger: WandbLogger, path: Path) -> None:
 
 def use_start(logger: WandbLogger, path: Path) -> None:
     """Declare a fit's start as its input. W&B refuses that offline, where the hashes must serve."""
-    import wandb
-
     run, lineage = logger.experiment, read_lineage(path)
     if run.offline or run.disabled or lineage is None:
         return
@@ -63,7 +61,7 @@ def use_start(logger: WandbLogger, path: Path) -> None:
     version = f"{_model_name(lineage)}:{lineage['model']}"
     try:
         run.use_artifact(version)
-    except (wandb.Error, ValueError) as error:
+    except Exception as error:  # W&B's errors have no common class, and none may end the fit
         warnings.warn(f"W&B can't link this fit to its start {version}: {error}", stacklevel=1)
 
 
@@ -158,7 +156,7 @@ def _upload(logger: WandbLogger, upload: _Upload, fit: Path | None) -> None:
             with TemporaryDirectory() as name:
                 artifact.add_file(str(_copy_into(Path(name), upload)))
             run.log_artifact(artifact, aliases=upload.aliases).wait(_UPLOAD_SECONDS)
-    except (wandb.Error, OSError, ValueError) as error:
+    except Exception as error:  # as in `use_start`
         remedy = "A rerun of `ptq4vm quantize` logs what is missing."
         warnings.warn(f"W&B didn't get {upload.file}: {error}\n{remedy}", stacklevel=1)
         return

@@ -329,7 +329,7 @@ def _keep_source(folder: Path) -> None:
             with atomic_write(copy) as part:
                 part.write_bytes(file.read_bytes())
     starts[-1]["custom_modules"] = digest_modules() | known
-    edited = any(is_edited(name, file) for name, file in files.items())
+    edited = any(is_edited(name, file) for name, file in files.items() if name != "__main__")
     record_facts(folder, {"starts": starts, "code_edited": edited})
 
 

@@ -317,7 +317,10 @@ def _find_earlier(cli: PhaseCLI, place: Path, folder: Path, has_start: bool = Fa
         reason = "your classes may have changed"
     else:
         return earlier
-    raise FolderTaken(f"{folder} has a finished run, but {reason}. Choose another --output.")
+    raise FolderTaken(
+        f"{folder} has a finished run, but {reason}. Choose another --output, or export that run "
+        "with `ptq4vm release`."
+    )
 
 
 def _choose_earlier(

@@ -37,7 +37,7 @@ def load(tmp_path, monkeypatch):
         for name, text in FILES.items():
             (tmp_path / f"{name}.py").write_text(text.replace(old, new))
             sys.modules.pop(name, None)
-        user_code.note_imports()
+        monkeypatch.setattr(user_code, "_LOOKS", [(time.time(), frozenset())])
         importlib.invalidate_caches()
         return importlib.import_module("my_solver").Mine
 

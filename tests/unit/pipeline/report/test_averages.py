@@ -52,7 +52,14 @@ def test_the_table_for_a_paper_takes_one_command(tmp_path, capsys):
     assert float(rows[1]["mad_std"]) == pytest.approx(stdev(MADS))
     text = latex.read_text()
     assert "\n\\begin{tabular}" in text
-    assert r"BIQ & W8A8 & $6.83 \pm 1.04$ & 1.00 &" in text
+    assert r"BIQ & $6.83 \pm 1.04$ & 1.00" in text
+    assert r"Mean $\pm$ standard deviation over 3 seeds" in text
+    assert "All methods are W8A8" in text
+    assert "paired over 3 seeds" in text
+    assert rows[1]["mad_vs_BIQ"] == ""
+    low, change, high = (float(rows[2][f"mad_vs_BIQ{end}"]) for end in ("_low", "", "_high"))
+    assert low <= change <= high
+    assert f"${change:+.1f}$ (${low:+.1f}$ to ${high:+.1f}$)" in text
     assert r"BIQ + \textless{}GAC\textgreater{}" in text
 
 

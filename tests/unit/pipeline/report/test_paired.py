@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy.stats import ttest_rel
 
-from ptq4vm.phases.recording.clip_change import paired_change
+from ptq4vm.phases.recording.clip_change import Change, paired_change
 from ptq4vm.phases.recording.results import Fidelity, ResultRow
 from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.pipeline.report.paired import pair_rows, paired_tables
@@ -15,6 +15,11 @@ def test_the_interval_is_that_of_a_paired_t_test_on_logarithms():
     interval = ttest_rel(np.log(scores), np.log(baselines)).confidence_interval()
     change = paired_change(scores, baselines)
     assert (change.low, change.high) == pytest.approx(np.expm1(interval))
+
+
+def test_small_changes_keep_their_signs_and_digits():
+    assert str(Change(0.00174, -0.0022, 0.0057)) == "+0.17 (-0.22 to +0.57)"
+    assert str(Change(0.11, -0.004, 0.24)) == "+11.0 (-0.4 to +24.0)"
 
 
 def make_run(difficulty):
