@@ -262,7 +262,7 @@ def _format(row: AverageRow, key: str, decimals: int, sign: str) -> str:
     if key not in row.means:
         return NOTHING
     text = f"{row.means[key]:.{decimals}f}"
-    deviation = row.deviations.get(key)
+    deviation = None if key == "size_mb" else row.deviations.get(key)  # a few bytes of the header
     return f"{text} {sign}{deviation:.{decimals}f}" if deviation else text
 
 
@@ -332,7 +332,9 @@ def latex_table(rows: Sequence[AverageRow], changes: Mapping[str, Cells] = {}) -
     if "MB" in constant:
         notes[0] += f" Each model has {constant['MB']} MB."
     if any("×noise" in heading for heading in cells[0]):
-        notes.append("×noise: difference to the float model, in multiples of that by camera noise.")
+        notes.append(
+            "×noise: difference to the float model, where 1 is the effect of camera noise."
+        )
         notes[-1] += " Bold: the lowest of its bits." if winners else ""
     breaks = [n for n, row in enumerate(rows) if n == 0 or row.bits != rows[n - 1].bits]
     tables = [_tabular(cells, names, [*notes, *captions(rows)], breaks, best)]
@@ -356,8 +358,7 @@ def _without_constant(
     headings, body = cells
     constant = {}
     for place, heading in enumerate(headings):
-        # File sizes vary by a few bytes between seeds.
-        values = [row[place].partition(r" \pm")[0] for row in compress(body, counts)]
+        values = [row[place] for row in compress(body, counts)]
         if heading in candidates and len(set(values)) == 1:
             constant[heading] = values[0]
     kept = [heading not in constant for heading in headings]

@@ -57,7 +57,7 @@ def test_networks_stand_side_by_side(graph, tmp_path, capsys, monkeypatch):
     assert execute(f"benchmark {' '.join(models)} {line}") == 0
     assert "median" in capsys.readouterr().out
     rows = json.loads((tmp_path / "speed.json").read_text())["rows"]
-    assert [row["model"] for row in rows] == models
+    assert [row["model"] for row in rows] == [Path(model).name for model in models]
     assert [row["runtime"] for row in rows] == ["torch", "openvino", "onnxruntime"]
     assert [row["layers"] for row in rows] == ["", "78 float32", "78 float32"]
     for row in rows:

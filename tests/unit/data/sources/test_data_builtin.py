@@ -155,7 +155,7 @@ def test_specks_away_from_the_person_are_no_alpha():
 
 def test_a_network_that_finds_nobody_is_told_of_and_leaves_clips_readable():
     nobody = lambda src: torch.zeros_like(src[:, :, :1])  # noqa: E731
-    source = Builtin().make("train", SIZE, 1, 4, cutout=nobody)
+    source = Builtin().make("test", SIZE, 1, 4, cutout=nobody)
     with pytest.warns(UserWarning, match="no person in the built-in portrait"):
         clip = source.read(0, 0, 2)
     assert clip.pha.sum() == 0
@@ -163,7 +163,8 @@ def test_a_network_that_finds_nobody_is_told_of_and_leaves_clips_readable():
         warnings.simplefilter("error")
         source.read(0, 0, 2)
         # Without labels the missing person does not matter: no warning.
-        unlabelled = Builtin().make("train", SIZE, 1, 4, 0, nobody, labels=False)
+        Builtin().make("train", SIZE, 1, 4, cutout=nobody).read(0, 0, 2)  # nor without scores
+        unlabelled = Builtin().make("test", SIZE, 1, 4, 0, nobody, labels=False)
         assert torch.equal(unlabelled.read(0, 0, 2).src, clip.src)
 
 

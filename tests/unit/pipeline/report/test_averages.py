@@ -59,7 +59,7 @@ def test_the_table_for_a_paper_takes_one_command(tmp_path, capsys):
     assert rows[1]["mad_vs_BIQ"] == ""
     low, change, high = (float(rows[2][f"mad_vs_BIQ{end}"]) for end in ("_low", "", "_high"))
     assert low <= change <= high
-    assert f"${change:+.1f}$ (${low:+.1f}$ to ${high:+.1f}$)" in text
+    assert f"${change:+.0f}$ (${low:+.0f}$ to ${high:+.0f}$)" in text
     assert r"BIQ + \textless{}GAC\textgreater{}" in text
 
 
