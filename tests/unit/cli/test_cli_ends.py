@@ -12,7 +12,7 @@ import tiny
 from lightning.pytorch.loggers import CSVLogger
 
 from ptq4vm import cli
-from ptq4vm.utils import distributed
+from ptq4vm.utils import watchdog
 from ptq4vm.utils.processes import _started, this_process
 
 ROOT = Path(__file__).parents[3]
@@ -185,7 +185,7 @@ def test_a_lost_rank_is_named(monkeypatch, capsys, ended):
         raise RuntimeError(GLOO)
 
     monkeypatch.setattr(FUNCTIONS["quantize"], loses)
-    monkeypatch.setattr(distributed, "_known", [this_process(), ended])
+    monkeypatch.setattr(watchdog, "_known", [this_process(), ended])
     assert cli.main(["quantize"]) == 2
     message = " ".join(capsys.readouterr().err.split())
     _, pid, _ = ended.split("-")
@@ -199,8 +199,8 @@ def test_nccls_error_is_printed_if_no_rank_is_lost(monkeypatch, capsys):
         raise RuntimeError("NCCL error: can't create shared memory segment /dev/shm/nccl-x")
 
     monkeypatch.setattr(FUNCTIONS["quantize"], fails)
-    monkeypatch.setattr(distributed, "_known", [this_process()])
-    monkeypatch.setattr(distributed, "_PATIENCE", 0)
+    monkeypatch.setattr(watchdog, "_known", [this_process()])
+    monkeypatch.setattr(watchdog, "_PATIENCE", 0)
     assert cli.main(["quantize"]) == 2
     message = capsys.readouterr().err
     assert "/dev/shm/nccl-x" in message
@@ -230,7 +230,7 @@ def test_one_of_those_left_speaks(monkeypatch, capsys, ended):
     parent = f"{machine}-{os.getppid()}-{_started(os.getppid()) or 0}"
     monkeypatch.setattr(FUNCTIONS["quantize"], loses)
     monkeypatch.setenv("LOCAL_RANK", "1")
-    monkeypatch.setattr(distributed, "_known", [parent, this_process(), ended])
+    monkeypatch.setattr(watchdog, "_known", [parent, this_process(), ended])
     assert cli.main(["quantize"]) == 2
     assert capsys.readouterr().err == ""
 
@@ -240,7 +240,7 @@ def test_an_error_of_another_kind_keeps_its_traceback(monkeypatch, ended):
         raise RuntimeError("shapes differ")
 
     monkeypatch.setattr(FUNCTIONS["quantize"], wrong)
-    monkeypatch.setattr(distributed, "_known", [this_process(), ended])
+    monkeypatch.setattr(watchdog, "_known", [this_process(), ended])
     with pytest.raises(RuntimeError, match="shapes differ"):
         cli.main(["quantize"])
 
