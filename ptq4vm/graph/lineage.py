@@ -19,7 +19,7 @@ class Lineage(TypedDict):
 
     network: str
     method: NotRequired[str]
-    """Name of the recipe's row, or of the fit's ``default_root_dir``; missing up to 0.12."""
+    """Such as ``biq``, ``qdrop`` or ``gac_ofa``, or the user's classes; missing up to 0.12."""
     settings: NotRequired[str]
     """Hash of the settings of this fit and of its start, apart from seed, clips and weights."""
     phase: str

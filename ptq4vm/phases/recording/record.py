@@ -76,7 +76,7 @@ from ptq4vm.utils.annotations import PathOption
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.files import atomic_write, parsed, write_sorted_json
 from ptq4vm.utils.terminal import plain_console
-from ptq4vm.utils.user_code import custom_modules, digest_modules, is_edited
+from ptq4vm.utils.user_code import custom_modules, digest_modules, is_custom, is_edited
 
 if TYPE_CHECKING:
     from ptq4vm.phases.base import PTQPhase
@@ -84,9 +84,9 @@ if TYPE_CHECKING:
 _ROW = "fit"
 """Method name of a fit's row in the results table."""
 _DEFAULT_LOG_INTERVAL = 50
-_INPUTS = {"float_network", "start", "slim"}
+_INPUTS = {"float_network", "start", "slim", "processes"}
 _CLIPS = {"root", "seed", "sources", "held_out", "evaluation"}
-"""Settings of a fit and of its data that say what its method was applied to."""
+"""Settings of a fit and of its data that say what its method was applied to, and where."""
 _CUSTOM_LOADER_SETTINGS = {
     "root": "",
     "size": (0, 0),
@@ -351,12 +351,11 @@ def _describe_start(phase: PTQPhase) -> dict[str, Any] | None:
 
 
 def _add_lineage(folder: Path, phase: PTQPhase, scores: FitScores | None) -> None:
-    record, path = read_record(folder), Path(phase.output or "")
-    settings = record["settings"]
+    settings, path = read_record(folder)["settings"], Path(phase.output or "")
     logged = {} if scores is None else scores.logged()
     lineage = Lineage(
         network=settings["network"],
-        method=record["labels"]["row"],
+        method=_name_method(settings[_ROW], phase),
         settings=_hash_method(settings, phase),
         phase=type(phase).__name__,
         bits=phase.model_bits,
@@ -372,6 +371,21 @@ def _add_lineage(folder: Path, phase: PTQPhase, scores: FitScores | None) -> Non
         },
     )
     write_lineage(path, lineage)
+
+
+def _name_method(fit: Mapping[str, Any], phase: PTQPhase) -> str:
+    """Name a method by its settings, since a model must not depend on the name of its folder."""
+    if own := [kind.__name__ for kind in phase._classes() if is_custom(kind)]:
+        return "_".join(own)
+    if phase.log_name == "gac" and fit["flow_weight"]:
+        return "gac_ofa"
+    if phase.log_name != "biq":
+        return phase.log_name
+    if not fit["learn_rounding"]:
+        return "nearest"
+    if fit["rounding"] == "solved":
+        return "biq"
+    return "qdrop" if fit["drop_prob"] else "brecq"
 
 
 def _hash_method(settings: Mapping[str, Any], phase: PTQPhase) -> str:

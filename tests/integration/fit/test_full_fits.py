@@ -140,7 +140,7 @@ def test_scores_and_pictures_are_of_the_written_model_on_held_out_people(process
     picture = cv2.imread(str(folder / "result/alpha/worst.png")).astype(float)
     assert picture.shape == (48, 4 * 64, 3)
     assert np.abs(picture[:, :64] - cv2.imread(f"data/{worst}/0001.png")).mean() < 10
-    assert list(folder.glob("val/alpha/held_out/*.png"))
+    assert list(folder.glob("val/alpha/clip_*.png"))
 
 
 class FirstFrames(VideoMattingDataModule):

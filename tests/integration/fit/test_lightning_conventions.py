@@ -173,6 +173,8 @@ def test_float_weights_are_found_checked_or_asked_for(data):
         GACModule(biq.output)
     assert weights_checksum(GACModule(biq.output, "moved.pth").teacher) == expected
     torch.save(tiny.TinyMatting().state_dict(), "tiny.pth")
+    assert weights_checksum(GACModule(biq.output).teacher) == expected  # the cache has noted it
+    Path("moved.pth").unlink()
     with pytest.raises(PTQ4VMError, match="changed"):
         GACModule(biq.output)
     with pytest.warns(UserWarning, match="quantized from"):

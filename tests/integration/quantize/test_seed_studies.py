@@ -222,7 +222,7 @@ def test_models_and_exports_name_their_origin_in_files_and_in_wandb(command, mon
     assert [run["config"]["row"]["value"] for run in runs.values()] == ["biq", "gac"] * 2
     names = [x["artifactCollectionName"] for x in artifacts if x["artifactTypeName"] == "model"]
     assert names[:2] == names[2:]
-    assert [name.split("-")[1] for name in names[:2]] == ["biq", "gac"]
+    assert [name.split("-")[1][:3] for name in names[:2]] == ["biq", "gac"]
     assert "standard deviation over 2 seeds" in result.report.read_text()
 
 
