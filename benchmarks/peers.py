@@ -40,16 +40,9 @@ from ptq4vm.models import create_model
 from ptq4vm.models.base import MattingModel
 from ptq4vm.parsing.errors import ArgumentParser
 from ptq4vm.parsing.options import parse_settings
-from ptq4vm.phases.recording.results import (
-    FLOAT,
-    Cost,
-    ResultRow,
-    fidelity_of,
-    truth_metrics,
-    write_metrics,
-)
-from ptq4vm.phases.recording.run_folder import FRAMES
 from ptq4vm.pipeline.report.tables import render_table
+from ptq4vm.results.rows import FLOAT, Cost, ResultRow, fidelity_of, truth_metrics, write_metrics
+from ptq4vm.results.run_folder import FRAMES
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.types import FlowEstimator
 from ptq4vm.utils.files import write_sorted_json

@@ -19,8 +19,8 @@ import psutil
 from benchmarks.common import CONSOLE, make_parser, markdown, measured
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.matting import open_model
-from ptq4vm.phases.recording.camera_noise import noise_ratio
 from ptq4vm.pipeline.judge import ClipErrors, to_bytes, with_noise
+from ptq4vm.results.camera_noise import noise_ratio
 from ptq4vm.utils.files import cache_folder
 
 PARTS = {

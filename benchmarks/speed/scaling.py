@@ -21,7 +21,7 @@ import torch
 from benchmarks.common import CONSOLE, PROGRAM, make_parser, markdown
 from benchmarks.speed.processes import measure_process
 from ptq4vm.models import fetch_weights
-from ptq4vm.phases.recording.run_folder import find_runs, read_run
+from ptq4vm.results.run_folder import find_runs, read_run
 from ptq4vm.utils.files import cache_folder, read_json, write_json
 
 JOBS = {

@@ -29,10 +29,10 @@ from rich.progress import track
 
 from benchmarks.common import CONSOLE, CORES, QUANTIZE, make_parser, markdown
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.coverage import caption
-from ptq4vm.phases.recording.results import Fidelity, ResultRow
-from ptq4vm.pipeline.report.run_index import read_finished_run
 from ptq4vm.recipes import find_recipe, read_settings, recipes_folder
+from ptq4vm.results.coverage import caption
+from ptq4vm.results.rows import Fidelity, ResultRow
+from ptq4vm.results.run_index import read_finished_run
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.defaults import biq_defaults
 from ptq4vm.settings.qconfig import parse_bits

@@ -16,9 +16,9 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.phases.matting_module import MattingModule, NoisyFrames
 from ptq4vm.phases.pictures import worst_frame
-from ptq4vm.phases.recording.camera_noise import PerFrameScores, shows_person, worst_first
-from ptq4vm.phases.recording.run_folder import FRAMES
 from ptq4vm.pipeline.report.row_files import values_by_frame
+from ptq4vm.results.camera_noise import PerFrameScores, shows_person, worst_first
+from ptq4vm.results.run_folder import FRAMES
 from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash
 from ptq4vm.utils.files import write_sorted_json

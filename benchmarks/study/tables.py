@@ -8,7 +8,7 @@ from benchmarks.common import markdown
 from benchmarks.study.fits import FITS, NNCF, Run
 from benchmarks.study.record import METRICS, Record
 from benchmarks.study.scores import DIFFERENCE, FLICKER, SceneScores
-from ptq4vm.phases.recording.clip_change import paired_change
+from ptq4vm.results.clip_change import paired_change
 
 Records = Mapping[Run, Record]
 

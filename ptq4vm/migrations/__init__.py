@@ -2,7 +2,7 @@
 
 Migrations work on parsed content, change no file, and import no PyTorch, since exported models are
 read without it. They don't cover the layout of earlier run folders, which
-``phases/recording/run_folder.py`` and the report read as they are.
+``results/run_folder.py`` and the report read as they are.
 
 * `formats` has the list of migrations for each kind of file, and :func:`~.formats.upgrade`.
 * `models`, `checkpoints`, `exports`, `runs` and `configs` have the migrations.

@@ -18,9 +18,10 @@ from ptq4vm.graph.lineage import Lineage, copy_model, read_lineage
 from ptq4vm.model_files import CONFIG, FINAL_CHECKPOINT, SLIM_CHECKPOINT
 from ptq4vm.phases.loggers import switch_wandb_run
 from ptq4vm.phases.recording.folder import read_if_intact
-from ptq4vm.phases.recording.run_folder import RunFolder, read_record, record_facts
-from ptq4vm.phases.recording.verdict import Verdict, leading_verdict, verdict_row
+from ptq4vm.phases.recording.provenance import record_facts
 from ptq4vm.recipes import read_settings
+from ptq4vm.results.run_folder import RunFolder, read_record
+from ptq4vm.results.verdict import Verdict, leading_verdict, verdict_row
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.progress import print_notes
 

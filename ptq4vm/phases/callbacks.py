@@ -19,8 +19,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models.base import at_scoring_ratio
 from ptq4vm.phases.artifacts import Table, log_missing, log_model, use_start
 from ptq4vm.phases.pictures import PANELS, last_step, log_picture, picture_loggers, side_by_side
-from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.phases.saved_mattes import require_matte_folders, save_matte
+from ptq4vm.results.run_folder import RunFolder
 from ptq4vm.types import MattingClip, MattingOutput
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption

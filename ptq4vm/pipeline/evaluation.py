@@ -13,10 +13,10 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.matting_module import NoisyFrames
-from ptq4vm.phases.recording.camera_noise import PerFrameScores
-from ptq4vm.phases.recording.results import write_scores
 from ptq4vm.phases.recording.score_cache import NOISY, cache_path, mean_scores, measure_once
 from ptq4vm.phases.trainer_checks import check_options
+from ptq4vm.results.camera_noise import PerFrameScores
+from ptq4vm.results.rows import write_scores
 from ptq4vm.types import FrameModel
 from ptq4vm.utils.quiet import quiet_lightning
 

@@ -24,10 +24,10 @@ from ptq4vm.matting.runtimes.sessions import import_runtime
 from ptq4vm.model_files import megabytes
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases.matting_module import noise_levels
-from ptq4vm.phases.recording.camera_noise import DTSSD_FLOOR, MAD_FLOOR
-from ptq4vm.phases.recording.verdict import ClipScore, Verdict
 from ptq4vm.pipeline.clip_player import ClipPlayer, Mattes, View
 from ptq4vm.pipeline.clip_player import to_bytes as to_bytes
+from ptq4vm.results.camera_noise import DTSSD_FLOOR, MAD_FLOOR
+from ptq4vm.results.verdict import ClipScore, Verdict
 from ptq4vm.settings.scoring import FLOAT_ALPHA, has_person
 from ptq4vm.utils.digests import sha256_of
 from ptq4vm.utils.progress import print_notes

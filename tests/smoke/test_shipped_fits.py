@@ -17,8 +17,8 @@ from wandb_runs import read_history
 import ptq4vm
 from ptq4vm import load_fit
 from ptq4vm.graph import load_model, read_header
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.quantizers import observers
+from ptq4vm.results.run_folder import read_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -15,10 +15,10 @@ import ptq4vm
 from ptq4vm import graph
 from ptq4vm.data import CalibrationSet, DataSettings
 from ptq4vm.matting.runtimes.exported_files import is_exported
-from ptq4vm.phases.recording.results import write_metrics
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline import FitRecord
 from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
+from ptq4vm.results.rows import write_metrics
+from ptq4vm.results.run_folder import read_run
 from ptq4vm.utils.annotations import user_signature
 from ptq4vm.video import CutList
 

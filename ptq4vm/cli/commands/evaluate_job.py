@@ -37,29 +37,8 @@ from ptq4vm.parsing.devices import print_device, trainer_device
 from ptq4vm.parsing.options import console
 from ptq4vm.phases import MattingModule
 from ptq4vm.phases.callbacks import AlphaWriter
-from ptq4vm.phases.recording.advice import failure_lines
-from ptq4vm.phases.recording.camera_noise import PerFrameScores, noise_ratio
-from ptq4vm.phases.recording.coverage import SCORED, coverage_values
-from ptq4vm.phases.recording.repetitions import without_seed
-from ptq4vm.phases.recording.results import (
-    Cost,
-    Fidelity,
-    ResultRow,
-    Scores,
-    read_scores,
-    row_values,
-    write_results,
-)
-from ptq4vm.phases.recording.run_folder import (
-    RunFolder,
-    describe_start,
-    now,
-    read_calibration_files,
-    read_run,
-    values_by_frame,
-)
+from ptq4vm.phases.recording.provenance import describe_start, now
 from ptq4vm.phases.recording.score_cache import mean_scores
-from ptq4vm.phases.recording.verdict import Limits, Verdict, require_passed, verdict_lines
 from ptq4vm.phases.saved_mattes import require_matte_folders
 from ptq4vm.pipeline.clip_player import ClipPlayer
 from ptq4vm.pipeline.evaluation import cache_noise, score_frames
@@ -68,6 +47,21 @@ from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.pipeline.report.tables import render_table
 from ptq4vm.pipeline.stored_mattes import StoredMattes, holds_mattes
+from ptq4vm.results.advice import failure_lines
+from ptq4vm.results.camera_noise import PerFrameScores, noise_ratio
+from ptq4vm.results.coverage import SCORED, coverage_values
+from ptq4vm.results.repetitions import without_seed
+from ptq4vm.results.rows import (
+    Cost,
+    Fidelity,
+    ResultRow,
+    Scores,
+    read_scores,
+    row_values,
+    write_results,
+)
+from ptq4vm.results.run_folder import RunFolder, read_calibration_files, read_run, values_by_frame
+from ptq4vm.results.verdict import Limits, Verdict, require_passed, verdict_lines
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.types import FrameModel, MattingClip, MattingOutput
 from ptq4vm.utils.digests import digest_file, short_hash

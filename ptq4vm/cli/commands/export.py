@@ -17,10 +17,10 @@ from ptq4vm.matting.runtimes.model import Ratio
 from ptq4vm.matting.runtimes.sessions import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint, for_target
 from ptq4vm.parsing.options import command, console, make_parser, parse_size
-from ptq4vm.phases.recording.advice import matte_command
-from ptq4vm.phases.recording.run_folder import is_run, read_run
-from ptq4vm.phases.recording.verdict import rename_judged_file, verdict_lines
 from ptq4vm.pipeline.report.run_files import run_files
+from ptq4vm.results.advice import matte_command
+from ptq4vm.results.run_folder import is_run, read_run
+from ptq4vm.results.verdict import rename_judged_file, verdict_lines
 from ptq4vm.settings.export import (
     ANY_SIZE_TARGETS,
     OBS_SIZE,
@@ -331,9 +331,9 @@ def run_benchmark(
     height, width = parse_size(size)
 
     from ptq4vm.deploy import measure_speed
-    from ptq4vm.phases.recording.results import write_speeds
     from ptq4vm.pipeline.report.private_paths import PathShortener
     from ptq4vm.pipeline.report.tables import render_cells, speed_cells
+    from ptq4vm.results.rows import write_speeds
 
     if json is not None:
         paths = [*models, *(model.rpartition("@")[0] or model for model in models)]

@@ -61,11 +61,11 @@ def run_quantize(args: list[str]) -> None:
     size = None if named.size is None else parse_size(named.size)
     find_recipe(named.recipe)  # fail before the slow imports
 
-    from ptq4vm.phases.recording.verdict import require_passed
     from ptq4vm.pipeline import quantize
     from ptq4vm.pipeline.report.study import study_tables
     from ptq4vm.pipeline.report.summary import table_rows
     from ptq4vm.pipeline.report.tables import render_table
+    from ptq4vm.results.verdict import require_passed
     from ptq4vm.utils import distributed
 
     result = quantize(

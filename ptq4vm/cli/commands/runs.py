@@ -7,14 +7,14 @@ from pathlib import Path
 
 from ptq4vm.model_files import FITS
 from ptq4vm.parsing.options import command, console, parse_list, parse_size
-from ptq4vm.phases.recording.advice import failure_lines
-from ptq4vm.phases.recording.repetitions import is_same_experiment
-from ptq4vm.phases.recording.run_folder import RunFolder, is_run, read_run
-from ptq4vm.phases.recording.verdict import read_verdicts, require_passed, verdict_lines
 from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
 from ptq4vm.pipeline.report.evaluations import read_evaluations
 from ptq4vm.pipeline.report.run_files import run_files
-from ptq4vm.pipeline.report.run_index import find_fits, read_finished_run, read_index, run_of
+from ptq4vm.results.advice import failure_lines
+from ptq4vm.results.repetitions import is_same_experiment
+from ptq4vm.results.run_folder import RunFolder, is_run, read_run
+from ptq4vm.results.run_index import find_fits, read_finished_run, read_index, run_of
+from ptq4vm.results.verdict import read_verdicts, require_passed, verdict_lines
 from ptq4vm.utils.overwrite import require_not_inputs
 
 # PyTorch takes seconds to import, so it is imported inside the functions that need it.

@@ -12,15 +12,7 @@ from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.run_folder import (
-    METRICS,
-    NOISE,
-    RECORD,
-    ROLES,
-    SHEET,
-    Record,
-    read_record,
-)
+from ptq4vm.results.run_folder import METRICS, NOISE, RECORD, ROLES, SHEET, Record, read_record
 from ptq4vm.utils.overwrite import require_replaceable
 from ptq4vm.utils.progress import print_notes
 

@@ -24,42 +24,15 @@ from ptq4vm.models.registry import origin_of
 from ptq4vm.phases.initial_model import sweep_trial
 from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
 from ptq4vm.phases.ranks import ReportingCallback
-from ptq4vm.phases.recording.coverage import coverage_values
 from ptq4vm.phases.recording.folder import (
     avoid_finished,
     claim_folder,
     read_if_intact,
     require_local,
 )
-from ptq4vm.phases.recording.repetitions import without_seed
-from ptq4vm.phases.recording.results import (
-    FLOAT,
-    START,
-    Cost,
-    Fidelity,
-    ResultRow,
-    Scores,
-    row_values,
-    write_metrics,
-    write_scores,
-)
-from ptq4vm.phases.recording.run_folder import (
-    FRAMES,
-    HELD_OUT_FRAMES,
-    METRICS,
-    NOISE,
-    SHEET,
-    SOURCE,
-    now,
-    read_record,
-    read_run,
-    record_facts,
-    record_start,
-    write_roles,
-)
+from ptq4vm.phases.recording.provenance import now, record_facts, record_start, write_roles
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.recording.scoring import cache_result, describe_scoring, score_fit
-from ptq4vm.phases.recording.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.phases.recording.summary import (
     advise_resuming,
     print_coverage,
@@ -70,6 +43,30 @@ from ptq4vm.phases.resume.last_checkpoint import direct_checkpoints_
 from ptq4vm.phases.resume.requeue import slurm_job
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.recipes import CODE_FOLDERS
+from ptq4vm.results.coverage import coverage_values
+from ptq4vm.results.repetitions import without_seed
+from ptq4vm.results.rows import (
+    FLOAT,
+    START,
+    Cost,
+    Fidelity,
+    ResultRow,
+    Scores,
+    row_values,
+    write_metrics,
+    write_scores,
+)
+from ptq4vm.results.run_folder import (
+    FRAMES,
+    HELD_OUT_FRAMES,
+    METRICS,
+    NOISE,
+    SHEET,
+    SOURCE,
+    read_record,
+    read_run,
+)
+from ptq4vm.results.stored_settings import FORMAT_VERSION, as_json
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils import distributed
 from ptq4vm.utils.annotations import PathOption

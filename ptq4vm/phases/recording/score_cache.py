@@ -13,9 +13,9 @@ from ptq4vm.data.sources.base import Progress
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.teacher import device_folder
 from ptq4vm.metrics import Scoring
-from ptq4vm.phases.recording.camera_noise import PerFrameScores
-from ptq4vm.phases.recording.results import Scores, fidelity_of, truth_metrics
-from ptq4vm.phases.recording.run_folder import FRAMES, values_by_frame
+from ptq4vm.results.camera_noise import PerFrameScores
+from ptq4vm.results.rows import Scores, fidelity_of, truth_metrics
+from ptq4vm.results.run_folder import FRAMES, values_by_frame
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 from ptq4vm.types import MattingClip
 from ptq4vm.utils import distributed

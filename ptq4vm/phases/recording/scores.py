@@ -4,15 +4,10 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
-from ptq4vm.phases.recording.camera_noise import (
-    PerFrameScores,
-    fog_without_people,
-    noise_ratio,
-    worst_first,
-)
-from ptq4vm.phases.recording.cells import one_line
-from ptq4vm.phases.recording.clip_change import SETS, ClipChange, compare_clips
-from ptq4vm.phases.recording.results import Scores
+from ptq4vm.results.camera_noise import PerFrameScores, fog_without_people, noise_ratio, worst_first
+from ptq4vm.results.cells import one_line
+from ptq4vm.results.clip_change import SETS, ClipChange, compare_clips
+from ptq4vm.results.rows import Scores
 from ptq4vm.utils.terminal import format_number, ratio
 
 

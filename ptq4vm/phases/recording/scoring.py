@@ -20,8 +20,6 @@ from ptq4vm.phases.initial_model import copy_initial_model, load_initial_model
 from ptq4vm.phases.light import POOR_LIGHT, in_light
 from ptq4vm.phases.matting_module import FloatMattes, MattingModule, NoisyFrames
 from ptq4vm.phases.pictures import PANELS, decode_picture, last_step, log_picture, picture_loggers
-from ptq4vm.phases.recording.camera_noise import PerFrameScores
-from ptq4vm.phases.recording.coverage import SCORED, SCORED_HELD_OUT
 from ptq4vm.phases.recording.score_cache import (
     NOISY,
     ClipCounter,
@@ -30,6 +28,8 @@ from ptq4vm.phases.recording.score_cache import (
     measure_once,
 )
 from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.results.camera_noise import PerFrameScores
+from ptq4vm.results.coverage import SCORED, SCORED_HELD_OUT
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.types import MattingClip
 from ptq4vm.utils import distributed

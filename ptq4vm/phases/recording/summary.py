@@ -9,11 +9,11 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 from ptq4vm.model_files import CONFIG, megabytes
 from ptq4vm.models.registry import callers_models, origin_of
-from ptq4vm.phases.recording.advice import export_command, fit_model, matte_command, network_option
-from ptq4vm.phases.recording.coverage import SCORED, SCORED_HELD_OUT
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.resume.checkpoints import AtomicCheckpointIO
+from ptq4vm.results.advice import export_command, fit_model, matte_command, network_option
+from ptq4vm.results.coverage import SCORED, SCORED_HELD_OUT
+from ptq4vm.results.run_folder import read_run
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.utils.terminal import format_command, format_number, plain_console
 

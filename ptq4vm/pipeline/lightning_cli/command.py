@@ -21,7 +21,6 @@ from ptq4vm.phases.phase_checks import check_trainer
 from ptq4vm.phases.recording.folder import claim_folder
 from ptq4vm.phases.recording.progress import show_progress_
 from ptq4vm.phases.recording.record import describe_files, describe_fit
-from ptq4vm.phases.recording.run_folder import Record, read_record
 from ptq4vm.phases.resume.requeue import is_restarted, requeue_on_signal, slurm_job
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.lightning_cli.callbacks import SavedConfig
@@ -34,6 +33,7 @@ from ptq4vm.pipeline.lightning_cli.earlier_fits import (
 )
 from ptq4vm.pipeline.lightning_cli.launch import runs_command_in_each_rank, start_other_ranks
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
+from ptq4vm.results.run_folder import Record, read_record
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.utils.overwrite import require_not_inputs, require_replaceable
 from ptq4vm.utils.progress import print_notes

@@ -7,10 +7,10 @@ from typing import Any
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.model_files import newest_first
 from ptq4vm.phases.recording.folder import read_if_intact
-from ptq4vm.phases.recording.run_folder import RECORD, Record, read_record
 from ptq4vm.phases.resume.fingerprint import TRAINER_OPTIONS, to_jsonable
 from ptq4vm.phases.resume.requeue import REQUEUED, is_restarted, slurm_job
 from ptq4vm.recipes import recipes_folder
+from ptq4vm.results.run_folder import RECORD, Record, read_record
 from ptq4vm.settings.phases import without_unused_flow
 from ptq4vm.settings.sources import Source
 from ptq4vm.utils.user_code import digest_modules, is_of_module

@@ -17,8 +17,8 @@ from ptq4vm.phases.initial_model import (
     latest_checkpoint,
     list_checkpoints,
 )
-from ptq4vm.phases.recording.run_folder import read_record
 from ptq4vm.recipes import read_settings
+from ptq4vm.results.run_folder import read_record
 from ptq4vm.utils.terminal import format_command
 
 

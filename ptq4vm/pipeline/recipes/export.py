@@ -21,8 +21,12 @@ from ptq4vm.matting.runtimes.sessions import RUNTIMES, require_runtime
 from ptq4vm.model_files import FITS, MODEL_FILE, for_target
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.recording.run_folder import GPU, SPEED
-from ptq4vm.phases.recording.verdict import (
+from ptq4vm.pipeline.clip_player import ClipPlayer
+from ptq4vm.pipeline.judge import is_current, judge
+from ptq4vm.pipeline.recipes.timing import add_speeds, choose_size, time_files, time_on_gpu
+from ptq4vm.pipeline.report.row_files import timing_of
+from ptq4vm.results.run_folder import GPU, SPEED
+from ptq4vm.results.verdict import (
     Limits,
     Timing,
     Verdict,
@@ -30,10 +34,6 @@ from ptq4vm.phases.recording.verdict import (
     rename_judged_file,
     write_verdicts,
 )
-from ptq4vm.pipeline.clip_player import ClipPlayer
-from ptq4vm.pipeline.judge import is_current, judge
-from ptq4vm.pipeline.recipes.timing import add_speeds, choose_size, time_files, time_on_gpu
-from ptq4vm.pipeline.report.row_files import timing_of
 from ptq4vm.settings.export import ANY_SIZE_TARGETS, TargetName, require_target
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import digest_file

@@ -18,8 +18,6 @@ from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, REPORT
 from ptq4vm.models.base import MattingModel, on_cpu
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases.callbacks import log_run
-from ptq4vm.phases.recording.run_folder import RunFolder
-from ptq4vm.phases.recording.verdict import VERDICT, Limits, Verdict, read_verdicts
 from ptq4vm.phases.resume.fingerprint import fit_seed
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
@@ -34,10 +32,12 @@ from ptq4vm.pipeline.recipes.rows import canonical_label, read_recipe, require_f
 from ptq4vm.pipeline.recipes.run_fits import FolderTaken, RecipeFits
 from ptq4vm.pipeline.recipes.timing import choose_size
 from ptq4vm.pipeline.report.build import load_networks, open_teacher_and_data, write_report
-from ptq4vm.pipeline.report.run_index import read_finished_run, read_index, write_index
 from ptq4vm.pipeline.report.study import study_values
 from ptq4vm.pipeline.report.summary import summary_lines
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
+from ptq4vm.results.run_folder import RunFolder
+from ptq4vm.results.run_index import read_finished_run, read_index, write_index
+from ptq4vm.results.verdict import VERDICT, Limits, Verdict, read_verdicts
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import TargetName, require_target
 from ptq4vm.settings.qconfig import bits_of, stored_weight_bits

@@ -14,8 +14,6 @@ from ptq4vm.matting.runtimes.exported_files import is_exported, is_unchanged_exp
 from ptq4vm.model_files import FINAL_CHECKPOINT, FITS, MODEL_FILE, RECORD, REPORT
 from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.loggers import name_wandb_run
-from ptq4vm.phases.recording.run_folder import SETTINGS, SPEED, Record
-from ptq4vm.phases.recording.verdict import VERDICT, read_verdicts
 from ptq4vm.phases.resume.requeue import requeue_on_signal
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.pipeline.lightning_cli.command import (
@@ -38,8 +36,10 @@ from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.recipes.auto_bits import choose_layer_bits
 from ptq4vm.pipeline.recipes.export import Release, require_own_clips, require_target_runtime
 from ptq4vm.pipeline.recipes.row_loader import RowLoader
-from ptq4vm.pipeline.report.run_index import RunIndex, read_index, write_index
 from ptq4vm.pipeline.sensitivity import BASE_BITS
+from ptq4vm.results.run_folder import SETTINGS, SPEED, Record
+from ptq4vm.results.run_index import RunIndex, read_index, write_index
+from ptq4vm.results.verdict import VERDICT, read_verdicts
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.export import ExportOptions
 from ptq4vm.settings.qconfig import bits_of, parse_bits

@@ -15,7 +15,7 @@ from ptq4vm.deploy.backends import PyTorchBackend
 from ptq4vm.graph import network_cost
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.devices import find_gpu_problem
-from ptq4vm.phases.recording.results import read_speeds, write_speeds
+from ptq4vm.results.rows import read_speeds, write_speeds
 from ptq4vm.utils.files import read_json
 from ptq4vm.utils.overwrite import is_recorded, recorded_write, require_replaceable
 

@@ -12,11 +12,11 @@ from itertools import compress
 from statistics import mean, stdev
 from typing import NamedTuple
 
-from ptq4vm.phases.recording.cells import escape_csv, escape_latex, one_line
-from ptq4vm.phases.recording.repetitions import Group, differing_settings, label_clips
-from ptq4vm.phases.recording.results import FLOAT, ResultRow
 from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.tables import HEADINGS
+from ptq4vm.results.cells import escape_csv, escape_latex, one_line
+from ptq4vm.results.repetitions import Group, differing_settings, label_clips
+from ptq4vm.results.rows import FLOAT, ResultRow
 from ptq4vm.utils.terminal import NOTHING, Cells
 
 COLUMN_HEADINGS = {
@@ -59,7 +59,7 @@ class AverageRow(NamedTuple):
     bits: str
     seeds: int
     means: Mapping[str, float]
-    """Mean of each number of :meth:`~ptq4vm.phases.recording.results.ResultRow.numbers`."""
+    """Mean of each number of :meth:`~ptq4vm.results.rows.ResultRow.numbers`."""
     deviations: Mapping[str, float]
     """Standard deviation of each, with n - 1 in the denominator; empty for one seed."""
     settings: Mapping[str, object] = {}

@@ -22,7 +22,6 @@ from ptq4vm.model_files import REPORT
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.registry import origin_of
-from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.pipeline.recipes.export import judge_found_files
 from ptq4vm.pipeline.report.judged_clips import play_judged_files
 from ptq4vm.pipeline.report.layers import describe_layers, learned_blocks, measure_signal
@@ -34,8 +33,9 @@ from ptq4vm.pipeline.report.page import (
     write_page,
 )
 from ptq4vm.pipeline.report.run_files import run_files
-from ptq4vm.pipeline.report.run_index import read_finished_run
 from ptq4vm.pipeline.report.summary import rank_clips
+from ptq4vm.results.run_folder import RunFolder
+from ptq4vm.results.run_index import read_finished_run
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import FrameModel, MattingClip

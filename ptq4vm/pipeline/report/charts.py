@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from matplotlib.ticker import MaxNLocator
 
-from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.pipeline.report.layers import Layer, Signal
 from ptq4vm.pipeline.report.row_files import Losses, RowFiles, read_sensitivity, values_by_frame
 from ptq4vm.pipeline.report.tables import HEADINGS
+from ptq4vm.results.run_folder import RunFolder
 
 _WIDTH, _HEIGHT = 560, 220
 _LEFT, _RIGHT, _TOP, _BOTTOM = 48, 8, 10, 26

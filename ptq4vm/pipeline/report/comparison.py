@@ -12,11 +12,6 @@ from rich.text import Text
 
 from ptq4vm.data.privacy import hide_clips
 from ptq4vm.errors import PTQ4VMError, flat_settings
-from ptq4vm.phases.recording.coverage import coverage_values
-from ptq4vm.phases.recording.repetitions import group_by_settings, is_same_phase, list_caveats
-from ptq4vm.phases.recording.results import ResultRow, row_values
-from ptq4vm.phases.recording.run_folder import FIT_TITLE, RunFolder, read_run, require_finished
-from ptq4vm.phases.recording.short_settings import join_mappings
 from ptq4vm.pipeline.report.averages import (
     COLUMN_HEADINGS,
     average_runs,
@@ -28,7 +23,6 @@ from ptq4vm.pipeline.report.averages import (
 from ptq4vm.pipeline.report.paired import paired_tables
 from ptq4vm.pipeline.report.private_paths import PathShortener
 from ptq4vm.pipeline.report.run_files import run_files
-from ptq4vm.pipeline.report.run_index import find_fits
 from ptq4vm.pipeline.report.study import (
     change_tables,
     means_table,
@@ -37,6 +31,12 @@ from ptq4vm.pipeline.report.study import (
     with_changes,
 )
 from ptq4vm.pipeline.report.tables import LEGEND, STYLE, table_cells
+from ptq4vm.results.coverage import coverage_values
+from ptq4vm.results.repetitions import group_by_settings, is_same_phase, list_caveats
+from ptq4vm.results.rows import ResultRow, row_values
+from ptq4vm.results.run_folder import FIT_TITLE, RunFolder, read_run, require_finished
+from ptq4vm.results.run_index import find_fits
+from ptq4vm.results.short_settings import join_mappings
 from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
 from ptq4vm.utils.terminal import NOTHING, format_number, plain_console
 

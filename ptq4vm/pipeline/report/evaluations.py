@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.coverage import read_coverage
-from ptq4vm.phases.recording.results import ResultRow, is_timing, read_rows
-from ptq4vm.phases.recording.run_folder import EVALUATION, RunFolder
+from ptq4vm.results.coverage import read_coverage
+from ptq4vm.results.rows import ResultRow, is_timing, read_rows
+from ptq4vm.results.run_folder import EVALUATION, RunFolder
 from ptq4vm.utils.files import read_json
 
 

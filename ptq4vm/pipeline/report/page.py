@@ -12,17 +12,6 @@ import torch
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from torch import Tensor
 
-from ptq4vm.phases.recording.advice import describe_failures, export_command, what_to_try
-from ptq4vm.phases.recording.camera_noise import MAD_FLOOR, PerFrameScores, noise_ratio
-from ptq4vm.phases.recording.coverage import caption
-from ptq4vm.phases.recording.results import ResultRow
-from ptq4vm.phases.recording.run_folder import SHEET, RunFolder
-from ptq4vm.phases.recording.verdict import (
-    clip_cells,
-    describe_runtimes,
-    leading_verdict,
-    verdict_cells,
-)
 from ptq4vm.pipeline.report.charts import (
     block_charts,
     curves,
@@ -37,6 +26,12 @@ from ptq4vm.pipeline.report.stills import ERROR_MAX, Still, encode_still
 from ptq4vm.pipeline.report.study import study_tables
 from ptq4vm.pipeline.report.summary import next_command, summarise_run, table_rows
 from ptq4vm.pipeline.report.tables import LEGEND, speed_cells, table_cells
+from ptq4vm.results.advice import describe_failures, export_command, what_to_try
+from ptq4vm.results.camera_noise import MAD_FLOOR, PerFrameScores, noise_ratio
+from ptq4vm.results.coverage import caption
+from ptq4vm.results.rows import ResultRow
+from ptq4vm.results.run_folder import SHEET, RunFolder
+from ptq4vm.results.verdict import clip_cells, describe_runtimes, leading_verdict, verdict_cells
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import CAMERA_NOISE
 from ptq4vm.utils.files import atomic_write

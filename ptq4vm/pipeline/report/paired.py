@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
-from ptq4vm.phases.recording.clip_change import Change, format_percent, paired_change
-from ptq4vm.phases.recording.repetitions import Group, have_same_scoring, is_start_of
-from ptq4vm.phases.recording.results import ResultRow
-from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.pipeline.report.averages import AverageRow, describe_groups
+from ptq4vm.results.clip_change import Change, format_percent, paired_change
+from ptq4vm.results.repetitions import Group, have_same_scoring, is_start_of
+from ptq4vm.results.rows import ResultRow
+from ptq4vm.results.run_folder import RunFolder
 from ptq4vm.utils.terminal import NOTHING, Cells
 
 _COLUMNS = {

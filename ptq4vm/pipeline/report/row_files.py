@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import upgrade
-from ptq4vm.phases.recording.results import FLOAT, START, is_timing, read_speeds
-from ptq4vm.phases.recording.run_folder import METRICS, SPEED, RunFolder
-from ptq4vm.phases.recording.run_folder import values_by_frame as values_by_frame
-from ptq4vm.phases.recording.verdict import Timing
+from ptq4vm.results.rows import FLOAT, START, is_timing, read_speeds
+from ptq4vm.results.run_folder import METRICS, SPEED, RunFolder
+from ptq4vm.results.run_folder import values_by_frame as values_by_frame
+from ptq4vm.results.verdict import Timing
 from ptq4vm.utils.files import parse_number, parsed, read_json
 
 if TYPE_CHECKING:  # run folders are listed without torch

@@ -7,9 +7,6 @@ from typing import Any, NamedTuple
 from rich.console import Console
 
 from ptq4vm.data.privacy import shareable
-from ptq4vm.phases.recording.repetitions import Group, group_by_settings
-from ptq4vm.phases.recording.results import ResultRow
-from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.pipeline.report.averages import (
     AverageRow,
     average_cells,
@@ -28,6 +25,9 @@ from ptq4vm.pipeline.report.paired import (
     paired_values,
 )
 from ptq4vm.pipeline.report.tables import render_cells
+from ptq4vm.results.repetitions import Group, group_by_settings
+from ptq4vm.results.rows import ResultRow
+from ptq4vm.results.run_folder import RunFolder
 from ptq4vm.utils.terminal import Cells
 
 

@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from ptq4vm.matting.runtimes.description import has_description, read_description
 from ptq4vm.matting.runtimes.sessions import RUNTIMES
 from ptq4vm.model_files import MODEL_FILE
-from ptq4vm.phases.recording.advice import (
+from ptq4vm.pipeline.report.averages import average_runs
+from ptq4vm.pipeline.report.row_files import read_latencies, timing_of, values_by_frame
+from ptq4vm.pipeline.report.study import print_tables, seeds_of, study_tables
+from ptq4vm.results.advice import (
     better_start,
     checkpoint_of,
     failure_lines,
@@ -16,12 +19,12 @@ from ptq4vm.phases.recording.advice import (
     matte_command,
     network_option,
 )
-from ptq4vm.phases.recording.camera_noise import fog_without_people, worst_first
-from ptq4vm.phases.recording.cells import one_line
-from ptq4vm.phases.recording.clip_change import SETS, ClipChange
-from ptq4vm.phases.recording.results import ResultRow
-from ptq4vm.phases.recording.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
-from ptq4vm.phases.recording.verdict import (
+from ptq4vm.results.camera_noise import fog_without_people, worst_first
+from ptq4vm.results.cells import one_line
+from ptq4vm.results.clip_change import SETS, ClipChange
+from ptq4vm.results.rows import ResultRow
+from ptq4vm.results.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
+from ptq4vm.results.verdict import (
     VERDICT,
     Timing,
     Verdict,
@@ -29,9 +32,6 @@ from ptq4vm.phases.recording.verdict import (
     leading_verdict,
     verdict_lines,
 )
-from ptq4vm.pipeline.report.averages import average_runs
-from ptq4vm.pipeline.report.row_files import read_latencies, timing_of, values_by_frame
-from ptq4vm.pipeline.report.study import print_tables, seeds_of, study_tables
 from ptq4vm.settings.qconfig import parse_bits, stored_weight_bits
 from ptq4vm.utils.terminal import format_number, plain_console, ratio
 from ptq4vm.video.listing import is_video

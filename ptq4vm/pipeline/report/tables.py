@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.results import FLOAT, ResultRow, Scores
+from ptq4vm.results.rows import FLOAT, ResultRow, Scores
 from ptq4vm.utils.terminal import NOTHING, Cells, format_number, plain_console, ratio
 
 if TYPE_CHECKING:  # run folders are listed and compared without torch

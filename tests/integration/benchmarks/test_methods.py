@@ -8,8 +8,8 @@ import layouts
 import pytest
 from jobs import execute
 
-from ptq4vm.phases.recording.results import Cost, Fidelity, ResultRow
-from ptq4vm.pipeline.report.run_index import read_finished_run
+from ptq4vm.results.rows import Cost, Fidelity, ResultRow
+from ptq4vm.results.run_index import read_finished_run
 
 METRICS = {"mad": 1.0, "mse": 2.0, "grad": 3.0, "conn": 4.0, "dtssd": 5.0}
 

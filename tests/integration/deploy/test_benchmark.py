@@ -15,8 +15,8 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.matting.runtimes.cpu import has_bfloat16
 from ptq4vm.models import create_model, register_model, registry
 from ptq4vm.models.rvm import rvm_mobilenetv3
-from ptq4vm.phases.recording.results import read_speeds
 from ptq4vm.pipeline.report.tables import speed_cells
+from ptq4vm.results.rows import read_speeds
 
 pytestmark = pytest.mark.usefixtures("official_weights")
 

@@ -19,8 +19,8 @@ from ptq4vm.data.storage import CheckedFiles, read_tensors, write_tensors
 from ptq4vm.deploy import ExportedNetwork, ExportOptions, Speed, export_onnx
 from ptq4vm.graph import load_quantized, quantize_network, quantized_layers, save_quantized
 from ptq4vm.models.weights import load_weights
-from ptq4vm.phases.recording.results import write_speeds
 from ptq4vm.quantizers import QConfig, activation_quantizers, observing
+from ptq4vm.results.rows import write_speeds
 
 CHECKPOINTS, WEIGHTS, GRAPHS, CACHES = 500, 150, 300, 250
 """Number of mutations; `WEIGHTS` counts for each of three file types."""

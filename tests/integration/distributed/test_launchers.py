@@ -11,7 +11,7 @@ import tiny
 from jobs import SMALL, flags, write_clips, write_recipe
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 
-from ptq4vm.pipeline.report.run_index import read_finished_run
+from ptq4vm.results.run_index import read_finished_run
 
 pytestmark = [
     pytest.mark.stress,

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from ptq4vm.calibration import make_teacher
 from ptq4vm.pipeline.recipes import run as recipe_run
 from ptq4vm.pipeline.recipes import timing
-from ptq4vm.pipeline.report.run_index import read_finished_run
+from ptq4vm.results.run_index import read_finished_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

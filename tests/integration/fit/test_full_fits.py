@@ -18,9 +18,9 @@ from safetensors.torch import load_file
 
 from ptq4vm import VideoMattingDataModule, load_model
 from ptq4vm.models import create_model
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline.lightning_cli import phase_cli
-from ptq4vm.pipeline.report.run_index import read_finished_run
+from ptq4vm.results.run_folder import read_run
+from ptq4vm.results.run_index import read_finished_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -31,10 +31,10 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule, GACModule
-from ptq4vm.phases.recording.results import read_scores
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline import FitRecord, evaluate
 from ptq4vm.pipeline.evaluation import cache_noise
+from ptq4vm.results.rows import read_scores
+from ptq4vm.results.run_folder import read_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -23,7 +23,7 @@ from ptq4vm.data import Builtin, ClipSource, EvaluationTree
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.recording.run_folder import read_record
+from ptq4vm.results.run_folder import read_record
 from ptq4vm.types import MattingClip
 
 pytestmark = [

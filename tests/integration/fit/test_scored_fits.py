@@ -16,7 +16,7 @@ from PIL import Image
 
 from ptq4vm import VideoMattingDataModule, evaluate, load_model
 from ptq4vm.phases import BlockReconstructionModule
-from ptq4vm.phases.recording.run_folder import read_run
+from ptq4vm.results.run_folder import read_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

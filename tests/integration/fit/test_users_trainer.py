@@ -22,7 +22,7 @@ from ptq4vm import BlockReconstructionModule, GACModule
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.trace import example_frame, trace
 from ptq4vm.phases.recording import progress
-from ptq4vm.phases.recording.run_folder import read_run
+from ptq4vm.results.run_folder import read_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:The model finds no person"),

@@ -18,7 +18,7 @@ from ptq4vm.errors import ModelError
 from ptq4vm.model_files import find_checkpoint
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import GACModule
-from ptq4vm.phases.recording.run_folder import read_run
+from ptq4vm.results.run_folder import read_run
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning")]
 SIZES = {"num_sequences": 4, "height": 32, "width": 48, "eval_clips": 6, "eval_frames": 2}

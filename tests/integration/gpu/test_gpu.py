@@ -27,8 +27,8 @@ from ptq4vm.models import from_module, weights_checksum
 from ptq4vm.models.devices import full_float32
 from ptq4vm.phases import BlockReconstructionModule, GACModule
 from ptq4vm.pipeline.evaluation import cache_noise
-from ptq4vm.pipeline.report.run_index import read_finished_run
 from ptq4vm.quantizers import QConfig, observers
+from ptq4vm.results.run_index import read_finished_run
 from ptq4vm.types import FlowEstimator
 from ptq4vm.utils import distributed
 from ptq4vm.utils.progress import measured

@@ -8,8 +8,8 @@ from jobs import SMALL, execute, flags, stress
 from pretend_device import pretend_gpus
 
 from ptq4vm.pipeline.recipes.rows import read_recipe
-from ptq4vm.pipeline.report.run_index import read_finished_run
 from ptq4vm.recipes import find_recipe, list_recipes
+from ptq4vm.results.run_index import read_finished_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"

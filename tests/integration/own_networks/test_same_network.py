@@ -22,8 +22,8 @@ from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network, registry
 from ptq4vm.models.custom_network import open_network
 from ptq4vm.phases import GACModule
-from ptq4vm.phases.recording.run_folder import read_run
-from ptq4vm.pipeline.report.run_index import read_finished_run
+from ptq4vm.results.run_folder import read_run
+from ptq4vm.results.run_index import read_finished_run
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),

@@ -20,9 +20,9 @@ from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model, quantized_layers, read_header
 from ptq4vm.models import create_model, weights_checksum
 from ptq4vm.phases.gac import module as gac
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline import report_run
 from ptq4vm.pipeline.report import build
+from ptq4vm.results.run_folder import read_run
 from ptq4vm.utils.terminal import format_number
 from ptq4vm.video import open_frames
 

@@ -24,7 +24,7 @@ from ptq4vm.calibration import make_teacher
 from ptq4vm.data import Builtin
 from ptq4vm.deploy import ExportedNetwork
 from ptq4vm.graph import load_model
-from ptq4vm.phases.recording.run_folder import read_run
+from ptq4vm.results.run_folder import read_run
 
 REFERENCE = Path(__file__).parents[2] / "data" / "quality.json"
 CPU = torch.backends.cpu.get_cpu_capability()

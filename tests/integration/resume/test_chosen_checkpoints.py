@@ -12,7 +12,7 @@ from slurm import use_slurm
 
 from ptq4vm.phases import PTQPhase
 from ptq4vm.phases.recording.folder import claim_folder
-from ptq4vm.phases.recording.run_folder import read_record
+from ptq4vm.results.run_folder import read_record
 
 pytestmark = [
     pytest.mark.posix,

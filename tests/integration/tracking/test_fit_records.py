@@ -9,8 +9,8 @@ from jobs import QUIET, execute, make_data, refused
 
 from ptq4vm.phases import BlockReconstructionModule
 from ptq4vm.phases.recording.record import FitRecord
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.quantizers import QConfig
+from ptq4vm.results.run_folder import read_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

@@ -14,9 +14,9 @@ from lightning.pytorch.loggers import WandbLogger
 
 from ptq4vm.phases import GACModule
 from ptq4vm.phases.loggers import continue_wandb_run
-from ptq4vm.phases.recording.repetitions import group_by_settings
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline.lightning_cli.earlier_fits import remove_requeued
+from ptq4vm.results.repetitions import group_by_settings
+from ptq4vm.results.run_folder import read_run
 
 ROOT = Path(__file__).parents[3]
 pytestmark = [

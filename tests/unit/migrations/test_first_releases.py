@@ -20,11 +20,11 @@ from ptq4vm.graph import checkpoint
 from ptq4vm.matting.runtimes import description
 from ptq4vm.migrations.formats import latest, read_stored
 from ptq4vm.phases import GACModule
-from ptq4vm.phases.recording import results, stored_settings
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.phases.resume import checkpoints
 from ptq4vm.pipeline import report_run, sensitivity
 from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
+from ptq4vm.results import rows, stored_settings
+from ptq4vm.results.run_folder import read_run
 
 STORED = Path(__file__).parents[2] / "data" / "earlier"
 VERSIONS = ("85b4ac7", "b84e1b4")
@@ -45,8 +45,8 @@ def stored(request, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("kind", "writer"),
     {
-        "checkpoint": checkpoint, "fit": checkpoints, "graph": description, "results": results,
-        "run": stored_settings, "scores": results, "sensitivity": sensitivity,
+        "checkpoint": checkpoint, "fit": checkpoints, "graph": description, "results": rows,
+        "run": stored_settings, "scores": rows, "sensitivity": sensitivity,
     }.items(),
 )  # fmt: skip
 def test_earlier_formats_are_translated_to_the_one_that_is_written(kind, writer):

@@ -13,10 +13,10 @@ from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.matting import open_model
 from ptq4vm.models import from_module
 from ptq4vm.phases.matting_module import add_noise
-from ptq4vm.phases.recording.verdict import Limits
 from ptq4vm.pipeline import clip_player
 from ptq4vm.pipeline.clip_player import ClipPlayer
 from ptq4vm.pipeline.judge import judge
+from ptq4vm.results.verdict import Limits
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 FRAMES = np.random.default_rng(0).integers(0, 256, (8, 40, 32, 3), np.uint8) // 8 + 100

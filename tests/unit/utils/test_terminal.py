@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 import ptq4vm
-from ptq4vm.phases.recording.results import Fidelity, ResultRow
 from ptq4vm.pipeline.report.tables import render_table
+from ptq4vm.results.rows import Fidelity, ResultRow
 from ptq4vm.utils.terminal import format_command, plain_console
 
 NAMES = ("a[/b]c", "[red]x[/red]", ":warning:", "back\\")

@@ -17,7 +17,7 @@ from layouts import (
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.scan import inventory
-from ptq4vm.phases.recording import run_folder
+from ptq4vm.phases.recording import provenance
 from ptq4vm.video import listing
 
 
@@ -82,10 +82,10 @@ def test_a_large_data_set_shows_progress_and_has_a_row_for_each_folder(
     tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setattr(inventory, "_REPORTED_FILES", 10)
-    monkeypatch.setattr(run_folder, "_LISTED_FILES", 10)
+    monkeypatch.setattr(provenance, "_LISTED_FILES", 10)
     write_foregrounds(tmp_path / "data")
     data = VideoMattingDataModule(tmp_path / "data", num_sequences=2, seq_length=2)
-    run_folder.write_roles(tmp_path, data)
+    provenance.write_roles(tmp_path, data)
     assert capsys.readouterr().err.count("files so far") == 3
     assert (tmp_path / "data.csv").read_text().splitlines()[1:] == [
         "train/fgr/0000,calibration,",

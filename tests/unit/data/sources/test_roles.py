@@ -20,7 +20,7 @@ from ptq4vm.data.scan import files
 from ptq4vm.data.scan.inventory import Inventory
 from ptq4vm.data.sources import videos
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.run_folder import write_roles
+from ptq4vm.phases.recording.provenance import write_roles
 
 
 @pytest.fixture

@@ -2,9 +2,9 @@
 
 import pytest
 
-from ptq4vm.phases.recording.camera_noise import noise_ratio
-from ptq4vm.phases.recording.results import Fidelity, Scores
 from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.results.camera_noise import noise_ratio
+from ptq4vm.results.rows import Fidelity, Scores
 
 ERRORS = {
     "easy": {"mad_to_float": [1.0, 7.0]},

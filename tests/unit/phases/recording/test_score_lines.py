@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from ptq4vm.phases.recording.results import Fidelity, Scores
 from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.results.rows import Fidelity, Scores
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 
 START = (2, 8, 3, 5, 4, 6)

@@ -4,9 +4,9 @@ import json
 
 import torch
 
-from ptq4vm.phases.recording.results import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.pipeline.report.layers import Layer, Signal
 from ptq4vm.pipeline.report.page import LayerReport, PlayedClip
+from ptq4vm.results.rows import Cost, Fidelity, ResultRow, write_metrics
 
 ROWS = {"biq": "BIQ", "ofa": "BIQ + <GAC>"}
 CLIPS = ("set/clip one", "set/two </script>")

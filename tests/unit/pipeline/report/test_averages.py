@@ -7,9 +7,9 @@ import pytest
 from folders import write_run
 from jobs import execute
 
-from ptq4vm.phases.recording.repetitions import group_by_settings
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline.report.averages import average_runs
+from ptq4vm.results.repetitions import group_by_settings
+from ptq4vm.results.run_folder import read_run
 
 MADS = (5.0, 5.5, 7.0)
 """MAD of the float row in the runs of a group."""

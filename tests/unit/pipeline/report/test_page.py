@@ -9,10 +9,10 @@ from folders import CLIPS, FRAMES, make_clips, make_inside, write, write_frames,
 
 from ptq4vm.deploy import Speed
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.results import Fidelity, Scores, write_scores, write_speeds
-from ptq4vm.phases.recording.run_folder import read_run
-from ptq4vm.phases.recording.verdict import ClipScore, Verdict, write_verdicts
 from ptq4vm.pipeline.report.page import write_page
+from ptq4vm.results.rows import Fidelity, Scores, write_scores, write_speeds
+from ptq4vm.results.run_folder import read_run
+from ptq4vm.results.verdict import ClipScore, Verdict, write_verdicts
 from ptq4vm.video import open_frames
 
 

@@ -8,8 +8,8 @@ import pytest
 from folders import make_clips, make_inside, write_run
 from PIL import Image
 
-from ptq4vm.phases.recording.run_folder import read_run
 from ptq4vm.pipeline.report.page import write_page
+from ptq4vm.results.run_folder import read_run
 
 CHROMIUM, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 pytestmark = [

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 from scipy.stats import ttest_rel
 
-from ptq4vm.phases.recording.clip_change import Change, paired_change
-from ptq4vm.phases.recording.results import Fidelity, ResultRow
-from ptq4vm.phases.recording.run_folder import RunFolder
 from ptq4vm.pipeline.report.paired import pair_rows, paired_tables
+from ptq4vm.results.clip_change import Change, paired_change
+from ptq4vm.results.rows import Fidelity, ResultRow
+from ptq4vm.results.run_folder import RunFolder
 
 
 def test_the_interval_is_that_of_a_paired_t_test_on_logarithms():

@@ -10,8 +10,8 @@ from rich.console import Console
 
 from ptq4vm import cli
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.run_folder import read_run, values_by_frame
 from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
+from ptq4vm.results.run_folder import read_run, values_by_frame
 
 
 def shown(function, *args):

@@ -12,15 +12,11 @@ from scipy.stats import ttest_rel
 
 from ptq4vm.data.sources.roles import Roles
 from ptq4vm.errors import flat_settings
-from ptq4vm.phases.recording.repetitions import differing_settings, group_by_settings
-from ptq4vm.phases.recording.results import Cost, Fidelity, ResultRow, write_metrics
-from ptq4vm.phases.recording.run_folder import (
-    read_calibration_files,
-    read_record,
-    read_run,
-    write_roles,
-)
+from ptq4vm.phases.recording.provenance import write_roles
 from ptq4vm.pipeline.report.paired import pair_fits, paired_tables
+from ptq4vm.results.repetitions import differing_settings, group_by_settings
+from ptq4vm.results.rows import Cost, Fidelity, ResultRow, write_metrics
+from ptq4vm.results.run_folder import read_calibration_files, read_record, read_run
 
 BIQ, GAC = "BlockReconstructionModule", "GACModule"
 LAYERS = {f"layer.{number}": "W8A8" for number in range(60)}

@@ -6,10 +6,11 @@ import pytest
 from folders import write_run
 
 from ptq4vm.deploy import Speed
-from ptq4vm.phases.recording.results import write_speeds
-from ptq4vm.phases.recording.run_folder import read_run, record_facts
+from ptq4vm.phases.recording.provenance import record_facts
 from ptq4vm.pipeline.report import summary
 from ptq4vm.pipeline.report.summary import next_command, summary_lines
+from ptq4vm.results.rows import write_speeds
+from ptq4vm.results.run_folder import read_run
 
 
 @pytest.mark.parametrize(("bits", "model"), [(["W4A8"], "run"), (["W8A8", "W4A8"], "run/w8a8")])

@@ -8,15 +8,8 @@ import torch
 from rich.console import Console
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.results import (
-    Cost,
-    Fidelity,
-    ResultRow,
-    Scores,
-    read_rows,
-    write_metrics,
-)
 from ptq4vm.pipeline.report.tables import beside_noise, render_table, table_cells
+from ptq4vm.results.rows import Cost, Fidelity, ResultRow, Scores, read_rows, write_metrics
 
 FLOAT = ResultRow(
     "float", "W32A32", "", {"mad": 6.08, "mse": 1.47, "dtssd": 1.36}, Cost(14.5), method="float"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from ptq4vm.phases.recording.cells import escape_csv, unescape_csv
 from ptq4vm.pipeline.report.averages import AverageRow, csv_table, latex_table
 from ptq4vm.pipeline.report.private_paths import PathShortener
+from ptq4vm.results.cells import escape_csv, unescape_csv
 
 
 def row(name, **settings):

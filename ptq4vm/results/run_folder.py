@@ -1,4 +1,4 @@
-"""Folders of fits, and of runs of ``ptq4vm quantize`` up to 0.10: their files, written and read.
+"""Folders of fits, and of runs of ``ptq4vm quantize`` up to 0.10: their files, and their reader.
 
 * ``run.json``: provenance (versions, code, seed, weights, times), and the settings of a fit
 * ``metrics.json``: the result table, written once the fit is finished
@@ -12,39 +12,29 @@
 * any other ``.json`` with timings by ``ptq4vm benchmark --json``
 
 An old run has its settings in ``settings.json``, and the files of its rows in a folder for each of
-its bits. For today's runs, see :mod:`ptq4vm.pipeline.report.run_index`.
+its bits. For today's runs, see :mod:`ptq4vm.results.run_index`.
 """
 
 import csv
-import platform
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
-from ptq4vm import __version__
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import read_stored, upgrade
 from ptq4vm.model_files import FINAL_CHECKPOINT, RECORD, SLIM_CHECKPOINT, megabytes
-from ptq4vm.phases.recording.camera_noise import noise_ratio, worst_first
-from ptq4vm.phases.recording.cells import escape_csv, unescape_csv
-from ptq4vm.phases.recording.coverage import SCORED, read_coverage
-from ptq4vm.phases.recording.results import START, ResultRow, Scores, read_rows, read_scores
-from ptq4vm.phases.recording.verdict import Verdict, leading_verdict, read_verdicts
+from ptq4vm.results.camera_noise import noise_ratio, worst_first
+from ptq4vm.results.cells import unescape_csv
+from ptq4vm.results.coverage import SCORED, read_coverage
+from ptq4vm.results.rows import START, ResultRow, Scores, read_rows, read_scores
+from ptq4vm.results.verdict import Verdict, leading_verdict, read_verdicts
 from ptq4vm.settings.frames import MaskUse
 from ptq4vm.settings.scoring import Coverage
-from ptq4vm.utils.files import atomic_write, parsed, read_json, validate, write_json
-from ptq4vm.utils.processes import run_program
-from ptq4vm.utils.terminal import format_command
-from ptq4vm.utils.user_code import digest_modules
+from ptq4vm.utils.files import parsed, read_json, validate
 from ptq4vm.utils.walk import find_below
-
-if TYPE_CHECKING:  # run folders are read without torch
-    from ptq4vm.data import VideoMattingDataModule
 
 SETTINGS = "settings.json"
 METRICS = "metrics.json"
@@ -63,9 +53,6 @@ EVALUATION = "evaluate"
 """Name of the phase in the settings of a result that `ptq4vm evaluate` has written."""
 CODE_ORIGIN = "code_origin"
 """Key in ``settings.json`` for the files of custom classes, and the last job that ran them."""
-_LISTED_FILES = 20_000
-"""With more files, a folder whose files share a role gets a single row in ``data.csv``."""
-_PACKAGES = "torch torchvision lightning torchmetrics numpy opencv-python-headless scikit-image"
 
 
 class _Data(TypedDict):
@@ -90,7 +77,9 @@ class _Settings(TypedDict):
     data: _Data
 
 
-class _Git(TypedDict):
+class Git(TypedDict):
+    """The checkout of ptq4vm that ran."""
+
     revision: str
     changed: bool
 
@@ -98,7 +87,7 @@ class _Git(TypedDict):
 class _Start(TypedDict):
     time: str
     command: NotRequired[str]
-    git: NotRequired[_Git | None]
+    git: NotRequired[Git | None]
     machine: NotRequired[str]
     versions: NotRequired[dict[str, str]]
     custom_modules: NotRequired[dict[str, str]]
@@ -184,7 +173,7 @@ class RunFolder:
     noise: Scores | None = None
     """How far camera noise moves the float network's alpha; None if it wasn't measured."""
     coverage: Mapping[str, Coverage] = field(default_factory=dict)
-    """What the scores cover, by the keys of :mod:`ptq4vm.phases.recording.coverage`."""
+    """What the scores cover, by the keys of :mod:`ptq4vm.results.coverage`."""
     fits: Mapping[tuple[str, str], RunFolder] = field(default_factory=dict)
     """The fit of each row by bits and name, in a run that consists of fit folders."""
 
@@ -412,31 +401,6 @@ def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, lis
     return parsed(read_json(file), form, "numbers by clip and metric", file, "Remove it.")  # type: ignore[no-any-return]
 
 
-def write_roles(folder: Path, data: VideoMattingDataModule) -> None:
-    """Write the role of each file, without absolute paths; nothing for data without files."""
-    root, roles = data.root, data.roles()
-    if not roles:
-        return
-    is_large = len(roles) > _LISTED_FILES
-    rows = {}
-    for place, files in roles.by_folder.items():
-        if is_large and len(files) > 1 and len(set(files.values())) == 1:
-            rows[place] = next(iter(files.values()))
-        else:
-            rows |= {place / name: role for name, role in files.items()}
-    bases = [root, *_other_bases(data.settings())]
-    with (
-        atomic_write(folder / ROLES) as part,
-        part.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file,
-    ):
-        table = csv.writer(file)
-        table.writerow(["file", "role", "reason"])
-        for path, role in sorted(rows.items()):
-            base = next((base for base in bases if base in path.parents), path.parent)
-            name = path.relative_to(base)
-            table.writerow(map(escape_csv, [name.as_posix(), *role]))
-
-
 def read_calibration_files(folder: Path) -> set[Path]:
     """Return the files and folders of frames that a run could calibrate on, as absolute paths."""
     if not (folder / ROLES).is_file():
@@ -447,11 +411,11 @@ def read_calibration_files(folder: Path) -> set[Path]:
         names = [row["file"] for row in csv.DictReader(file) if row["role"] == "calibration"]
     if not root.is_dir():
         return {root}
-    bases = [root, *_other_bases(data)]
+    bases = [root, *other_bases(data)]
     return {base / unescape_csv(name) for base in bases for name in names}
 
 
-def _other_bases(data: Mapping[str, Any]) -> list[Path]:
+def other_bases(data: Mapping[str, Any]) -> list[Path]:
     """Return the parents of the folders that a run's data settings name outside of its root."""
     values = [data["evaluation"]]
     for source in data.get("sources", ()):
@@ -525,66 +489,3 @@ def count_processes(folder: Path) -> int:
     counts = [row["settings"]["fit"]["processes"] for row in rows if "settings" in row]
     devices = read_record(folder).get("trainer", {}).get("devices")
     return max(counts, default=devices if isinstance(devices, int) else 1)
-
-
-def record_start(folder: Path, facts: dict[str, Any], time: str) -> None:
-    """Add a start to the run's record; create the record on the first start.
-
-    Args:
-        folder: run folder.
-        facts: JSON values that replace those of earlier starts: seed, checksum of the weights, and
-            settings that settings.json omits.
-        time: when the command began, before it read any clip.
-    """
-    record = {"starts": [], **read_record(folder), **facts}
-    record["starts"].append(describe_start(time))
-    write_json(folder / RECORD, record)
-
-
-def describe_start(time: str) -> dict[str, Any]:
-    """Return commit, versions, machine and command of this process, which began at ``time``."""
-    start = {"time": time, "git": _git(), "machine": platform.platform(), "versions": _versions()}
-    start["custom_modules"] = digest_modules()
-    if Path(sys.argv[0]).stem in ("ptq4vm", "__main__"):  # and not a script, or a notebook
-        start["command"] = format_command("ptq4vm", *sys.argv[1:])
-    return start
-
-
-def record_facts(folder: Path, facts: Mapping[str, Any]) -> None:
-    """Add JSON values to a record."""
-    write_json(folder / RECORD, {**read_record(folder), **facts})
-
-
-def now() -> str:
-    """Return the current UTC time in ISO 8601 format; milliseconds keep short fits in order."""
-    return datetime.now(UTC).isoformat(timespec="milliseconds")
-
-
-def _versions() -> dict[str, str]:
-    versions = {"ptq4vm": __version__, "python": platform.python_version()}
-    for name in _PACKAGES.split():
-        with suppress(PackageNotFoundError):  # another build of it, such as opencv-python
-            versions[name] = version(name)
-    return versions
-
-
-def _git() -> _Git | None:
-    """Return revision and changed state of the checkout of this code; None outside a checkout."""
-    package_folder = Path(__file__).parent
-    try:
-        # An untracked file is a copy inside a checkout of another project.
-        _ask(package_folder, "ls-files", "--error-unmatch", Path(__file__).name)
-        changed = _ask(package_folder, "status", "--porcelain", "--untracked-files=no")
-        return {"revision": _ask(package_folder, "rev-parse", "HEAD"), "changed": bool(changed)}
-    except OSError:
-        return None
-
-
-def _ask(folder: Path, *command: str) -> str:
-    # fsmonitor would run a program named in the checkout's settings; optional locks would write.
-    git = run_program(
-        ["git", "--no-optional-locks", "-c", "core.fsmonitor=false", *command], folder
-    )
-    if git.returncode:
-        raise OSError(f"git exited with {git.returncode}: {git.stderr.strip()}")
-    return git.stdout.strip()

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ptq4vm.model_files import FINAL_CHECKPOINT, SLIM_CHECKPOINT, START_CHECKPOINT
-from ptq4vm.phases.recording.cells import one_line
-from ptq4vm.phases.recording.results import ResultRow
-from ptq4vm.phases.recording.run_folder import RunFolder
-from ptq4vm.phases.recording.verdict import Verdict, leading_verdict
 from ptq4vm.recipes import read_settings
+from ptq4vm.results.cells import one_line
+from ptq4vm.results.rows import ResultRow
+from ptq4vm.results.run_folder import RunFolder
+from ptq4vm.results.verdict import Verdict, leading_verdict
 from ptq4vm.utils.terminal import format_command
 
 _OPTIONS = {"mean": "--max_difference", "worst_clip": "--max_worst_clip"}

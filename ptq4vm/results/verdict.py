@@ -9,8 +9,8 @@ from typing import Any, Literal, NamedTuple, Self, TypedDict
 
 from ptq4vm.errors import LimitError, PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, latest, read_stored
-from ptq4vm.phases.recording.camera_noise import MAD_FLOOR, mean_ratio
-from ptq4vm.phases.recording.cells import one_line
+from ptq4vm.results.camera_noise import MAD_FLOOR, mean_ratio
+from ptq4vm.results.cells import one_line
 from ptq4vm.settings.scoring import Coverage
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import sha256_of

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from statistics import geometric_mean, mean, stdev
 from typing import NamedTuple
 
-from ptq4vm.phases.recording.camera_noise import PerFrameScores, shows_person
+from ptq4vm.results.camera_noise import PerFrameScores, shows_person
 
 FEWEST_CLIPS = 5
 """Clips that an interval needs. With fewer, their spread says little about other footage."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, latest, read_stored
 from ptq4vm.model_files import FITS, RECORD, newest_first
-from ptq4vm.phases.recording.run_folder import RunFolder, find_runs, read_run, require_finished
+from ptq4vm.results.run_folder import RunFolder, find_runs, read_run, require_finished
 from ptq4vm.utils.files import parsed, write_json
 
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.recording.advice import failure_lines, what_to_try
-from ptq4vm.phases.recording.verdict import (
+from ptq4vm.results.advice import failure_lines, what_to_try
+from ptq4vm.results.verdict import (
     ClipScore,
     Limits,
     Verdict,

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from ptq4vm.errors import differences, flat_settings
-from ptq4vm.phases.recording.coverage import SCORED
-from ptq4vm.phases.recording.run_folder import FIT_TITLE, RunFolder
-from ptq4vm.phases.recording.short_settings import chosen_names, join_mappings, without_chosen
+from ptq4vm.results.coverage import SCORED
+from ptq4vm.results.run_folder import FIT_TITLE, RunFolder
+from ptq4vm.results.short_settings import chosen_names, join_mappings, without_chosen
 from ptq4vm.settings.phases import without_unused_flow
 
 Group = Sequence[RunFolder]
