@@ -21,19 +21,19 @@ from ptq4vm.phases.callbacks import log_run
 from ptq4vm.phases.resume.fingerprint import fit_seed
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
-from ptq4vm.pipeline.recipes.export import (
+from ptq4vm.pipeline.recipes.row_loader import RowLoader
+from ptq4vm.pipeline.recipes.rows import canonical_label, read_recipe, require_few_fits
+from ptq4vm.pipeline.recipes.run_fits import FolderTaken, RecipeFits
+from ptq4vm.pipeline.release import (
     Release,
     release_models,
     require_own_clips,
     require_target_runtime,
 )
-from ptq4vm.pipeline.recipes.row_loader import RowLoader
-from ptq4vm.pipeline.recipes.rows import canonical_label, read_recipe, require_few_fits
-from ptq4vm.pipeline.recipes.run_fits import FolderTaken, RecipeFits
-from ptq4vm.pipeline.recipes.timing import choose_size
 from ptq4vm.pipeline.report.build import load_networks, open_teacher_and_data, write_report
 from ptq4vm.pipeline.report.study import study_values
 from ptq4vm.pipeline.report.summary import summary_lines
+from ptq4vm.pipeline.timing import choose_size
 from ptq4vm.recipes import DEFAULT_RECIPE, find_recipe
 from ptq4vm.results.run_folder import RunFolder
 from ptq4vm.results.run_index import read_finished_run, read_index, write_index

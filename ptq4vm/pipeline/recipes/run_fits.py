@@ -34,8 +34,8 @@ from ptq4vm.pipeline.lightning_cli.earlier_fits import (
 from ptq4vm.pipeline.lightning_cli.launch import runs_command_in_each_rank
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.recipes.auto_bits import choose_layer_bits
-from ptq4vm.pipeline.recipes.export import Release, require_own_clips, require_target_runtime
 from ptq4vm.pipeline.recipes.row_loader import RowLoader
+from ptq4vm.pipeline.release import Release, require_own_clips, require_target_runtime
 from ptq4vm.pipeline.sensitivity import BASE_BITS
 from ptq4vm.results.run_folder import SETTINGS, SPEED, Record
 from ptq4vm.results.run_index import RunIndex, read_index, write_index

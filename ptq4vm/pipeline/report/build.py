@@ -22,7 +22,7 @@ from ptq4vm.model_files import REPORT
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
 from ptq4vm.models.registry import origin_of
-from ptq4vm.pipeline.recipes.export import judge_found_files
+from ptq4vm.pipeline.release import judge_found_files
 from ptq4vm.pipeline.report.judged_clips import play_judged_files
 from ptq4vm.pipeline.report.layers import describe_layers, learned_blocks, measure_signal
 from ptq4vm.pipeline.report.page import (

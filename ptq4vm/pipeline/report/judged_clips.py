@@ -17,7 +17,7 @@ from ptq4vm.matting.runtimes.exported_files import open_exported
 from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.clip_player import ClipPlayer, View, to_bytes
-from ptq4vm.pipeline.recipes.export import find_float_file
+from ptq4vm.pipeline.release import find_float_file
 from ptq4vm.pipeline.report.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
 from ptq4vm.pipeline.report.stills import Still, encode_still
 from ptq4vm.results.run_folder import RunFolder

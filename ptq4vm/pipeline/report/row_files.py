@@ -3,7 +3,6 @@
 import csv
 import math
 import re
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -12,7 +11,6 @@ from ptq4vm.migrations.formats import upgrade
 from ptq4vm.results.rows import FLOAT, START, is_timing, read_speeds
 from ptq4vm.results.run_folder import METRICS, SPEED, RunFolder
 from ptq4vm.results.run_folder import values_by_frame as values_by_frame
-from ptq4vm.results.verdict import Timing
 from ptq4vm.utils.files import parse_number, parsed, read_json
 
 if TYPE_CHECKING:  # run folders are listed without torch
@@ -117,26 +115,6 @@ def read_latencies(run: RunFolder) -> list[Speed]:
     """Read the speeds in a run's ``speed.json``; empty if they weren't measured."""
     path = run.folder / SPEED
     return read_speeds(path) if path.is_file() else []
-
-
-def timing_of(
-    speeds: Sequence[Speed], file: Path, twin: Path, size: tuple[int, int] | None
-) -> Timing | None:
-    """Return the time of a file next to its float twin's fastest; None if one wasn't measured."""
-    own = [speed for speed in speeds if Path(speed.model) == file]
-    of_twin = [speed for speed in speeds if Path(speed.model) == twin]
-    if not own or not of_twin:
-        return None
-    fastest = min(of_twin, key=lambda speed: speed.median_ms)
-    return Timing(
-        size=size,
-        runtime=own[0].runtime,
-        ms=own[0].median_ms,
-        float_ms=fastest.median_ms,
-        float_precision=fastest.precision,
-        float_mb=fastest.size_mb,
-        float32_ms=of_twin[0].median_ms,  # `measure_speed` lists bfloat16 last
-    )
 
 
 def read_sensitivity(run: RunFolder) -> dict[str, dict[str, float]]:

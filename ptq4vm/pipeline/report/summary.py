@@ -9,8 +9,9 @@ from ptq4vm.matting.runtimes.description import has_description, read_descriptio
 from ptq4vm.matting.runtimes.sessions import RUNTIMES
 from ptq4vm.model_files import MODEL_FILE
 from ptq4vm.pipeline.report.averages import average_runs
-from ptq4vm.pipeline.report.row_files import read_latencies, timing_of, values_by_frame
+from ptq4vm.pipeline.report.row_files import read_latencies, values_by_frame
 from ptq4vm.pipeline.report.study import print_tables, seeds_of, study_tables
+from ptq4vm.pipeline.timing import timing_of
 from ptq4vm.results.advice import (
     better_start,
     checkpoint_of,

@@ -14,8 +14,8 @@ from jobs import program_without_report as program
 from safetensors.torch import load_file
 
 from ptq4vm.calibration import make_teacher
+from ptq4vm.pipeline import timing
 from ptq4vm.pipeline.recipes import run as recipe_run
-from ptq4vm.pipeline.recipes import timing
 from ptq4vm.results.run_index import read_finished_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -142,7 +142,7 @@ def run(tmp_path_factory, cache):
     options = [*flags("data.", **SMALL, cache_dir=cache, settle=1), "--trainer.devices=1"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("ptq4vm.quantizers.observers._STEPS", 2)
-        patch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
+        patch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
         assert execute(line, *options, f"--output={folder}") == 0
     return folder
 

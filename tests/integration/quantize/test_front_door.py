@@ -69,6 +69,6 @@ def test_a_folder_of_clips_becomes_a_checked_graph(tmp_path, capsys, cache, monk
     assert "w4a8/model.onnx" in (run / "report.html").read_text()
 
     monkeypatch.setattr("ptq4vm.pipeline.recipes.run_fits.run_phase", None)
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", None)
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", None)
     assert execute(line, *flags("data.", **data)) == 0
     assert "times as fast as float" in capsys.readouterr().out

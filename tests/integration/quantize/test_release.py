@@ -26,7 +26,7 @@ RUN = QuantizeResult(Path("run"))
 
 @pytest.fixture(autouse=True)
 def _clips(command, monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing._ROUNDS", 1)
+    monkeypatch.setattr("ptq4vm.pipeline.timing._ROUNDS", 1)
     torch.manual_seed(0)
     network = tiny.TinyMatting()
     network.head.weight.data *= 8  # so that noise changes alpha by whole grey levels
@@ -38,7 +38,7 @@ def _clips(command, monkeypatch):
 
 @pytest.fixture
 def _no_speed(monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
 
 
 def test_each_target_gets_a_judged_file_and_a_later_one_reuses_the_fit(

@@ -133,7 +133,7 @@ def write_times(folder):
 
 
 def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, capsys):
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
     assert command("quantize --output run") == 0
     assert "--export true" in capsys.readouterr().out
     result = QuantizeResult(Path("run"))
@@ -141,7 +141,7 @@ def test_a_failed_export_is_an_error_and_is_tried_again(command, monkeypatch, ca
     fitted = write_times(result.folder / "w8a8" / "biq")
     with monkeypatch.context() as patch:
         full = Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-        patch.setattr("ptq4vm.pipeline.recipes.export.export_for_matting", full)
+        patch.setattr("ptq4vm.pipeline.release.export_for_matting", full)
         assert command("quantize --output run --export true") == 2
     assert result.report.is_file()
     assert not result.models

@@ -153,7 +153,7 @@ def test_only_more_of_the_same_joins_a_run(capsys):
 
 @pytest.mark.slow
 def test_the_files_of_a_former_result_move_to_its_fit(monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
     for seeds, export in (("[0]", "true"), ("[0, 1]", "false")):
         Path("study.yaml").write_text(STUDY.replace("[0, 1]", seeds).partition("  gac")[0])
         assert execute(" ".join(WORDS), "--output=run", f"--export={export}") == 0
@@ -192,7 +192,7 @@ def test_text_in_a_recipe_reaches_its_fit():
 @pytest.mark.slow
 def test_models_and_exports_name_their_origin_in_files_and_in_wandb(command, monkeypatch):
     Path("study.yaml").write_text(STUDY.partition("  mine")[0])
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
     artifacts = []
     with wandb_server(artifacts) as (variables, runs):
         for name, value in {**variables, "WANDB_MODE": "online"}.items():

@@ -27,7 +27,7 @@ MODEL = Path("run/w8a8/quantized.safetensors")
 @pytest.fixture
 def quantize(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing._ROUNDS", 1)
+    monkeypatch.setattr("ptq4vm.pipeline.timing._ROUNDS", 1)
     for name in ("PTQ4VM_CACHE", "WANDB_DATA_DIR", "WANDB_CACHE_DIR"):
         monkeypatch.setenv(name, str(tmp_path / name))
     Path("client").mkdir()
@@ -46,7 +46,7 @@ def quantize(tmp_path, monkeypatch):
 @pytest.fixture
 def _no_page(monkeypatch):
     monkeypatch.setattr("ptq4vm.pipeline.recipes.run.write_report", lambda *_: None)
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.timing.measure_speed", lambda *_, **__: [])
+    monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ def test_a_runtime_that_is_not_installed_is_told_before_any_work(tmp_path, monke
         raise PTQ4VMError(f"{target} isn't installed")
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.export.require_runtime", require)
+    monkeypatch.setattr("ptq4vm.pipeline.release.require_runtime", require)
     monkeypatch.setattr(
         "ptq4vm.pipeline.recipes.run_fits.start_ranks", lambda _: 1 / 0
     )  # comes next

@@ -16,6 +16,7 @@ from ptq4vm.graph import network_cost
 from ptq4vm.models.base import MattingModel, frame_channels
 from ptq4vm.models.devices import find_gpu_problem
 from ptq4vm.results.rows import read_speeds, write_speeds
+from ptq4vm.results.verdict import Timing
 from ptq4vm.utils.files import read_json
 from ptq4vm.utils.overwrite import is_recorded, recorded_write, require_replaceable
 
@@ -106,3 +107,23 @@ def time_on_gpu(model: MattingModel, name: Path, size: tuple[int, int]) -> list[
         memory_mb=torch.cuda.max_memory_allocated(device) / 1e6,
     )
     return [speed]
+
+
+def timing_of(
+    speeds: Sequence[Speed], file: Path, twin: Path, size: tuple[int, int] | None
+) -> Timing | None:
+    """Return the time of a file next to its float twin's fastest; None if one wasn't measured."""
+    own = [speed for speed in speeds if Path(speed.model) == file]
+    of_twin = [speed for speed in speeds if Path(speed.model) == twin]
+    if not own or not of_twin:
+        return None
+    fastest = min(of_twin, key=lambda speed: speed.median_ms)
+    return Timing(
+        size=size,
+        runtime=own[0].runtime,
+        ms=own[0].median_ms,
+        float_ms=fastest.median_ms,
+        float_precision=fastest.precision,
+        float_mb=fastest.size_mb,
+        float32_ms=of_twin[0].median_ms,  # `measure_speed` lists bfloat16 last
+    )

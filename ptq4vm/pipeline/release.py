@@ -23,8 +23,7 @@ from ptq4vm.models import weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.clip_player import ClipPlayer
 from ptq4vm.pipeline.judge import is_current, judge
-from ptq4vm.pipeline.recipes.timing import add_speeds, choose_size, time_files, time_on_gpu
-from ptq4vm.pipeline.report.row_files import timing_of
+from ptq4vm.pipeline.timing import add_speeds, choose_size, time_files, time_on_gpu, timing_of
 from ptq4vm.results.run_folder import GPU, SPEED
 from ptq4vm.results.verdict import (
     Limits,

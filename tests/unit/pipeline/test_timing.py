@@ -4,7 +4,7 @@ import tiny
 import torch
 from pretend_device import pretend_gpus
 
-from ptq4vm.pipeline.recipes.timing import add_speeds, time_on_gpu
+from ptq4vm.pipeline.timing import add_speeds, time_on_gpu
 from ptq4vm.results.rows import read_speeds
 from ptq4vm.types import Speed
 
