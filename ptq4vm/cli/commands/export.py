@@ -1,11 +1,6 @@
-"""Commands that need no Lightning: `export`, `web`, `benchmark` and `weights`.
+"""`ptq4vm export`. It imports PyTorch only when it runs, so that help appears at once."""
 
-PyTorch is imported only when a command runs, so that help and usage errors appear immediately.
-"""
-
-import platform
 from dataclasses import replace
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,11 +11,11 @@ from ptq4vm.matting.runtimes.exported_files import is_unchanged_export
 from ptq4vm.matting.runtimes.model import Ratio
 from ptq4vm.matting.runtimes.sessions import RUNTIMES, require_runtime
 from ptq4vm.model_files import MODEL_FILE, exported_path, find_checkpoint, for_target
-from ptq4vm.parsing.options import command, console, make_parser, parse_size
+from ptq4vm.parsing.options import console, make_parser, parse_size
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.results.advice import matte_command
 from ptq4vm.results.run_folder import is_run, read_run
-from ptq4vm.results.verdict import rename_judged_file, verdict_lines
+from ptq4vm.results.verdict import rename_judged_file
 from ptq4vm.settings.export import (
     ANY_SIZE_TARGETS,
     OBS_SIZE,
@@ -31,8 +26,7 @@ from ptq4vm.settings.export import (
 from ptq4vm.settings.export_target import ADD_SIZE, require_any_size, suffix_of, with_target
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import digest_file
-from ptq4vm.utils.files import require_writable
-from ptq4vm.utils.overwrite import check_output, recorded_write, require_not_inputs
+from ptq4vm.utils.overwrite import check_output, require_not_inputs
 from ptq4vm.utils.progress import WorkBar
 from ptq4vm.utils.terminal import format_command
 
@@ -41,7 +35,6 @@ if TYPE_CHECKING:
     from ptq4vm.models.base import MattingModel
 
 _HD = (720, 1280)
-_WEB_RATIO = 0.5
 
 
 def run_export(args: list[str]) -> None:
@@ -227,147 +220,3 @@ def _move_aside(out: Path, target: str) -> None:
 def _target_of(path: Path) -> Any:
     """Return the target of an ONNX file of ptq4vm; None for any other path."""
     return read_description(path)["target"] if has_description(path) else None
-
-
-@command
-def run_web(
-    model: Path,
-    *,
-    out: Path,
-    size: str = "360x640",
-    downsample_ratio: float | None = None,
-    weights: str | None = None,
-    clip: Path | None = None,
-    tolerance: float = 5e-4,
-) -> None:
-    """Write a web page that mattes the camera or a video in the browser.
-
-    The page has the quantized model and the float model. Their difference is measured in ONNX
-    Runtime, on the clip of the check.
-
-    Args:
-        model: run folder, quantized checkpoint or slim model
-        out: folder of the page
-        size: height x width of 16:9 frames; other aspect ratios get the same number of pixels
-        downsample_ratio: fraction of the frame size at which the body of the model works, in
-            (0, 1]; by default 0.5, unless the network has a fixed ratio
-        weights: weights of the float model: official, or a file; by default the weights that the
-            model was made from
-        clip: video or folder of images for the check; a built-in clip by default
-        tolerance: mean difference of alpha between a model and its file that is always accepted
-    """
-    frame = parse_size(size)
-
-    from ptq4vm.deploy import choose_downsample_ratio, write_web_page
-    from ptq4vm.graph import load_quantized, network_facts
-    from ptq4vm.graph.float_model import find_weights
-    from ptq4vm.graph.slim_checkpoint import is_slim_checkpoint, load_slim
-    from ptq4vm.models import float_network
-    from ptq4vm.models.download import are_official
-    from ptq4vm.pipeline.judge import judge_page
-
-    path = find_checkpoint(model)
-    quantized = load_slim(path) if is_slim_checkpoint(path) else load_quantized(path)[0]
-    weights = find_weights(quantized.name, quantized.float_model, weights)
-    bits = "slim" if quantized.qconfig is None else network_facts(quantized, *frame).bits
-    networks = {bits: quantized, "float": float_network(quantized.name, weights=weights)}
-    if downsample_ratio is None:
-        downsample_ratio = quantized.fixed_ratio or _WEB_RATIO
-    for network in networks.values():
-        network.downsample_ratio = choose_downsample_ratio(network, downsample_ratio, *frame)
-    say = partial(console.print, soft_wrap=True)
-    with WorkBar(console=console) as bar:
-        is_official = are_official(weights)
-        graphs = write_web_page(networks, *frame, out, clip, tolerance, bar, say, is_official)
-        verdict = judge_page(
-            graphs[bits].path, graphs["float"].path, networks["float"], frame, clip
-        )
-    for title, graph in graphs.items():
-        console.print(f"{title:12}{graph.size_mb:.2f} MB, mean |Δα| {graph.parity.mean:.1e}")
-    say("\n".join(verdict_lines([verdict])))
-    say(f"scored      {verdict.coverage}")
-    say(f"page        {out}")
-    serve = format_command("python", "-m", "http.server", "--directory", out)
-    say(f"try it      {serve}, then open http://localhost:8000")
-
-
-@command
-def run_benchmark(
-    *models: str,
-    size: str,
-    downsample_ratio: Ratio = "auto",
-    rounds: int = 30,
-    threads: int | None = None,
-    device: str = "cpu",
-    network: str = "rvm_mobilenetv3",
-    json: Path | None = None,
-    overwrite: bool = False,
-) -> None:
-    """Measure the speed and memory of models on random frames.
-
-    The models take turns, each in its own process, so that ratios are reliable on a busy machine.
-    If the CPU has bfloat16, float models in OpenVINO are timed in that precision too.
-
-    Args:
-        models: names, run folders, checkpoints, weights files or exported models, each optionally
-            with a runtime: model.onnx@onnxruntime, or runs/quick@pytorch for the simulation of
-            quantization; ratios are relative to the first, at its faster precision
-        size: height x width of the frames in pixels, e.g. 288x512
-        downsample_ratio: fraction of the frame size at which the body of the model works, in
-            (0, 1]; auto: its longer side becomes 512 pixels, as the authors of RVM advise
-        rounds: number of measurements of each model
-        threads: threads of each model; by default all cores
-        device: device of models in PyTorch, e.g. cuda; exported models run on the CPU
-        network: architecture of a file of float weights
-        json: write the results to this file
-        overwrite: replace that file even if ptq4vm didn't write it
-    """
-    settings: dict[str, Any] = {
-        "downsample_ratio": downsample_ratio,
-        "rounds": rounds,
-        "threads": threads,
-        "device": device,
-    }
-    height, width = parse_size(size)
-
-    from ptq4vm.deploy import measure_speed
-    from ptq4vm.pipeline.report.private_paths import PathShortener
-    from ptq4vm.pipeline.report.tables import render_cells, speed_cells
-    from ptq4vm.results.rows import write_speeds
-
-    if json is not None:
-        paths = [*models, *(model.rpartition("@")[0] or model for model in models)]
-        require_not_inputs([json], chain.from_iterable(map(run_files, paths)))
-        require_writable(json)
-        check_output(json, overwrite)
-
-    with WorkBar(console=console) as bar:
-        bar(0, rounds, "loading")
-        speeds = measure_speed(
-            models,
-            height,
-            width,
-            **settings,
-            network=network,
-            progress=lambda done, total: bar(done, total, "timing"),
-            bfloat16=True,
-        )
-    render_cells(speed_cells(speeds), console)
-    if json is not None:
-        shorten = PathShortener([speed.model for speed in speeds])
-        speeds = [replace(speed, model=shorten(speed.model)) for speed in speeds]
-        with recorded_write(json, overwrite) as part:
-            write_speeds(part, speeds, {"size": size, **settings, "machine": platform.machine()})
-
-
-@command
-def run_weights(network: str) -> None:
-    """Download and verify the official weights of a matting network or of torchvision's RAFT.
-
-    Args:
-        network: name of a network, e.g. rvm_mobilenetv3, or of a RAFT variant, e.g. raft_small
-    """
-    from ptq4vm.models import fetch_weights
-
-    path = fetch_weights(network, report=console.print)
-    console.print(str(path), soft_wrap=True)

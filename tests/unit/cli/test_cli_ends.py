@@ -22,7 +22,7 @@ FUNCTIONS = {
     "sensitivity": "ptq4vm.cli.commands.sensitivity.run_sensitivity",
     "matte": "ptq4vm.cli.commands.matte.run_matte",
     "export": "ptq4vm.cli.commands.export.run_export",
-    "benchmark": "ptq4vm.cli.commands.export.run_benchmark",
+    "benchmark": "ptq4vm.cli.commands.benchmark.run_benchmark",
     "evaluate": "ptq4vm.cli.commands.evaluate.run_evaluate",
     "runs": "ptq4vm.cli.commands.runs.run_runs",
     "fit": "ptq4vm.pipeline.lightning_cli.command.run_lightning",
