@@ -24,10 +24,10 @@ from benchmarks.common import CONSOLE, make_parser
 from benchmarks.study.fits import FITS, Run, finish
 from benchmarks.study.scores import DIFFERENCE, NETWORK, NoiseScorer, SceneScores
 from ptq4vm import load_model
-from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data.sources import public
 from ptq4vm.data.sources.base import HELD_OUT_FOLDER
 from ptq4vm.phases.matting_module import MattingModule
+from ptq4vm.pipeline.evaluation import open_clips
 from ptq4vm.types import MattingClip
 
 RUNS = (Run("qdrop", 0), Run("qdrop_ofa", 0), Run("biq_w4a4", 0))

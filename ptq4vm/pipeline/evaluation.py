@@ -2,10 +2,12 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import lightning.pytorch as L
 
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.data.inputs import scored_part
 from ptq4vm.graph.probe import require_alpha, take_probe
 from ptq4vm.graph.teacher import scoring_copy
 from ptq4vm.metrics import Protocol, Scoring
@@ -117,3 +119,8 @@ def _test(
     finally:
         module.network.to(before)  # Lightning leaves it on the CPU
     return {key.removeprefix("test/"): value for key, value in results.items()}
+
+
+def open_clips(place: Path, limits: dict[str, Any]) -> VideoMattingDataModule:
+    """Return a datamodule to evaluate on a data folder, a test set, videos or one video."""
+    return VideoMattingDataModule(**scored_part(place), **limits)

@@ -11,9 +11,9 @@ from layouts import alpha, picture, write, write_video
 from PIL import Image
 from scored_data import FIT, FLOAT, SMALL, evaluated, write_test_set, write_training_data
 
-from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.errors import OutputError
 from ptq4vm.phases.saved_mattes import require_matte_folders
+from ptq4vm.pipeline.evaluation import open_clips
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SET = "data/evaluation/videomatte_512x288"

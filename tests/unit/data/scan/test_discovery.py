@@ -20,11 +20,11 @@ from layouts import (
     write_video,
 )
 
-from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data import Auto, CutOuts, DataSettings, VideoMattingDataModule, Videos
 from ptq4vm.data.inputs import DataFolders, discover, held_out_clips
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.pipeline.adaptation import _data
+from ptq4vm.pipeline.evaluation import open_clips
 from ptq4vm.video.folders import list_clips
 
 

@@ -14,13 +14,13 @@ import torch
 from layouts import alpha, make_teacher, picture, shot, write, write_all, write_video
 from PIL import Image
 
-from ptq4vm.cli.commands.evaluate_job import open_clips
 from ptq4vm.data import Auto, DataSettings, VideoMattingDataModule, Videos
 from ptq4vm.data.scan import files
 from ptq4vm.data.scan.inventory import Inventory
 from ptq4vm.data.sources import videos
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.phases.recording.provenance import write_roles
+from ptq4vm.pipeline.evaluation import open_clips
 
 
 @pytest.fixture
