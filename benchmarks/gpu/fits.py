@@ -1,6 +1,7 @@
 """Wall time by part, memory and time of a step for the shipped fits, next to an earlier checkout.
 
-Each fit runs alone, as a command, with an empty cache. GAC starts from the QDrop of its checkout.
+Each fit runs alone, as a command, with an empty cache: plainly, with `replay`, and in the earlier
+checkout. GAC starts from the QDrop that ran in the same way.
 
     python -m benchmarks.gpu.fits --root DATA
     python -m benchmarks.gpu.fits --root DATA --against OLD --fits biq_w8a8
@@ -35,12 +36,15 @@ def main() -> int:
     parser.add_argument("--output", type=Path, default=Path("runs/gpu/fits/rows.json"), help="file")
     args, options = parser.parse_known_args()
     root = args.root if args.root == "builtin" else Path(args.root).resolve()
-    checkouts = {"now": HERE.parents[1]} | ({"earlier": args.against} if args.against else {})
+    options.append(f"--data.root={root}")
+    ways = {"plain": (HERE.parents[1], options)}
+    ways["replayed"] = HERE.parents[1], [*options, "--model.replay=true"]
+    if args.against:
+        ways["earlier"] = args.against.resolve(), options
     rows = []
     for fit in args.fits:
-        for name, checkout in checkouts.items():
-            folder = args.output.parent / name
-            row, steps = measure(fit, checkout.resolve(), folder, [f"--data.root={root}", *options])
+        for name, (checkout, of_way) in ways.items():
+            row, steps = measure(fit, checkout, args.output.parent / name, of_way)
             rows.append({"name": f"`{fit}`, {name}", **row})
             for stage, milliseconds in steps.items():
                 rows.append({"name": f"`{fit}`, {name}, a step of {stage}", "ms": milliseconds})

@@ -1,9 +1,9 @@
 """Speed and memory of matting on a GPU, at one size of frames; `make gpu` calls it for several.
 
 Measured are the whole command from file to file, for one clip and for several at a time; frames
-from memory to memory; and the network alone, whose frames lie on the GPU already. That one runs in
-float32, with and without TF32 and in both orders of pixels and channels in memory, and in float16,
-also with cuDNN's choice by trial. It isn't replayed.
+from memory to memory, also replayed; and the network alone, whose frames lie on the GPU already.
+That one runs in float32, with and without TF32 and in both orders of pixels and channels in memory,
+and in float16, also with cuDNN's choice by trial.
 The distance is that of alpha to exact float32's, as a multiple of that by
 camera noise. Each row is written as soon as it is measured, and a failure stops no other row.
 
@@ -29,7 +29,7 @@ from torch import Tensor
 from benchmarks.common import CONSOLE, make_parser
 from ptq4vm import types
 from ptq4vm.data.sources.builtin import read_bundled
-from ptq4vm.deploy.backends import to_float16
+from ptq4vm.deploy.backends import PyTorchBackend, to_float16
 from ptq4vm.deploy.levels import to_frame, to_tensor
 from ptq4vm.matting import MatteOutputs, MatteSettings, matte, matte_clips
 from ptq4vm.matting.runtimes.model import Precision
@@ -116,7 +116,10 @@ def list_measurements(
         settings = MatteSettings(precision=precision, streams=clips)  # type: ignore[arg-type]
         measure = partial(time_command, network, clip, clips, settings)
         yield f"whole command, {count}{precision}", measure
-    yield "from memory to memory, float16", partial(time_frames, network, size, args.frames)
+    for replay in (False, True):
+        backend = PyTorchBackend(network, "float16", replay)
+        measure = partial(time_frames, backend, size, args.frames)
+        yield f"from memory to memory, float16{', replayed' * replay}", measure
     alone = NetworkAlone(network, size, args.frames)
     for way in WAYS:
         yield way.title, partial(alone.measure, way)
@@ -143,12 +146,12 @@ def time_command(network: MattingModel, clip: Path, clips: int, settings: MatteS
     return {"frames a second": speed, "peak GB": usage["peak_gb"]}
 
 
-def time_frames(network: MattingModel, size: tuple[int, int], count: int) -> Row:
+def time_frames(backend: PyTorchBackend, size: tuple[int, int], count: int) -> Row:
     """Matte frames that lie in the CPU's memory, and get the mattes there."""
     begin = 0.0
     frames = islice(cycle(make_frames(*size)), WARMUP + count)
-    with measured(network.runs_on) as usage:
-        mattes = matte(network, frames, cuts="off", runtime="pytorch", precision="float16")
+    with measured(backend.network.runs_on) as usage:
+        mattes = matte(backend, frames, cuts="off")
         for number, _ in enumerate(mattes, 1):
             if number == WARMUP:
                 begin = time.perf_counter()

@@ -21,7 +21,7 @@ from ptq4vm.deploy.exported import ExportedNetwork
 from ptq4vm.deploy.levels import from_levels, to_levels
 from ptq4vm.errors import ModelError, PTQ4VMError
 from ptq4vm.graph import fold_batch_norm_, load_model, quantized_layers
-from ptq4vm.graph.replay import Replayed, is_replayable
+from ptq4vm.graph.replay import Replayed
 from ptq4vm.matting.runtimes.cache import cache_key, cached_path, remove_oldest_models
 from ptq4vm.matting.runtimes.cpu import adds_in_16_bits
 from ptq4vm.matting.runtimes.description import has_description
@@ -204,12 +204,22 @@ def _may_saturate(network: MattingModel) -> bool:
 
 
 class PyTorchBackend:
-    """Network that PyTorch runs."""
+    """Network that PyTorch runs. ``matte`` takes it as its model.
+
+    Args:
+        network: the network, on its device.
+        precision: by default float16 on a GPU where that is known to be exact enough, else float32.
+        replay: on CUDA, replay each frame as a CUDA graph. The network must run the same operations
+            on every frame, and read no values.
+    """
 
     takes_streams = False
 
-    def __init__(self, network: FrameModel, precision: Precision | None = None) -> None:
+    def __init__(
+        self, network: FrameModel, precision: Precision | None = None, replay: bool = False
+    ) -> None:
         device = network.runs_on
+        self.replay = replay
         self.device = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
         # A GPU would wait for each clip to be read and written. PyTorch uses all cores by itself.
         self.takes_streams = device.type == "cuda"
@@ -248,7 +258,7 @@ class PyTorchBackend:
         run = Replayed(
             partial(_matte_levels, network, dtype, outputs),
             [network] if isinstance(network, nn.Module) else [],
-            enabled=is_replayable(network),
+            self.replay,
         )
 
         @torch.inference_mode()

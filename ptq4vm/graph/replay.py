@@ -18,22 +18,11 @@ from torch.autograd.function import once_differentiable
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.models.base import MattingModel
-from ptq4vm.models.registry import callers_models
-from ptq4vm.utils.user_code import is_custom
 
 _MOST_GRAPHS = 4
 """Number of input shapes that get a graph. Each keeps its inputs and outputs in memory."""
 _CAPTURING = threading.Lock()
 """A process can capture only one graph at a time."""
-
-
-def is_replayable(network: Any) -> bool:
-    """Return whether a network has no code of the user, which may do what a graph can't."""
-    if not isinstance(network, MattingModel) or network.name in callers_models():
-        return False
-    classes = {type(module) for module in network.modules()}
-    return all(kind.__module__.startswith("torchvision.") for kind in filter(is_custom, classes))
 
 
 class Replayed:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import lightning.pytorch as L
 import torch
@@ -26,7 +26,6 @@ from ptq4vm.graph.checkpoint import set_ranges_, stored_ranges
 from ptq4vm.graph.convert import describe_bits
 from ptq4vm.graph.loading import fold_learned_, restore_ranges
 from ptq4vm.graph.probe import require_alpha, take_probe
-from ptq4vm.graph.replay import is_replayable
 from ptq4vm.graph.snapshot import snapshot, substituted
 from ptq4vm.graph.teacher import scoring_copy, teacher_key
 from ptq4vm.metrics import Scoring
@@ -65,7 +64,6 @@ from ptq4vm.utils.progress import print_notes
 from ptq4vm.utils.terminal import plain_console
 from ptq4vm.utils.user_code import digest_classes
 
-Replay = bool | Literal["auto"]
 _PUBLISHED_FLOW = ("raft_small", "raft_large")
 _SHORT_VALIDATION = 2
 """Frames per clip if BIQ validates after every block. All would take most of the time."""
@@ -131,11 +129,9 @@ class PTQPhase(MattingModule):
         settings: FlowSettings,
         output: PathOption | None,
         scoring: Scoring = "float",
-        replay: Replay = False,
+        replay: bool = False,
     ) -> None:
         super().__init__(network, scoring, teacher=teacher)
-        if replay not in (True, False, "auto"):
-            raise PTQ4VMError(f"Expected replay true, false or auto, got {replay!r}. Correct it.")
         self.replay = replay
         self.qconfig: QConfig | None = qconfig
         self.settings = settings
@@ -703,11 +699,6 @@ class PTQPhase(MattingModule):
         The choice of clips always depends on the datamodule's seed.
         """
         return fit_seed(self.matting_data)
-
-    @property
-    def replays(self) -> bool:
-        """Whether the networks of a step are replayed, if they are on CUDA."""
-        return is_replayable(self.network) if self.replay == "auto" else bool(self.replay)
 
     @property
     def is_fitting(self) -> bool:

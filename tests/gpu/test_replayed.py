@@ -5,14 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-import tiny
 import torch
 from torch import nn
 
 from ptq4vm.deploy import backends
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph.replay import Replayed, is_replayable
-from ptq4vm.models import create_model, from_module
+from ptq4vm.graph.replay import Replayed
+from ptq4vm.models import create_model
 from ptq4vm.models.devices import full_float32
 
 
@@ -97,21 +96,14 @@ def test_a_change_of_the_modules_is_followed(layers, change):
     assert (layers[0].weight.grad is None) == (change == "frozen")
 
 
-def test_only_networks_without_code_of_the_user_are_replayed():
-    assert is_replayable(create_model("rvm_mobilenetv3"))
-    assert not is_replayable(tiny.TinyMatting())
-    own = from_module(nn.Sequential(nn.Conv2d(3, 1, 1), nn.Sigmoid()), (32, 32), name="plain_net")
-    assert not is_replayable(own)
-
-
 @pytest.mark.parametrize("name", ["rvm_mobilenetv3", "modnet"])
-def test_clips_that_are_matted_at_once_get_the_mattes_of_plain_calls(name, replays, monkeypatch):
+def test_clips_that_are_matted_at_once_get_the_mattes_of_plain_calls(name, replays):
     torch.manual_seed(0)
     network = create_model(name, "official" if name == "rvm_mobilenetv3" else None).eval()
-    backend = backends.PyTorchBackend(network.to("cuda"), "float32")
     clips = np.random.default_rng(0).integers(0, 256, (2, 4, 64, 96, 3), np.uint8)
 
-    def matte_clips():
+    def matte_clips(replay):
+        backend = backends.PyTorchBackend(network.to("cuda"), "float32", replay)
         function = backend.open((64, 96), 0.5)
 
         def play(frames):
@@ -124,7 +116,5 @@ def test_clips_that_are_matted_at_once_get_the_mattes_of_plain_calls(name, repla
         with ThreadPoolExecutor(2) as threads, full_float32():
             return np.array(list(threads.map(play, clips)), int)
 
-    replayed = matte_clips()
-    monkeypatch.setattr(backends, "is_replayable", lambda _: False)
-    assert np.abs(replayed - matte_clips()).max() <= 1
+    assert np.abs(matte_clips(replay=True) - matte_clips(replay=False)).max() <= 1
     assert len(replays) == 7

@@ -80,7 +80,7 @@ def test_gac_with_an_own_loss(settings, batches, replays, tmp_path):
     assert not torch.equal(networks[0]["head.bias"], before["head.bias"])
 
 
-def test_a_network_of_the_user_is_replayed_only_on_request(replays, tmp_path):
+def test_a_fit_is_replayed_only_on_request(replays, tmp_path):
     phase = BlockReconstructionModule(make_network(), **METHODS["qdrop"])
     fit(phase, make_data(tmp_path, steps_per_epoch=8), tmp_path)
     assert not replays

@@ -26,7 +26,7 @@ from ptq4vm.graph.snapshot import substituted
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import Block, MattingModel
-from ptq4vm.phases.base import PTQPhase, Replay
+from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.biq.method import (
     BlockReconstruction,
     LayerReconstruction,
@@ -125,8 +125,8 @@ class BlockReconstructionModule(PTQPhase):
         slim: model from a :class:`SlimModule`, quantized instead of the float network; a folder
             selects its newest model. Its blocks are the targets, since the float network has
             different channels. Scores are against the float network.
-        replay: replay the networks of a step as a CUDA graph, which is several times as fast.
-            ``auto`` does so unless the network or the rounding has a class of yours.
+        replay: on CUDA, replay the networks of a step as a CUDA graph, which saves launching their
+            kernels. They must run the same operations in each step, and read no values.
         settings: fields of :class:`BlockReconstructionSettings`.
 
     Raises:
@@ -158,7 +158,7 @@ class BlockReconstructionModule(PTQPhase):
         scoring: Scoring = "float",
         target: TargetName | Literal["auto"] | None = "auto",
         slim: PathOption | None = None,
-        replay: Replay = "auto",
+        replay: bool = False,
         **settings: Unpack[BlockReconstructionKeywords],
     ) -> None:
         given = BlockReconstructionSettings(**settings)  # type: ignore[arg-type]  # takes classes
@@ -220,7 +220,7 @@ class BlockReconstructionModule(PTQPhase):
         if not self.settings.learns:
             return None
         layers = quantized_layers(self.network).values()
-        return make_optimizer(layers, self.settings, self._retrained_groups(), self.replays)
+        return make_optimizer(layers, self.settings, self._retrained_groups(), self.replay)
 
     def on_fit_start(self) -> None:
         """Read the calibration clips into the activation cache."""
@@ -424,7 +424,7 @@ class BlockReconstructionModule(PTQPhase):
     @property
     def _replays_stage(self) -> bool:
         _, steps = self._position(self.current_epoch, 0)
-        return self.replays and steps >= _REPLAYED_STEPS
+        return self.replay and steps >= _REPLAYED_STEPS
 
     def work_of(self, steps: int) -> float:  # noqa: D102
         self._work = self._work or estimate_work(self._stages, self.cache, self.settings.solves)

@@ -23,7 +23,7 @@ from ptq4vm.graph.float_model import describe_float_model, find_weights
 from ptq4vm.metrics import Scoring
 from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.base import PTQPhase, Replay
+from ptq4vm.phases.base import PTQPhase
 from ptq4vm.phases.biq.output_ranges import measure_outputs
 from ptq4vm.phases.clips import digest_dataset, loader_clips, train_dataset, unbatch, with_targets
 from ptq4vm.phases.gac.average import MovingAverage, averaged
@@ -101,8 +101,8 @@ class GACModule(PTQPhase):
         keep_better_start: if the start is closer to float on the held-out clips, as filmed and in
             poor light together, the fit's model is the start. False keeps the last step, as
             published.
-        replay: replay the networks of a step as a CUDA graph, which is several times as fast.
-            ``auto`` does so unless the network has a class of yours.
+        replay: on CUDA, replay the networks of a step as a CUDA graph, which saves launching their
+            kernels. They must run the same operations in each step, and read no values.
         settings: fields of :class:`GACSettings`.
 
     Raises:
@@ -130,7 +130,7 @@ class GACModule(PTQPhase):
         output: PathOption | None = None,
         scoring: Scoring = "float",
         keep_better_start: bool = True,
-        replay: Replay = "auto",
+        replay: bool = False,
         **settings: Unpack[GACKeywords],
     ) -> None:
         options = GACSettings(**settings)
@@ -278,7 +278,7 @@ class GACModule(PTQPhase):
     @cached_property
     def _unrolled(self) -> tuple[Callable[..., Any], Callable[..., Any]]:
         """The quantized and the float network."""
-        return Unrolled(self.network, self.replays), Unrolled(self.teacher, self.replays)
+        return Unrolled(self.network, self.replay), Unrolled(self.teacher, self.replay)
 
     @cached_property
     def _sampler(self) -> ClipSampler:

@@ -89,8 +89,9 @@ def test_a_whole_fit_is_timed_by_part_next_to_another_checkout(script, tmp_path,
     fits = script("gpu.fits", f"{line} --output {tmp_path}/rows.json {' '.join(options)}")
     monkeypatch.setattr(fits, "PROGRAM", (sys.executable, tiny.__file__))
     assert fits.main() == 0
-    now, step, earlier, _ = json.loads((tmp_path / "rows.json").read_text())["rows"]
-    assert (now["name"], earlier["name"]) == ("`biq_w8a8`, now", "`biq_w8a8`, earlier")
+    now, step, replayed, _, earlier, _ = json.loads((tmp_path / "rows.json").read_text())["rows"]
+    names = [row["name"].removeprefix("`biq_w8a8`, ") for row in (now, replayed, earlier)]
+    assert names == ["plain", "replayed", "earlier"]
     parts = ("start", "clips", "solver", "steps", "validation", "checkpoints", "scoring")
     assert 0 < sum(now[part] for part in parts) < now["seconds"] + 1  # a start has whole seconds
     assert 0 < step["ms"] < 1e3 * now["steps"]
