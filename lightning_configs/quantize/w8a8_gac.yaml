@@ -1,0 +1,9 @@
+# w8a8, then GAC: the 8-bit model that is closest to float, above all in poor light; for a GPU
+rows:
+  biq:
+    config: fit/biq_w8a8.yaml
+    options:
+      trainer.check_val_every_n_epoch: 1000  # only after the last block, which saves time
+  gac:
+    config: fit/gac_w8a8.yaml
+    start: biq
