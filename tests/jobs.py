@@ -41,7 +41,7 @@ NEAREST = Path(__file__).parent / "data" / "trials" / "nearest.yaml"
 ROWS = {
     "biq": {"config": "fit/biq_w8a8.yaml", "options": {"trainer.check_val_every_n_epoch": 1000}},
     "gac": {
-        "config": "fit/gac_w8a8.yaml",
+        "config": "fit/gac_ofa_w4a4.yaml",
         "start": "biq",
         "options": {"trainer.max_epochs": 1, "data.steps_per_epoch": 2},
     },

@@ -7,16 +7,24 @@ rvm_mobilenetv3:
     mse_weight: 0.0
     log_weight: 2.0
     feature_weight: 1.0
-    flow_weight: 0.5
+    flow_weight: 0.0
     flow_of: error
     scale_bias: true
-    lr: 0.0025
+    lr: 0.0002
+    weight_lr: 0.008
     max_grad_norm: 0.01
-    average: 0.8
+    average: 0.9
     vary: 1.0
     fixed_blocks: 0.0
-    scale_lr: 0.01
-    warmup_steps: 6
+    scale_lr: 0.0004
+    warmup_steps: 60
+    zoom: 1.5
+    backgrounds: 0.4
+    poor_light: 0.3
+    warm_states: 0.5
+    large_frames: 0.25
+    learn_input_scales: true
+    weight_stop: 0.85
   qconfig:
     bits: W4A8
     weight_grid: affine
@@ -24,21 +32,17 @@ rvm_mobilenetv3:
     depthwise_granularity: per_channel
     range_method: minmax
   data:
-    num_sequences: 96
+    num_sequences: 144
     seq_length: 2
-    width: 384
-    enlarge: 1.5
+    height: 224
+    width: 288
+    enlarge: 1.8
     settle: 3
-    steps_per_epoch: 24
+    steps_per_epoch: 100
     eval_frames: 8
     colored_light: 0.1
     val_clips: 3
-    global_batch_size: 2
-  epochs: 12
+    global_batch_size: 4
+  epochs: 6
 stateless: {}
-own_size:
-  data.num_sequences: 32
-  data.width: default
-  data.enlarge: default
-  data.eval_frames: 4
-  data.height: 512
+own_size: {}

@@ -133,7 +133,7 @@ def row(config, start=None, steps=None, epochs=None):
 @pytest.mark.usefixtures("official_weights", "_coarse_ranges")
 @pytest.mark.stress
 def test_four_bits_stay_within_their_usual_error(cache, tmp_path):
-    rows = {"biq": row("biq_w4a4", steps=12), "gac": row("gac_w8a8", "biq", epochs=4)}
+    rows = {"biq": row("biq_w4a4", steps=12), "gac": row("gac_ofa_w4a4", "biq", epochs=4)}
     biq, gac = run_briefly(cache, tmp_path, rows)
     assert biq < 6  # usually 4
     assert gac < 1.05 * biq  # retraining leaves nothing to gain

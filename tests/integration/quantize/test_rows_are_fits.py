@@ -55,7 +55,7 @@ def test_each_of_the_bits_gets_the_tensors_of_its_fit(command):
 
 def test_a_row_of_gac_is_the_module_after_the_same_start():
     make_data = partial(VideoMattingDataModule, **SMALL, steps_per_epoch=2)
-    rows = {"biq": ROWS["biq"], "gac": {"config": "fit/gac_w8a8.yaml", "start": "biq"}}
+    rows = {"biq": ROWS["biq"], "gac": {"config": "fit/gac_ofa_w4a4.yaml", "start": "biq"}}
     options = {"model.keep_better_start": False}
     result = quantize(make_data(), "run", "tiny", "tiny.pth", rows, options)
     start = fit_of("biq").folder / "quantized.safetensors"
@@ -175,7 +175,7 @@ def test_auto_gives_layers_their_own_bits_for_the_operations_of_w4a4(command, mo
         ("rows: {a: {config: fit/biq_w8a8.yaml, options: {model.lr: 1}}}", "lr"),
         ("rows: {../a: {config: fit/biq_w8a8.yaml}}", "names a folder"),
         ("rows: {on: {config: fit/biq_w8a8.yaml}}", "names a folder"),
-        ("rows: {a: {config: fit/gac_w8a8.yaml, start: b}}", "no earlier row"),
+        ("rows: {a: {config: fit/gac_ofa_w4a4.yaml, start: b}}", "no earlier row"),
         ("rows: {a: {config: quantize/w8a8.yaml}}", "--recipe"),
         ("rows: {a: {config: logger/csv.yaml}}", "names no phase"),
         ("rows: {a: {config: fit/slim.yaml}}", "float model"),

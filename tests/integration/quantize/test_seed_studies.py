@@ -26,7 +26,7 @@ STUDY = """
 seeds: [0, 1]
 rows:
   biq: {config: fit/biq_w8a8.yaml}
-  gac: {config: fit/gac_w8a8.yaml, start: biq, options: &short {trainer.max_epochs: 2}}
+  gac: {config: fit/gac_ofa_w4a4.yaml, start: biq, options: &short {trainer.max_epochs: 2}}
   mine: {config: mine.yaml, start: biq, options: *short}
 """
 MINE = """
@@ -55,7 +55,7 @@ WORDS = [
 @pytest.fixture(autouse=True)
 def _files(command):
     Path("study.yaml").write_text(STUDY)
-    Path("mine.yaml").write_text("base: fit/gac_w8a8.yaml\nmodel: {class_path: my_gac.Mine}")
+    Path("mine.yaml").write_text("base: fit/gac_ofa_w4a4.yaml\nmodel: {class_path: my_gac.Mine}")
     Path("my_gac.py").write_text(MINE)
     Path("my_weights.py").write_text("MEAN = 1.0")
 
@@ -240,7 +240,7 @@ def test_models_and_exports_name_their_origin_in_files_and_in_wandb(command, mon
         pytest.param("[0, 1]", str([*range(501)]), "", "1,002 fits", id="seeds"),
         pytest.param("[0, 1]", str([*range(251)]), "--bits=[W8A8,W4A8]", "1,004 fits", id="bits"),
         ("start: biq, options: &", "options: &", "", "Name an earlier row as its start"),
-        ("mine.yaml", "fit/gac_w8a8.yaml", "--model.checkpoint=a", "Leave --model.checkpoint out"),
+        ("mine.yaml", "fit/gac_ofa_w4a4.yaml", "--model.checkpoint=a", "Leave --model.checkpoint out"),
     ],
 )
 def test_unclear_studies_are_refused(command, capsys, monkeypatch, old, new, option, cause):
