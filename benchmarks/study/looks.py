@@ -1,8 +1,8 @@
 """Difference to float in four looks, for models and exported files, in multiples of camera noise.
 
 The looks are: as filmed; with noise of 6 grey levels; at half the light with noise of 15; and the
-large clips at their own size, through the refiner. The unit is a clip's camera noise as filmed.
-Cells have the geometric mean over the clips, and in brackets the worst clip.
+large clips at their own size, through the refiner. Each look has its own camera noise, as in a
+verdict. Cells have the geometric mean over the clips, and in brackets the worst clip.
 
     python -m benchmarks.study.looks FIT FIT/model.onnx --clips DATA/held_out  # to tune
     python -m benchmarks.study.looks FIT FIT/model.onnx                        # to report
@@ -65,13 +65,13 @@ def score_looks(modules: Mapping[str, MattingModule], clips: Path, frames: int) 
         module.to(default_device())
     for clip, lights in _clips_and_lights(clips, frames):
         filmed = _alpha(teacher, clip)
-        unit = mad(_alpha(teacher, clip._replace(src=add_noise(clip.src, 0))), filmed).sum()
-        if unit == 0 or not has_person(filmed.mean((1, 2, 3)).tolist()):
+        if not has_person(filmed.mean((1, 2, 3)).tolist()):
             continue
         for look, light in lights.items():
             lit = clip if light == AS_FILMED else in_light(clip, light)
             target = filmed if light == AS_FILMED else _alpha(teacher, lit)
-            for name, module in modules.items():
+            unit = mad(_alpha(teacher, lit._replace(src=add_noise(lit.src, 0))), target).sum()
+            for name, module in modules.items() if unit > 0 else ():
                 ratios[name][look].append(float(mad(_alpha(module, lit), target).sum() / unit))
     return ratios
 

@@ -147,7 +147,7 @@ def test_the_new_loss_of_the_docs_is_learned_and_compared(cache, monkeypatch):
     short = flags("data.", **SMALL, steps_per_epoch=2, cache_dir=cache)
     assert execute("fit --config fit/qdrop_w4a4.yaml", *short) == 0
     assert (
-        execute("fit --config edge.yaml --config logger/csv.yaml --trainer.max_epochs 1", *short)
+        execute("fit --config edge.yaml --config logger/csv.yaml --trainer.max_epochs 2", *short)
         == 0
     )
     (curves,) = Path("runs/csv/version_0").glob("metrics.csv")

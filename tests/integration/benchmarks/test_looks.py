@@ -11,7 +11,7 @@ from ptq4vm.phases.matting_module import MattingModule, add_noise
 
 
 @torch.no_grad()
-def test_each_look_has_the_difference_in_units_of_the_clip_as_filmed(script, tmp_path, monkeypatch):
+def test_each_look_has_the_difference_in_units_of_camera_noise(script, tmp_path, monkeypatch):
     looks = script("study.looks")
     monkeypatch.setattr(looks, "LARGE_SIDE", 128)
     frames = {"small": astronaut()[::8, ::8], "large": astronaut()[::4, ::4]}

@@ -554,6 +554,7 @@ def test_a_gpu_gets_processes_that_load_data(monkeypatch):
     assert choose_workers(None, on_gpu=True) == 2
 
 
+@pytest.mark.filterwarnings("ignore:/dev/shm is too small")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has loader processes")
 def test_pinned_batches_are_in_memory_twice(monkeypatch):
     monkeypatch.setattr(workers, "available_memory", lambda: 8_000)

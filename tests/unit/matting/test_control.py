@@ -46,6 +46,7 @@ def test_work_is_cancelled_before_the_first_frame(tmp_path, slow, video, kind):
     assert [path.name for path in tmp_path.iterdir()] == ["in.mkv"]
 
 
+@pytest.mark.filterwarnings("ignore:PyTorch runs")
 def test_cancelled_work_leaves_no_thread(tmp_path, model, make_video, make_frames):
     def cancel(done, total):
         if done:
@@ -87,6 +88,7 @@ def test_large_frames_are_refused(tmp_path, model, video, make_frames, name):
     assert str(tmp_path) not in str(caught.value)
 
 
+@pytest.mark.filterwarnings("ignore:PyTorch runs")
 def test_errors_tell_the_source_from_the_output(tmp_path, model, video):
     (tmp_path / "broken.mp4").write_bytes(b"no video")
     with pytest.raises(SourceError, match=r"broken\.mp4") as caught:

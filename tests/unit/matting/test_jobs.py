@@ -156,6 +156,7 @@ def test_clips_are_matted_side_by_side_as_one_by_one(film, tmp_path):
         np.testing.assert_allclose(levels(tmp_path / name), levels(tmp_path / "alone"), atol=1)
 
 
+@pytest.mark.filterwarnings("ignore:.*left out")
 def test_outputs_of_several_clips_have_their_names(film, tmp_path):
     clips = tmp_path / "clips"
     clips.mkdir()

@@ -63,7 +63,7 @@ def test_observing_passes_values_on_and_then_starts():
     with observing([quantizer]):
         assert torch.equal(quantizer(x), x)
     assert bool(quantizer.ready)
-    assert (quantizer(x) - x).abs().max() < 3 * float(quantizer.scale)
+    assert (quantizer(x) - x).abs().max() < 3 * quantizer.scale
 
 
 def test_each_channel_gets_a_grid_of_its_own():

@@ -94,6 +94,7 @@ def test_auto_scores_videos_that_calibration_never_sees(tmp_path, monkeypatch):
     assert torch.isfinite(clips[0].float_pha).all()
 
 
+@pytest.mark.filterwarnings("ignore:.*only one clip")
 def test_auto_adds_the_people_of_photographs_if_asked(tmp_path):
     write_videos(tmp_path, 1)
     data = VideoMattingDataModule(tmp_path, Auto(photographs=True))

@@ -50,6 +50,7 @@ def write_output(path, frames):
             writer.write(frame)
 
 
+@pytest.mark.filterwarnings("ignore:.*left out")
 @pytest.mark.parametrize("name", ["green/carla.mp4", "a/b/other.mkv", "over.mp4", "frames"])
 def test_what_ptq4vm_wrote_is_no_footage(tmp_path, name):
     write_people(tmp_path)
@@ -113,6 +114,7 @@ def test_grey_footage_is_no_matte(tmp_path):
     assert [entry.kind for entry in Inventory().entries(tmp_path)] == ["video"]
 
 
+@pytest.mark.filterwarnings("ignore:.*look alike")
 @pytest.mark.parametrize(
     ("names", "camera"),
     [("{:04d}.jpg", "Canon"), ("{0:04d}_{1}f.jpg", None)],

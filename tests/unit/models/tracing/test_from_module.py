@@ -192,6 +192,7 @@ REFUSED = {
 }  # fmt: skip
 
 
+@pytest.mark.filterwarnings("ignore:Using a non-tuple sequence")
 @pytest.mark.parametrize(("make", "options", "message"), REFUSED.values(), ids=REFUSED)
 def test_what_is_refused(make, options, message, capsys):
     with pytest.raises(PTQ4VMError, match=message):

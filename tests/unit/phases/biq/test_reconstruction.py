@@ -103,6 +103,7 @@ class LearnedOffsets(Rounding):
         return codes.clamp(grid.quant_min, grid.quant_max)
 
 
+@pytest.mark.filterwarnings("ignore:rounding_weight")
 def test_a_new_rounding_is_a_class_and_a_name(monkeypatch):
     monkeypatch.setitem(ROUNDINGS, "codes", LearnedOffsets)
     sizes = []
