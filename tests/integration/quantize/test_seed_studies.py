@@ -240,7 +240,12 @@ def test_models_and_exports_name_their_origin_in_files_and_in_wandb(command, mon
         pytest.param("[0, 1]", str([*range(501)]), "", "1,002 fits", id="seeds"),
         pytest.param("[0, 1]", str([*range(251)]), "--bits=[W8A8,W4A8]", "1,004 fits", id="bits"),
         ("start: biq, options: &", "options: &", "", "Name an earlier row as its start"),
-        ("mine.yaml", "fit/gac_ofa_w4a4.yaml", "--model.checkpoint=a", "Leave --model.checkpoint out"),
+        (
+            "mine.yaml",
+            "fit/gac_ofa_w4a4.yaml",
+            "--model.checkpoint=a",
+            "Leave --model.checkpoint out",
+        ),
     ],
 )
 def test_unclear_studies_are_refused(command, capsys, monkeypatch, old, new, option, cause):
