@@ -5,7 +5,6 @@ from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from itertools import cycle, islice
 from pathlib import Path
-from statistics import fmean
 
 from rich.console import Console
 
@@ -28,13 +27,6 @@ def make_parser(description: str | None) -> ArgumentParser:
 def to_and_fro(frames: Sequence[Frame], count: int) -> list[Frame]:
     """Return so many frames of a short clip: 0 1 2 3 2 1 0 1 ..."""
     return [*islice(cycle([*frames, *frames[-2:0:-1]]), count)]
-
-
-def seed_cells(seeds: Sequence[Sequence[float]], column: int) -> list[str]:
-    """Return the means of the seeds' values, and last the range of one column if there is one."""
-    columns = list(zip(*seeds, strict=True))
-    spread = f"{min(columns[column]):.2f}–{max(columns[column]):.2f}" if len(seeds) > 1 else ""
-    return [*(f"{fmean(values):.2f}" for values in columns), spread]
 
 
 def markdown(headings: Sequence[str], body: Sequence[Sequence[str]], names: int = 1) -> str:

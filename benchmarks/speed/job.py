@@ -18,9 +18,12 @@ import psutil
 
 from benchmarks.common import CONSOLE, make_parser, markdown, measured
 from ptq4vm.data import VideoMattingDataModule
+from ptq4vm.deploy import ExportOptions, export_onnx
+from ptq4vm.graph import load_model
 from ptq4vm.matting import open_model
 from ptq4vm.pipeline.judge import ClipErrors, to_bytes, with_noise
 from ptq4vm.results.camera_noise import noise_ratio
+from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.utils.files import cache_folder
 
 PARTS = {
@@ -86,12 +89,17 @@ def time_job(checkout: Path, options: Sequence[str | Path], output: Path) -> flo
 
 def time_nncf(root: Path) -> None:
     """Print the CPU seconds of reading frames, exporting, and quantizing with NNCF."""
-    from benchmarks.speed.side_by_side import calibration_clips
-    from benchmarks.speed.speed_and_error import SIZE, quantize_peers
+    from benchmarks import peers
+    from benchmarks.speed.side_by_side import as_tensor, calibration_clips
 
-    start = time.process_time()
+    start, size = time.process_time(), (720, 1280)
+    network = load_model("rvm_mobilenetv3")
+    network.downsample_ratio = auto_downsample_ratio(*size)
+    clips = map(as_tensor, calibration_clips(root, size))
+    feeds = list(peers.make_feeds(network, clips, settled=True))
     with tempfile.TemporaryDirectory() as folder:
-        next(quantize_peers(calibration_clips(root, SIZE), Path(folder), ["nncf"]))
+        options = ExportOptions("openvino", outputs="alpha")
+        peers.quantize("nncf", export_onnx(network, *size, Path(folder, "a.onnx"), options), feeds)
     CONSOLE.print(f"NNCF: {time.process_time() - start:.0f} s")
 
 

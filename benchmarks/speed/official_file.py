@@ -58,12 +58,9 @@ def through_nncf(model: Any, feeds: list[dict[str, Any]]) -> Any:
     return nncf.quantize(model, nncf.Dataset(feeds), **options)
 
 
-def in_openvino(model: Any, default_precision: bool) -> MatteFunction:
-    """Open a model with its float layers at OpenVINO's default precision, or in float32."""
-    settings: dict[str, Any] = {"INFERENCE_NUM_THREADS": 1}
-    if not default_precision:
-        settings["INFERENCE_PRECISION_HINT"] = "f32"
-    request = _CORE.compile_model(model, "CPU", settings).create_infer_request()
+def in_openvino(model: Any) -> MatteFunction:
+    """Open a model at OpenVINO's default precision, which is bfloat16 on a CPU that has it."""
+    request = _CORE.compile_model(model, "CPU", {"INFERENCE_NUM_THREADS": 1}).create_infer_request()
 
     def run(feed: dict[str, Any]) -> list[Any]:
         outputs = request.infer(feed, share_inputs=True)

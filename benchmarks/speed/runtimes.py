@@ -24,7 +24,8 @@ from benchmarks.speed.side_by_side import Size, as_tensor, calibration_clips, sc
 from ptq4vm.deploy import ExportOptions, choose_downsample_ratio, export, export_onnx
 from ptq4vm.deploy.checked_export import _WRITERS
 from ptq4vm.graph import load_model
-from ptq4vm.matting import MatteFunction, open_model
+from ptq4vm.matting import ExportedModel, MatteFunction, open_model
+from ptq4vm.matting.runtimes.cpu import has_bfloat16
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.custom_network import open_network
@@ -103,14 +104,19 @@ def open_models(
     if network.name == _RVM and target == "onnxruntime":
         functions["RVM's file"] = official_file.in_onnxruntime(ratio)
     elif network.name == _RVM and target == "openvino":
-        graph, _ = official_file.for_openvino(ratio, clips[:1])
-        functions["RVM's file"] = official_file.in_openvino(graph, default_precision=True)
+        graph, inputs = official_file.for_openvino(ratio, clips)
+        functions["RVM's file"] = official_file.in_openvino(graph)
+        through_nncf = official_file.through_nncf(graph, inputs)
+        functions["RVM's file by NNCF"] = official_file.in_openvino(through_nncf)
 
     options = ExportOptions(target, outputs="alpha")
     suffix = TARGETS[target].suffix
     write = _WRITERS.get(target, export_onnx)  # without the parity check, which takes long
     floats = write(network, *size, folder / f"float{suffix}", options)
     functions[FLOAT] = opened(floats)
+    if target == "openvino" and has_bfloat16():
+        halved = ExportedModel(floats, "openvino", bfloat16=True)
+        functions["the same in bfloat16"] = halved.open(size, outputs="alpha", threads=1)
 
     feeds = list(peers.make_feeds(network, map(as_tensor, clips), settled=True))
     if target == "openvino":

@@ -182,15 +182,16 @@ def test_the_benchmark_writes_table_and_chart(run, script, document, tmp_path, m
     for name in ("people", "held_out"):
         shutil.copytree(tmp_path / "judged" / "set" / "two" / "com", tmp_path / name / "clip")
     options = f"--root {tmp_path} --frames 2"
-    benchmark = script("speed.speed_and_error", f"--w8a8 {run} --fast {run} {run} {options}")
+    benchmark = script("speed.speed_and_error", f"--w8a8 {run} --fast {run} {options}")
     monkeypatch.setattr(benchmark, "SIZE", (32, 48))
     monkeypatch.setattr(benchmark, "SIDES", (36, 24))
-    monkeypatch.setattr(benchmark, "PEERS", {"minmax": "ONNX Runtime"})
     benchmark.main()
     table = page.read_text()
-    assert "| float | float32 | 36 | 1.00 | 0.00 | 0.00 | 0.00 | 1.00 |" in table
-    assert "| RVM's file in ONNX Runtime | float32 | 36 |" in table
-    assert re.search(r"\| fast \| float32 \| 36 \| ([\d.]+ \| ){5}[\d.]+–[\d.]+ \|", table)
+    assert "| w8a8 | 36 | 1.00 | 1.00 | 1.00 | 1.00 | 1.00 |" in table
+    assert re.search(
+        r"\| fast \| 36 \| [\d.]+ \| 1.00 \| 1.00 \| 1.00 \| 1.00 \|", table
+    )  # one model
+    assert re.search(r"\| fast \| 24 \|( [\d.]+ \|){5}", table)
     assert (tmp_path / "images" / "speed_and_error.png").is_file()
     ramp = torch.arange(3).view(3, 1, 1).expand(3, 2, 2).numpy()
     errors = benchmark.errors((3 * ramp).astype("uint8"), ramp.astype("uint8"))
