@@ -22,9 +22,9 @@ from ptq4vm.video import Frame
 
 
 def through_litert(network: MattingModel, feeds: Sequence[Feed], folder: Path) -> MatteFunction:
-    """Quantize with ai-edge-quantizer's recipe ``static_wi8_ai8``, and open the result."""
+    """Quantize with litert-quantizer's recipe ``static_wi8_ai8``, and open the result."""
     from ai_edge_litert.interpreter import Interpreter
-    from ai_edge_quantizer import qtyping, quantizer, recipe
+    from litert_quantizer import qtyping, quantizer, recipe
 
     height, width = feeds[0]["src"].shape[2:]
     size = (height, width)

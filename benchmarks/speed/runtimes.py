@@ -6,7 +6,7 @@ DATA is the folder of `ptq4vm data`. In each runtime, the exported model takes t
 file, with our float export, and with that export through the runtime's own quantizer at its
 defaults. All run on one thread, on the held-out clips that are at least as large as the frames.
 
-It needs the extras `peers`, `litert` and `executorch`, and `pip install ai-edge-quantizer`. With
+It needs the extras `peers`, `litert` and `executorch`, and `pip install litert-quantizer`. With
 --runtimes, or for another network than RVM, the table is only printed. In OpenVINO,
 ONEDNN_MAX_CPU_ISA=AVX2 with OV_CPU_MAX_ISA=AVX2 imitates a CPU without VNNI.
 """
@@ -124,7 +124,7 @@ def open_models(
     elif target == "onnxruntime":
         functions["by `quantize_static`"] = opened(peers.quantize("defaults", floats, feeds))
     elif target == "litert":
-        functions["by ai-edge-quantizer"] = phone_quantizers.through_litert(network, feeds, folder)
+        functions["by litert-quantizer"] = phone_quantizers.through_litert(network, feeds, folder)
     else:
         stock = phone_quantizers.through_executorch(network, feeds, folder)
         functions["by XNNPACKQuantizer"] = stock
