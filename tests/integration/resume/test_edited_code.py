@@ -82,17 +82,19 @@ def test_a_stopped_row_resumes_only_with_the_same_code(is_edited, write, capsys)
     assert ("Resuming from" in said) != is_edited
 
 
-@pytest.mark.usefixtures("write")
-def test_a_finished_run_of_a_custom_class_is_never_reused():
-    for folder in ("w8a8", "w8a8_2"):
+def test_a_finished_run_is_reused_only_with_the_same_code(write):
+    for factor, runs in ((0.9, 1), (0.9, 1), (0.8, 2)):
+        write(factor)
         assert execute(QUANTIZE) == 0
-        assert Path("runs", folder, "w8a8/quantized.safetensors").is_file()
+        assert len(list(Path("runs").rglob("version_*/quantized.safetensors"))) == runs
 
 
-@pytest.mark.usefixtures("write")
-def test_a_requeued_job_repeats_its_finished_fit_of_a_custom_class(monkeypatch):
+def test_a_requeued_job_repeats_its_finished_fit_only_after_an_edit(write, monkeypatch):
     use_slurm(monkeypatch, "")
     assert execute(FIT) == 0
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert execute(FIT) == 0
+    assert len(list(Path("runs").rglob("quantized.safetensors"))) == 1
+    write(0.8)
     assert execute(FIT) == 0
     assert len(list(Path("runs").rglob("quantized.safetensors"))) == 2
