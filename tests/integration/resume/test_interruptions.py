@@ -3,7 +3,7 @@
 import os
 import signal
 import sys
-from contextlib import chdir
+from contextlib import chdir, suppress
 from functools import partial
 from inspect import CO_GENERATOR
 from itertools import count
@@ -173,8 +173,11 @@ def test_a_checkpoint_after_an_exception_is_whole(name, failures, cache, monkeyp
         saving["default_root_dir"] = f"failure{number}"
         saved = Path("on_exception.ckpt")
         saved.unlink(missing_ok=True)
-        with pytest.raises(MemoryError):
-            fit(make(), cache, **saving, **options)
+        with suppress(MemoryError):
+            # Only a trace on the meta device survives it, by trying again on the real one.
+            assert fit(make(), cache, **saving, **options) == expected, number
+            assert calls.count == number
+            continue
         calls.number = None
         if not saved.exists():  # it failed before the first epoch
             (saved,) = Path(f"failure{number}").rglob("last.ckpt")

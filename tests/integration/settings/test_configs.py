@@ -10,8 +10,8 @@ import lightning.pytorch as L
 import pytest
 import tiny
 import yaml
-from fuzzing import SLOW, fuzz, mutate_bytes, mutate_text
-from jobs import NEAREST, execute, refused, write_recipe
+from fuzzing import fuzz, mutate_bytes, mutate_text
+from jobs import NEAREST, execute, refused, stress, write_recipe
 from lightning.pytorch.cli import LightningArgumentParser
 
 from ptq4vm.data import Auto, Composites, VideoMattingDataModule, Videos
@@ -180,7 +180,7 @@ def test_the_source_of_a_file_overrides_that_of_a_row(first_row, tmp_path, sourc
     assert (data.root, data.sources) == (tmp_path, expected)
 
 
-@SLOW
+@pytest.mark.parametrize("count", [50, stress(250)])  # only a tenth of them stays valid
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_changed_recipes(count, tmp_path, first_row):
     path, recipes = tmp_path / "changed.yaml", sorted((CONFIGS / "quantize").glob("*.yaml"))
