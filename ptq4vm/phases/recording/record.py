@@ -84,6 +84,8 @@ _DEFAULT_LOG_INTERVAL = 50
 _INPUTS = {"float_network", "start", "slim", "processes"}
 _CLIPS = {"root", "seed", "sources", "held_out", "evaluation"}
 """Settings of a fit and of its data that say what its method was applied to, and where."""
+_SCORING = {"scoring", "limit_val_batches", "eval_clips", "eval_frames", "score_held_out"}
+"""Settings of a fit and of its data that only say how its model was scored."""
 _CUSTOM_LOADER_SETTINGS = {
     "root": "",
     "size": (0, 0),
@@ -386,12 +388,13 @@ def _name_method(fit: Mapping[str, Any], phase: PTQPhase) -> str:
 
 
 def _hash_method(settings: Mapping[str, Any], phase: PTQPhase) -> str:
-    """Hash the settings of a fit and of its start, without seed, clips and float weights."""
+    """Hash the settings of a fit and of its start, without seed, clips, weights and scoring."""
     start = phase.checkpoint or getattr(phase, "slim", None)
     of_start = read_lineage(start) if isinstance(start, Path) else None
+    fit, data = settings[_ROW], settings["data"]
     method = {
-        "fit": {key: value for key, value in settings[_ROW].items() if key not in _INPUTS},
-        "data": {key: value for key, value in settings["data"].items() if key not in _CLIPS},
+        "fit": {key: value for key, value in fit.items() if key not in _INPUTS | _SCORING},
+        "data": {key: value for key, value in data.items() if key not in _CLIPS | _SCORING},
         "qconfig": settings["qconfig"],
         "downsample_ratio": settings["downsample_ratio"],
         "start": of_start and of_start.get("settings", of_start["model"]),

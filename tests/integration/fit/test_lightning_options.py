@@ -15,6 +15,7 @@ from lightning.pytorch import callbacks
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins.io import TorchCheckpointIO
+from safetensors.torch import load
 
 from ptq4vm import QConfig
 from ptq4vm.errors import PTQ4VMError
@@ -140,6 +141,10 @@ def fit(tmp_path_factory, cache):
     return run
 
 
+def tensors_of(model):
+    return {name: tensor.tolist() for name, tensor in load(model).items()}
+
+
 def check(fit, phase, outcome, **options):
     output = Path("model.safetensors")
     if outcome not in (SAME, OTHER, RUNS):
@@ -151,9 +156,10 @@ def check(fit, phase, outcome, **options):
     model, fingerprint = fit(phase, output, **options)
     usual_model, usual_fingerprint = fit.usual[phase]
     if outcome == SAME:
-        assert model == usual_model
+        assert tensors_of(model) == tensors_of(usual_model)
+        assert model == usual_model or fingerprint != usual_fingerprint  # the header hashes it
     if outcome == OTHER:
-        assert model != usual_model
+        assert tensors_of(model) != tensors_of(usual_model)
         assert fingerprint != usual_fingerprint
 
 
