@@ -119,7 +119,7 @@ def test_clips_are_played_as_long_as_the_memory_needs(tmp_path, length):
         return [src.new_zeros(len(src), 4, *src.shape[2:])]
 
     torch.manual_seed(0)
-    teacher = from_module(RunningMean(), (32, 48), states=states, name="running_mean")
+    teacher = from_module(RunningMean(), (32, 48), states=states, name="judged_mean")
     data = held_out(tmp_path, np.resize(FRAMES, (length, 40, 32, 3)), teacher, eval_frames=4)
     assert 60 < data.warmup < 110  # 0.95 ** 90 is 1 %
     (clip,) = verdict_of(teacher, teacher, data, tmp_path).clips
