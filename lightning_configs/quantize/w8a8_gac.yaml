@@ -1,4 +1,4 @@
-# w8a8, then GAC: closer to float, above all in poor light; for a GPU
+# w8a8, then GAC: closer to float in poor light; for a GPU
 rows:
   biq:
     config: fit/biq_w8a8.yaml

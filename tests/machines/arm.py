@@ -68,7 +68,8 @@ def check(options, folder):
     run, size = options.run or folder / "run", parse_size(options.size)
     if options.run is None:
         recipe = ["--data=builtin", "--recipe=nearest", "--target=onnxruntime"]
-        briefly = ["--data.num_sequences=2", "--data.eval_clips=1", "--export=false"]
+        # With fewer sequences than the recipe's, the output grids clip, and the export may refuse.
+        briefly = ["--data.eval_clips=1", "--export=false"]
         run_here("quantize", "rvm_mobilenetv3", *recipe, *briefly, "--output", run)
     network = load_model(run)
     models = {"onnxruntime": folder / "model.onnx", "litert": folder / "w8a8.tflite"}

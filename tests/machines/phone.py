@@ -67,7 +67,8 @@ def check(options, folder):
     run = options.run or folder / "run"
     if options.run is None:
         recipe = ["--data=builtin", "--recipe=nearest", "--target=litert"]
-        briefly = ["--data.num_sequences=2", "--data.eval_clips=1", "--export=false"]
+        # With fewer sequences than the recipe's, the output grids clip, and the export may refuse.
+        briefly = ["--data.eval_clips=1", "--export=false"]
         run_here("quantize", "rvm_mobilenetv3", *recipe, *briefly, "--output", run)
     network = load_model("rvm_mobilenetv3")
     clip = _frames(network, options.clip, parse_size(options.size), options.frames)
