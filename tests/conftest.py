@@ -88,6 +88,17 @@ def _no_seed_of_other_modules():
     os.environ.pop("PL_GLOBAL_SEED", None)
 
 
+@pytest.fixture(autouse=True)
+def _no_code_of_other_tests(tmp_path_factory):
+    """Forget the modules that a test has written. If edited, they keep fits from being reused."""
+    before = set(sys.modules)
+    yield
+    for name in sys.modules.keys() - before:
+        file = getattr(sys.modules[name], "__file__", None)
+        if isinstance(file, str) and Path(file).is_relative_to(tmp_path_factory.getbasetemp()):
+            del sys.modules[name]
+
+
 @pytest.fixture
 def _coarse_ranges(monkeypatch):
     """Let the search for ranges try 5 ends instead of 40: a third of a short run's time."""

@@ -203,7 +203,7 @@ def fit_with(small, weights, cache, tmp_path, monkeypatch):
     configs = Path(__file__).parents[3] / "lightning_configs"
 
     def fit(logger):
-        model = {"checkpoint": small.folder, "weights": weights,
+        model = {"checkpoint": small.folder, "weights": weights, "keep_better_start": False,
                  "output": tmp_path / "gac.safetensors"}  # fmt: skip
         # One clip is one batch. limit_val_batches would do too, but where Optional[Union[float,
         # int]] was evaluated before Lightning's Optional[Union[int, float]], typing's cache makes

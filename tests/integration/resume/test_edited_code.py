@@ -40,8 +40,6 @@ def _folder(tmp_path, monkeypatch, cache):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     tiny.save_weights(Path("tiny.pth"))
-    yield
-    sys.modules.pop("mine", None)
 
 
 @pytest.fixture
