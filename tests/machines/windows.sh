@@ -93,7 +93,7 @@ END
   # uv unpacks Windows's wheels in seconds; pip under Wine takes minutes.
   "$home/tools/bin/uv" pip install --quiet --no-cache --python "$bin/python" \
     --python-platform windows --python-version "$version" --only-binary :all: \
-    --target .venv/Lib/site-packages --requirements "$home/requirements.txt" 'setuptools>=84.2'
+    --target .venv/Lib/site-packages --requirements "$home/requirements.txt" 'setuptools>=84.2.1'
   # pip writes the launchers, as it does for users.
   cmd 'pip install --quiet --no-index --no-build-isolation -e .[test]'
   "$bin/ptq4vm" weights rvm_mobilenetv3 >/dev/null
