@@ -16,6 +16,7 @@ from ptq4vm.pipeline.report.averages import (
     main_columns,
     settings_cells,
     table_values,
+    without_constant,
 )
 from ptq4vm.pipeline.report.paired import (
     Pairing,
@@ -25,7 +26,7 @@ from ptq4vm.pipeline.report.paired import (
     paired_values,
 )
 from ptq4vm.pipeline.report.tables import render_cells
-from ptq4vm.results.repetitions import Group, group_by_settings
+from ptq4vm.results.repetitions import Group, group_by_settings, list_caveats
 from ptq4vm.results.rows import ResultRow
 from ptq4vm.results.run_folder import RunFolder
 from ptq4vm.utils.terminal import Cells
@@ -64,10 +65,14 @@ def pair_groups(groups: Sequence[Group]) -> tuple[list[Pairing], list[str]]:
 
 def change_tables(pairings: Sequence[Pairing]) -> list[StudyTable]:
     """Return how each method changes the scores of its baselines."""
-    return [
-        StudyTable(f"Change in % on {clips}, paired by seed (with 95 % interval)", cells, 3)
-        for clips, cells in paired_tables(pairings).items()
-    ]
+    tables = []
+    for clips, cells in paired_tables(pairings).items():
+        # With these two columns, a terminal of 80 characters breaks the names.
+        cells, constant = without_constant(cells, ("bits", "seeds"), [True] * len(cells[1]))
+        title = f"Change in % on {clips}, paired by seed (with 95 % interval)"
+        notes = [f"In all rows, {', '.join(map(': '.join, constant.items()))}."] if constant else []
+        tables.append(StudyTable(title, cells, 2 if "bits" in constant else 3, notes))
+    return tables
 
 
 def with_changes(averages: Sequence[AverageRow], pairings: Sequence[Pairing]) -> list[AverageRow]:
@@ -86,7 +91,9 @@ def study_tables(run: RunFolder) -> list[StudyTable]:
     """Return the tables of a run whose rows have several seeds; none for any other run."""
     if not (groups := _study_groups(run)):
         return []
-    return [means_table(groups, average_runs(groups)), *change_tables(pair_groups(groups)[0])]
+    means = means_table(groups, average_runs(groups))
+    means = means._replace(notes=[*means.notes, *list_caveats(groups)])
+    return [means, *change_tables(pair_groups(groups)[0])]
 
 
 def study_values(run: RunFolder) -> list[dict[str, Any]]:

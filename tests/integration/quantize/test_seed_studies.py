@@ -95,7 +95,8 @@ def test_a_killed_study_in_two_processes_repeats_no_fit_and_gives_the_same_table
         (name, "2") for name in ("biq", "gac", "mine")
     ]
     assert "Mean ± standard deviation over 2 seeds" in said
-    assert "mine gac W8A8 2" in said  # paired with the row of the same start
+    assert " mine gac " in said  # paired with the row of the same start
+    assert "In all rows, bits: W8A8, seeds: 2." in said
     assert "result mine_seed1" in said
     assert "* has the lowest" in said
 

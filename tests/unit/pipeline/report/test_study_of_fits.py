@@ -14,6 +14,7 @@ from ptq4vm.data.sources.roles import Roles
 from ptq4vm.errors import flat_settings
 from ptq4vm.phases.recording.provenance import write_roles
 from ptq4vm.pipeline.report.paired import pair_fits, paired_tables
+from ptq4vm.pipeline.report.study import study_tables
 from ptq4vm.results.repetitions import differing_settings, group_by_settings
 from ptq4vm.results.rows import Cost, Fidelity, ResultRow, write_metrics
 from ptq4vm.results.run_folder import read_calibration_files, read_record, read_run
@@ -77,6 +78,7 @@ def test_fits_are_paired_with_their_start_and_the_first_row(tmp_path, capsys):
     assert execute("compare", tmp_path) == 0
     text = capsys.readouterr().out
     assert "paired by seed" in text
+    assert "In all rows, bits: W4A4, seeds: 3." in text
     assert f"class={BIQ}, lr=2" in text
 
 
@@ -88,6 +90,12 @@ def test_every_fit_without_a_partner_is_named(tmp_path):
     assert (pairing.name, len(pairing.pairs)) == ("later", 1)
     names = [line.split()[2] for line in unpaired]
     assert names == ["later/version_2", "moved/version_0", "moved/version_1"]
+
+
+def test_a_study_names_the_fits_whose_model_is_not_in_its_tables(tmp_path):
+    fits = [write_fit(tmp_path, seed, record={"kept_start": seed == 1}) for seed in (0, 1)]
+    (means,) = study_tables(SimpleNamespace(fits=dict(enumerate(map(read_run, fits)))))
+    assert f"the last step of {read_run(fits[1]).name}. " in means.notes[-1]
 
 
 def write_errors(folder, name, evaluation, held_out):
