@@ -31,6 +31,13 @@ def run_here(*words):
         sys.exit(f"ptq4vm {words[0]} failed")
 
 
+def quantize_briefly(run, target):
+    recipe = ["--data=builtin", "--recipe=nearest", f"--target={target}"]
+    # With fewer sequences than the recipe's, the output grids clip, and the export may refuse.
+    briefly = ["--data.eval_clips=1", "--export=false"]
+    run_here("quantize", "rvm_mobilenetv3", *recipe, *briefly, "--output", run)
+
+
 def install(folder):
     """Install ptq4vm without its dependencies; from a copy, since pip builds in place."""
     source = folder / "source"
@@ -67,10 +74,7 @@ def check(options, folder):
     """Print the differences of alpha, and return whether all is well."""
     run, size = options.run or folder / "run", parse_size(options.size)
     if options.run is None:
-        recipe = ["--data=builtin", "--recipe=nearest", "--target=onnxruntime"]
-        # With fewer sequences than the recipe's, the output grids clip, and the export may refuse.
-        briefly = ["--data.eval_clips=1", "--export=false"]
-        run_here("quantize", "rvm_mobilenetv3", *recipe, *briefly, "--output", run)
+        quantize_briefly(run, "onnxruntime")
     network = load_model(run)
     models = {"onnxruntime": folder / "model.onnx", "litert": folder / "w8a8.tflite"}
     if "onnxruntime" in options.runtimes:

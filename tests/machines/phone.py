@@ -17,7 +17,7 @@ from ai_edge_litert import schema_py_generated as schema
 from ai_edge_litert.compiled_model import CompiledModel
 from ai_edge_litert.hardware_accelerator import HardwareAccelerator
 from ai_edge_litert.options import Options
-from arm import run_here
+from arm import quantize_briefly, run_here
 
 from ptq4vm import load_model
 from ptq4vm.deploy.checked_export import _frames
@@ -66,10 +66,7 @@ def check(options, folder):
     """Print the results for both files, and return whether all is well."""
     run = options.run or folder / "run"
     if options.run is None:
-        recipe = ["--data=builtin", "--recipe=nearest", "--target=litert"]
-        # With fewer sequences than the recipe's, the output grids clip, and the export may refuse.
-        briefly = ["--data.eval_clips=1", "--export=false"]
-        run_here("quantize", "rvm_mobilenetv3", *recipe, *briefly, "--output", run)
+        quantize_briefly(run, "litert")
     network = load_model("rvm_mobilenetv3")
     clip = _frames(network, options.clip, parse_size(options.size), options.frames)
     frames, is_well = [to_frame(src) for src in clip], True
