@@ -31,9 +31,7 @@ def project(tmp_path, monkeypatch):
         np.save(folder / "arrays" / f"{number}.npy", frames)
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.chdir(tmp_path)  # not the folder of the files
-    yield folder
-    for path in folder.glob("*.py"):
-        sys.modules.pop(path.stem, None)
+    return folder
 
 
 def write(project, name, model, cache, **trainer):

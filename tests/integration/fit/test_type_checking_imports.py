@@ -1,7 +1,6 @@
 """User code whose annotations name types that are imported only for type checking."""
 
 import importlib
-import sys
 from pathlib import Path
 
 import pytest
@@ -77,8 +76,7 @@ def mine(request, tmp_path, monkeypatch, cache):
     monkeypatch.syspath_prepend(tmp_path)
     tiny.save_weights(Path("tiny.pth"))
     Path("checked.py").write_text(request.param + CODE)
-    yield importlib.import_module("checked")
-    del sys.modules["checked"]
+    return importlib.import_module("checked")
 
 
 def test_a_network_gets_converted_arguments(mine):

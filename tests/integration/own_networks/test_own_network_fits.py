@@ -51,8 +51,6 @@ def _folder(tmp_path, monkeypatch, cache):
     monkeypatch.setattr(registry, "_TRAINED", {})
     Path("mine.py").write_text(MINE)
     Path("mine.yaml").write_text("network: {class_path: mine.make, init_args: {width: 6}}")
-    yield
-    sys.modules.pop("mine", None)
 
 
 def forget():

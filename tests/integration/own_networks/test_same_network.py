@@ -89,8 +89,7 @@ def forget(tmp_path, monkeypatch, cache):
         sys.modules.pop("ours", None)
 
     be_new()
-    yield be_new
-    sys.modules.pop("ours", None)
+    return be_new
 
 
 def configure(path="Net.make", **arguments):

@@ -37,8 +37,7 @@ def fitted(tmp_path_factory, cache):
 
 @pytest.fixture
 def content(fitted):
-    yield torch.load(fitted, weights_only=True)
-    sys.modules.pop("marker", None)
+    return torch.load(fitted, weights_only=True)
 
 
 def save(content, setting="solver", value=None):

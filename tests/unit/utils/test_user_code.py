@@ -41,9 +41,7 @@ def load(tmp_path, monkeypatch):
         importlib.invalidate_caches()
         return importlib.import_module("my_solver").Mine
 
-    yield load_class
-    for name in FILES:
-        sys.modules.pop(name, None)
+    return load_class
 
 
 @pytest.mark.parametrize("old", ["101", "102"])
