@@ -10,7 +10,11 @@ from ptq4vm.results.camera_noise import PerFrameScores, shows_person
 FEWEST_CLIPS = 5
 """Clips that an interval needs. With fewer, their spread says little about other footage."""
 _MOST_DECIMALS = 3
-SETS = {"evaluation": "evaluation clips", "held_out": "held-out people"}
+SETS = {
+    "evaluation": "evaluation clips",
+    "held_out": "held-out people",
+    "poor_light": "in poor light",
+}
 """Titles of the sets of clips that a fit scores."""
 
 

@@ -75,7 +75,7 @@ class FitScores(NamedTuple):
         _, noise = self._held_out_scores(model)
         return noise_ratio(self.poor_light.get(model, {}), noise)
 
-    def poor_light_change(self) -> float | None:
+    def _poor_light_change(self) -> float | None:
         """Return :meth:`change` in poor light."""
         return ratio(self._in_poor_light(self.trained), self._in_poor_light("start"))
 
@@ -88,9 +88,15 @@ class FitScores(NamedTuple):
         return ratio(_mad(trained), _mad(self.start))
 
     def clip_changes(self) -> dict[str, ClipChange]:
-        """Return the change from the initial model on ``evaluation`` and ``held_out`` clips."""
+        """Return the change from the initial model on each set of clips."""
+        _, noise_as_filmed = self._held_out_scores("noise")
+        sets = {
+            "poor_light": {**self.poor_light, "noise": noise_as_filmed},
+            "evaluation": self.per_frame,
+            "held_out": self.held_out,
+        }
         changes = {}
-        for name, scores in (("evaluation", self.per_frame), ("held_out", self.held_out)):
+        for name, scores in sets.items():
             result, start, noise = (scores.get(x, {}) for x in (self.trained, "start", "noise"))
             if (change := compare_clips(result, start, noise)) is not None:
                 changes[name] = change
@@ -103,7 +109,7 @@ class FitScores(NamedTuple):
         The clips as filmed and in poor light count equally.
         """
         has_diverged = self.start is not None and not math.isfinite(_mad(self.result) or 0.0)
-        return has_diverged or (self.change() or 1.0) * (self.poor_light_change() or 1.0) > 1
+        return has_diverged or (self.change() or 1.0) * (self._poor_light_change() or 1.0) > 1
 
     def times_noise(self, scores: Scores) -> float | None:
         """Divide a model's mean error by the mean noise floor. Hard clips dominate this ratio."""
@@ -158,8 +164,6 @@ class FitScores(NamedTuple):
         changes = self.clip_changes()
         for clips, found in reversed(changes.items()):
             lines.append(f"{SETS[clips]:17}{found.evidence}: {found.conclusion}")
-        if (in_poor_light := self.poor_light_change()) is not None:
-            lines.append(f"in poor light    {in_poor_light - 1:+.1%}")
         if not changes:
             return [*lines, "No clip can tell whether the model improved."]
         change, mad_change = self.change(), self._mad_change()

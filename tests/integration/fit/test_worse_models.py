@@ -18,6 +18,7 @@ from ptq4vm.errors import ModelError
 from ptq4vm.model_files import find_checkpoint
 from ptq4vm.models import weights_checksum
 from ptq4vm.phases import GACModule
+from ptq4vm.pipeline.report.summary import summary_lines
 from ptq4vm.results.run_folder import read_run
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -76,6 +77,8 @@ def test_the_logger_gets_poor_light_and_the_times_of_the_record(fits, moved):
     with (fits / "runs/csv/version_0/metrics.csv").open() as file:
         logged = {key: float(x) for row in csv.DictReader(file) for key, x in row.items() if x}
     assert logged["last/poor_light_noise_ratio"] > 2 * logged["start/poor_light_noise_ratio"]
+    assert logged["change/poor_light/mean"] > 1
+    assert "in poor light" in "".join(summary_lines(read_run(moved / FIT)))
     assert logged["result/poor_light_noise_ratio"] == logged["start/poor_light_noise_ratio"]
     seconds = read_run(moved / FIT).record["seconds"]
     assert seconds == {part: logged[f"seconds/{part}"] for part in seconds}

@@ -56,7 +56,7 @@ def test_poor_light_counts_as_much_as_the_clips_as_filmed(filmed, in_poor_light,
     scores = scores_of([filmed * error for error in START])._replace(poor_light=poor_light)
     assert scores.got_worse == got_worse
     for shown in (scores, scores.with_start_as_result()):
-        assert f"in poor light    {in_poor_light - 1:+.1%}" in shown.lines()
+        assert f"in poor light    {in_poor_light - 1:+.1%} (95%" in "".join(shown.lines())
 
 
 def test_the_mean_on_held_out_people_decides_which_model_is_better():
