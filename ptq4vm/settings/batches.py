@@ -1,7 +1,7 @@
 """Per-process and global batch sizes."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
@@ -9,14 +9,30 @@ BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
 _LOCAL, _TOTAL = "--data.batch_size", "--data.global_batch_size"
 
 
-def with_one_batch_size(argv: Sequence[str]) -> list[str]:
-    """Let the option for one kind of batch size reset the other kind, which a file may state."""
+def with_one_batch_size(argv: Sequence[str], files: Sequence[Mapping[str, object]]) -> list[str]:
+    """Let the option for one kind of batch size reset the other kind, which a file may state.
+
+    Args:
+        argv: arguments of a fit.
+        files: settings of its config files by dotted name, in the order in which they apply.
+    """
     given = {arg.partition("=")[0] for arg in argv}
-    if _LOCAL in given and _TOTAL not in given:
+    if _TOTAL not in given and (_LOCAL in given or _replaces_total(files)):
         return [*argv, f"{_TOTAL}=null"]
     if _TOTAL in given and _LOCAL not in given and not _is_null(argv, _TOTAL):
         return [*argv, f"{_LOCAL}=1"]
     return list(argv)
+
+
+def _replaces_total(files: Sequence[Mapping[str, object]]) -> bool:
+    """Return whether a file states a batch size after the last one that states the total."""
+    total, is_replaced = None, False
+    for file in files:
+        if "data.global_batch_size" in file:
+            total, is_replaced = file["data.global_batch_size"], False
+        elif "data.batch_size" in file:
+            is_replaced = total is not None
+    return is_replaced
 
 
 def _is_null(argv: Sequence[str], option: str) -> bool:

@@ -12,7 +12,12 @@ import tiny
 import yaml
 
 from ptq4vm import cli
-from ptq4vm.parsing.argv import configurations_first, normalize_words, with_wildcards_expanded
+from ptq4vm.parsing.argv import (
+    configurations_first,
+    normalize_arguments,
+    normalize_words,
+    with_wildcards_expanded,
+)
 from ptq4vm.parsing.options import command
 
 
@@ -172,3 +177,19 @@ def test_fit_finds_a_shipped_configuration_outside_a_checkout(typed, tmp_path, m
     with pytest.raises(SystemExit):
         cli.main(["fit", *typed.split(), "--print_config"])
     assert "BlockReconstructionModule" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "is_reset"),
+    [
+        ("batch_size: 1", [], True),
+        ("batch_size: 1, global_batch_size: 2", [], False),  # as in a fit's config.yaml
+        ("batch_size: 1", ["--data.global_batch_size=2"], False),
+        ("height: 64", [], False),
+    ],
+)
+def test_a_batch_size_replaces_the_total_of_an_earlier_file(tmp_path, data, options, is_reset):
+    file = tmp_path / "mine.yaml"
+    file.write_text(f"base: fit/gac_w8a8.yaml\ndata: {{{data}}}")
+    words, _ = normalize_arguments("fit", [f"--config={file}", *options])
+    assert ("--data.global_batch_size=null" in words) == is_reset
