@@ -7,9 +7,10 @@ from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 
-from ptq4vm.errors import PTQ4VMError, flat_settings
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.recipes import find_shipped, is_empty, read_settings, with_bases, with_decoded_files
 from ptq4vm.settings.batches import with_one_batch_size
+from ptq4vm.settings.sources import read_sources
 
 LIGHTNING_COMMANDS = ("fit", "validate", "test", "predict")
 _OTHER_KINDS = {"rows": "ptq4vm quantize --recipe", "parameters": "wandb sweep"}
@@ -34,10 +35,10 @@ def normalize_arguments(command: str, argv: Sequence[str]) -> tuple[list[str], l
     configurations = list_configurations(words)
     if command in LIGHTNING_COMMANDS:
         words = with_base_configurations(words)
-        files = [flat_settings(read_settings(file)) for file in list_configurations(words)]
-        words = with_one_batch_size(words, files)
     if command != "quantize":  # quantize does this for each of its fits
         words = with_decoded_files(configurations_first(words))
+    if command in LIGHTNING_COMMANDS:
+        words = with_one_batch_size(words, read_sources(split_options(words, "--config")[0]))
     return words, configurations
 
 

@@ -1,38 +1,44 @@
 """Per-process and global batch sizes."""
 
+import json
 import warnings
-from collections.abc import Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Sequence
+from itertools import groupby, pairwise
+
+from ptq4vm.settings.sources import Source
 
 BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
 """Datamodule arguments that only a fit accepts."""
 _LOCAL, _TOTAL = "--data.batch_size", "--data.global_batch_size"
 
 
-def with_one_batch_size(argv: Sequence[str], files: Sequence[Mapping[str, object]]) -> list[str]:
-    """Let the option for one kind of batch size reset the other kind, which a file may state.
+def with_one_batch_size(argv: Sequence[str], configurations: Sequence[Source]) -> list[str]:
+    """Let the last option or file that states one kind of batch size reset the other kind.
 
     Args:
         argv: arguments of a fit.
-        files: settings of its config files by dotted name, in the order in which they apply.
+        configurations: the values of its ``--config`` options, in their order.
     """
-    given = {arg.partition("=")[0] for arg in argv}
-    if _TOTAL not in given and (_LOCAL in given or _replaces_total(files)):
+    given = {arg.partition("=")[0] for arg in argv} & {_LOCAL, _TOTAL}
+    if not given and (last := _last_batch_size(configurations)):
+        argv, given = [*argv, last], {last.partition("=")[0]}
+    if given == {_LOCAL}:
         return [*argv, f"{_TOTAL}=null"]
-    if _TOTAL in given and _LOCAL not in given and not _is_null(argv, _TOTAL):
+    if given == {_TOTAL} and not _is_null(argv, _TOTAL):
         return [*argv, f"{_LOCAL}=1"]
     return list(argv)
 
 
-def _replaces_total(files: Sequence[Mapping[str, object]]) -> bool:
-    """Return whether a file states a batch size after the last one that states the total."""
-    total, is_replaced = None, False
-    for file in files:
-        if "data.global_batch_size" in file:
-            total, is_replaced = file["data.global_batch_size"], False
-        elif "data.batch_size" in file:
-            is_replaced = total is not None
-    return is_replaced
+def _last_batch_size(configurations: Sequence[Source]) -> str | None:
+    """Return the last of several files' batch sizes as an option; None if it states both kinds."""
+    stated = []
+    # The options of a recipe's row are configurations without a file, and count as one.
+    for _, sources in groupby(configurations, lambda source: source.file):
+        values = {f"--{path}": value for source in sources for path, value in source.paths.items()}
+        names = values.keys() & {_LOCAL, _TOTAL}
+        if names:
+            stated.append([f"{name}={json.dumps(values[name], default=str)}" for name in names])
+    return stated[-1][0] if len(stated) > 1 and len(stated[-1]) == 1 else None
 
 
 def _is_null(argv: Sequence[str], option: str) -> bool:

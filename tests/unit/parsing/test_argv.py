@@ -12,12 +12,7 @@ import tiny
 import yaml
 
 from ptq4vm import cli
-from ptq4vm.parsing.argv import (
-    configurations_first,
-    normalize_arguments,
-    normalize_words,
-    with_wildcards_expanded,
-)
+from ptq4vm.parsing.argv import configurations_first, normalize_words, with_wildcards_expanded
 from ptq4vm.parsing.options import command
 
 
@@ -179,17 +174,30 @@ def test_fit_finds_a_shipped_configuration_outside_a_checkout(typed, tmp_path, m
     assert "BlockReconstructionModule" in capsys.readouterr().out
 
 
+TOTAL_OF_4 = ["fit/gac_w8a8.yaml"]
+EACH_HAS_8 = ["fit/qdrop_w4a4.yaml", "published/biq.yaml"]
+ROW = ["--config=data.global_batch_size: 8", "--config=data.batch_size: 1"]
+
+
 @pytest.mark.parametrize(
-    ("data", "options", "is_reset"),
+    ("earlier", "data", "options", "expected"),
     [
-        ("batch_size: 1", [], True),
-        ("batch_size: 1, global_batch_size: 2", [], False),  # as in a fit's config.yaml
-        ("batch_size: 1", ["--data.global_batch_size=2"], False),
-        ("height: 64", [], False),
+        (TOTAL_OF_4, "batch_size: 1", [], (1, None)),
+        (TOTAL_OF_4, "batch_size: 1, global_batch_size: 2", [], (1, 2)),  # as in config.yaml
+        (TOTAL_OF_4, "batch_size: 2", ["--data.global_batch_size=2"], (1, 2)),
+        (TOTAL_OF_4, "batch_size: 2", ROW, (1, 8)),  # the options of a recipe's row
+        (TOTAL_OF_4, "height: 64", [], ("auto", 4)),
+        (EACH_HAS_8, "global_batch_size: 32", [], (1, 32)),
+        (EACH_HAS_8, "global_batch_size: null", [], (8, None)),
     ],
 )
-def test_a_batch_size_replaces_the_total_of_an_earlier_file(tmp_path, data, options, is_reset):
+def test_the_last_batch_size_replaces_the_other_kind(
+    earlier, data, options, expected, tmp_path, capsys
+):
     file = tmp_path / "mine.yaml"
-    file.write_text(f"base: fit/gac_w8a8.yaml\ndata: {{{data}}}")
-    words, _ = normalize_arguments("fit", [f"--config={file}", *options])
-    assert ("--data.global_batch_size=null" in words) == is_reset
+    file.write_text(f"data: {{{data}}}")
+    argv = [*(f"--config={config}" for config in (*earlier, file)), *options]
+    with pytest.raises(SystemExit):
+        cli.main(["fit", *argv, "--print_config"])
+    printed = yaml.safe_load(capsys.readouterr().out)["data"]
+    assert (printed["batch_size"], printed["global_batch_size"]) == expected
