@@ -322,7 +322,7 @@ def latex_table(rows: Sequence[AverageRow], changes: Mapping[str, Cells] = {}) -
     cells = average_cells(rows, filter(None, [*to_truth, *to_float, "size_mb"]), r"\pm ")
     names = cells[0][: cells[0].index("bits") + 1]
     quantized = [row.means.get("mad_to_float") != 0 for row in rows]
-    cells, constant = without_constant(cells, ("bits", "MB"), quantized)
+    cells, constant = _without_constant(cells, ("bits", "MB"), quantized)
 
     seeds = " or ".join(map(str, sorted({row.seeds for row in rows})))
     notes = ["One seed." if seeds == "1" else f"Mean ± standard deviation over {seeds} seeds."]
@@ -339,7 +339,7 @@ def latex_table(rows: Sequence[AverageRow], changes: Mapping[str, Cells] = {}) -
     breaks = [n for n, row in enumerate(rows) if n == 0 or row.bits != rows[n - 1].bits]
     tables = [_tabular(cells, names, [*notes, *captions(rows)], breaks, best)]
     for clips, paired in PathShortener(changes)(changes).items():
-        paired, constant = without_constant(paired, ("bits", "seeds"), [True] * len(paired[1]))
+        paired, constant = without_shared_columns(paired)
         seeds = constant.get("seeds", "the same")
         pairs = "one seed" if seeds == "1" else f"{seeds} seeds"
         notes = [f"Change in % on {clips}, paired over {pairs}. Negative is better."]
@@ -351,7 +351,12 @@ def latex_table(rows: Sequence[AverageRow], changes: Mapping[str, Cells] = {}) -
     return "\\par\\medskip\n".join(tables)
 
 
-def without_constant(
+def without_shared_columns(changes: Cells) -> tuple[Cells, dict[str, str]]:
+    """Remove the bits and seeds from a table of changes if all rows share them; return them too."""
+    return _without_constant(changes, ("bits", "seeds"), [True] * len(changes[1]))
+
+
+def _without_constant(
     cells: Cells, candidates: Sequence[str], counts: Sequence[bool]
 ) -> tuple[Cells, dict[str, str]]:
     """Remove the candidate columns that have one value in all rows that count; return those too."""

@@ -16,7 +16,7 @@ from ptq4vm.pipeline.report.averages import (
     main_columns,
     settings_cells,
     table_values,
-    without_constant,
+    without_shared_columns,
 )
 from ptq4vm.pipeline.report.paired import (
     Pairing,
@@ -68,7 +68,7 @@ def change_tables(pairings: Sequence[Pairing]) -> list[StudyTable]:
     tables = []
     for clips, cells in paired_tables(pairings).items():
         # With these two columns, a terminal of 80 characters breaks the names.
-        cells, constant = without_constant(cells, ("bits", "seeds"), [True] * len(cells[1]))
+        cells, constant = without_shared_columns(cells)
         title = f"Change in % on {clips}, paired by seed (with 95 % interval)"
         notes = [f"In all rows, {', '.join(map(': '.join, constant.items()))}."] if constant else []
         tables.append(StudyTable(title, cells, 2 if "bits" in constant else 3, notes))
