@@ -75,10 +75,6 @@ class FitScores(NamedTuple):
         _, noise = self._held_out_scores(model)
         return noise_ratio(self.poor_light.get(model, {}), noise)
 
-    def _poor_light_change(self) -> float | None:
-        """Return :meth:`change` in poor light."""
-        return ratio(self._in_poor_light(self.trained), self._in_poor_light("start"))
-
     def _mad_change(self) -> float | None:
         if self.start is None:
             return None
@@ -109,7 +105,9 @@ class FitScores(NamedTuple):
         The clips as filmed and in poor light count equally.
         """
         has_diverged = self.start is not None and not math.isfinite(_mad(self.result) or 0.0)
-        return has_diverged or (self.change() or 1.0) * (self._poor_light_change() or 1.0) > 1
+        poor_light = self.clip_changes().get("poor_light")
+        in_poor_light = 1 + poor_light.mean if poor_light else 1.0
+        return has_diverged or (self.change() or 1.0) * in_poor_light > 1
 
     def times_noise(self, scores: Scores) -> float | None:
         """Divide a model's mean error by the mean noise floor. Hard clips dominate this ratio."""
