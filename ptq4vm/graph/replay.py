@@ -46,6 +46,7 @@ class Replayed:
         self._roots = nn.ModuleList(modules)
         self._modules = list(self._roots.modules())
         self._graphs: dict[object, _Graph | None] = {}
+        self._called: set[tuple[object, threading.Thread]] = set()
         self._contents: list[object] = []
         self._memory = _Memory()
 
@@ -62,13 +63,15 @@ class Replayed:
 
         shapes = ((x.shape, x.dtype, x.device) if isinstance(x, Tensor) else x for x in leaves)
         key = (structure, *shapes, torch.is_grad_enabled(), torch.is_autocast_enabled("cuda"))
-        if key not in self._graphs:
-            # This call also loads the kernels, and lets cuDNN choose among them.
-            if len(self._graphs) < _MOST_GRAPHS:
-                self._graphs[key] = None
+        if key not in self._graphs and len(self._graphs) == _MOST_GRAPHS:
+            return self._function(*inputs)
+        graph, first_call = self._graphs.setdefault(key, None), (key, threading.current_thread())
+        if graph is None and first_call not in self._called:
+            # A capture can't load kernels, let cuDNN choose among them, or make a thread's handles.
+            self._called.add(first_call)
             return self._function(*inputs)
         with torch.cuda.device(tensors[0].device):
-            graph = self._graphs[key] = self._graphs[key] or self._capture(inputs)
+            graph = self._graphs[key] = graph or self._capture(inputs)
             return graph(tensors)
 
     def _capture(self, inputs: tuple[Any, ...]) -> _Graph:
@@ -80,7 +83,7 @@ class Replayed:
     def _forget_if_changed(self) -> None:
         """Drop the graphs if a module or a weight was replaced or frozen: they hold addresses."""
         if _contents(self._modules) != self._contents:
-            self._modules = list(self._roots.modules())
+            self._modules, self._called = list(self._roots.modules()), set()
             self._graphs, self._contents, self._memory = {}, _contents(self._modules), _Memory()
 
 

@@ -117,4 +117,4 @@ def test_clips_that_are_matted_at_once_get_the_mattes_of_plain_calls(name, repla
             return np.array(list(threads.map(play, clips)), int)
 
     assert np.abs(matte_clips(replay=True) - matte_clips(replay=False)).max() <= 1
-    assert len(replays) == 7
+    assert len(replays) in (6, 7)  # of 8 frames; a thread's first one may be plain
