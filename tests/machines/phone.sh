@@ -5,6 +5,7 @@
 #
 # BIN is the bin folder of an environment with ".[test]". phone.py has the check and its options. This script needs
 # Linux on x86, and micromamba. It installs Mesa and Qualcomm's compiler into the user's cache.
+# Run it on an idle machine: on a busy one, the software GPU misses LiteRT's deadline.
 set -euo pipefail
 bin=$(cd "$1" && pwd)
 shift
