@@ -28,9 +28,9 @@ _CAPTURING = threading.Lock()
 class Replayed:
     """Calls a function, and on CUDA replays its kernels, and those of its backward pass.
 
-    The first call with inputs of a shape is plain, the second one is captured, and Python runs in
-    no later one. Results are ordinary tensors, so losses, gradient accumulation and optimizers work
-    as always. The call is plain on other devices, and while one of the modules has a hook.
+    A thread's first call with inputs of a shape is plain, its second one is captured, and Python
+    runs in no later one. Results are ordinary tensors, so losses, gradient accumulation and
+    optimizers work as always. The call is plain on other devices, and while a module has a hook.
 
     Args:
         function: takes and returns tensors, in any tuples, lists and dictionaries. It must run the

@@ -73,6 +73,16 @@ def test_random_numbers_are_those_of_plain_calls(layers):
     torch.testing.assert_close(*results)
 
 
+def test_a_thread_captures_only_after_a_plain_call_of_its_own(layers, replays):
+    replayed, x = Replayed(layers, [layers]), torch.ones(3, 4, device="cuda")
+    with ThreadPoolExecutor(1) as other:
+        other.submit(replayed, x).result()
+    replayed(x)
+    assert not replays
+    torch.testing.assert_close(replayed(x), layers(x))
+    assert len(replays) == 1
+
+
 def test_a_hook_runs_in_every_call(layers):
     replayed, x, calls = captured(layers), torch.ones(3, 4, device="cuda"), []
     with layers[1].register_forward_hook(lambda *_: calls.append(None)):
