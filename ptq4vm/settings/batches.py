@@ -20,8 +20,11 @@ def with_one_batch_size(argv: Sequence[str], configurations: Sequence[Source]) -
         configurations: the values of its ``--config`` options, in their order.
     """
     given = {arg.partition("=")[0] for arg in argv} & {_LOCAL, _TOTAL}
-    if not given and (last := _last_batch_size(configurations)):
-        argv, given = [*argv, last], {last.partition("=")[0]}
+    stated = [] if given else _list_batch_sizes(configurations)
+    if len(stated) > 1 and len(stated[-1]) == 1:  # treat the last file's value as an option
+        [(name, value)] = stated[-1].items()
+        text = json.dumps(value, default=str)  # the parser reports a wrong type
+        argv, given = [*argv, f"{name}={text}"], {name}
     if given == {_LOCAL}:
         return [*argv, f"{_TOTAL}=null"]
     if given == {_TOTAL} and not _is_null(argv, _TOTAL):
@@ -29,16 +32,15 @@ def with_one_batch_size(argv: Sequence[str], configurations: Sequence[Source]) -
     return list(argv)
 
 
-def _last_batch_size(configurations: Sequence[Source]) -> str | None:
-    """Return the last of several files' batch sizes as an option; None if it states both kinds."""
+def _list_batch_sizes(configurations: Sequence[Source]) -> list[dict[str, object]]:
+    """Return the batch sizes of each file that states any, by option name."""
     stated = []
     # The options of a recipe's row are configurations without a file, and count as one.
     for _, sources in groupby(configurations, lambda source: source.file):
         values = {f"--{path}": value for source in sources for path, value in source.paths.items()}
-        names = values.keys() & {_LOCAL, _TOTAL}
-        if names:
-            stated.append([f"{name}={json.dumps(values[name], default=str)}" for name in names])
-    return stated[-1][0] if len(stated) > 1 and len(stated[-1]) == 1 else None
+        if sizes := {name: values[name] for name in (_LOCAL, _TOTAL) if name in values}:
+            stated.append(sizes)
+    return stated
 
 
 def _is_null(argv: Sequence[str], option: str) -> bool:
