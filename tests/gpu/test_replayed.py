@@ -2,6 +2,7 @@
 
 import copy
 from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
 
 import numpy as np
 import pytest
@@ -114,17 +115,18 @@ def test_clips_that_are_matted_at_once_get_the_mattes_of_plain_calls(name, repla
 
     def matte_clips(replay):
         backend = backends.PyTorchBackend(network.to("cuda"), "float32", replay)
-        function = backend.open((64, 96), 0.5)
+        function, in_step = backend.open((64, 96), 0.5), Barrier(2, timeout=60)
 
         def play(frames):
             state, mattes = None, []
             for frame in frames:
                 fgr, pha, state = function(frame, state)
                 mattes.append(np.dstack([fgr, pha]))
+                in_step.wait()
             return mattes
 
         with ThreadPoolExecutor(2) as threads, full_float32():
             return np.array(list(threads.map(play, clips)), int)
 
     assert np.abs(matte_clips(replay=True) - matte_clips(replay=False)).max() <= 1
-    assert len(replays) in (6, 7)  # of 8 frames; a thread's first one may be plain
+    assert len(replays) == 2 * 3  # each thread's first frame is plain
