@@ -280,6 +280,10 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         check_numbers(batches)
         return self._with_settings(**batches)
 
+    def with_eval_frames(self, frames: int) -> Self:
+        """Return a datamodule that evaluates other numbers of frames. Attach a teacher to it."""
+        return self._with_settings(eval_frames=frames)
+
     def _with_settings(self, **settings: Any) -> Self:
         """Return a copy with new values for settings that can be left out."""
         view = copy.copy(self)  # without __init__, which subclasses may change
@@ -485,15 +489,15 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
     @property
     def has_held_out_clips(self) -> bool:
         """Whether :meth:`unscaled_clips` are clips of the data, and not the built-in ones."""
-        return not isinstance(self._prepared.unscaled(0).source, Builtin)
+        return not isinstance(self._prepared.unscaled().source, Builtin)
 
-    def unscaled_clips(self, warmup: int = 0) -> scored.EvaluationChunks:
+    def unscaled_clips(self, frames: int | None = None) -> scored.EvaluationChunks:
         """Return the held-out videos at native size, or the evaluation clips if there are none.
 
         Args:
-            warmup: Number of frames to add to ``eval_frames``.
+            frames: Maximum number of frames per clip; by default ``eval_frames``.
         """
-        chunks = self._prepared.unscaled(warmup)
+        chunks = self._prepared.unscaled(frames)
         chunks.source.prepare()
         return chunks
 

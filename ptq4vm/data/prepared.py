@@ -60,7 +60,7 @@ class PreparedData:
     """Number of frames that are scored beyond ``eval_frames``."""
     _settling: dict[str, int | None] = field(default_factory=dict)
     _chunks: dict[int, scored.EvaluationChunks] = field(default_factory=dict)
-    _unscaled: dict[int, scored.EvaluationChunks] = field(default_factory=dict)
+    _unscaled: dict[int | None, scored.EvaluationChunks] = field(default_factory=dict)
 
     @cached_property
     def settings(self) -> DataSettings:
@@ -79,12 +79,12 @@ class PreparedData:
         warn_if_incomplete(clip.path for clip in source.used_entries)
         return source
 
-    def unscaled(self, warmup: int) -> scored.EvaluationChunks:
+    def unscaled(self, frames: int | None = None) -> scored.EvaluationChunks:
         """Return the held-out videos at native size, or the evaluation clips if there are none."""
-        if warmup not in self._unscaled:
+        if frames not in self._unscaled:
             source = self.evaluation_source
-            self._unscaled[warmup] = scored.open_unscaled(self.settings, source, warmup)
-        return self._unscaled[warmup]
+            self._unscaled[frames] = scored.open_unscaled(self.settings, source, frames)
+        return self._unscaled[frames]
 
     @cached_property
     def roles(self) -> Roles:

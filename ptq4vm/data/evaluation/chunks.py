@@ -151,6 +151,12 @@ class EvaluationChunks(Dataset[MattingClip]):
             key |= {"kept_size": self.source.kept_size, "skipped": skipped}
         return short_hash(key)
 
+    def fingerprint_of(self, clip: Chunk) -> str:
+        """Hash the name and the frames of an item of :meth:`clips`, wherever its files are."""
+        content = self.source.fingerprint([self._in_source(clip)])
+        name = self.source.names[clip.clip]
+        return short_hash({"name": name, "content": content, "size": self.source.size})
+
     def select(self, chunks: Iterable[Chunk]) -> Self:
         """Return a view of some chunks that shares the mattes. Clips must start at frame 0."""
         view = copy.copy(self)

@@ -38,15 +38,15 @@ def open_evaluation(settings: DataSettings) -> ClipSource:
 
 
 def open_unscaled(
-    settings: DataSettings, evaluation: ClipSource, warmup: int = 0
+    settings: DataSettings, evaluation: ClipSource, frames: int | None = None
 ) -> EvaluationChunks:
     """Return the held-out videos at native size, or the evaluation clips if there are none.
 
-    ``warmup`` adds frames for a recurrent state that grows slowly.
+    ``frames`` of each clip replace ``eval_frames``.
     """
     is_named = names_videos(settings) or (settings.score_held_out and type(evaluation) is Videos)
     source = _open_named(settings) if is_named else _open_folders(settings) or evaluation
-    frames = (settings.eval_frames or HELD_OUT_VIDEO_FRAMES) + warmup
+    frames = frames or settings.eval_frames or HELD_OUT_VIDEO_FRAMES
     return EvaluationChunks(source, _UNSCALED_CHUNK, settings.eval_clips, frames)
 
 
