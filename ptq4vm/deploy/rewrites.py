@@ -12,6 +12,7 @@ from ptq4vm.deploy.layers.rvm_tail import can_rewrite_tail, rewrite_tail_
 from ptq4vm.deploy.layers.tanh import replace_tanh_
 from ptq4vm.deploy.layers.tiny_values import zero_tiny_values_
 from ptq4vm.deploy.passes import channels_last, fewer_copies, simplify
+from ptq4vm.deploy.passes.exact_division import divide_without_remainders
 from ptq4vm.deploy.passes.exact_kernels import store_activations_unsigned
 from ptq4vm.deploy.targets import gets_output_grids
 from ptq4vm.graph import fold_batch_norm_, quantized_layers
@@ -83,5 +84,6 @@ def simplify_graph(model: onnx.ModelProto, options: ExportOptions) -> None:
         fewer_copies.split_convolutions(model)
         if options.dynamic_size:
             simplify.keep_zero_biases(model)
+            divide_without_remainders(model)
         elif simplify.nodes_of(model, "QuantizeLinear") and not options.stateful:
             fewer_copies.transpose_new_states(model)

@@ -1,6 +1,7 @@
 """Matte on emulated Arm CPUs, and compare alpha with that of this PC. arm.sh starts it.
 
-model.onnx and a .tflite run through the launcher that pip writes, without PyTorch.
+model.onnx and a .tflite run through the launcher that pip writes, without PyTorch. OpenVINO's files
+also run at its defaults, which is float16 on the Raspberry Pi 5.
 """
 
 # ruff: noqa: T201
@@ -13,10 +14,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import numpy as np
+import torch
 
 from ptq4vm import cli, load_model
+from ptq4vm.deploy import ExportOptions, export_onnx
 from ptq4vm.deploy.checked_export import _frames, export_for_matting
 from ptq4vm.deploy.levels import to_frame
+from ptq4vm.deploy.onnx.any_size import write_any_size
 from ptq4vm.parsing.options import parse_size
 from ptq4vm.video import open_frames, open_writer
 
@@ -24,6 +28,10 @@ PROJECT = Path(__file__).parents[2]
 CPUS = ["cortex-a72", "cortex-a76"]  # Raspberry Pi 4 and 5
 TOLERANCE = 1e-3
 """Largest mean difference of alpha."""
+FLOAT16_TOLERANCE = 5e-3
+"""The same for a single frame in float16, whose rounding moves the codes of a quantized model."""
+FRAME, RATIO = (270, 480), 0.75
+"""Frame for OpenVINO. It has columns beyond 255, and the halves of its working size are odd."""
 
 
 def run_here(*words):
@@ -51,7 +59,7 @@ def install(folder):
 
 
 def run_on_arm(root, installed, cpu, *words):
-    """Run ptq4vm in QEMU, and return what it prints."""
+    """Run Python in QEMU, and return what it prints."""
     system = root / "system"
     qemu = root / "qemu/usr/bin/qemu-aarch64"
     python = [qemu, "-cpu", cpu, "-L", system, root / "python/bin/python3"]
@@ -59,10 +67,10 @@ def run_on_arm(root, installed, cpu, *words):
         "PYTHONPATH": f"{installed}:{root / 'packages'}",
         "PTQ4VM_CACHE": str(installed / "cache"),
     }
-    command = [*python, installed / "bin/ptq4vm", *words]
+    command = [*python, *words]
     process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     if process.returncode:
-        sys.exit(f"ptq4vm failed on {cpu}:\n{process.stdout}{process.stderr}")
+        sys.exit(f"{words[0]} failed on {cpu}:\n{process.stdout}{process.stderr}")
     return process.stdout
 
 
@@ -98,7 +106,8 @@ def check(options, folder):
         run_here(*command, "--runtime", runtime, "--alpha", folder / runtime)
         for cpu in options.cpus:
             output = folder / f"{runtime}-{cpu}"
-            printed = run_on_arm(options.root, installed, cpu, *command, "--alpha", output)
+            words = [installed / "bin/ptq4vm", *command, "--alpha", output]
+            printed = run_on_arm(options.root, installed, cpu, *words)
             as_integers = f"cpu, {runtime}" in printed and "runs in float" not in printed
             to_x86 = np.abs(read_alpha(output) - read_alpha(folder / runtime)).mean()
             to_pytorch = np.abs(read_alpha(output) - in_pytorch).mean()
@@ -106,6 +115,40 @@ def check(options, folder):
             if not as_integers:
                 print(f"Expected integer layers in {runtime}, got:\n{printed}")
             is_well &= as_integers and max(to_x86, to_pytorch) <= TOLERANCE
+    return check_openvino(options, network, installed, folder) and is_well
+
+
+def check_openvino(options, network, installed, folder):
+    """Compare each form of file, through the refiner, with PyTorch."""
+    (src,) = _frames(network, options.clip, FRAME, 1)
+    network.downsample_ratio = RATIO
+    states = network.initial_state(src)
+    feed = {f"r{number}i": state.numpy() for number, state in enumerate(states, 1)}
+    feed |= {"src": src.numpy(), "downsample_ratio": np.float32([RATIO])}
+    feed["working_size"] = np.array([int(side * RATIO) for side in FRAME])
+    feed["working_scale"] = np.float32([RATIO, RATIO])
+    np.savez(folder / "feed.npz", **feed)
+
+    floats = load_model("rvm_mobilenetv3")
+    floats.downsample_ratio = RATIO
+    files = {name: folder / f"{name}.onnx" for name in ("float", "every size", "one size", "rvm")}
+    write_any_size(floats, files["float"], ExportOptions("openvino"), "")
+    write_any_size(network, files["every size"], ExportOptions("openvino"), "")
+    export_onnx(network, *FRAME, files["one size"], ExportOptions("openvino"))
+    export_onnx(network, *FRAME, files["rvm"], ExportOptions("openvino", layout="rvm"))
+    is_well = True
+    for name, file in files.items():
+        with torch.no_grad():
+            expected = (floats if name == "float" else network).forward_frame(src, states)
+        for cpu in options.cpus:
+            words = [Path(__file__).with_name("in_openvino.py"), file, folder / "feed.npz"]
+            run_on_arm(options.root, installed, cpu, *words, folder / "out.npz")
+            actual = np.load(folder / "out.npz")
+            alpha = np.abs(actual["pha"] - expected.pha.numpy()).mean()
+            colors = (np.abs(actual["fgr"] - expected.fgr.numpy()) * actual["pha"]).mean()
+            place = f"openvino on {cpu} in {actual['precision']}, {name}"
+            print(f"{place}: {alpha:.1e} from PyTorch, foreground {colors:.1e}")
+            is_well &= max(alpha, colors) <= FLOAT16_TOLERANCE
     return is_well
 
 
@@ -121,7 +164,7 @@ def main():
     parser.add_argument("--runtimes", nargs="+", default=["onnxruntime", "litert"])
     with TemporaryDirectory() as folder:
         if not check(parser.parse_args(), Path(folder)):
-            sys.exit(f"The check on Arm failed. Alpha may differ by {TOLERANCE:g} at most.")
+            sys.exit(f"The check on Arm failed. Limits: {TOLERANCE:g} and {FLOAT16_TOLERANCE:g}.")
     print("The check on Arm passed.")
 
 

@@ -103,9 +103,13 @@ class StripRefiner(nn.Module):
         var_x = self.grid(var_x * self.var_gain + self.middle)
         statistics = _join(torch.cat([cov_xy, var_x], 1), src_small, 8)
         features = self.layers(self.grid(torch.cat([statistics, hidden], 1)))
-        mean_x, mean_y = _join(mean_x, src_small, 4), _join(mean_y, src_small, 4)
-        residual = apply_slope(self.fgr_slope(features), mean_x[:, :3], mean_y[:, :3], src)
-        pha = apply_slope(self.pha_slope(features), mean_x[:, 3:], mean_y[:, 3:], gray(src))
+        # Alpha's channel is cut before joining and the colors after it. OpenVINO would make a split
+        # of two slices of one map, which fails here in float16 on Arm (seen in 2026.5).
+        means = mean_x, mean_y
+        mean_colors, mean_residual = (_join(mean, src_small, 4)[:, :3] for mean in means)
+        mean_gray, mean_pha = (_join(mean[:, -_STRIPS:], src_small, 1) for mean in means)
+        residual = apply_slope(self.fgr_slope(features), mean_colors, mean_residual, src)
+        pha = apply_slope(self.pha_slope(features), mean_gray, mean_pha, gray(src))
         return residual, pha
 
     def _box_filter(self, strips: Tensor) -> Tensor:

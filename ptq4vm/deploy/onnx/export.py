@@ -257,6 +257,7 @@ def describe(
             "target": options.graph_target,
             "layout": asdict(layout),
             "size": None if options.dynamic_size else [height, width],
+            "safe_in_16_bits": True,
         }
         | {key: facts[key] for key in ("bits", "placement", "bit_operations", "effective_flops")}
     )

@@ -5,7 +5,7 @@ four. At full frame size, those kernels took half of the time, and most of it wi
 replacements use copies and small matrix products.
 
 They count pixels in integers. A runtime may compute floats in bfloat16, which has no odd numbers
-above 256.
+above 256, or in float16, which ends at 65,504.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,8 +25,8 @@ _FEW = 8
 _COLORS = 3
 _ROWS = 8
 """Rows of a product; frames usually have a multiple of 8 rows and columns."""
-_PIXEL = 2**16
-"""Fixed-point unit of positions. With more, the largest frames would overflow OpenVINO's int32."""
+_PIXEL = 2**15
+"""Fixed-point unit of positions: the largest power of two in float16."""
 
 
 def faster_functions(traced: nn.Module, options: ExportOptions) -> AbstractContextManager[Any]:
@@ -76,7 +76,7 @@ class FewChannels(TorchFunctionMode):
         options = kwargs or {}
         result = None
         if func is F.interpolate:
-            result = _interpolate(args[0], options)
+            result = _interpolate(args[0], options, self._fixed_size)
         elif func is torch._C._nn.upsample_bilinear2d and len(args) > 2:  # of from_module
             x, size, align_corners = args[:3]
             result = _resize_few(x, size, align_corners)
@@ -90,7 +90,7 @@ class FewChannels(TorchFunctionMode):
 # ---- functions that are replaced; None where torch's own is as fast ------------------------------
 
 
-def _interpolate(x: Tensor, options: Mapping[str, Any]) -> Tensor | None:
+def _interpolate(x: Tensor, options: Mapping[str, Any], fixed_size: bool = False) -> Tensor | None:
     """Replace :func:`torch.nn.functional.interpolate`."""
     if options["mode"] != "bilinear" or options["antialias"] or x.shape[1] >= _FEW:
         return None
@@ -104,7 +104,11 @@ def _interpolate(x: Tensor, options: Mapping[str, Any]) -> Tensor | None:
     shrinks = isinstance(ratio, float) and ratio < 1 and not options["recompute_scale_factor"]
     if not shrinks or align_corners:
         return None
-    height, width = F.interpolate(x, **options).shape[2:]
+    if fixed_size:
+        height, width = F.interpolate(x, **options).shape[2:]
+    else:  # a runtime may round the ratio of its own operator to 16 bits
+        numerator, denominator = _as_fraction(ratio)
+        height, width = (side * numerator // denominator for side in x.shape[2:])
     return shrink(x, height, width, ratio)
 
 
@@ -156,24 +160,52 @@ def _average_pixels(x: Tensor, options: Mapping[str, Any], fixed_size: bool) -> 
 
 def shrink(x: Tensor, height: int, width: int, ratio: float) -> Tensor:
     """Interpolate (B, C, h, w) to (B, C, height, width) at a ratio below 1, bilinearly."""
-    return _fewer(_fewer(x, 2, height, ratio), 3, width, ratio)
+    unit, step = _as_fraction(ratio)
+    for axis, count in ((2, height), (3, width)):
+        indices = torch.arange(count, device=x.device)
+        x = _mix(x, axis, *_split((2 * indices + 1) * step - unit, 2 * unit, x.shape[axis]))
+    return x
+
+
+def _as_fraction(ratio: float) -> tuple[int, int]:
+    return Fraction(ratio).limit_denominator(_PIXEL // 2).as_integer_ratio()
 
 
 def resize(x: Tensor, size: Tensor, scale: Tensor) -> Tensor:
     """Interpolate (B, C, h, w) like :func:`shrink`, with size and scales as graph inputs."""
-    return _fewer(_fewer(x, 2, size[0], scale[0]), 3, size[1], scale[1])
+    steps = _steps(_as_tensor(x.shape[2], x.shape[3]), _as_tensor(size[0], size[1]), scale)
+    for axis, count, step in ((2, size[0], steps[0]), (3, size[1], steps[1])):
+        indices = torch.arange(count, device=x.device)  # type: ignore[call-overload]
+        first = torch.div(step - _PIXEL, 2, rounding_mode="trunc")
+        x = _mix(x, axis, *_split(first + indices * step, _PIXEL, x.shape[axis]))
+    return x
 
 
-def _fewer(x: Tensor, axis: int, count: int | Tensor, ratio: float | Tensor) -> Tensor:
-    """Shrink to ``count`` rows (axis 2) or columns (axis 3), each mixed from two."""
-    step: int | Tensor  # step / unit is the distance between new rows
-    if isinstance(ratio, Tensor):  # OpenVINO keeps float32 from an input to this integer
-        step, unit = (_PIXEL / ratio).round().long(), _PIXEL
-    else:
-        unit, step = Fraction(ratio).limit_denominator(_PIXEL // 2).as_integer_ratio()
-    indices = torch.arange(count, device=x.device)  # type: ignore[arg-type]
-    lower, fractions = _split((2 * indices + 1) * step - unit, 2 * unit, x.shape[axis])
-    return _mix(x, axis, lower, fractions)
+def _as_tensor(height: Any, width: Any) -> Tensor:
+    """Return two sides as a tensor. In a trace, they are tensors or symbols."""
+    zero = torch.zeros(1, dtype=torch.int64)
+    return torch.cat([zero + height, zero + width])
+
+
+def _steps(sides: Tensor, new_sides: Tensor, scale: Tensor) -> Tensor:
+    """Return the distances between new rows and between new columns, in units of ``_PIXEL``.
+
+    In 16 bits, the rounding of a scale would move the last columns by pixels. So the sizes decide
+    wherever the runtime's floats can't tell their ratio from the scale.
+    """
+    distances = 1 / scale
+    whole = distances.floor()
+    by_scale = whole.long() * _PIXEL + ((distances - whole) * _PIXEL).round().long()
+
+    by_sizes = torch.div(sides * _PIXEL + new_sides // 2, new_sides, rounding_mode="trunc")
+    size_ratios = sides.float() / new_sides.float()
+    # New sides are rounded down. So of two axes with one scale, the smaller ratio is the closer.
+    has_one_scale = scale[0] == scale[1]
+    by_sizes = torch.where(has_one_scale, by_sizes.min(), by_sizes)
+    size_ratios = torch.where(has_one_scale, size_ratios.min(), size_ratios)
+
+    agrees = distances + (size_ratios - distances) / 5 == distances  # within two last places
+    return torch.where(agrees, by_sizes, by_scale)
 
 
 def _pick(x: Tensor, axis: int, count: int) -> Tensor:
@@ -189,7 +221,8 @@ def _pick(x: Tensor, axis: int, count: int) -> Tensor:
 def _mix(x: Tensor, axis: int, lower: Tensor, fractions: Tensor) -> Tensor:
     """Interpolate between the rows or columns ``lower`` and the next ones."""
     lower_values = x.index_select(axis, lower)
-    upper_values = x.index_select(axis, lower + (fractions > 0).long())
+    # Not by a comparison: on Arm, OpenVINO would add its result in 8 bits (seen in 2026.5).
+    upper_values = x.index_select(axis, lower + fractions.ceil().long())
     weights = fractions.to(x.dtype).reshape((-1, 1) if axis == 2 else (-1,))
     return lower_values + weights * (upper_values - lower_values)
 
@@ -241,5 +274,7 @@ def _more_rows(x: Tensor, count: int, align_corners: bool) -> Tensor:
     distances = ((lower - sources).float() + fractions).abs()
     weights = (1 - distances).relu().to(x.dtype)
     source_rows = x.index_select(2, sources.clamp(max=rows - 1).flatten())
-    mixed = weights @ source_rows.reshape(*x.shape[:2], groups, reach, x.shape[3])
-    return mixed.flatten(2, 3)[:, :, :count]
+    # One batch dimension, without broadcasting: OpenVINO has no other float16 kernel on Arm.
+    weights = weights.repeat(x.shape[0] * x.shape[1], 1, 1)
+    mixed = weights @ source_rows.reshape(-1, reach, x.shape[3])
+    return mixed.reshape(*x.shape[:2], _ROWS * groups, x.shape[3])[:, :, :count]

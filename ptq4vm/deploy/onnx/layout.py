@@ -94,17 +94,41 @@ def declare(
             values.append(make_tensor_value_info(name, TensorProto.FLOAT, shape))
 
 
-# The 0.001 keeps a side such as 1920 × (512 / 1920) from being rounded down to 511.
+# Sides are multiplied in integers, by the ratio's first and second 15 bits. The product is rounded
+# down, but not if the ratio means the next size, as 512 / 1920 does after any rounding: that is, if
+# it lacks under 0.001 pixels, or if the runtime's floats can't tell the two ratios apart.
 _WORKING_SIZE = """
     ratio_shape = Shape (src)
     ratio_sides = Gather (ratio_shape, ratio_axes)
+    ratio_units = Mul (downsample_ratio, ratio_float_unit)
+    ratio_whole_units = Floor (ratio_units)
+    ratio_rest = Sub (ratio_units, ratio_whole_units)
+    ratio_rest_units = Mul (ratio_rest, ratio_float_unit)
+    ratio_first_bits = Cast <to = 7> (ratio_whole_units)
+    ratio_second_bits = Cast <to = 7> (ratio_rest_units)
+    ratio_first_part = Mul (ratio_sides, ratio_first_bits)
+    ratio_second_units = Mul (ratio_sides, ratio_second_bits)
+    ratio_second_part = Div (ratio_second_units, ratio_unit)
+    ratio_product = Add (ratio_first_part, ratio_second_part)
+    ratio_nudged = Add (ratio_product, ratio_nudge)
+    ratio_below = Div (ratio_nudged, ratio_unit)
+    ratio_raised = Add (ratio_product, ratio_almost_half)
+    ratio_nearest = Div (ratio_raised, ratio_unit)
+
     ratio_float_sides = Cast <to = 1> (ratio_sides)
-    ratio_scaled = Mul (ratio_float_sides, downsample_ratio)
-    ratio_nudged = Add (ratio_scaled, ratio_nudge)
-    working_size = Cast <to = 7> (ratio_nudged)
+    ratio_float_nearest = Cast <to = 1> (ratio_nearest)
+    ratio_of_nearest = Div (ratio_float_nearest, ratio_float_sides)
+    ratio_gap = Sub (ratio_of_nearest, downsample_ratio)
+    ratio_small_gap = Div (ratio_gap, ratio_five)
+    ratio_moved = Add (downsample_ratio, ratio_small_gap)
+    ratio_agrees = Equal (ratio_moved, downsample_ratio)
+
+    working_size = Where (ratio_agrees, ratio_nearest, ratio_below)
     working_scale = Concat <axis = 0> (downsample_ratio, downsample_ratio)
     ratio_is_lower = Less (downsample_ratio, ratio_one)
 """
+_RATIO_UNIT = 2**15
+"""The largest power of two in float16."""
 _MATTES_OF_RATIO = """
     fgr, pha = If (ratio_is_lower) <
         then_branch = refined () => (float[?, ?, ?, ?] fgr_low, float[?, ?, ?, ?] pha_low) {
@@ -124,7 +148,11 @@ def follow_ratio_input(model: onnx.ModelProto) -> None:
 
     At ratio 1, the mattes are those without the refiner, as in PyTorch.
     """
-    store(model, "ratio_nudge", np.float32(1e-3))
+    store(model, "ratio_unit", np.int64(_RATIO_UNIT))
+    store(model, "ratio_float_unit", np.float32(_RATIO_UNIT))
+    store(model, "ratio_nudge", np.int64(_RATIO_UNIT // 1000))
+    store(model, "ratio_almost_half", np.int64(_RATIO_UNIT // 2 - 1))
+    store(model, "ratio_five", np.float32(5))
     store(model, "ratio_axes", np.array([2, 3], np.int64))
     store(model, "ratio_one", np.float32(1))
     rename(model, {"fgr": "fgr_refined", "pha": "pha_refined"})

@@ -38,15 +38,22 @@ _TO_LAST = """
     same = Reshape (flat, shape)
     result = Transpose <perm = [0, 3, 1, 2]> (same)
 """
+# Over the rows, and then over the columns: the number of all pixels could overflow float16.
 _AVERAGE = """
     pixels = Transpose <perm = [0, 2, 3, 1]> (x)
+    shape = Shape (pixels)
+    height = Gather (shape, second)
+    float_height = Cast <to = 1> (height)
+    row_share = Reciprocal (float_height)
+    row_shares = Expand (row_share, height)
     rows = Reshape (pixels, rows_shape)
-    shape = Shape (rows)
-    count = Gather (shape, second)
-    divisor = Cast <to = 1> (count)
-    share = Reciprocal (divisor)
-    shares = Expand (share, count)
-    means = MatMul (shares, rows)
+    row = MatMul (row_shares, rows)
+    width = Gather (shape, third)
+    float_width = Cast <to = 1> (width)
+    column_share = Reciprocal (float_width)
+    column_shares = Expand (column_share, width)
+    columns = Reshape (row, columns_shape)
+    means = MatMul (column_shares, columns)
     y = Reshape (means, means_shape)
 """
 _ROW = """
@@ -103,9 +110,10 @@ def average_by_products(model: onnx.ModelProto) -> None:
     for node in nodes_of(model, "GlobalAveragePool"):
         x, y = node.input[0], node.output[0]
         if len(shape := shapes[x]) == 4 and shape[1] >= _FEW:
-            sizes = {"rows_shape": [0, -1, shape[1]], "means_shape": [0, shape[1], 1, 1]}
+            sizes = {"rows_shape": [0, 0, -1], "columns_shape": [0, -1, shape[1]]}
+            sizes |= {"means_shape": [0, shape[1], 1, 1], "second": [1], "third": [2]}
             names = {"x": x, "y": y}
-            replacements[y] = fill_template(model, _AVERAGE, y, names, second=[1], **sizes)
+            replacements[y] = fill_template(model, _AVERAGE, y, names, **sizes)
     replace_nodes(model, replacements)
 
 

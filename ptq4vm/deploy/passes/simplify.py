@@ -51,7 +51,7 @@ def nodes_of(model: onnx.ModelProto, kind: str) -> list[NodeProto]:
 
 def parse_nodes(text: str) -> list[NodeProto]:
     """Parse nodes from lines in ONNX's text format."""
-    nodes = [onnx.parser.parse_node(line) for line in text.strip().splitlines()]
+    nodes = [onnx.parser.parse_node(line) for line in text.splitlines() if line.strip()]
     for node in nodes:
         node.ClearField("domain")  # which the parser sets to nothing
     return nodes
@@ -101,16 +101,25 @@ def _insert_before(model: onnx.ModelProto, reader: NodeProto, node: NodeProto) -
     model.graph.node.insert(list(model.graph.node).index(reader), node)
 
 
-def infer_shapes(model: onnx.ModelProto) -> dict[str, list[int]]:
-    """Return the shapes of all tensors by name, with 0 for dynamic sizes."""
+def _infer_values(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
     # Without the values of weights, which inference would copy several times.
     light = deepcopy(model)
     for tensor in light.graph.initializer:
         if len(tensor.dims) > 1 and tensor.data_type in (TensorProto.FLOAT, TensorProto.INT8):
             tensor.ClearField("raw_data")
     graph = onnx.shape_inference.infer_shapes(light, data_prop=True).graph
+    return [*graph.input, *graph.value_info, *graph.output]
+
+
+def infer_types(model: onnx.ModelProto) -> dict[str, int]:
+    """Return the element types of all computed tensors by name."""
+    return {value.name: value.type.tensor_type.elem_type for value in _infer_values(model)}
+
+
+def infer_shapes(model: onnx.ModelProto) -> dict[str, list[int]]:
+    """Return the shapes of all tensors by name, with 0 for dynamic sizes."""
     shapes: dict[str, list[int]] = defaultdict(lambda: [0, 0])
-    for value in (*graph.input, *graph.value_info, *graph.output):
+    for value in _infer_values(model):
         shapes[value.name] = [dim.dim_value for dim in value.type.tensor_type.shape.dim]
     # ONNX forgets all sides after a crop to a dynamic size, although the channels stay.
     constants = Links(model).constants

@@ -114,15 +114,17 @@ class Description(TypedDict):
     """Checksum of the weights that it was exported from."""
     checksum: NotRequired[str]
     """Length and CRC-32 of the whole file. ONNX files up to 0.12 have only that of their graph."""
+    safe_in_16_bits: NotRequired[bool]
+    """Whether its sizes and positions hold in bfloat16 and float16."""
 
 
 def counts_pixels_in_floats(description: Description) -> bool:
-    """Return True for OpenVINO's files for every size of versions up to 0.12.
+    """Return True for the files with open sizes of versions up to 0.13.
 
-    In bfloat16, OpenVINO's default on some CPUs, they draw transparent lines through the person.
+    In float16 they can give an empty matte, and in bfloat16 draw lines through the person.
     """
     is_dynamic = description["size"] is None or description["layout"].short_start
-    return is_dynamic and description["target"] == "openvino" and "checksum" not in description
+    return is_dynamic and not description.get("safe_in_16_bits")
 
 
 def read_metadata(path: Path) -> tuple[str, int]:
