@@ -103,7 +103,8 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         eval_frames: Maximum number of frames per evaluation clip; all if None. A fit adds
             the frames that a slowly growing state needs.
         num_workers: Worker processes that build and prefetch sequences (Linux only), limited by
-            shared memory. By default the free cores for a GPU, else none.
+            shared memory. By default the free cores for a GPU, else none. As many threads search
+            videos for cuts, by default on any device.
         cache_dir: Cache folder; by default $PTQ4VM_CACHE, $XDG_CACHE_HOME/ptq4vm, ~/.cache/ptq4vm.
         public_people: Also calibrate on about 35 openly licensed people, downloaded once (35 MB).
         framing: ``whole`` keeps whole frames, with black bars if the aspect ratio differs.

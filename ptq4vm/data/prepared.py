@@ -20,7 +20,7 @@ from ptq4vm.data.sources.public import open_public_people, warn_if_incomplete
 from ptq4vm.data.sources.roles import Roles, assign_roles
 from ptq4vm.data.sources.videos import Videos
 from ptq4vm.data.storage import FORMAT_VERSION, MATTES_FORMAT, CheckedFiles
-from ptq4vm.data.workers import choose_workers
+from ptq4vm.data.workers import choose_threads, choose_workers
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.settling import MOST_FRAMES
 from ptq4vm.graph.teacher import FloatForward
@@ -175,9 +175,13 @@ class PreparedData:
 
     def draw(self, progress: Progress | None) -> None:
         """Sample the calibration sequences from the opened sources, if not done yet."""
+        if self.positions:
+            return
         settings = self.settings
-        self.positions = self.positions or draw_from_all(
-            self.sources, settings.num_sequences, settings.seq_length, settings.seed, progress
+        count, length = settings.num_sequences, settings.seq_length
+        threads = choose_threads(settings.num_workers)
+        self.positions = draw_from_all(
+            self.sources, count, length, settings.seed, progress, threads
         )
 
     def broadcast_positions(self) -> None:

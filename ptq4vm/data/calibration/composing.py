@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from typing import Any
 
+import cv2
 import torch
 from torch import Generator, Tensor
 from torch.utils.data import DataLoader
@@ -81,7 +82,8 @@ def prefetch_sequences(
     cut_here = [number for number in numbers if on_gpu and type(sources[number]) is CutOuts]
     readers = workers // 2 if cut_here else 0
     read = partial(_read_person, positions, settings.seq_length)
-    people = _in_workers(read, cut_here, readers, settings)
+    pools = 2 if readers else 1
+    people = _in_workers(read, cut_here, readers, pools, settings)
 
     def with_cut_outs() -> Iterator[tuple[int, CutOut | None]]:
         for number in numbers:
@@ -89,7 +91,7 @@ def prefetch_sequences(
             yield number, source.cut_out(*next(people)) if number in cut_here else None
 
     compose_one = partial(_stored_tensors, positions, settings, flow)
-    return _in_workers(compose_one, with_cut_outs(), workers - readers, settings)
+    return _in_workers(compose_one, with_cut_outs(), workers - readers, pools, settings)
 
 
 def _read_person(
@@ -136,7 +138,11 @@ class _Results:
 
 
 def _in_workers(
-    function: Callable[[Any], Any], items: Iterable[Any], workers: int, settings: DataSettings
+    function: Callable[[Any], Any],
+    items: Iterable[Any],
+    workers: int,
+    pools: int,
+    settings: DataSettings,
 ) -> Iterator[Any]:
     """Map a function of a sequence over items, in order. The workers start at once."""
     # An upper bound of what a sequence sends and gets, warm-up frames included.
@@ -148,6 +154,8 @@ def _in_workers(
         sampler=items,
         collate_fn=lambda result: result,
         generator=Generator(),  # leave the global generator unchanged
-        **worker_options(workers, lambda: sample),
+        # Each worker has one core. With 1, OpenCV would join the threads that a fork lacks.
+        worker_init_fn=lambda _: cv2.setNumThreads(0),
+        **worker_options(workers, lambda: sample, pools=pools),
     )
     return iter(loader)

@@ -4,12 +4,11 @@ Cut detection runs only around the sampled sequences. Calibration therefore star
 hours of video, or on thousands of clips, as on a few short clips.
 """
 
-from itertools import pairwise
 from typing import NamedTuple
 
-import torch
 from torch import Generator
 
+from ptq4vm.data.calibration.clip_search import ClipSearch
 from ptq4vm.data.sources.base import ClipSource, Progress, derive_seed
 from ptq4vm.errors import PTQ4VMError
 
@@ -23,7 +22,12 @@ class SequencePosition(NamedTuple):
 
 
 def draw_sequences(
-    source: ClipSource, count: int, length: int, seed: int, progress: Progress | None = None
+    source: ClipSource,
+    count: int,
+    length: int,
+    seed: int,
+    progress: Progress | None = None,
+    threads: int = 1,
 ) -> list[SequencePosition]:
     """Sample sequences without cuts, cycling through the clips with a random start in each.
 
@@ -33,6 +37,7 @@ def draw_sequences(
         length: Frames per sequence. Clips without a shot of this length are skipped.
         seed: Random seed.
         progress: Called after each sequence.
+        threads: Number of clips that are searched at once. It doesn't affect the result.
 
     Raises:
         ClipsTooShort: No clip is long enough. Raised before decoding if the metadata shows that all
@@ -40,13 +45,18 @@ def draw_sequences(
     """
     require_long_enough(source, length)
     generator = Generator().manual_seed(seed)
+    search = ClipSearch(source, length, threads)
     drawn: list[SequencePosition] = []
     while len(drawn) < count:
         shots: dict[int, int] = {}
-        for clip in source.draw_order(generator):
+        order = source.draw_order(generator)
+        for place, clip in enumerate(order):
             if len(drawn) == count:
                 break
-            start, shots[clip] = _sample_start(source, clip, length, generator)
+            if place % search.batch == 0:
+                ahead = min(search.batch, count - len(drawn))
+                search.look_ahead(order[place : place + ahead], generator)
+            start, shots[clip] = search.sample_start(clip, generator)
             if start is not None:
                 drawn.append(SequencePosition(source, clip, start))
                 if progress is not None:
@@ -55,30 +65,6 @@ def draw_sequences(
         if shots[longest] < length:
             raise ClipsTooShort(source, longest, shots[longest], length)
     return drawn
-
-
-def _sample_start(
-    source: ClipSource, clip: int, length: int, generator: Generator
-) -> tuple[int | None, int]:
-    """Find a sequence without a cut by rejection sampling; only candidates are checked for cuts.
-
-    Returns:
-        The first frame and ``length``. If no shot is long enough: None and an upper bound on the
-        shot length, namely the largest gap between the cuts found.
-    """
-    count = source.num_frames(clip)
-    cuts = {0, count}
-    starts = list(range(count - length + 1))
-    while starts:
-        choice = int(torch.randint(len(starts), (), generator=generator))
-        start = starts[choice]
-        new_cuts = source.cuts(clip, start, start + length)
-        if not new_cuts:
-            return start, length
-        cuts.update(new_cuts)
-        for cut in new_cuts:
-            starts = [start for start in starts if not start < cut < start + length]
-    return None, max(after - before for before, after in pairwise(sorted(cuts)))
 
 
 def require_long_enough(source: ClipSource, length: int) -> None:
@@ -115,7 +101,12 @@ class ClipsTooShort(PTQ4VMError):
 
 
 def draw_from_all(
-    sources: list[ClipSource], count: int, length: int, seed: int, progress: Progress | None = None
+    sources: list[ClipSource],
+    count: int,
+    length: int,
+    seed: int,
+    progress: Progress | None = None,
+    threads: int = 1,
 ) -> list[SequencePosition]:
     """Sample from several sources; see :func:`draw_sequences` for arguments and errors."""
     for source in sources:
@@ -128,7 +119,8 @@ def draw_from_all(
             progress(finished + done, count, what)
 
     for i, source in enumerate(sources):
-        positions = draw_sequences(source, turns.count(i), length, derive_seed(seed, i), report)
+        own_seed = derive_seed(seed, i)
+        positions = draw_sequences(source, turns.count(i), length, own_seed, report, threads)
         drawn.append(iter(positions))
         finished += len(positions)
     return [next(drawn[i]) for i in turns]

@@ -68,6 +68,8 @@ class Inventory:
     def __init__(self) -> None:
         self._folders: dict[Path, Folder] = {}
         self._entries: dict[Path, list[Entry]] = {}
+        self.frame_counts: dict[Path, int] = {}
+        """Numbers of frames of the videos that a source has counted."""
 
     def entries(self, top: Path, *kinds: str) -> list[Entry]:
         """Return the entries of the given kinds in a folder.

@@ -166,7 +166,7 @@ class Videos(ClipSource):
         self.flatten: Flatten = over_grey
         self._moved_frames = max(2 * settings.seq_length, MOVED_FRAMES)
         self._readers: dict[int, VideoReader] = {}
-        self._counts: dict[int, int] = {}
+        self._counts = settings.inventory.frame_counts  # other sources read the same videos
         self._first_counts: dict[int, int] = {}
         self._cuts: dict[tuple[int, int, int], tuple[int, ...]] = {}
         # Up to this length, scanning a whole clip for cuts beats scanning around each sequence.
@@ -195,13 +195,13 @@ class Videos(ClipSource):
         clip = self._clip(index)
         if isinstance(clip, list):
             return len(clip)
-        if index not in self._counts:
-            self._counts[index] = clip.count()
-        return self._counts[index]
+        if clip.path not in self._counts:
+            self._counts[clip.path] = clip.count()
+        return self._counts[clip.path]
 
     def _count_up_to(self, index: int, most: int) -> int:
         clip = self._clip(index)
-        if isinstance(clip, list) or index in self._counts or most > _FIRST_FRAMES:
+        if isinstance(clip, list) or clip.path in self._counts or most > _FIRST_FRAMES:
             return super()._count_up_to(index, most)
         if self._first_counts.get(index, 0) < most:
             # One frame more answers the next question too: whether the clip goes on.
@@ -213,7 +213,7 @@ class Videos(ClipSource):
     def claimed_frames(self, index: int) -> int | None:
         """Return the true frame count if known, else the container's count, else None."""
         clip = self._clip(index)
-        if isinstance(clip, list) or index in self._counts:
+        if isinstance(clip, list) or clip.path in self._counts:
             return self.num_frames(index)
         return clip.num_frames if (clip.num_frames or 0) > 0 else None
 

@@ -554,6 +554,49 @@ def test_a_gpu_gets_processes_that_load_data(monkeypatch):
     assert choose_workers(None, on_gpu=True) == 2
 
 
+SRUN = {"SLURM_NTASKS": "16", "SLURM_NNODES": "2"}
+
+
+@pytest.mark.parametrize(
+    ("cores", "processes", "variables"),
+    [
+        (8, 16, SRUN | {"SLURM_CPUS_PER_TASK": "8"}),
+        (64, 16, SRUN),  # without binding
+        (64, 1, SRUN),  # before the processes connect
+        (64, 16, {"LOCAL_WORLD_SIZE": "8"}),
+        (64, 16, {"LOCAL_WORLD_SIZE": "8", "SLURM_NTASKS": "2", "SLURM_CPUS_PER_TASK": "64"}),
+        (64, 8, {"SLURM_NTASKS": "1", "SLURM_CPUS_PER_TASK": "64"}),
+        (64, 16, {}),  # Lightning's launcher on two machines
+    ],
+)
+def test_workers_are_counted_by_the_processes_of_a_machine(
+    cores, processes, variables, monkeypatch
+):
+    monkeypatch.setattr(workers, "available_cores", lambda: cores)
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr(distributed, "world_size", lambda: processes)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert choose_workers(None, on_gpu=True, work="composing") == 6
+    assert workers.choose_threads(None) == 8
+    if sys.platform == "linux":
+        monkeypatch.setattr(workers.shutil, "disk_usage", lambda _: SimpleNamespace(free=8 * 1400))
+        monkeypatch.setattr(workers, "_warn_of_shared_memory", lambda _: None)
+        batch = [torch.zeros(100, dtype=torch.uint8)]
+        counts = [worker_options(9, lambda: batch, pools=n)["num_workers"] for n in (1, 2)]
+        assert counts == [6, 2]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has loader processes")
+def test_a_daemon_process_takes_no_workers(monkeypatch):
+    monkeypatch.setattr(workers, "available_cores", lambda: 16)
+    monkeypatch.setattr("multiprocessing.current_process", lambda: SimpleNamespace(daemon=True))
+    assert choose_workers(None, on_gpu=True) == 0
+    with pytest.warns(UserWarning, match="num_workers .* daemon"):
+        assert worker_options(2)["num_workers"] == 0
+
+
 @pytest.mark.filterwarnings("ignore:/dev/shm is too small")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has loader processes")
 def test_pinned_batches_are_in_memory_twice(monkeypatch):

@@ -1,3 +1,4 @@
+import threading
 import warnings
 
 import pytest
@@ -54,6 +55,28 @@ def test_sequences_of_clips_without_cuts_are_those_of_before(tmp_path):
         expected.append(int(torch.randint(17, (), generator=generator)))
     drawn = draw_sequences(Videos(tmp_path).open(), 10, 4, seed=3)
     assert [place.start for place in drawn] == expected
+
+
+def test_threads_search_the_videos_and_change_no_sequence(tmp_path, monkeypatch):
+    for name, shots in {"a": (20,), "b": (9, 8, 7), "c": (3,), "d": (50,), "e": (6, 40)}.items():
+        write_shots(tmp_path / f"{name}.avi", *shots)
+    decode, threads = VideoReader._decode_from, []
+
+    def noted(reader, start):
+        threads.append(threading.current_thread())
+        return decode(reader, start)
+
+    def draw(count, threads):
+        source = Videos(tmp_path).open(DataSettings(num_sequences=1))  # the clips count as long
+        return [place[1:] for place in draw_sequences(source, count, 5, 0, threads=threads)]
+
+    assert draw(12, threads=3) == draw(12, threads=1)
+    for name in "bce":
+        (tmp_path / f"{name}.avi").unlink()
+    monkeypatch.setattr(VideoReader, "_decode_from", noted)
+    draw(4, threads=3)
+    assert len(threads) >= 2 + 2  # the counts, and the cuts
+    assert threading.main_thread() not in threads
 
 
 def test_sequences_longer_than_every_shot_are_refused(tmp_path):
