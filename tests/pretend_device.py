@@ -61,6 +61,7 @@ def _answers(count, free, old, asked):
         "get_device_name": "Pretended GPU", "get_arch_list": ["sm_90"],
         "is_bf16_supported": True, "memory_stats": {}, "empty_cache": None,
         "get_rng_state_all": [], "set_rng_state_all": None, "manual_seed": None,
+        "get_rng_state": None, "set_rng_state": None, "current_stream": None,
         "manual_seed_all": None, "stream": nullcontext(), "device": nullcontext(),
     }  # fmt: skip
     of_one_gpu = {

@@ -37,8 +37,8 @@ def main() -> int:
     args, options = parser.parse_known_args()
     root = args.root if args.root == "builtin" else Path(args.root).resolve()
     options.append(f"--data.root={root}")
-    ways = {"plain": (HERE.parents[1], options)}
-    ways["replayed"] = HERE.parents[1], [*options, "--model.replay=true"]
+    ways = {"plain": (HERE.parents[1], [*options, "--model.replay=false"])}
+    ways["replayed"] = HERE.parents[1], options
     if args.against:
         ways["earlier"] = args.against.resolve(), options
     rows = []

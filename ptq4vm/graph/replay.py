@@ -4,37 +4,60 @@ A step of RVM has thousands of small kernels, and launching them takes ten times
 them. A graph launches all of them at once.
 """
 
-import gc
-import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import cache
-from itertools import compress
+import os
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.function import once_differentiable
-from torch.utils._pytree import tree_flatten, tree_unflatten
+from torch.utils._pytree import tree_flatten
 
-from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph.cuda_graph import CapturedPasses, SharedMemory
+from ptq4vm.graph.module_state import ModuleState
 
 _MOST_GRAPHS = 4
 """Number of input shapes that get a graph. Each keeps its inputs and outputs in memory."""
-_CAPTURING = threading.Lock()
-"""A process can capture only one graph at a time."""
+_LASTING_CALLS, _MOST_SHORT_STATES = 16, 3
+"""Captures don't pay for modules that change so often in a row within so many calls."""
+
+
+@dataclass
+class ReplayLog:
+    """What the replayed functions have done in a step of a fit."""
+
+    has_learned: bool = False
+    """True if a graph has run whose parameters get gradients."""
+    reasons: list[str] = field(default_factory=list)
+    """Why calls were plain."""
+
+
+REPLAY_LOG: ContextVar[ReplayLog | None] = ContextVar("replay_log", default=None)
+
+
+def explain_plain_call(reason: str) -> None:
+    """Tell the running fit why a call isn't replayed. Outside of a fit, this is a warning."""
+    if log := REPLAY_LOG.get():
+        log.reasons.append(reason)
+    else:
+        warnings.warn(f"The network runs without CUDA graphs: {reason}", stacklevel=1)
 
 
 class Replayed:
     """Calls a function, and on CUDA replays its kernels, and those of its backward pass.
 
-    A thread's first call with inputs of a shape is plain, its second one is captured, and Python
-    runs in no later one. Results are ordinary tensors, so losses, gradient accumulation and
-    optimizers work as always. The call is plain on other devices, and while a module has a hook.
+    The first call with inputs of a shape is plain, and the second one is captured. Results are
+    ordinary tensors, so losses, gradient accumulation and optimizers work as always.
+
+    Python doesn't run in a replay. So a change of an attribute of a module drops the graphs, and
+    the call is plain while a hook, anomaly mode or a profiler is on. Replays 1, 16, 256 and so on
+    are compared with a plain call. If they differ, or a capture fails, all later calls are plain.
 
     Args:
-        function: takes and returns tensors, in any tuples, lists and dictionaries. It must run the
-            same operations in each call, change nothing, and neither read nor send values.
+        function: takes and returns tensors, in any tuples, lists and dictionaries.
         modules: the modules that the function runs. Their parameters get its gradients.
         enabled: False to always call the function plainly.
     """
@@ -42,199 +65,116 @@ class Replayed:
     def __init__(
         self, function: Callable[..., Any], modules: Iterable[nn.Module] = (), enabled: bool = True
     ) -> None:
-        self._function, self._enabled = function, enabled
-        self._roots = nn.ModuleList(modules)
-        self._modules = list(self._roots.modules())
-        self._graphs: dict[object, _Graph | None] = {}
-        self._called: set[tuple[object, threading.Thread]] = set()
-        self._contents: list[object] = []
-        self._memory = _Memory()
+        self._function, self._roots, self._enabled = function, list(modules), enabled
+        self._state: ModuleState | None = None
+        self._short_states = 0
+        self._drop_graphs()
 
     def __call__(self, *inputs: Any) -> Any:
-        """Return the function's result. Gradients don't flow to the inputs."""
+        """Return the function's result."""
         leaves, structure = tree_flatten(inputs)
         tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor)]
-        is_plain = not tensors or any(not x.is_cuda or x.requires_grad for x in tensors)
-        if is_plain or not self._enabled:
+        if not (self._enabled and tensors and all(x.is_cuda for x in tensors)):
             return self._function(*inputs)
-        self._forget_if_changed()
-        if _has_hooks(self._modules):
+        state = self._follow_changes()
+        if reason := self._find_obstacle(state, tensors):
+            explain_plain_call(reason)
+        if reason or not self._enabled:
             return self._function(*inputs)
 
         shapes = ((x.shape, x.dtype, x.device) if isinstance(x, Tensor) else x for x in leaves)
         key = (structure, *shapes, torch.is_grad_enabled(), torch.is_autocast_enabled("cuda"))
+        self._calls[key] += 1
+        if self._calls[key] == 1:
+            return self._call_first(state, inputs)
         if key not in self._graphs and len(self._graphs) == _MOST_GRAPHS:
             return self._function(*inputs)
-        graph, first_call = self._graphs.setdefault(key, None), (key, threading.current_thread())
-        if graph is None and first_call not in self._called:
-            # A capture can't load kernels, let cuDNN choose among them, or make a thread's handles.
-            self._called.add(first_call)
-            return self._function(*inputs)
         with torch.cuda.device(tensors[0].device):
-            graph = self._graphs[key] = graph or self._capture(inputs)
+            graph = self._checked_graph(key, state, inputs, tensors)
+            if graph is None:
+                return self._function(*inputs)
+            if graph.parameters and (log := REPLAY_LOG.get()):
+                log.has_learned = True
             return graph(tensors)
 
-    def _capture(self, inputs: tuple[Any, ...]) -> _Graph:
+    def _follow_changes(self) -> ModuleState:
+        """Drop the graphs if the modules have changed; return their present state."""
+        change = self._state and self._state.find_change()
+        if change:
+            is_short = self._calls.total() < _LASTING_CALLS
+            self._short_states = self._short_states + 1 if is_short else 0
+            self._drop_graphs()
+            if self._short_states == _MOST_SHORT_STATES:
+                self._give_up(f"{change} keeps changing")
+        if change or self._state is None:
+            self._state = ModuleState(self._roots)
+        return self._state
+
+    def _find_obstacle(self, state: ModuleState, tensors: list[Tensor]) -> str | None:
+        """Return why this call must be plain, if it must."""
+        if torch.is_anomaly_enabled():
+            return "anomaly detection is on"
+        if torch.autograd._profiler_enabled():
+            return "a profiler is on"
+        if state.has_hooks or nn.modules.module._has_any_global_hook():
+            return "a module has a hook"
+        if any(x.requires_grad for x in tensors):
+            return "an input needs a gradient"
+        if self._memory.is_in_use:
+            return "the network runs again before its backward pass"
+        # Freeing a graph would free the workspace of the others: pytorch#193402.
+        if os.environ.get("TORCH_CUBLAS_WORKSPACE_CACHE") == "1":
+            return "TORCH_CUBLAS_WORKSPACE_CACHE is set"
+        return None
+
+    def _call_first(self, state: ModuleState, inputs: tuple[Any, ...]) -> Any:
+        """Call plainly. A function that updates its tensors can't be repeated for a comparison."""
+        versions = state.versions()
+        result = self._function(*inputs)
+        if name := state.find_write(versions):
+            self._give_up(f"the forward pass changes {name}")
+        return result
+
+    def _checked_graph(
+        self, key: object, state: ModuleState, inputs: tuple[Any, ...], tensors: list[Tensor]
+    ) -> CapturedPasses | None:
+        """Return the graph of a call, which is captured if it is new; None if it can't be used."""
+        replays = self._calls[key] - 1
+        if not _is_power_of_16(replays):
+            return self._graphs[key]
         learns = torch.is_grad_enabled()
-        # All graphs share the generator's state, which must not become an inference tensor.
+        # The generator's state must not become an inference tensor.
         with torch.inference_mode(False), torch.set_grad_enabled(learns):
-            return _Graph(self._function, inputs, self._modules, self._memory)
+            if key not in self._graphs:
+                try:
+                    graph = CapturedPasses(self._function, inputs, state.modules, self._memory)
+                except Exception as error:  # an error of the function recurs in the plain call
+                    self._give_up(f"the capture failed: {_first_cause(error)}")
+                    return None
+                self._graphs[key] = graph
+            if self._graphs[key].matches_plain_call(tensors):
+                return self._graphs[key]
+        reason = "a replay differed from the plain call"
+        if replays > 1:
+            reason += ", and earlier ones may have too. Start again with replay set to false"
+        self._give_up(reason)
+        return None
 
-    def _forget_if_changed(self) -> None:
-        """Drop the graphs if a module or a weight was replaced or frozen: they hold addresses."""
-        if _contents(self._modules) != self._contents:
-            self._modules, self._called = list(self._roots.modules()), set()
-            self._graphs, self._contents, self._memory = {}, _contents(self._modules), _Memory()
+    def _give_up(self, reason: str) -> None:
+        self._enabled = False
+        self._drop_graphs()
+        explain_plain_call(reason)
 
-
-def _contents(modules: Sequence[nn.Module]) -> list[object]:
-    """Return the children of modules, and where their tensors are."""
-    contents: list[object] = []
-    for module in modules:
-        contents += module._modules.values()
-        for tensor in (*module._parameters.values(), *module._buffers.values()):
-            if tensor is not None:
-                contents += tensor.data_ptr(), tensor.requires_grad
-    return contents
-
-
-def _has_hooks(modules: Sequence[nn.Module]) -> bool:
-    """Return whether a hook would run in a plain call, which a replay would skip."""
-    return nn.modules.module._has_any_global_hook() or any(
-        module._forward_pre_hooks
-        or module._forward_hooks
-        or module._backward_pre_hooks
-        or module._backward_hooks
-        for module in modules
-    )
+    def _drop_graphs(self) -> None:
+        self._graphs: dict[object, CapturedPasses] = {}
+        self._calls: Counter[object] = Counter()
+        self._memory = SharedMemory()
 
 
-class _Memory:
-    """The memory for activations that the graphs of a function share."""
-
-    def __init__(self) -> None:
-        self.pool: Any = None
-        self.replays = 0
-        """Number of forward passes so far. Each overwrites the activations of the last one."""
+def _is_power_of_16(number: int) -> bool:
+    return number.bit_count() == 1 and number.bit_length() % 4 == 1
 
 
-class _Graph:
-    """The forward and the backward pass of a function, for inputs of one shape."""
-
-    def __init__(
-        self,
-        function: Callable[..., Any],
-        inputs: tuple[Any, ...],
-        modules: Sequence[nn.Module],
-        memory: _Memory,
-    ) -> None:
-        self.memory = memory
-        leaves, structure = tree_flatten(inputs)
-        leaves = [leaf.clone() if isinstance(leaf, Tensor) else leaf for leaf in leaves]
-        self.inputs = [leaf for leaf in leaves if isinstance(leaf, Tensor)]
-        with _aliased(modules) as aliases, _capture(memory) as self.forward:
-            outputs, self.structure = tree_flatten(function(*tree_unflatten(leaves, structure)))
-        self.outputs = [output.detach() for output in outputs]
-        self.is_learned = [output.requires_grad for output in outputs]
-        self.parameters: list[nn.Parameter] = []
-        if learned := [output for output in outputs if output.requires_grad]:
-            self._capture_backward(learned, aliases)
-
-    def _capture_backward(self, outputs: list[Tensor], aliases: dict[nn.Parameter, Tensor]) -> None:
-        self.output_gradients = [torch.zeros_like(output) for output in outputs]
-        with _capture(self.memory) as self.backward:
-            # The activations are retained, since a loss may take several backward passes.
-            gradients = torch.autograd.grad(
-                outputs,
-                list(aliases.values()),
-                self.output_gradients,
-                retain_graph=True,
-                allow_unused=True,
-            )
-            self.gradients = []
-            for parameter, gradient in zip(aliases, gradients, strict=True):
-                if gradient is not None:
-                    self.parameters.append(parameter)
-                    # With other strides, autograd would copy it in each step.
-                    self.gradients.append(torch.empty_like(parameter).copy_(gradient))
-
-    def __call__(self, inputs: list[Tensor]) -> Any:
-        torch._foreach_copy_(self.inputs, inputs)
-        self.memory.replays += 1
-        return tree_unflatten(_Replay.apply(self, *self.parameters), self.structure)
-
-
-class _Replay(torch.autograd.Function):
-    # Outputs and gradients are copied, since the next replay overwrites them. Otherwise `.grad`
-    # would be the graph's own memory, and accumulated gradients would silently be wrong.
-
-    @staticmethod
-    def forward(ctx: Any, graph: _Graph, *parameters: Tensor) -> tuple[Tensor, ...]:
-        graph.forward.replay()
-        ctx.set_materialize_grads(False)
-        ctx.graph, ctx.replays = graph, graph.memory.replays
-        outputs = tuple(output.clone() for output in graph.outputs)
-        pairs = zip(outputs, graph.is_learned, strict=True)
-        ctx.mark_non_differentiable(*(output for output, is_learned in pairs if not is_learned))
-        return outputs
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
-        graph = ctx.graph
-        if ctx.replays != graph.memory.replays:
-            raise PTQ4VMError(
-                "The network ran again before its backward pass, which a CUDA graph can't do. Set "
-                "the phase's replay to false."
-            )
-        learned = compress(gradients, graph.is_learned)
-        for stored, gradient in zip(graph.output_gradients, learned, strict=True):
-            if gradient is None:  # no loss reads this output
-                stored.zero_()
-            else:
-                stored.copy_(gradient)
-        graph.backward.replay()
-        return None, *torch._foreach_mul(graph.gradients, 1)
-
-
-@contextmanager
-def _aliased(modules: Sequence[nn.Module]) -> Iterator[dict[nn.Parameter, Tensor]]:
-    """Replace the parameters that learn by new leaves with the same memory; yield these.
-
-    Autograd ties a parameter to the stream of its first use. A backward pass that is captured must
-    not touch that stream.
-    """
-    aliases: dict[nn.Parameter, Tensor] = {}
-    originals = [dict(module._parameters) for module in modules]
-    for module in modules if torch.is_grad_enabled() else ():
-        for name, parameter in module._parameters.items():
-            if parameter is not None and parameter.requires_grad:
-                alias = aliases.setdefault(parameter, nn.Parameter(parameter.detach()))
-                module._parameters[name] = alias  # type: ignore[assignment]
-    try:
-        yield aliases
-    finally:
-        for module, parameters in zip(modules, originals, strict=True):
-            module._parameters.update(parameters)
-
-
-@contextmanager
-def _capture(memory: _Memory) -> Iterator[torch.cuda.CUDAGraph]:
-    graph = torch.cuda.CUDAGraph()
-    stream = _capture_stream(torch.cuda.current_device())
-    collects = gc.isenabled()
-    gc.disable()  # freeing an earlier graph would end the capture
-    try:
-        # Other threads may call CUDA meanwhile: they pin batches, watch NCCL or matte other clips.
-        with _CAPTURING, torch.cuda.graph(graph, memory.pool, stream, "thread_local"):
-            yield graph
-    finally:
-        if collects:
-            gc.enable()
-    memory.pool = graph.pool()
-
-
-@cache
-def _capture_stream(device: int) -> torch.cuda.Stream:
-    """Return one stream for all captures on a GPU: cuBLAS keeps a workspace for each stream."""
-    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+def _first_cause(error: BaseException) -> str:
+    """Return the first line of the error that has ended a capture. CUDA adds one of its own."""
+    return str(error.__context__ or error).partition("\n")[0]

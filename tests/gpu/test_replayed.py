@@ -1,8 +1,10 @@
 """A replayed function gives what a plain call gives, or is called plainly."""
 
 import copy
+import gc
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,7 +13,8 @@ from torch import nn
 
 from ptq4vm.deploy import backends
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph.replay import Replayed
+from ptq4vm.graph import cuda_graph
+from ptq4vm.graph.replay import REPLAY_LOG, Replayed, ReplayLog
 from ptq4vm.models import create_model
 from ptq4vm.models.devices import full_float32
 
@@ -21,6 +24,14 @@ def layers(replays):
     torch.manual_seed(0)
     with full_float32():
         yield nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2)).to("cuda")
+
+
+@pytest.fixture(autouse=True)
+def reasons():
+    """Return the list of reasons for plain calls."""
+    token = REPLAY_LOG.set(log := ReplayLog())
+    yield log.reasons
+    REPLAY_LOG.reset(token)
 
 
 def captured(layers, function=None):
@@ -44,7 +55,7 @@ def test_outputs_stay_and_gradients_accumulate_for_inputs_of_two_shapes(layers, 
             kept[-1].square().sum().backward()
     torch.testing.assert_close(*outputs.values())
     torch.testing.assert_close(gradients(layers), gradients(plain))
-    assert len(replays) == 2 * 6
+    assert len(replays) == 2 * (6 + 2)  # each shape has a comparison too
 
 
 def test_each_loss_may_have_its_own_backward_pass(layers):
@@ -56,11 +67,31 @@ def test_each_loss_may_have_its_own_backward_pass(layers):
     torch.testing.assert_close(gradients(layers), gradients(plain))
 
 
-def test_a_backward_pass_after_another_call_is_refused(layers):
-    replayed = captured(layers)
-    first, _ = (replayed(torch.randn(3, 4, device="cuda")) for _ in range(2))
+def test_a_call_before_the_last_backward_pass_is_plain(layers, reasons):
+    plain, inputs = copy.deepcopy(layers), torch.randn(2, 3, 4, device="cuda")
+    for function in (plain, captured(layers)):
+        sum(function(x).square().sum() for x in inputs).backward()
+    torch.testing.assert_close(gradients(layers), gradients(plain))
+    assert reasons == ["the network runs again before its backward pass"]
+
+
+def test_a_backward_pass_that_a_graph_cannot_take_is_refused(layers):
+    replayed, x = captured(layers), torch.randn(3, 4, device="cuda")
+    loss = replayed(x).sum()
     with pytest.raises(PTQ4VMError, match="replay to false"):
-        first.sum().backward()
+        torch.autograd.grad(loss, layers[0].weight, create_graph=True)
+    loss.backward(retain_graph=True)
+    replayed(x)
+    with pytest.raises(PTQ4VMError, match="replay to false"):
+        loss.backward()
+
+
+def test_parameters_that_no_loss_reaches_get_no_gradient(layers, replays):
+    replayed = captured(layers, lambda x: (hidden := layers[0](x), layers[2](hidden)))
+    replays.clear()
+    replayed(torch.ones(3, 4, device="cuda"))[0].sum().backward()
+    assert len(replays) == 2
+    assert [gradient is None for gradient in gradients(layers)] == [False, False, True, True]
 
 
 def test_random_numbers_are_those_of_plain_calls(layers):
@@ -74,14 +105,130 @@ def test_random_numbers_are_those_of_plain_calls(layers):
     torch.testing.assert_close(*results)
 
 
-def test_a_thread_captures_only_after_a_plain_call_of_its_own(layers, replays):
-    replayed, x = Replayed(layers, [layers]), torch.ones(3, 4, device="cuda")
-    with ThreadPoolExecutor(1) as other:
-        other.submit(replayed, x).result()
-    replayed(x)
+def test_a_capture_follows_a_plain_backward_pass_of_all_outputs(layers, monkeypatch):
+    seen, capture = [], cuda_graph._capture
+
+    def function(x):
+        outputs = layers[0](x), layers(x)
+        outputs[1].register_hook(lambda _: seen.append("backward"))
+        return outputs
+
+    monkeypatch.setattr(cuda_graph, "_capture", lambda x: seen.append("capture") or capture(x))
+    captured(layers, function)
+    assert seen[:2] == ["backward", "capture"]
+
+
+def test_the_collector_is_off_only_while_a_thread_may_capture(layers, monkeypatch):
+    states = []
+
+    class Lock:
+        def __enter__(self, *_):
+            states.append(gc.isenabled())
+
+        __exit__ = __enter__
+
+    monkeypatch.setattr(cuda_graph, "_CAPTURING", Lock())
+    captured(layers)
+    assert states == [True] * 4
+
+
+class Scaled(nn.Module):
+    of_class = 1.0
+
+    def __init__(self):
+        super().__init__()
+        self.number, self.flag, self.listed = 1.0, False, [1.0]
+        self.settings = SimpleNamespace(by_name={"factor": 1.0})
+        self.array, self.on_cpu = np.ones(1), torch.ones(())
+
+    def forward(self, x):
+        factor = self.number * self.listed[0] * self.settings.by_name["factor"] * self.of_class
+        return x * factor * float(self.array[0]) * self.on_cpu.item() + self.flag
+
+
+CHANGES = {
+    "number": lambda module, x: setattr(module, "number", x),
+    "flag": lambda module, x: setattr(module, "flag", not module.flag),
+    "listed": lambda module, x: module.listed.__setitem__(0, x),
+    "settings.by_name.factor": lambda module, x: module.settings.by_name.update(factor=x),
+    "array": lambda module, x: module.array.fill(x),
+    "on_cpu": lambda module, x: module.on_cpu.fill_(x),
+    "of_class": lambda module, x: setattr(type(module), "of_class", x),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_changed_number_or_flag_is_followed(layers, name, replays, reasons, monkeypatch):
+    monkeypatch.setattr(Scaled, "of_class", 1.0)
+    replayed, x = captured(layers.append(Scaled())), torch.ones(3, 4, device="cuda")
+    CHANGES[name](layers[-1], 2.0)
+    replays.clear()
+    for _ in range(3):
+        torch.testing.assert_close(replayed(x), layers(x))
+    assert replays  # one change costs one capture
+    assert not reasons
+    replays.clear()
+    for factor in range(3, 9):
+        CHANGES[name](layers[-1], float(factor))
+        torch.testing.assert_close(replayed(x), layers(x))
     assert not replays
-    torch.testing.assert_close(replayed(x), layers(x))
-    assert len(replays) == 1
+    assert reasons == [f"Scaled.{name} keeps changing"]
+
+
+@pytest.mark.filterwarnings("ignore:Anomaly Detection|.*Profiler clears")
+@pytest.mark.parametrize("word", ["anomaly", "profiler"])
+def test_calls_are_plain_while_they_are_inspected(layers, word, replays, reasons):
+    replayed, x = captured(layers), torch.ones(3, 4, device="cuda")
+    replays.clear()
+    with torch.autograd.detect_anomaly() if word == "anomaly" else torch.profiler.profile():
+        replayed(x).sum().backward()
+    assert not replays
+    assert word in reasons[0]
+    replayed(x)
+    assert replays
+
+
+@pytest.mark.parametrize("first_change", [0, 5])
+def test_a_replay_that_differs_ends_the_replays(layers, first_change, replays, reasons):
+    calls = []
+
+    def function(x):
+        calls.append(None)
+        return layers(x) * (len(calls) if step >= first_change else 1)
+
+    replayed, x = Replayed(function, [layers]), torch.ones(3, 4, device="cuda")
+    for step in range(17 if first_change else 2):  # noqa: B007
+        result = replayed(x).detach()
+    torch.testing.assert_close(result, layers(x) * len(calls))
+    (reason,) = reasons
+    assert "differed" in reason
+    assert ("Start again" in reason) == bool(first_change)
+
+
+def test_a_forward_pass_that_updates_its_buffers_is_plain(layers, replays, reasons):
+    replayed = captured(layers.append(nn.BatchNorm1d(2).to("cuda")))
+    replayed(torch.ones(3, 4, device="cuda"))
+    assert layers[-1].num_batches_tracked == 3
+    assert not replays
+    assert "changes BatchNorm1d" in reasons[0]
+
+
+@pytest.mark.parametrize("fault", ["reads", "learns_elsewhere"])
+def test_calls_are_plain_after_a_failed_capture(layers, fault, replays, reasons):
+    other = torch.ones((), device="cuda", requires_grad=True)
+    stream, x = torch.cuda.current_stream(), torch.ones(3, 4, device="cuda")
+
+    def function(x):
+        return layers(x) * (x.sum().item() if fault == "reads" else other)
+
+    replayed = captured(layers, function)
+    torch.testing.assert_close(replayed(x), function(x))
+    assert not replays
+    (reason,) = reasons
+    assert "capture failed" in reason
+    assert torch.cuda.current_stream() == stream
+    torch.testing.assert_close(captured(layers)(x), layers(x))
+    assert replays
 
 
 def test_a_hook_runs_in_every_call(layers):
@@ -129,4 +276,4 @@ def test_clips_that_are_matted_at_once_get_the_mattes_of_plain_calls(name, repla
             return np.array(list(threads.map(play, clips)), int)
 
     assert np.abs(matte_clips(replay=True) - matte_clips(replay=False)).max() <= 1
-    assert len(replays) == 2 * 3  # each thread's first frame is plain
+    assert len(replays) == 2 * 4  # the first frame is plain, and the second is replayed twice

@@ -10,6 +10,7 @@ from ptq4vm.phases.callbacks import default_logging_callbacks
 from ptq4vm.phases.loggers import drop_anonymous, reopen_wandb_run
 from ptq4vm.phases.recording.progress import FitProgress, FitProgressBar, show_progress_
 from ptq4vm.phases.recording.record import FitRecord
+from ptq4vm.phases.recording.replays import ReplayCount
 from ptq4vm.phases.recording.times import FitTimes
 from ptq4vm.phases.resume.last_checkpoint import LastCheckpoint, add_last_checkpoint_
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
@@ -52,7 +53,7 @@ def add_recording_(trainer: L.Trainer) -> FitRecord:
     """
     callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
     callbacks += default_logging_callbacks(trainer)
-    for callback in (FitTimes(), FitProgress(), FitRecord()):
+    for callback in (FitTimes(), ReplayCount(), FitProgress(), FitRecord()):
         if not any(isinstance(listed, type(callback)) for listed in callbacks):
             callbacks.append(callback)
     add_last_checkpoint_(trainer)

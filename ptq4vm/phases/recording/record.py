@@ -31,6 +31,7 @@ from ptq4vm.phases.recording.folder import (
     require_local,
 )
 from ptq4vm.phases.recording.provenance import now, record_facts, record_start, write_roles
+from ptq4vm.phases.recording.replays import ReplayCount
 from ptq4vm.phases.recording.scores import FitScores
 from ptq4vm.phases.recording.scoring import cache_result, describe_scoring, score_fit
 from ptq4vm.phases.recording.summary import (
@@ -460,8 +461,12 @@ def _write_scores(
 
 def _record_times(folder: Path, phase: PTQPhase, trainer: L.Trainer) -> None:
     seconds = phase.stopwatch.read()
-    record_facts(folder, {"seconds": seconds})
-    values = {f"seconds/{part}": value for part, value in seconds.items()}
+    facts: dict[str, Mapping[str, float]] = {"seconds": seconds}
+    for callback in trainer.callbacks:  # type: ignore[attr-defined]
+        if isinstance(callback, ReplayCount) and trainer.strategy.root_device.type == "cuda":
+            facts["steps"] = callback.steps
+    record_facts(folder, facts)
+    values = {f"{kind}/{name}": x for kind, named in facts.items() for name, x in named.items()}
     for logger in trainer.loggers:
         logger.log_metrics(values, step=trainer.global_step)
         logger.save()
