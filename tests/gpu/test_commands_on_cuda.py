@@ -32,7 +32,7 @@ def command(tmp_path, monkeypatch):
         trainer = flags("trainer.", accelerator="gpu", default_root_dir=tmp_path / name)
         return [tiny.__file__, "fit", f"--config={config}", *model, *data, *trainer]
 
-    return lambda *names: [*arguments(*names), "--model.replay=true"]
+    return arguments
 
 
 def run(*arguments):

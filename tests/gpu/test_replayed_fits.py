@@ -1,5 +1,7 @@
 """Fits whose steps are replayed learn what plain ones learn."""
 
+import copy
+
 import lightning.pytorch as L
 import pytest
 import tiny
@@ -8,6 +10,9 @@ from jobs import QUIET, make_data, stress
 from tiny_parts import use_tiny_parts
 
 from ptq4vm import BlockReconstructionModule, GACModule
+from ptq4vm.quantizers.fake_quantize import activation_quantizers
+from ptq4vm.quantizers.weights import AdaRound
+from ptq4vm.results.run_folder import read_record
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -80,10 +85,61 @@ def test_gac_with_an_own_loss(settings, batches, replays, tmp_path):
     assert not torch.equal(networks[0]["head.bias"], before["head.bias"])
 
 
-def test_a_fit_is_replayed_only_on_request(replays, tmp_path):
-    phase = BlockReconstructionModule(make_network(), **METHODS["qdrop"])
-    fit(phase, make_data(tmp_path, steps_per_epoch=8), tmp_path)
-    assert not replays
+def recorded_steps(phase):
+    return read_record(phase.output.parent)["steps"]
+
+
+def test_fits_are_replayed_by_default_and_record_it(replays, tmp_path, capsys):
+    data = make_data(tmp_path, steps_per_epoch=8)
+    biq = BlockReconstructionModule(make_network(), **METHODS["qdrop"])
+    fit(biq, data, tmp_path / "biq")
+    gac = GACModule(biq)
+    fit(gac, data, tmp_path / "gac", max_epochs=2)
+    assert recorded_steps(biq) == {"replayed": 3 * 7, "plain": 3}
+    assert recorded_steps(gac) == {"replayed": 15, "plain": 1}
+    assert "replay " not in capsys.readouterr().err
+
+
+class Annealed(AdaRound):
+    """Anneals a number of its own."""
+
+    temperature = 1.0
+
+    def penalty(self, beta):
+        self.temperature = beta / 20
+        return super().penalty(beta)
+
+    def codes(self, weight, grid):
+        return super().codes(weight + 0.1 * self.temperature * grid.scale, grid)
+
+
+class WarmUp(L.Callback):
+    def on_train_batch_start(self, trainer, phase, batch, index):
+        for quantizer in activation_quantizers(phase.network):
+            quantizer.enabled = index >= 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "reason"),
+    [
+        ({"rounding": Annealed}, {}, "Annealed.temperature keeps changing"),
+        ({}, {"callbacks": [WarmUp()]}, None),
+        ({}, {"detect_anomaly": True}, "anomaly detection is on"),
+        ({}, {"limit_train_batches": 3}, "fewer than 6 steps"),
+    ],
+)
+def test_what_a_graph_would_miss_gives_the_plain_model(
+    settings, options, reason, replays, tmp_path, capsys
+):
+    data, networks = make_data(tmp_path, steps_per_epoch=8), []
+    for replay in (False, True):
+        phase = BlockReconstructionModule(
+            make_network(), replay=replay, **METHODS["qdrop"] | settings
+        )
+        networks.append(fit(phase, data, tmp_path, **copy.deepcopy(options)))
+    torch.testing.assert_close(*networks)
+    said = [line for line in capsys.readouterr().err.splitlines() if line.startswith("no replay")]
+    assert [reason in line for line in said] == [True] * (reason is not None)
 
 
 @pytest.mark.parametrize(
@@ -100,4 +156,5 @@ def test_rvm_in_both_phases(method, replays, cache, tmp_path):
         gac = GACModule(biq, replay=replay, **VIEWS)
         networks.append(fit(gac, data, tmp_path, max_epochs=2))
         assert bool(replays) == replay
+    assert recorded_steps(gac)["replayed"] > 0
     torch.testing.assert_close(*networks)

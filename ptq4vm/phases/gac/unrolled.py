@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from ptq4vm.graph import quantized_layers, run_blocks
-from ptq4vm.graph.replay import Replayed
+from ptq4vm.graph.replay import Replayed, explain_plain_call
 from ptq4vm.models.base import MattingModel
 from ptq4vm.quantizers import cached_weights
 from ptq4vm.types import RecurrentState
@@ -26,7 +26,7 @@ class Unrolled:
     """
 
     def __init__(self, network: MattingModel, replay: bool) -> None:
-        self._network = network
+        self._network, self._replays = network, replay
         self._replayed = Replayed(partial(_run, network), [network], replay)
         self._learns = network.qconfig is not None
         layers = quantized_layers(network).values()
@@ -46,7 +46,8 @@ class Unrolled:
         with torch.set_grad_enabled(self._learns and torch.is_grad_enabled()):
             if not is_large:
                 return self._replayed(src, state, enlarged)  # type: ignore[no-any-return]
-            # A graph would keep its memory. Steps of this size keep a GPU busy anyway.
+            if self._replays:  # steps of this size keep a GPU busy anyway
+                explain_plain_call("a graph would keep over half of the GPU's memory")
             recompute = self._learns and self._has_fixed_weights
             return _run(self._network, src, state, enlarged, recompute)
 
