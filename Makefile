@@ -24,7 +24,7 @@ demo: $(VENV)/installed
 	@# Hide a GPU that this PyTorch can't use. Each command then shows that choice.
 	$(eval ON := $(shell $(BIN)/python -c "from ptq4vm.models.devices import find_gpu_problem as f; print('CUDA_VISIBLE_DEVICES=' if f() else '')"))
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
-	$(ON) $(BIN)/ptq4vm quantize --recipe demo
+	$(ON) $(BIN)/ptq4vm quantize --recipe demo --frames 4
 	$(ON) $(BIN)/lightning fit --config demo/biq.yaml --config logger/wandb.yaml
 	$(ON) $(BIN)/lightning fit --config demo/gac.yaml --config logger/wandb.yaml
 	$(BIN)/ptq4vm report runs/demo_w4a4/gac --out runs/demo_w4a4/report.html

@@ -246,6 +246,8 @@ class Speed:
     memory_mb: float
     """Peak resident memory in 10^6 bytes, less the process's peak before loading the network, 0 on
     Windows; on a GPU, peak memory of its tensors there."""
+    rounds_ms: tuple[float, ...] = ()
+    """Time per frame in each round; empty if the rounds weren't kept."""
 
     @property
     def precision(self) -> str:

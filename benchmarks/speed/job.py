@@ -21,7 +21,8 @@ from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.deploy import ExportOptions, export_onnx
 from ptq4vm.graph import load_model
 from ptq4vm.matting import open_model
-from ptq4vm.pipeline.judge import ClipErrors, to_bytes, with_noise
+from ptq4vm.pipeline.clip_errors import ClipErrors, with_noise
+from ptq4vm.pipeline.clip_player import to_bytes
 from ptq4vm.results.camera_noise import noise_ratio
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.utils.files import cache_folder

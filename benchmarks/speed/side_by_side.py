@@ -13,7 +13,7 @@ import torch
 
 from benchmarks.common import measured
 from ptq4vm.matting import MatteFunction
-from ptq4vm.pipeline.judge import ClipErrors, with_noise
+from ptq4vm.pipeline.clip_errors import ClipErrors, with_noise
 from ptq4vm.results.camera_noise import noise_ratio
 from ptq4vm.video import Frame, open_frames
 from ptq4vm.video.folders import find_clips

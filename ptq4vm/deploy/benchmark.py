@@ -210,6 +210,7 @@ class _Worker:
             p90_ms=1e3 * float(np.percentile(self.seconds, 90)),
             fps=1e3 / median,
             memory_mb=self.ask("memory"),
+            rounds_ms=tuple(round(1e3 * seconds, 3) for seconds in self.seconds),
         )
 
     def ask(self, what: str) -> float:

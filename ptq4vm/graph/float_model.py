@@ -124,9 +124,9 @@ def find_weights(name: str, recorded: Mapping[str, Any] | None, weights: str | N
     origin = "weights of its own" if stored is None else f"the weights {stored}, {problem}"
     raise PTQ4VMError(
         f"This model was quantized from {origin}. Put their file back, or name it: with "
-        "--weights in `evaluate`, `adapt` and `web`, or with --model.weights in a fit. In Python, "
-        "pass the float network: GACModule takes weights=network, and load_fit the option "
-        '"network".'
+        "--weights in `release`, `evaluate`, `adapt` and `web`, or with --model.weights in a fit. "
+        "In Python, pass the float network: GACModule takes weights=network, and load_fit the "
+        'option "network".'
     )
 
 

@@ -9,8 +9,9 @@ from ptq4vm.migrations import exports, models, runs
 from ptq4vm.utils.files import read_json, validate
 
 Kind = Literal[
-    "checkpoint", "fit", "fits", "graph", "results", "run", "scores", "sensitivity", "verdict"
-]
+    "checkpoint", "fit", "fits", "graph", "judged", "results", "run", "scores", "sensitivity",
+    "verdict",
+]  # fmt: skip
 NUMBER = "format_version"
 """Key of the number of a file's format; files without it are of format 1."""
 
@@ -25,12 +26,14 @@ _MIGRATIONS: dict[Kind, tuple[Callable[..., dict[str, Any]], ...]] = {
     "fit": (dict, dict),  # format 3 has several epochs for a retrained part
     "fits": (),
     "graph": (exports.add_layout, exports.add_states, exports.without_mask),
+    "judged": (),
     "results": (runs.results,),
     "run": (runs.run_settings,),
     "scores": (runs.scores,),
     "sensitivity": (runs.sensitivity,),
     # Format 2 adds fog. Format 4 scores every clip and the foreground, and limits the worst clip.
-    "verdict": (dict, runs.verdict_of_one_file, dict),
+    # Format 5 identifies the judged footage, and keeps the limits of files that weren't asked for.
+    "verdict": (dict, runs.verdict_of_one_file, dict, dict),
 }
 """For each kind of file, the migrations from format 1 to 2, from 2 to 3, and so on."""
 

@@ -8,6 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
+import av
 import cv2
 import numpy as np
 import torch
@@ -15,12 +16,16 @@ from torch import Tensor, nn
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.data.evaluation.chunks import Chunk
+from ptq4vm.data.inputs import HELD_OUT_VIDEO_FRAMES
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.scan.files import cover_crop_clip
+from ptq4vm.data.storage import MATTES_FORMAT
+from ptq4vm.data.teacher_keys import with_cache_key
 from ptq4vm.graph.teacher import make_teacher, scoring_copy
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.matting.runtimes.model import Backend, ExportedModel, Ratio
 from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
+from ptq4vm.utils.digests import short_hash
 from ptq4vm.video import Frame
 
 _FULL_HD = 1080 * 1920
@@ -61,7 +66,8 @@ class ClipPlayer:
         size: frame height and width for files that take every size.
         ratio: downsample ratio.
         threads: maximum number of threads for a frame.
-        warms_up: play as many more frames as a slowly growing state needs.
+        frames: most frames of each clip. By default 60, and as many more as a slowly growing state
+            needs; a shorter clip is then repeated.
     """
 
     def __init__(
@@ -72,21 +78,52 @@ class ClipPlayer:
         size: tuple[int, int] | None = None,
         ratio: Ratio = "auto",
         threads: int | None = None,
-        warms_up: bool = True,
+        frames: int | None = None,
     ) -> None:
         self._teacher = on_cpu(teacher)
         self._size, self._ratio, self._threads = size, ratio, threads
-        self._warmup = data.warmup if warms_up else 0
+        self.float_file = float_file
+        self._cache_dir = data.cache_dir
+        self._warmup = data.warmup if frames is None else 0
+        frames = frames or HELD_OUT_VIDEO_FRAMES + self._warmup
         if teacher.mask is None:
-            self._chunks = data.unscaled_clips(self._warmup)
+            self._chunks = data.unscaled_clips(frames)
             self._chunks.find_people(make_teacher(scoring_copy(teacher)))
         else:
+            data = data.with_eval_frames(frames)
+            data.attach(make_teacher(teacher))
             if not data.evaluation_set.has_true_alpha:  # masks are stored with the float mattes
                 data.add_references(make_teacher(teacher))
             self._chunks = data.evaluation_set
         self.clips = self._chunks.clips()
-        self.float_model = open_model(float_file or self._teacher)
-        self._opened: dict[tuple[Backend, View], MatteFunction] = {}
+        self.all_clips = len(self._chunks.source)
+        """Number of held-out clips, of which ``eval_clips`` may have left some out."""
+        self._opened: dict[tuple[Backend | None, View], MatteFunction] = {}
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """Hash of all that files are compared with: the frames that play, and the float weights."""
+        clips = [self._fingerprints[clip] for clip in self.clips]
+        return short_hash({"clips": clips, "size": self._size, "ratio": self._ratio})
+
+    @cached_property
+    def _fingerprints(self) -> dict[Chunk, str]:
+        teacher = {"teacher": with_cache_key(make_teacher(self._teacher), self._cache_dir).key}
+        fingerprints = {}
+        for clip in self.clips:
+            frames = {"frames": self._chunks.fingerprint_of(clip), "plays": self._plays(clip)}
+            fingerprints[clip] = short_hash(teacher | frames)
+        return fingerprints
+
+    def cache_path(self, clip: Chunk, view: View) -> Path:
+        """Return the file that keeps the float model's mattes of a clip."""
+        key = {"clip": self._fingerprints[clip], "view": view}
+        key |= {"format": MATTES_FORMAT, "decoder": av.__version__}
+        return self._cache_dir / "references" / "verdicts" / f"{short_hash(key)}.zip"
+
+    def length_of(self, clip: Chunk) -> int:
+        """Return the number of all frames of one of :attr:`clips`, played or not."""
+        return self._chunks.source.num_frames(clip.clip)
 
     def name_of(self, clip: Chunk) -> str:
         """Return the name of one of :attr:`clips`."""
@@ -111,7 +148,7 @@ class ClipPlayer:
                 yield view, group
                 continue
             for file in group:
-                kept = (self.float_model, view), (file, view)
+                kept = (None, view), (file, view)
                 self._opened = {key: matte for key, matte in self._opened.items() if key in kept}
                 yield view, [file]
 
@@ -120,16 +157,26 @@ class ClipPlayer:
 
         A clip that is shorter than the network's memory is repeated.
         """
-        for _ in range(self._warmup // clip.stop + 1):
+        for _ in range(self._plays(clip)):
             for part in self._chunks.parts(clip):
                 src = cover_crop_clip(frames_for(self._teacher, part), view.size)
                 for number, frame in enumerate(to_bytes(src)):
                     yield frame, None if part.pha is None else part.pha[number]
 
-    def start(self, model: Backend, view: View) -> Callable[[Frame], Mattes]:
-        """Return a function that mattes the frames of one clip in order, and keeps the state."""
+    def _plays(self, clip: Chunk) -> int:
+        return self._warmup // clip.stop + 1
+
+    @cached_property
+    def _float_model(self) -> Backend:
+        return open_model(self.float_file or self._teacher)
+
+    def start(self, model: Backend | None, view: View) -> Callable[[Frame], Mattes]:
+        """Return a function that mattes the frames of one clip in order, and keeps the state.
+
+        A ``model`` of None is the float model.
+        """
         if (model, view) not in self._opened:
-            backend = copy(model)
+            backend = copy(model or self._float_model)
             if isinstance(backend, ExportedModel):
                 backend.saves_memory = math.prod(view.size) > _FULL_HD
             self._opened[model, view] = backend.open(*view, "both", self._threads)

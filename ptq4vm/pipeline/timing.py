@@ -1,7 +1,7 @@
 """Time the files of a run, and its float model on a GPU."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -21,7 +21,7 @@ from ptq4vm.utils.files import read_json
 from ptq4vm.utils.overwrite import is_recorded, recorded_write, require_replaceable
 
 _HD = (720, 1280)
-_ROUNDS = 10
+_ROUNDS = 30
 """Timed frames per model."""
 _WARM_UP = 5
 """Untimed warm-up frames, during which the GPU selects its kernels."""
@@ -37,15 +37,19 @@ def choose_size(model: MattingModel, calibrated: tuple[int, int]) -> tuple[int, 
     return model.fixed_size or (calibrated if model.working_multiple is None else _HD)
 
 
-def time_files(paths: Sequence[Path], size: tuple[int, int], progress: Progress) -> list[Speed]:
-    """Time exported files in turns."""
-    return measure_speed(
-        [str(path) for path in paths],
+def time_files(
+    runtimes: Mapping[Path, str], size: tuple[int, int], progress: Progress
+) -> list[Speed]:
+    """Time exported files in turns, each in its runtime."""
+    paths = {f"{path}@{runtime}": str(path) for path, runtime in runtimes.items()}
+    speeds = measure_speed(
+        list(paths),
         *size,
         rounds=_ROUNDS,
         progress=lambda done, total: progress(done, total, "measuring speed"),
         bfloat16=True,
     )
+    return [replace(speed, model=paths[speed.model]) for speed in speeds]
 
 
 def add_speeds(path: Path, speeds: Sequence[Speed], size: tuple[int, int]) -> None:
@@ -118,6 +122,11 @@ def timing_of(
     if not own or not of_twin:
         return None
     fastest = min(of_twin, key=lambda speed: speed.median_ms)
+    spread = None
+    if own[0].rounds_ms and fastest.rounds_ms:
+        # The two times of a round share the load that the machine had at that moment.
+        low, high = np.percentile(np.divide(fastest.rounds_ms, own[0].rounds_ms), [25, 75])
+        spread = float(low), float(high)
     return Timing(
         size=size,
         runtime=own[0].runtime,
@@ -126,4 +135,5 @@ def timing_of(
         float_precision=fastest.precision,
         float_mb=fastest.size_mb,
         float32_ms=of_twin[0].median_ms,  # `measure_speed` lists bfloat16 last
+        spread=spread,
     )

@@ -76,7 +76,8 @@ def describe_failures(verdicts: Sequence[Verdict]) -> list[str]:
     """Return a sentence for each rule that a file breaks."""
     sentences = []
     for verdict in verdicts:
-        sentences += [f"{one_line(verdict.file)} has {failure}." for failure in verdict.failures]
+        for failure in verdict.failures if verdict.is_released else ():
+            sentences.append(f"{one_line(verdict.file)} has {failure}.")
     return sentences
 
 
@@ -95,22 +96,23 @@ def what_to_try(verdicts: Sequence[Verdict]) -> list[str]:
             "Alpha passes. Export it alone (`ptq4vm export --outputs alpha --size HxW`), and take "
             "the colors from the frame."
         )
-    if worst.bits not in ("W8A8", "W32A32"):
+    bits = worst.bits.partition(" (")[0]  # without the number of layers in float
+    if bits not in ("W8A8", "W32A32"):
         steps.append(
             "Use more bits. `ptq4vm quantize --recipe smallest` with this limit finds the fewest "
             "that pass."
         )
-    if worst.bits == "W32A32":  # a slim model, which can't be calibrated
+    if bits == "W32A32":  # a slim model, which can't be calibrated
         return [*steps, "Use the full model instead of this float file."]
     scene = ", also without people," if failure.clip.fog is not None else ""
     steps.append(
         f"Add footage like {one_line(failure.clip.name)}{scene} to the calibration clips, and fit "
         "again. Keep that clip itself held out."
     )
-    if worst.bits == "W8A8":
+    if bits == "W8A8":
         steps.append(
-            "Find the layers that lose most with `ptq4vm sensitivity`, and keep them in float: add "
-            "them to --model.qconfig.ignored_modules."
+            "Find the layers that add most error with `ptq4vm sensitivity RUN`. It prints the "
+            "option for the next fit."
         )
     options = dict.fromkeys(_OPTIONS[each.rule] for each in worst.failures)
     return [*steps, f"If the mattes of that clip look good enough, raise {' and '.join(options)}."]

@@ -8,6 +8,7 @@
 * ``source/``: the user's Python files, if the fit has a class or a network of the user's
 * ``data.csv``: the role of each file of the data
 * ``calibration.jpg``: first frames of the calibration set
+* ``verdict.json``, ``judged.json``: the verdicts on exported files, and what ``release`` gave them
 * ``sensitivity.json``, ``auto/sensitivity.json``: errors of layers quantized alone
 * any other ``.json`` with timings by ``ptq4vm benchmark --json``
 
@@ -16,6 +17,7 @@ its bits. For today's runs, see :mod:`ptq4vm.results.run_index`.
 """
 
 import csv
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -269,6 +271,23 @@ class RunFolder:
         usual = self.folder / (SLIM_CHECKPOINT if bits == "W32A32" else FINAL_CHECKPOINT)
         return usual if usual.is_file() else Path(self.record.get("model", usual))
 
+    def locate(self, path: str) -> Path:
+        """Return where a path of the settings is now, if it has moved along with the run."""
+        fit = [self, *self.fits.values()][-1]
+        model = Path(fit.record.get("model", ""))
+        if not model.is_absolute() or not (fit.folder / model.name).is_file():
+            return Path(path)
+        with suppress(ValueError):  # on another drive
+            relative = os.path.relpath(path, model.parent)
+            if (moved := (fit.folder.resolve() / relative).resolve()).exists():
+                return moved
+        return Path(path)
+
+    @property
+    def data_root(self) -> Path:
+        """Folder of the run's clips."""
+        return self.locate(self.settings["data"]["root"])
+
     def files_folder(self, bits: str) -> Path:
         """Return the folder with the exported files of these bits, and the verdicts on them."""
         return self.folder if self.is_fit else self.folder / bits.lower()
@@ -277,12 +296,16 @@ class RunFolder:
         """Return the verdicts on the exported files of the final model with these bits."""
         return read_verdicts(self.files_folder(bits))
 
+    def released(self, bits: str) -> list[Verdict]:
+        """Return the verdicts on the files that the last release asked for."""
+        return [verdict for verdict in self.verdicts(bits) if verdict.is_released]
+
     @property
     def smallest_passing(self) -> str | None:
         """The bits with the smallest files that all pass; None without a limit, or if none do."""
         sizes = {}
         for bits in self.bits:
-            limited = [each for each in self.verdicts(bits) if each.passed is not None]
+            limited = [each for each in self.released(bits) if each.passed is not None]
             if limited and all(each.passed for each in limited):
                 sizes[bits] = sum(each.size_mb or 0.0 for each in limited)
         return min(sizes, key=sizes.__getitem__, default=None)
@@ -290,7 +313,8 @@ class RunFolder:
     @property
     def passed(self) -> bool | None:
         """Whether the files of some bits all pass; None without a limit."""
-        has_limit = any(verdict.passed is not None for verdict in self.all_verdicts())
+        released = [verdict for bits in self.bits for verdict in self.released(bits)]
+        has_limit = any(verdict.passed is not None for verdict in released)
         return self.smallest_passing is not None if has_limit else None
 
     @property
@@ -401,12 +425,15 @@ def values_by_frame(path: Path, suffix: str = FRAMES) -> dict[str, dict[str, lis
     return parsed(read_json(file), form, "numbers by clip and metric", file, "Remove it.")  # type: ignore[no-any-return]
 
 
-def read_calibration_files(folder: Path) -> set[Path]:
-    """Return the files and folders of frames that a run could calibrate on, as absolute paths."""
+def read_calibration_files(folder: Path, root: Path | None = None) -> set[Path]:
+    """Return the files and folders of frames that a run could calibrate on, as absolute paths.
+
+    ``root`` replaces the folder of clips that the run has stored.
+    """
     if not (folder / ROLES).is_file():
         return set()
     data = read_run_settings(folder)["data"]
-    root = Path(data["root"])
+    root = root or Path(data["root"])
     with (folder / ROLES).open(encoding="utf-8", newline="") as file:
         names = [row["file"] for row in csv.DictReader(file) if row["role"] == "calibration"]
     if not root.is_dir():

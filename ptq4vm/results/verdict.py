@@ -12,10 +12,9 @@ from ptq4vm.migrations.formats import NUMBER, latest, read_stored
 from ptq4vm.results.camera_noise import MAD_FLOOR, mean_ratio
 from ptq4vm.results.cells import one_line
 from ptq4vm.settings.scoring import Coverage
-from ptq4vm.settings.targets import TARGETS
 from ptq4vm.utils.digests import sha256_of
-from ptq4vm.utils.files import parsed, write_json
-from ptq4vm.utils.terminal import Cells, format_number
+from ptq4vm.utils.files import parsed, read_json, write_json
+from ptq4vm.utils.terminal import format_number
 
 VERDICT = "verdict.json"
 WORST_CLIP_FACTOR = 3
@@ -49,6 +48,13 @@ class ClipScore:
     noise: float | None = None
     """MAD by which camera noise changes the float model's alpha, ×10³; None up to version 0.12."""
     worst_frame: int = 0
+    all_frames: int | None = None
+    """Number of frames that the clip has; None up to version 0.13."""
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the clip has more frames than were judged."""
+        return self.all_frames is not None and self.frames < self.all_frames
 
     @property
     def is_quiet(self) -> bool:
@@ -69,6 +75,15 @@ class Timing:
     float_mb: float
     float32_ms: float | None = None
     """Of the float model in float32; None up to version 0.12."""
+    spread: tuple[float, float] | None = None
+    """Quartiles of ``float_ms / ms`` over the rounds; None up to version 0.13."""
+    outputs: tuple[str, ...] = ()
+    """The mattes that were computed, ``fgr`` and ``pha``; empty up to version 0.13."""
+
+    @property
+    def fps(self) -> float:
+        """Frames per second of the file."""
+        return 1e3 / self.ms
 
 
 @dataclass(frozen=True)
@@ -143,6 +158,12 @@ class Verdict:
     target: str = ""
     """Runtime that the file is for. It differs from ``runtime`` if ptq4vm can't run that one."""
     cpu_name: str = ""
+    footage: str = ""
+    """Hash of the judged frames and of the float model; empty up to version 0.13."""
+    all_clips: int | None = None
+    """Number of held-out clips, judged or not; None up to version 0.13."""
+    is_released: bool = True
+    """False if the last release asked for other files. Their result doesn't depend on this one."""
 
     @property
     def limits(self) -> Limits:
@@ -232,10 +253,14 @@ class Verdict:
         sizes = {clip.size for clip in self.clips}
         folders = [posixpath.dirname(clip.name) for clip in self.clips]
         ratios = {clip.downsample_ratio for clip in self.clips if clip.downsample_ratio}
+        # A clip that was repeated for a long memory counts as often.
+        all_frames = sum(max(clip.all_frames or 0, clip.frames) for clip in self.clips)
         return Coverage(
             name=posixpath.commonpath(folders) or "test set",
             clips=len(self.clips),
             frames=sum(clip.frames for clip in self.clips),
+            all_clips=self.all_clips,
+            all_frames=all_frames,
             size=max(sizes, key=math.prod),
             ratios=tuple(sorted(ratios)),
             has_one_size=len(sizes) == 1,
@@ -254,14 +279,33 @@ class Verdict:
         return results | asdict(self)
 
 
+def verdict_row(verdict: Verdict) -> dict[str, Any]:
+    """Return the values of a file by their headings; None where they are unknown."""
+    timing = verdict.timing
+    return {
+        "file": verdict.file,
+        "runtime": verdict.runtime or None,
+        "MB": verdict.size_mb,
+        "ms": timing.ms if timing else None,
+        "fps": timing.fps if timing else None,
+        "float ms": timing.float_ms if timing else None,
+        "difference": verdict.difference,
+        "worst clip": verdict.worst_clip.difference,
+        "foreground": verdict.foreground,
+        "flicker": verdict.flicker,
+        "limit": {None: None, True: "pass", False: "fail"}[verdict.passed],
+    }
+
+
 def leading_verdict(verdicts: Sequence[Verdict]) -> Verdict | None:
-    """Return the verdict that headlines show: the file that fails by most, or else the first."""
-    return max(verdicts, key=lambda verdict: verdict.excess, default=None)
+    """Return the verdict that headlines show: the released file that fails by most, if any."""
+    return max(verdicts, key=lambda verdict: (verdict.is_released, verdict.excess), default=None)
 
 
 def require_passed(verdicts: Sequence[Verdict]) -> None:
-    """Raise a LimitError that names the files which have failed, if any."""
-    failed = [one_line(verdict.file) for verdict in verdicts if verdict.passed is False]
+    """Raise a LimitError that names the released files which have failed, if any."""
+    released = [verdict for verdict in verdicts if verdict.is_released]
+    failed = [one_line(verdict.file) for verdict in released if verdict.passed is False]
     if failed:
         raise LimitError(f"{', '.join(failed)} failed the limit. See above for what to try.")
 
@@ -288,6 +332,11 @@ def read_verdicts(folder: Path) -> list[Verdict]:
     path, expected = folder / VERDICT, "the scores of exported models"
     if not path.is_file():
         return []
+    if "meta" in read_json(path):
+        raise PTQ4VMError(
+            f"{path} has the results of `ptq4vm evaluate`, but ptq4vm keeps its verdicts under "
+            "this name. Rename the file."
+        )
     stored = read_stored("verdict", path, _File, expected)["files"]
     verdicts: list[Verdict] = parsed(stored, list[Verdict], expected, path, "Remove it.")
     return [each for each in verdicts if each.clips and _describes(each, folder / each.file)]
@@ -307,95 +356,3 @@ def rename_judged_file(path: Path, new_path: Path) -> None:
     if verdict := verdicts.pop(path.name, None):
         verdicts[new_path.name] = replace(verdict, file=new_path.name)
         write_verdicts(path.parent, list(verdicts.values()))
-
-
-# ---- tables --------------------------------------------------------------------------------------
-
-
-def verdict_row(verdict: Verdict) -> dict[str, Any]:
-    """Return the values of a file by their headings; None where they are unknown."""
-    timing = verdict.timing
-    return {
-        "file": verdict.file,
-        "runtime": verdict.runtime or None,
-        "MB": verdict.size_mb,
-        "ms": timing.ms if timing else None,
-        "float ms": timing.float_ms if timing else None,
-        "difference": verdict.difference,
-        "worst clip": verdict.worst_clip.difference,
-        "foreground": verdict.foreground,
-        "flicker": verdict.flicker,
-        "limit": {None: None, True: "pass", False: "fail"}[verdict.passed],
-    }
-
-
-def verdict_cells(verdicts: Sequence[Verdict]) -> Cells:
-    """Return a table with a row for each file."""
-    return _cells([verdict_row(verdict) for verdict in verdicts])
-
-
-def clip_cells(verdict: Verdict) -> Cells:
-    """Return a table with a row for each clip of a file, the worst first."""
-    rows = []
-    for clip in verdict.worst_first:
-        note = "nobody in it" if clip.fog is not None else "noise below the floor"
-        row = {
-            "clip": clip.name,
-            "size": f"{clip.size[1]}×{clip.size[0]}",
-            "frames": str(clip.frames),
-            "difference": clip.difference,
-            "foreground": clip.foreground,
-            "flicker": clip.flicker,
-            "note": note if clip.is_quiet else None,
-        }
-        rows.append(row)
-    return _cells(rows)
-
-
-def _cells(rows: Sequence[dict[str, Any]]) -> Cells:
-    """Format rows of values by heading. Columns without a value are left out."""
-    headings = [heading for heading in rows[0] if any(row[heading] is not None for row in rows)]
-    body = []
-    for row in rows:
-        values = [row[heading] for heading in headings]
-        body.append([one_line(x) if isinstance(x, str) else format_number(x) for x in values])
-    return headings, body
-
-
-def describe_runtimes(verdicts: Sequence[Verdict]) -> str:
-    """Say in which runtimes and on which CPUs files were judged; empty if that wasn't stored."""
-    runtimes_by_cpu: dict[str, dict[str, None]] = {}
-    for verdict in verdicts:
-        if verdict.runtime not in TARGETS:
-            continue
-        version = verdict.runtime_version.partition("-")[0]  # without OpenVINO's build number
-        runtime = f"{TARGETS[verdict.runtime].title} {version}"
-        if verdict.target in TARGETS and verdict.target != verdict.runtime:
-            runtime += f" (not in {TARGETS[verdict.target].title})"
-        cpu = ", ".join(filter(None, [verdict.cpu_name, verdict.cpu]))
-        runtimes_by_cpu.setdefault(cpu, {})[runtime] = None
-    places = [f"in {', '.join(runtimes)} on {cpu}" for cpu, runtimes in runtimes_by_cpu.items()]
-    return "; ".join(places)
-
-
-def verdict_lines(verdicts: Sequence[Verdict], by_clip: bool = False) -> list[str]:
-    """Return the table of the files for the terminal, after their tables of clips."""
-    lines = []
-    for verdict in verdicts if by_clip else ():
-        lines += [f"{one_line(verdict.file)}:", *_aligned(clip_cells(verdict)), ""]
-    lines += _aligned(verdict_cells(verdicts))
-    lines.append("Scores are multiples of camera noise; lower is better.")
-    if runtimes := describe_runtimes(verdicts):
-        lines.append(f"Judged {runtimes}.")
-    return lines
-
-
-def _aligned(cells: Cells) -> list[str]:
-    """Pad cells to columns. Lines aren't wrapped, so that a log keeps each path whole."""
-    headings, body = cells
-    widths = [max(map(len, column)) for column in zip(headings, *body, strict=True)]
-    lines = []
-    for name, *others in (headings, *body):
-        padded = map(str.rjust, others, widths[1:], strict=True)
-        lines.append("  ".join([name.ljust(widths[0]), *padded]))
-    return lines

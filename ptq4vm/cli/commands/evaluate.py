@@ -84,7 +84,8 @@ def _make_parser() -> ArgumentParser:
         "--frames",
         type=int | None,
         default=None,
-        help="maximum number of frames per clip, warm-up frames included",
+        help="maximum number of frames per clip, warm-up frames included; by default a verdict "
+        "takes 60 and the warm-up",
     )
     parser.add_argument(
         "--accelerator",

@@ -26,6 +26,7 @@ recipe, exports the result, and writes a report. Run the same command to resume 
                     exit status 3 if it fails. Of several bits, find the smallest that pass
   --max_worst_clip X
                     limit on each single clip; by default three times --max_difference
+  --frames N        most frames to judge of each held-out clip; by default 60
   --size HxW        frame size for which speed is measured; by default 720x1280
   --export false    no exported models, and no speed
   --output DIR      run folder; by default a new one in runs/
@@ -47,6 +48,7 @@ def run_quantize(args: list[str]) -> None:
         parser.add_argument(f"--{name}")
     parser.add_argument("--max_difference", type=float)
     parser.add_argument("--max_worst_clip", type=float)
+    parser.add_argument("--frames", type=int)
     parser.add_argument("--recipe", default=DEFAULT_RECIPE)
     parser.add_argument("--export", default="true")
     parser.add_argument("--help", "-h", action="store_true")
@@ -76,6 +78,7 @@ def run_quantize(args: list[str]) -> None:
         target=parse_list(named.target),
         max_difference=named.max_difference,
         max_worst_clip=named.max_worst_clip,
+        frames=named.frames,
         size=size,
         export=named.export.lower() == "true",
         output=named.output,

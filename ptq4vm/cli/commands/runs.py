@@ -14,7 +14,8 @@ from ptq4vm.results.advice import failure_lines
 from ptq4vm.results.repetitions import is_same_experiment
 from ptq4vm.results.run_folder import RunFolder, is_run, read_run
 from ptq4vm.results.run_index import find_fits, read_finished_run, read_index, run_of
-from ptq4vm.results.verdict import read_verdicts, require_passed, verdict_lines
+from ptq4vm.results.verdict import read_verdicts, require_passed
+from ptq4vm.results.verdict_tables import verdict_lines
 from ptq4vm.utils.overwrite import require_not_inputs
 
 # PyTorch takes seconds to import, so it is imported inside the functions that need it.
@@ -55,23 +56,30 @@ def run_adapt(
 def run_release(
     run: Path,
     *,
+    data: Path | None = None,
     target: str | None = None,
     max_difference: float | None = None,
     max_worst_clip: float | None = None,
+    frames: int | None = None,
+    weights: Path | None = None,
     size: str | None = None,
 ) -> None:
     """Export, time and judge the model of a finished fit or run, and write its report.
 
     This is what `ptq4vm quantize` does after its fits. The files go next to the model, and are
-    judged on the fit's held-out clips. Rerun the command to add a target or to change a limit.
+    judged on held-out clips. Rerun the command to add a target, or to change the clips or a limit.
+    If the fit has a W&B run, the verdict goes there too.
 
     Args:
         run: folder of a fit or run; if it contains several, the last to finish is used
+        data: a video or a folder of clips that the fit hasn't seen; by default its held-out clips
         target: one or more of openvino, onnxruntime, litert and executorch, as in "[openvino,
             litert]"; or tensorrt. By default the target that the model was calibrated for
         max_difference: limit on each file's mean difference to float, in multiples of camera noise;
             the exit status is 3 if a file fails
         max_worst_clip: limit on each single clip; by default three times --max_difference
+        frames: most frames to judge of each clip; by default 60, and the warm-up of a long memory
+        weights: file of the float weights, if it has moved
         size: height x width for which speed is measured, and of files of one size; by default
             720x1280
     """
@@ -81,9 +89,12 @@ def run_release(
 
     result = release_run(
         run,
+        data=data,
+        weights=weights,
         target=parse_list(target),
         max_difference=max_difference,
         max_worst_clip=max_worst_clip,
+        frames=frames,
         size=frame,
     )
     console.print(str(result), soft_wrap=True)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ptq4vm.model_files import find_checkpoint
 from ptq4vm.parsing.options import command, console, parse_size
-from ptq4vm.results.verdict import verdict_lines
+from ptq4vm.results.verdict_tables import verdict_lines
 from ptq4vm.utils.progress import WorkBar
 from ptq4vm.utils.terminal import format_command
 

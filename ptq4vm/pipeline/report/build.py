@@ -9,19 +9,15 @@ from typing import Any
 import torch
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.data import Builtin, Composites, VideoMattingDataModule, Videos
+from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation import EvaluationChunks
 from ptq4vm.data.masks import frames_for
 from ptq4vm.deploy.checked_export import onnx_target
 from ptq4vm.deploy.targets import target_violations
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.graph import load_model
-from ptq4vm.graph.float_model import find_weights
 from ptq4vm.graph.teacher import find_people
 from ptq4vm.model_files import REPORT
-from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel, at_scoring_ratio
-from ptq4vm.models.registry import origin_of
 from ptq4vm.pipeline.release import judge_found_files
 from ptq4vm.pipeline.report.judged_clips import play_judged_files
 from ptq4vm.pipeline.report.layers import describe_layers, learned_blocks, measure_signal
@@ -34,6 +30,8 @@ from ptq4vm.pipeline.report.page import (
 )
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.pipeline.report.summary import rank_clips
+from ptq4vm.pipeline.run_inputs import load_networks, open_teacher_and_data
+from ptq4vm.results.judged_on import read_judged_on
 from ptq4vm.results.run_folder import RunFolder
 from ptq4vm.results.run_index import read_finished_run
 from ptq4vm.settings.frames import auto_downsample_ratio
@@ -45,6 +43,8 @@ from ptq4vm.video.listing import media_files
 
 _MEASURED = 4
 """Number of frames on which per-layer quantization noise is measured."""
+_MARKS = (b": quantization report</title>", b"ptq4vm")
+"""What the reports of all versions contain."""
 
 
 def report_run(
@@ -53,6 +53,7 @@ def report_run(
     """Write the report of a finished run from its folder and some frames of its evaluation clips.
 
     Exported files next to the model are timed and judged first, unless their verdict is current.
+    They get the clips and frames of the last release.
 
     Args:
         folder: folder of a run or of a fit.
@@ -67,20 +68,23 @@ def report_run(
     """
     run = read_finished_run(Path(folder))
     path = Path(out or run.folder / REPORT)
-    clip_files = media_files(Path(run.settings["data"]["root"]))
+    judged = read_judged_on(run.folder)
+    clip_files = media_files(judged.data or run.data_root)
     require_not_inputs([path], chain(run_files(run.folder), [run.settings["weights"]], clip_files))
     check_output(path, overwrite, _is_report)
     networks = load_networks(run)
     clips: list[PlayedClip] = []
     teacher = problem = None
     try:
-        teacher, data = open_teacher_and_data(run, networks)
+        teacher, data = open_teacher_and_data(run, networks, judged)
     except PTQ4VMError as error:  # data or float weights were moved; report the rest
         problem = str(error)
     else:
         with WorkBar(transient=True) as bar:
             for bits, network in networks.items():
-                judge_found_files(run.files_folder(bits), network, teacher, data, bar)
+                judge_found_files(
+                    run.files_folder(bits), network, teacher, data, judged.frames, bar
+                )
         try:
             clips = play_clips(data, run, teacher, networks)
         except PTQ4VMError as error:
@@ -91,28 +95,9 @@ def report_run(
     return path, problem
 
 
-def open_teacher_and_data(
-    run: RunFolder, networks: Mapping[str, MattingModel]
-) -> tuple[MattingModel, VideoMattingDataModule]:
-    """Return the float model of a finished run, and a datamodule with its evaluation clips.
-
-    Raises:
-        PTQ4VMError: The float weights or the clips are gone.
-    """
-    *_, last = networks.values()
-    has_weights = (last.float_model or {}).get("weights") or origin_of(last.name)
-    if run.settings["weights"] is None and not has_weights:
-        raise PTQ4VMError("The float model was given in memory, so it can't be loaded again.")
-    weights = run.settings["weights"] or find_weights(last.name, last.float_model)
-    teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
-    data = _evaluation_data(run)
-    data.attach(make_teacher(teacher))
-    return teacher, data
-
-
 def _is_report(path: Path) -> bool:
     page = path.read_bytes()
-    return page.lstrip().lower().startswith(b"<!doctype html") and b"ptq4vm" in page
+    return page.lstrip().startswith(b"<!doctype html") and all(mark in page for mark in _MARKS)
 
 
 def write_report(
@@ -136,32 +121,6 @@ def write_report(
     inside = analyze_layers(networks, teacher, clips)
     require_replaceable([run.folder / REPORT], _is_report)
     write_page(run, clips, inside, run.folder / REPORT)
-
-
-def load_networks(run: RunFolder) -> dict[str, MattingModel]:
-    """Load the final models of a run or fit, keyed by bits."""
-    return {bits: load_model(run.checkpoint(bits)) for bits in run.bits}
-
-
-def _evaluation_data(run: RunFolder) -> VideoMattingDataModule:
-    """Return a datamodule with the run's evaluation clips, without calibration data."""
-    settings = run.settings["data"]
-    height, width = settings["size"]
-    options = {name: settings[name] for name in ("evaluation", "eval_clips", "eval_frames")}
-    if sources := _held_out_sources(settings["sources"]):
-        options |= {name: settings.get(name) for name in ("held_out", "score_held_out")}
-        options["source"] = sources
-    options = {"source": Builtin(), "framing": settings.get("framing", "center"), **options}
-    return VideoMattingDataModule(
-        root=Path(settings["root"]), height=height, width=width, **options
-    )
-
-
-def _held_out_sources(sources: Sequence[Any]) -> list[Videos | Composites]:
-    """Rebuild the data sources that contain a run's held-out clips."""
-    described = [source for source in sources if isinstance(source, Mapping)]
-    videos = [Videos(source["videos"]) for source in described if "videos" in source]
-    return [*videos[:1], *(Composites(x["foregrounds"]) for x in described if "foregrounds" in x)]
 
 
 def analyze_layers(

@@ -17,9 +17,11 @@ from ptq4vm.matting.runtimes.exported_files import open_exported
 from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.clip_player import ClipPlayer, View, to_bytes
+from ptq4vm.pipeline.float_mattes import FloatMattes
 from ptq4vm.pipeline.release import find_float_file
 from ptq4vm.pipeline.report.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
-from ptq4vm.pipeline.report.stills import Still, encode_still
+from ptq4vm.pipeline.report.stills import Still, composite, encode_still, largest_difference
+from ptq4vm.results.judged_on import read_judged_on
 from ptq4vm.results.run_folder import RunFolder
 from ptq4vm.results.verdict import ClipScore, leading_verdict
 from ptq4vm.utils.terminal import format_number
@@ -42,7 +44,8 @@ def play_judged_files(
                 files[verdict.file] = open_exported(run.folder / verdict.file)
     if best is None or best.file not in files:
         return []
-    player = ClipPlayer(teacher, data, find_float_file(run.folder, teacher))
+    frames = read_judged_on(run.folder).frames
+    player = ClipPlayer(teacher, data, find_float_file(run.folder, teacher), frames=frames)
     clips = {player.name_of(clip): clip for clip in player.clips}
     scores = [score for score in best.worst_first if score.name in clips]
     played = []
@@ -76,26 +79,32 @@ def _play(
     """Return the frames around the worst one: stills at their own size, and small video frames."""
     stop = min(max(score.worst_frame + PLAYED_FRAMES // 2, PLAYED_FRAMES), score.frames)
     start = max(stop - PLAYED_FRAMES, 0)
-    float_stream = player.start(player.float_model, view)
+    reference = FloatMattes(player, clip, view)
     streams = {name: player.start(file, view) for name, file in files.items()}
     stills: list[Still] = []
     video = []
     for number, (frame, truth) in enumerate(islice(player.frames(clip, view), stop)):
-        target = float_stream(frame)
         mattes = {name: stream(frame) for name, stream in streams.items()}
+        if number < start:
+            continue
+        target = reference.read(number, frame)
         alphas = {name: matte.alpha for name, matte in mattes.items()}
         src = frame[..., :3]
-        if number >= start:
-            video.append([_shrink(image) for image in (src, target.alpha, *alphas.values())])
+        video.append([_shrink(image) for image in (src, target.alpha, *alphas.values())])
         if number in (score.worst_frame, start, stop - 1):
-            color_errors = {}
+            color_errors, composites = {}, {}
             for name, file in files.items():
+                colors = src  # a file without a foreground is compared by its alpha alone
                 if "fgr" in file.description["layout"].mattes:
+                    colors = target.foreground
                     color_errors[name] = mattes[name].color_error(target)
+                of_float = composite(colors, target.alpha)
+                composites[name] = largest_difference(of_float, composite(*mattes[name]))
             true_alpha = None
             if truth is not None and truth.isfinite().all():
                 true_alpha = to_bytes(cover_crop_clip(truth[None], view.size))[0, ..., 0]
-            stills.append(encode_still(number, src, true_alpha, target.alpha, alphas, color_errors))
+            pictures = src, true_alpha, target.alpha, alphas, color_errors, composites
+            stills.append(encode_still(number, *pictures))
     stills.sort(key=lambda still: still["frame"] != score.worst_frame)
     sources, float_alpha, *others = (torch.stack(panel) for panel in zip(*video, strict=True))
     quantized = dict(zip(files, others, strict=True))

@@ -31,7 +31,8 @@ from ptq4vm.results.camera_noise import MAD_FLOOR, PerFrameScores, noise_ratio
 from ptq4vm.results.coverage import caption
 from ptq4vm.results.rows import ResultRow
 from ptq4vm.results.run_folder import SHEET, RunFolder
-from ptq4vm.results.verdict import clip_cells, describe_runtimes, leading_verdict, verdict_cells
+from ptq4vm.results.verdict import leading_verdict
+from ptq4vm.results.verdict_tables import clip_cells, describe_runtimes, verdict_cells
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import CAMERA_NOISE
 from ptq4vm.utils.files import atomic_write
@@ -104,7 +105,7 @@ def write_page(
     """
     timings = {title: speed_cells(speeds) for title, speeds in read_timings(run).items()}
     command = next_command(run)
-    export = export_command(run) if run.is_fit else ""
+    export = export_command(run) if run.is_fit and not run.all_verdicts() else ""
     folder = run.folder.resolve()
     shorten = PathShortener(run.settings, run.record, folder, command, export, timings)
     environment = Environment(
@@ -131,7 +132,7 @@ def write_page(
         name=run.name,
         passed=run.passed,
         leading=leading_verdict(best),
-        limited_files=[verdict.file for verdict in best if verdict.passed is not None],
+        passed_files=[verdict.file for verdict in best if verdict.is_released and verdict.passed],
         failures=describe_failures(best),
         steps=what_to_try(best),
         runtimes=describe_runtimes(verdicts),
@@ -155,6 +156,7 @@ def write_page(
         sheet=_encode_file(run.fit_of(run.rows[-1]).folder / SHEET),
         files=verdict_cells(verdicts) if verdicts else None,
         clips_of_files={verdict.file: clip_cells(verdict) for verdict in verdicts},
+        judged_on=dict.fromkeys(str(verdict.coverage) for verdict in verdicts),
         video_rate=_VIDEO_RATE,
         problem=problem,
         error_max=ERROR_MAX,
@@ -229,7 +231,7 @@ def _still(clip: PlayedClip, frame: int) -> Still:
         true_alpha = _pixels(clip.true_alpha[frame])
     alphas = {bits: _pixels(alpha[frame]) for bits, alpha in clip.quantized.items()}
     src, float_alpha = _pixels(clip.src[frame]), _pixels(clip.float_alpha[frame])
-    return encode_still(frame, src, true_alpha, float_alpha, alphas, {})
+    return encode_still(frame, src, true_alpha, float_alpha, alphas, {}, {})
 
 
 def _encode_file(path: Path) -> str:

@@ -10,7 +10,7 @@ _PATTERNS = (
     "*.safetensors", "*.ckpt", "config.yaml", "hparams.yaml", "run.json", "settings.json",
     "metrics.json", "metrics.csv", "data.csv", "float.json", "noise.json", "verdict.json",
     "speed.json", "probe.json", "quantized.json", "slim.json", ".*.json", "*.frames.json",
-    "calibration.jpg", "fits.json", "log.txt", "model.onnx",
+    "calibration.jpg", "fits.json", "log.txt", "model.onnx", "judged.json",
 )  # fmt: skip
 
 

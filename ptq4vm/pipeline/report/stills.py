@@ -14,6 +14,9 @@ from ptq4vm.video import Frame
 ERROR_MAX = 0.25
 """Error at the upper end of the heat maps' color scale."""
 _LONGEST_SIDE = 1920
+_DETAIL = (400, 560)
+"""Height and width of a composite's detail. Two fit side by side, pixel for pixel."""
+_GREEN = np.float32([0, 177, 64])
 
 
 class Still(TypedDict):
@@ -29,6 +32,8 @@ class Still(TypedDict):
     quantized: dict[str, str]
     error: dict[str, str]
     color_error: dict[str, str]
+    composites: dict[str, tuple[str, str]]
+    """The same detail of the float model's composite and of the file's."""
 
 
 def encode_still(
@@ -38,10 +43,12 @@ def encode_still(
     float_alpha: Frame,
     alphas: Mapping[str, Frame],
     color_errors: Mapping[str, np.ndarray],
+    composites: Mapping[str, tuple[Frame, Frame]],
 ) -> Still:
     """Encode a frame, (H, W, 3) uint8 RGB, with its alphas, (H, W) uint8.
 
-    ``color_errors`` are errors of the foreground, (H, W) in [0, 1].
+    ``color_errors`` are errors of the foreground, (H, W) in [0, 1]. ``composites`` are from
+    :func:`largest_difference`.
     """
     errors = {name: cv2.absdiff(alpha, float_alpha) / 255 for name, alpha in alphas.items()}
     return Still(
@@ -53,7 +60,29 @@ def encode_still(
         quantized={name: _encode(alpha) for name, alpha in alphas.items()},
         error={name: _encode(_heat(error)) for name, error in errors.items()},
         color_error={name: _encode(_heat(error)) for name, error in color_errors.items()},
+        composites={
+            name: (_encode(of_float[..., ::-1], 95), _encode(of_file[..., ::-1], 95))
+            for name, (of_float, of_file) in composites.items()
+        },
     )
+
+
+def composite(foreground: Frame, alpha: Frame) -> Frame:
+    """Return a foreground, (H, W, 3) uint8 RGB, over green."""
+    share = alpha[..., None] / np.float32(255)
+    return np.rint(_GREEN + share * (foreground - _GREEN)).astype(np.uint8)
+
+
+def largest_difference(first: Frame, second: Frame) -> tuple[Frame, Frame]:
+    """Return the detail of two pictures, (H, W, 3), around the spot where they differ most."""
+    difference = cv2.absdiff(first, second).sum(2, dtype=np.float32)
+    spots = cv2.blur(difference, (31, 31))  # a single pixel isn't what a viewer sees
+    row, column = np.unravel_index(spots.argmax(), spots.shape)
+    height, width = np.minimum(_DETAIL, spots.shape)
+    top = np.clip(row - height // 2, 0, spots.shape[0] - height)
+    left = np.clip(column - width // 2, 0, spots.shape[1] - width)
+    detail = slice(top, top + height), slice(left, left + width)
+    return first[detail], second[detail]
 
 
 def _heat(error: np.ndarray) -> np.ndarray:
@@ -65,10 +94,10 @@ def _heat(error: np.ndarray) -> np.ndarray:
     return np.asarray(rgba[..., 2::-1])
 
 
-def _encode(pixels: np.ndarray) -> str:
+def _encode(pixels: np.ndarray, quality: int = 85) -> str:
     pixels = np.ascontiguousarray(pixels)
     scale = _LONGEST_SIDE / max(pixels.shape[:2])
     if scale < 1:
         pixels = cv2.resize(pixels, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA)
-    webp = cv2.imencode(".webp", pixels, [cv2.IMWRITE_WEBP_QUALITY, 85])[1]
+    webp = cv2.imencode(".webp", pixels, [cv2.IMWRITE_WEBP_QUALITY, quality])[1]
     return "data:image/webp;base64," + base64.b64encode(webp.tobytes()).decode()

@@ -25,14 +25,8 @@ from ptq4vm.results.cells import one_line
 from ptq4vm.results.clip_change import SETS, ClipChange
 from ptq4vm.results.rows import ResultRow
 from ptq4vm.results.run_folder import FRAMES, GPU, HELD_OUT_FRAMES, RunFolder
-from ptq4vm.results.verdict import (
-    VERDICT,
-    Timing,
-    Verdict,
-    describe_runtimes,
-    leading_verdict,
-    verdict_lines,
-)
+from ptq4vm.results.verdict import VERDICT, Timing, Verdict, leading_verdict
+from ptq4vm.results.verdict_tables import describe_runtimes, verdict_lines
 from ptq4vm.settings.qconfig import parse_bits, stored_weight_bits
 from ptq4vm.utils.terminal import format_number, plain_console, ratio
 from ptq4vm.video.listing import is_video
@@ -41,7 +35,8 @@ if TYPE_CHECKING:  # run folders are read without torch
     from ptq4vm.types import Speed
 
 _CLEARLY_FASTER = 1.03
-"""Smaller gains are within the noise of a run's few timed frames."""
+"""A smaller gain isn't worth the difference to float."""
+_OUTPUTS = {("fgr", "pha"): " with the foreground", ("pha",): " for alpha alone"}
 
 
 class Fact(NamedTuple):
@@ -128,18 +123,24 @@ def _speed(run: RunFolder, file: Verdict) -> Fact:
     baseline = f"{timing.float_ms:.0f} ms in {timing.float_precision}"
     if timing.float32_ms is not None and timing.float32_ms != timing.float_ms:
         baseline += f" and {timing.float32_ms:.0f} ms in float32"
-    return Fact(
-        "speed",
-        f"{timing.float_ms / timing.ms:.2f} times as fast as float",
-        f"{timing.ms:.0f} ms per frame, {size}in {timing.runtime}; float is ptq4vm's optimized "
-        f"export, not the authors' file, and takes {baseline}",
+    rate = f"{timing.fps:.{1 if timing.fps < 100 else 0}f} frames a second"
+    rate += _OUTPUTS.get(timing.outputs, "")
+    details = [f"{rate}, {timing.ms:.0f} ms per frame, {size}in {timing.runtime}"]
+    details.append(
+        f"float is ptq4vm's optimized export, not the authors' file, and takes {baseline}"
     )
+    if timing.spread is not None:
+        details.append("half of the rounds gave {:.2f} to {:.2f} times".format(*timing.spread))
+    figure = f"{timing.float_ms / timing.ms:.2f} times as fast as float"
+    return Fact("speed", figure, "; ".join(details))
 
 
 def _no_faster(run: RunFolder, file: Verdict) -> list[Fact]:
     """Name the float export if quantization gains no speed, and say what it still saves."""
     timing = file.timing
     if timing is None or timing.float_ms >= _CLEARLY_FASTER * timing.ms:
+        return []
+    if timing.spread is None or timing.spread[1] >= _CLEARLY_FASTER:  # the machine may be busy
         return []
     path = run.folder / "w32a32" / file.file
     twin = f"the float export {path}" if path.is_file() or not run.is_fit else "a float export"
@@ -164,10 +165,13 @@ def _why_not_measured(run: RunFolder, file: Verdict) -> str:
 
 
 def _speed_on_gpu(timing: Timing | None, float_model: Speed | None) -> list[Fact]:
-    """Say whether the float model is faster on the GPU; nothing if that wasn't measured."""
+    """Say whether the float model is faster on the GPU; nothing if that isn't clear."""
     if timing is None or float_model is None:
         return []
     times = f"{float_model.median_ms:.0f} ms per frame, {float_model.runtime}"
+    low, high = timing.spread or (1.0, 1.0)
+    if low / high <= float_model.median_ms / timing.ms <= high / low:
+        return []
     if float_model.median_ms < timing.ms:
         return [Fact("GPU", "the float model is faster there", f"{times}; matte without --model")]
     return [Fact("GPU", "the quantized model is faster on the CPU", f"float {times}")]
@@ -213,8 +217,10 @@ def _difference(run: RunFolder, row: ResultRow, file: Verdict) -> Fact:
     times = file.difference
     mad = row.fidelity and row.fidelity.mad
     if times is not None:
-        frames = sum(clip.frames for clip in clips)
-        scored = f"{file.file if file.sha256 else 'exported model'}, {_count(frames, len(clips))}"
+        counted = _count(sum(clip.frames for clip in clips), len(clips))
+        if any(clip.is_cut_short for clip in clips):
+            counted += f", which have {file.coverage.all_frames}"
+        scored = f"{file.file if file.sha256 else 'exported model'}, {counted}"
     else:
         times = row.noise_ratio
         if row.held_out is not None and _judged_by(run, row) == HELD_OUT_FRAMES:
@@ -341,10 +347,9 @@ def summary_lines(run: RunFolder) -> list[str]:
         lines.append(f"            exported files on {coverage}")
     if run.has_several_bits and run.smallest_passing is not None:
         lines.append(f"smallest    {run.folder / run.smallest_passing.lower()} passes the limit")
-    lines += failure_lines(run.named_verdicts(run.best_bits))
     lines.append(f"report      {run.folder / 'report.html'}")
-    lines.append(f"next        {next_command(run)}")
-    return lines
+    failures = failure_lines(run.named_verdicts(run.best_bits))
+    return lines + (failures or [f"next        {next_command(run)}"])
 
 
 def next_command(run: RunFolder) -> str:
@@ -356,6 +361,9 @@ def next_command(run: RunFolder) -> str:
         model = Path(str(checkpoint_of(run, start)))
     if run.is_fit:
         model = fit_model(run)
+    released = run.released(bits)
+    if any(each.passed is False for each in run.verdicts(bits)) and released and released[0].passed:
+        model = run.files_folder(bits) / released[0].file  # `matte` could pick the failed file
     path = run.folder / run.record.get("exported", {}).get(bits, "")
     mask = read_description(path).get("mask") if has_description(path) else run.record.get("mask")
     return matte_command(_example_clip(run), model, mask, network_option(run))
@@ -368,9 +376,9 @@ def _example_clip(run: RunFolder) -> str:
     folders = [source["videos"] for source in sources if source.get("videos")]
     if not folders:
         return "CLIP"
-    place = Path(data["root"], folders[0])
+    place = run.data_root / folders[0]
     clips = [place] if place.is_file() else []
-    clips += sorted(filter(is_video, Path(data["root"]).glob("held_out/*")))
+    clips += sorted(filter(is_video, run.data_root.glob("held_out/*")))
     for pattern in data.get("held_out", ()):
         clips += [*place.glob(pattern), *place.glob(f"{pattern}.*")]
     return str(clips[0]) if clips else "CLIP"

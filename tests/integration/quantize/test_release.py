@@ -110,7 +110,7 @@ def test_the_search_goes_upward_and_ends_with_the_first_that_passes():
     result = search(0.001)
     assert (result.passed, [*result.checkpoints]) == (False, ["W2A8", "W2A8_mixed", "W8A8"])
     assert "mixed" in result.run.final["W2A8_mixed"].bits
-    assert f"--model {Path('run/w8a8')}" in str(result), "the closest"
+    assert "failed      w8a8/model.onnx" in str(result), "the closest"
     *others, best = (0.001 * verdict.excess for verdict in result.verdicts)
     result = search((best + min(others)) / 2)
     assert [verdict.passed for verdict in result.verdicts] == [False, False, True]
@@ -172,6 +172,8 @@ def test_evaluate_and_the_report_judge_the_files_of_a_fit(command, capsys):
     assert execute("report", fit) == 0
     verdicts = QuantizeResult(fit).verdicts
     assert [verdict.file for verdict in verdicts] == [file.name for file in files]
+    assert execute("evaluate --data clips --json scores.json", files[1]) == 0
+    (one,) = json.loads(Path("scores.json").read_text())["meta"]["verdicts"]
     assert verdicts[1].difference == pytest.approx(one["difference"], rel=1e-3)
     assert verdicts[1].timing.size == (32, 48)
     assert "model_32x48.onnx, clip by clip" in (fit / "report.html").read_text()
@@ -246,8 +248,107 @@ def test_one_command_releases_an_existing_fit(command, capsys):
 
     assert execute("release runs --max_difference 1000") == 0
     assert (result.passed, result.models) == (True, {"W8A8": fit / "model.onnx"})
+    assert shown["frames"][0]["composites"].keys() == {leading.file}
     sizes = {clip["name"]: clip["frames"][0]["size"] for clip in pictures(result.report)}
     assert sizes == {"held_out/wide": [64, 576], "held_out/tall": [48, 32]}
+
+
+@pytest.fixture
+def fit(command, _no_speed):
+    """Return the result of a fit, which scores only two frames of each clip itself."""
+    assert command("fit --config fit/biq_w8a8.yaml --data.root clips --data.eval_clips null") == 0
+    (folder,) = Path("runs").glob("*/*/version_0")
+    return QuantizeResult(folder)
+
+
+def judged_frames(result):
+    return {clip.name: clip.frames for clip in result.verdicts[0].clips}
+
+
+def test_release_and_evaluate_judge_the_same_frames_of_the_present_clips(fit, capsys):
+    assert execute("release runs") == 0
+    write_all(Path("clips/held_out/long"), shot(3, 64, 32, 48))
+    assert execute("release runs") == 0
+    assert judged_frames(fit) == {"held_out/long": 60, "held_out/tall": 3, "held_out/wide": 3}
+    assert "3 clips, 66 of 70 frames" in capsys.readouterr().out
+    assert execute("evaluate --data clips --json scores.json", fit.models["W8A8"]) == 0
+    (evaluated,) = json.loads(Path("scores.json").read_text())["meta"]["verdicts"]
+    assert evaluated["difference"] == pytest.approx(fit.verdicts[0].difference)
+
+    assert execute("release runs --frames 5") == execute("report runs") == 0
+    assert judged_frames(fit)["held_out/long"] == 5
+    before = fit.verdicts[0].clips
+    write_all(Path("clips/held_out/long"), shot(4, 64, 32, 48))  # other frames of the same names
+    assert execute("report runs") == 0
+    assert fit.verdicts[0].clips[0] != before[0]
+    assert fit.verdicts[0].clips[1:] == before[1:]
+    assert "frames from 1" in refused(capsys, "release runs --frames 0")
+
+
+def test_a_failure_stays_on_record_and_a_passed_result_names_a_passed_file(fit, capsys):
+    assert execute("release runs --max_difference 0.001") == 3
+    assert not capsys.readouterr().out.splitlines()[-1].startswith("next")
+    write_all(Path("clips/held_out/more"), shot(3, 3, 32, 48))
+    assert execute("release runs --max_difference 1000 --target onnxruntime") == 0
+    assert "--model runs" in (next_step := capsys.readouterr().out.splitlines()[-1])
+    assert "model_onnxruntime.onnx" in next_step
+    assert execute("report runs") == 0
+    results = {verdict.file: verdict.passed for verdict in fit.verdicts}
+    assert results == {"model.onnx": False, "model_onnxruntime.onnx": True}
+    assert (fit.passed, fit.models) == (True, {"W8A8": fit.folder / "model_onnxruntime.onnx"})
+    assert "Passed: model_onnxruntime.onnx<" in fit.report.read_text()
+    assert execute("release runs") == 3, "a release without a limit lifts none"
+
+
+def test_a_release_takes_other_clips_and_a_report_keeps_them(fit, capsys):
+    write_all(Path("calls/anna"), shot(5, 4, 40, 56))
+    assert execute("release runs --data calls --max_difference 1000") == 0
+    assert execute("report runs") == 0
+    assert judged_frames(fit) == {"calls/anna": 4}
+    assert [clip["name"] for clip in pictures(fit.report)] == ["calls/anna"]
+    assert str(Path.cwd()) not in (fit.folder / "judged.json").read_text()
+    assert "was calibrated on 1 of" in refused(capsys, "release runs --data clips/a")
+    assert "doesn't exist" in refused(capsys, "release runs --data nowhere")
+    assert execute("release runs") == 0
+    assert judged_frames(fit).keys() == {"held_out/tall", "held_out/wide"}
+
+
+def test_a_project_is_released_after_it_has_moved(fit, capsys, monkeypatch):
+    Path("elsewhere").mkdir()
+    for name in ("clips", "runs", "tiny.pth"):
+        Path(name).rename(Path("elsewhere", name))
+    monkeypatch.chdir("elsewhere")
+    assert execute("release runs --max_difference 1000") == 0
+    before = fit.verdicts
+
+    Path("clips").rename("footage"), Path("tiny.pth").rename("moved.pth")
+    assert "--weights" in refused(capsys, "release runs")
+    assert "--data" in refused(capsys, "release runs --weights moved.pth")
+    assert execute("release runs --weights moved.pth --data footage") == 0
+    assert execute("report runs") == 0
+    assert fit.verdicts == before
+    assert len(pictures(fit.report)) == 2
+
+
+def test_a_release_replaces_faulty_files_and_moves_those_of_another_model(fit, command):
+    assert (
+        execute(
+            "export --target onnxruntime --out", fit.folder / "model_onnxruntime.onnx", fit.folder
+        )
+        == 0
+    )
+    assert execute("release runs --max_difference 1000") == 0
+    paths = sorted(fit.folder.glob("*.onnx"))
+    for path in paths:
+        model = onnx.load(path)
+        description = stored_description(model)
+        del description["safe_in_16_bits"]
+        save_graph(model, path, description)
+    save_graph(model, fit.folder / "earlier.onnx", description | {"model": "0123"})
+    assert execute("release runs") == 0
+    assert [stored_description(onnx.load(path))["safe_in_16_bits"] for path in paths] == [True] * 2
+    assert sorted(fit.folder.glob("*.onnx")) == paths
+    assert (fit.folder / "former/0123/earlier.onnx").is_file()
 
 
 @pytest.mark.parametrize("again", [RELEASE + " --max_difference 1000", "report run"])
@@ -256,7 +357,7 @@ def test_a_verdict_of_another_runtime_version_or_cpu_is_made_again(command, agai
     assert command(RELEASE, "--max_difference=1000") == 0
     (verdict,) = RUN.verdicts
     written, path = RUN.models["W8A8"].stat().st_mtime_ns, Path("run/w8a8/verdict.json")
-    for key in ("runtime_version", "cpu"):
+    for key in ("runtime_version", "cpu", "cpu_name", "footage"):
         content = json.loads(path.read_text())
         content["files"][0][key] = "another"
         path.write_text(json.dumps(content))

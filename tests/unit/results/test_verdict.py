@@ -7,14 +7,8 @@ import pytest
 
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.results.advice import failure_lines, what_to_try
-from ptq4vm.results.verdict import (
-    ClipScore,
-    Limits,
-    Verdict,
-    leading_verdict,
-    read_verdicts,
-    verdict_lines,
-)
+from ptq4vm.results.verdict import ClipScore, Limits, Verdict, leading_verdict, read_verdicts
+from ptq4vm.results.verdict_tables import verdict_lines
 
 
 def clip(difference, name="anna.mp4", noise=1.0, **others):

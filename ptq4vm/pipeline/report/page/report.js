@@ -22,9 +22,12 @@ document.querySelectorAll("[data-clip]").forEach((card) => {
     set("quantized", shot.quantized[bits], `Alpha of the ${bits} model`);
     set("error", shot.error[bits], `Heat map of the difference between ${bits} and float alpha`);
     set("color_error", shot.color_error[bits], `Heat map of the difference between the foregrounds of ${bits} and float`);
+    const [floatComposite, composite] = shot.composites[bits] ?? [];
+    set("float_composite", floatComposite, "Composite of the float model");
+    set("composite", composite, `Composite of the ${bits} model`);
     set("source", shot.source, "Source picture");
     set("truth", shot.truth, "True alpha");
-    card.querySelector("[data-label=bits]").textContent = bits;
+    card.querySelectorAll("[data-label=bits]").forEach((label) => { label.textContent = bits; });
   };
   const move = () => {
     stage.style.setProperty("--at", `${slider.value}%`);
