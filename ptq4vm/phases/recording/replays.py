@@ -33,4 +33,4 @@ class ReplayCount(L.Callback):
     def on_train_end(self, *_: Any) -> None:  # noqa: D102
         REPLAY_LOG.set(None)
 
-    on_exception = on_train_end
+    on_exception = on_train_end  # type: ignore[assignment]
