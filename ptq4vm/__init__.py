@@ -15,9 +15,6 @@ if "OMP_WAIT_POLICY" not in os.environ:
 os.environ.setdefault("OPENVINO_TELEMETRY_OPTOUT", "1")
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
-# By default a W&B run stores the console output and the command line, which name folders and clips.
-os.environ.setdefault("WANDB_CONSOLE", "off")
-os.environ.setdefault("WANDB_X_DISABLE_META", "true")
 # A notebook passes its backend on to programs in other environments. If its package is missing
 # there, importing matplotlib fails, and torchmetrics imports it.
 if "inline" in os.environ.get("MPLBACKEND", "") and find_spec("matplotlib_inline") is None:

@@ -1,6 +1,7 @@
 """Models and exported files as artifacts of Weights & Biases, which is an optional dependency.
 
-The record of a fit notes what was logged, so a rerun of `quantize` logs only what is missing.
+The record of a fit notes what was logged, so `release` and a rerun of `quantize` log only what is
+missing.
 """
 
 import re
@@ -19,17 +20,20 @@ from ptq4vm.model_files import CONFIG, FINAL_CHECKPOINT, SLIM_CHECKPOINT
 from ptq4vm.phases.loggers import switch_wandb_run
 from ptq4vm.phases.recording.folder import read_if_intact
 from ptq4vm.phases.recording.provenance import record_facts
+from ptq4vm.phases.stored_logger import describe_wandb_run, read_logger, relative_save_dir
 from ptq4vm.recipes import read_settings
 from ptq4vm.results.run_folder import RunFolder, read_record
 from ptq4vm.results.verdict import Verdict, leading_verdict, verdict_row
 from ptq4vm.utils.digests import short_hash
 from ptq4vm.utils.progress import print_notes
+from ptq4vm.utils.terminal import format_command
 
 Table = Sequence[Mapping[str, Any]]
 """Rows, each with its values by heading."""
 _LONGEST_NAME = 120
 """W&B allows 128 characters, and a name may get the suffix ``-failed``."""
 _UPLOAD_SECONDS = 600
+_TABLES = "/tables:"
 
 
 class _Upload(NamedTuple):
@@ -66,13 +70,19 @@ def use_start(logger: WandbLogger, path: Path) -> None:
         warnings.warn(f"W&B can't link this fit to its start {version}: {error}", stacklevel=1)
 
 
-def log_missing(logger: WandbLogger, run: RunFolder, study: Table) -> None:
+def has_logged_files(fit: Path) -> bool:
+    """Return whether the W&B run of a fit has got a model or an exported file."""
+    return any(_TABLES not in key for key in read_record(fit).get("wandb_logged", {}))
+
+
+def log_missing(logger: WandbLogger, run: RunFolder, study: Table, files: bool = True) -> None:
     """Log the models, exported files and tables of a run that W&B doesn't have yet.
 
     Each file goes to the W&B run that fitted its model, and the tables go to that of the result.
+    Without ``files``, only the tables are logged.
     """
-    for bits in run.bits:
-        fits = {row: fit for (label, row), fit in run.fits.items() if label == bits}
+    for bits in run.bits if files else ():
+        fits = {row: fit for (label, row), fit in run.fits.items() if label == bits} or {"": run}
         for row, uploads in _list_uploads(run, bits, fits).items():
             for upload in uploads:
                 if not _is_logged(upload.key(logger), fits[row].folder):
@@ -82,8 +92,8 @@ def log_missing(logger: WandbLogger, run: RunFolder, study: Table) -> None:
 
     tables = {"verdicts": [verdict_row(verdict) for verdict in run.all_verdicts()], "study": study}
     tables = {name: rows for name, rows in tables.items() if rows}
-    result = run.fit_of(run.final[run.best_bits])
-    key = f"{logger.name}/tables:{short_hash(tables)}"
+    result = run if run.is_fit else run.fit_of(run.final[run.best_bits])
+    key = f"{logger.name}{_TABLES}{short_hash(tables)}"
     if tables and not _is_logged(key, result.folder):
         _open_run_of(logger, run, result)
         _log_tables(logger, run, tables)
@@ -150,19 +160,44 @@ def _upload(logger: WandbLogger, upload: _Upload, fit: Path | None) -> None:
     try:
         if run.offline:
             # W&B would stage the file in the home folder, which a copy of the run lacks.
-            folder = Path(run.settings.sync_dir, "artifacts", upload.aliases[0])
-            artifact.add_file(str(_copy_into(folder, upload)), policy="immutable")
+            files = Path(run.settings.files_dir)
+            copy = _copy_into(files / "artifacts" / upload.aliases[0], upload)
+            # Unlike an artifact, a file of the run is uploaded from any working directory.
+            run.save(copy, files, policy="end", glob=False)
+            entry = artifact.add_file(str(copy), policy="immutable")
+            entry.local_path = _path_for_sync(logger, copy)
             run.log_artifact(artifact, aliases=upload.aliases)
         else:
-            with TemporaryDirectory() as name:
-                artifact.add_file(str(_copy_into(Path(name), upload)))
-            run.log_artifact(artifact, aliases=upload.aliases).wait(_UPLOAD_SECONDS)
+            with TemporaryDirectory() as name:  # W&B would upload the path of a staged file
+                artifact.add_file(str(_copy_into(Path(name), upload)), policy="immutable")
+                run.log_artifact(artifact, aliases=upload.aliases).wait(_UPLOAD_SECONDS)
     except Exception as error:  # as in `use_start`
-        remedy = "A rerun of `ptq4vm quantize` logs what is missing."
+        remedy = "`ptq4vm release`, or a rerun of `ptq4vm quantize`, logs what is missing."
         warnings.warn(f"W&B didn't get {upload.file}: {error}\n{remedy}", stacklevel=1)
         return
     if fit is not None:
         _note_logged(logger, upload.key(logger), fit)
+
+
+def _path_for_sync(logger: WandbLogger, file: Path) -> str:
+    """Return the relative path by which an offline run names the file of an artifact.
+
+    W&B uploads that path, so it can't be absolute. `wandb sync` opens it from its own working
+    directory, and silently skips the artifact if it fails.
+    """
+    return str(relative_save_dir(logger) / file.relative_to(logger.experiment.settings.root_dir))
+
+
+def advise_sync(logger: WandbLogger) -> None:
+    """Say from which folder an offline run is uploaded with its artifacts."""
+    if logger.experiment.offline:
+        save_dir = relative_save_dir(logger)
+        root = Path(logger.experiment.settings.root_dir, "wandb")
+        command = format_command("wandb", "sync", save_dir / "wandb")
+        place = root.parents[len(save_dir.parts)]
+        print_notes(
+            [f"W&B         to upload the run with its artifacts, run `{command}` in {place}"]
+        )
 
 
 def _copy_into(folder: Path, upload: _Upload) -> Path:
@@ -179,7 +214,7 @@ def _note_logged(logger: WandbLogger, key: str, fit: Path) -> None:
     if not run.disabled:
         place = str(Path(run.settings.sync_dir).resolve()) if run.offline else None
         logged = read_record(fit).get("wandb_logged", {}) | {key: place}
-        record_facts(fit, {"wandb_logged": logged, "wandb_run": run.id})
+        record_facts(fit, {"wandb_logged": logged, **describe_wandb_run([logger])})
 
 
 def _is_logged(key: str, fit: Path) -> bool:
@@ -193,8 +228,11 @@ def _open_run_of(logger: WandbLogger, run: RunFolder, fit: RunFolder) -> None:
     """Continue the W&B run of a fit. It gets settings and scores, in case the fit had none."""
     record = read_record(fit.folder)
     row = Path(*fit.folder.relative_to(run.folder).parts[:2]).as_posix()
-    names = f"{run.folder.name}/{row}", run.folder.name, str(fit.phase)
-    if not switch_wandb_run(logger, record.get("wandb_run"), *names):
+    stored = read_logger(fit.folder) or {}
+    name = stored.get("name") or (run.name if run.is_fit else f"{run.folder.name}/{row}")
+    group = stored.get("group") or name.partition("/")[0]
+    job_type = stored.get("job_type") or str(fit.phase)
+    if not switch_wandb_run(logger, record.get("wandb_run"), name, group, job_type):
         return
     logger.log_hyperparams(shareable(read_settings(fit.folder / CONFIG)) | record.get("labels", {}))
     lineage = read_lineage(fit.checkpoint(fit.bits[0]))
@@ -202,25 +240,39 @@ def _open_run_of(logger: WandbLogger, run: RunFolder, fit: RunFolder) -> None:
         logger.experiment.summary[f"result/{name}"] = score
 
 
-def _log_table(run: Any, name: str, rows: Table) -> None:
+def _log_table(logger: WandbLogger, name: str, rows: Table) -> None:
     import wandb
 
+    run = logger.experiment
     headings = list(dict.fromkeys(heading for row in rows for heading in row))
     table = wandb.Table(list(headings), [[row.get(key) for key in headings] for row in rows])
-    if run.offline:  # W&B's own artifact for the table would leave its file in the home folder
-        artifact = wandb.Artifact(f"{run.id}-{name}", type="table")
-        entry = artifact.add(table, name)
-        folder = Path(run.settings.sync_dir, "artifacts", short_hash({name: rows}))
-        folder.mkdir(parents=True, exist_ok=True)
-        entry.local_path = shutil.move(str(entry.local_path), str(folder / entry.path))
+    if run.disabled:
+        return
+    # W&B's own artifact for the table would keep its file in the home folder, and upload that path.
+    artifact = wandb.Artifact(f"{run.id}-{name}", type="table")
+    entry = artifact.add(table, name)
+    if run.offline:
+        file = Path(run.settings.sync_dir, "artifacts", short_hash({name: rows}), entry.path)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(str(entry.local_path), file)
+        entry.local_path = _path_for_sync(logger, file)
         run.log_artifact(artifact)
-        table.bind_to_run(run, name, run.step)
+    else:
+        with TemporaryDirectory() as folder:
+            entry.local_path = shutil.move(str(entry.local_path), str(Path(folder, entry.path)))
+            run.log_artifact(artifact)
+            try:
+                artifact.wait(_UPLOAD_SECONDS)
+            except Exception as error:  # as in `use_start`
+                warnings.warn(f"W&B didn't get the table {name}: {error}", stacklevel=1)
+                return
+    table.bind_to_run(run, name, run.step)
     run.log({name: table})
 
 
 def _log_tables(logger: WandbLogger, run: RunFolder, tables: Mapping[str, Table]) -> None:
     for name, rows in tables.items():
-        _log_table(logger.experiment, name, rows)
+        _log_table(logger, name, rows)
     if leading := leading_verdict(run.named_verdicts(run.best_bits)):
         summary = verdict_row(leading) | {"passed": run.passed}
         summary["failed_rules"] = leading.values()["failed_rules"]

@@ -7,7 +7,7 @@ import lightning.pytorch as L
 from lightning.pytorch.callbacks import Checkpoint, ProgressBar, RichModelSummary
 
 from ptq4vm.phases.callbacks import default_logging_callbacks
-from ptq4vm.phases.loggers import drop_anonymous, reopen_wandb_run
+from ptq4vm.phases.loggers import configure_wandb, keep_offline, reopen_wandb_run
 from ptq4vm.phases.recording.progress import FitProgress, FitProgressBar, show_progress_
 from ptq4vm.phases.recording.record import FitRecord
 from ptq4vm.phases.recording.replays import ReplayCount
@@ -39,10 +39,11 @@ def command_callbacks(options: Mapping[str, Any]) -> list[L.Callback]:
 def begin_recording_(trainer: L.Trainer, phase: Any) -> None:
     """Add the missing callbacks, and claim the folder of a fit; for ``configure_callbacks``."""
     record = add_recording_(trainer)
-    drop_anonymous(trainer.loggers)
     reopen_wandb_run(trainer.loggers)
     if phase.is_fitting and not is_fast_dev_run(trainer) and distributed.is_main_process():
         record.claim(trainer, phase)
+    elif distributed.is_main_process():
+        keep_offline(trainer.loggers)
     show_progress_(trainer, phase.matting_data)
 
 
@@ -52,6 +53,7 @@ def add_recording_(trainer: L.Trainer) -> FitRecord:
     Callbacks that ``configure_callbacks`` returns would replace the user's, so this edits the list.
     """
     callbacks: list[L.Callback] = trainer.callbacks  # type: ignore[attr-defined]
+    configure_wandb(trainer.loggers)
     callbacks += default_logging_callbacks(trainer)
     for callback in (FitTimes(), ReplayCount(), FitProgress(), FitRecord()):
         if not any(isinstance(listed, type(callback)) for listed in callbacks):

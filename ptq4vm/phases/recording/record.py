@@ -22,7 +22,7 @@ from ptq4vm.model_files import original_model
 from ptq4vm.models import weights_checksum
 from ptq4vm.models.registry import origin_of
 from ptq4vm.phases.initial_model import sweep_trial
-from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run, wandb_run_id
+from ptq4vm.phases.loggers import continue_wandb_run, name_wandb_run
 from ptq4vm.phases.ranks import ReportingCallback
 from ptq4vm.phases.recording.folder import (
     avoid_finished,
@@ -42,6 +42,7 @@ from ptq4vm.phases.recording.summary import (
 )
 from ptq4vm.phases.resume.last_checkpoint import direct_checkpoints_
 from ptq4vm.phases.resume.requeue import slurm_job
+from ptq4vm.phases.stored_logger import describe_wandb_run
 from ptq4vm.phases.trainer_checks import is_fast_dev_run
 from ptq4vm.recipes import CODE_FOLDERS
 from ptq4vm.results.coverage import coverage_values
@@ -281,7 +282,7 @@ def _begin_record(
         "settings": settings,
         "start": start,
         "start_experiment": start and start["settings"] and short_hash(start["settings"]),
-        "wandb_run": wandb_run_id(trainer.loggers),
+        **describe_wandb_run(trainer.loggers),
         "sweep_trial": sweep_trial(),
         "slurm_job": slurm_job(),
         "chosen": phase.chosen,
