@@ -29,7 +29,7 @@ from ptq4vm.flow import create_flow
 from ptq4vm.graph.teacher import make_teacher
 from ptq4vm.models import float_network
 from ptq4vm.models.base import MattingModel
-from ptq4vm.settings.batches import BATCH_ARGUMENTS, choose_global_batch
+from ptq4vm.settings.batches import BATCH_ARGUMENTS, choose_global_batch, with_other_batch_size
 from ptq4vm.settings.defaults import AUTO, PLAIN_DATA, AutoFloat, AutoInt, Values, choose_data
 from ptq4vm.settings.qconfig import require_choices
 from ptq4vm.types import CalibrationClip, FlowEstimator, MattingClip, Teacher
@@ -188,13 +188,15 @@ class VideoMattingDataModule(QuotesAnnotations, pl.LightningDataModule):
         """Default progress callback of long operations; an argument takes precedence."""
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name in BATCH_ARGUMENTS:  # scripts may assign these
-            stated = {key: x for key, x in vars(self).get("_stated", {}).items() if key != name}
-            if value != AUTO:
-                check_numbers({name: value})
-                stated[name] = value
-            self._stated = stated
-        super().__setattr__(name, value)
+        if name not in BATCH_ARGUMENTS:
+            super().__setattr__(name, value)
+            return
+        if value != AUTO:  # scripts may assign these
+            check_numbers({name: value})
+        assigned = with_other_batch_size({name: value})
+        stated = vars(self).get("_stated", {}) | assigned
+        self._stated = {key: x for key, x in stated.items() if x != AUTO}
+        vars(self).update({key: x for key, x in assigned.items() if x != AUTO})
 
     def choose(self, defaults: Values, network: MattingModel) -> Values:
         """Choose the settings that are left out, in place, and return them.

@@ -1,57 +1,38 @@
-"""Per-process and global batch sizes."""
+"""The rule for the two batch sizes: stating one replaces an earlier value of the other.
+
+Where both are stated at once, a ``batch_size`` other than 1 holds, with a warning.
+"""
 
 import json
 import warnings
-from collections.abc import Sequence
-from itertools import groupby, pairwise
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
 
-from ptq4vm.settings.sources import Source
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.recipes import read_settings
+from ptq4vm.settings.sources import Source, read_sources
 
 BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
 """Datamodule arguments that only a fit accepts."""
-_LOCAL, _TOTAL = "--data.batch_size", "--data.global_batch_size"
+_LOCAL, _TOTAL = "batch_size", "global_batch_size"
 
 
-def with_one_batch_size(argv: Sequence[str], configurations: Sequence[Source]) -> list[str]:
-    """Let the last option or file that states one kind of batch size reset the other kind.
+def with_other_batch_size(stated: Mapping[str, Any]) -> dict[str, Any]:
+    """Return data settings that were given at once, after the value that they imply.
 
-    Args:
-        argv: arguments of a fit.
-        configurations: the values of its ``--config`` options, in their order.
+    A number turns the other batch size off, and ``auto`` leaves both to the phase.
     """
-    given = {arg.partition("=")[0] for arg in argv} & {_LOCAL, _TOTAL}
-    stated = [] if given else _list_batch_sizes(configurations)
-    if len(stated) > 1 and len(stated[-1]) == 1:  # treat the last file's value as an option
-        [(name, value)] = stated[-1].items()
-        text = json.dumps(value, default=str)  # the parser reports a wrong type
-        argv, given = [*argv, f"{name}={text}"], {name}
-    if given == {_LOCAL}:
-        return [*argv, f"{_TOTAL}=null"]
-    if given == {_TOTAL} and not _is_null(argv, _TOTAL):
-        return [*argv, f"{_LOCAL}=1"]
-    return list(argv)
-
-
-def _list_batch_sizes(configurations: Sequence[Source]) -> list[dict[str, object]]:
-    """Return the batch sizes of each file that states any, by option name."""
-    stated = []
-    # The options of a recipe's row are configurations without a file, and count as one.
-    for _, sources in groupby(configurations, lambda source: source.file):
-        values = {f"--{path}": value for source in sources for path, value in source.paths.items()}
-        if sizes := {name: values[name] for name in (_LOCAL, _TOTAL) if name in values}:
-            stated.append(sizes)
-    return stated
-
-
-def _is_null(argv: Sequence[str], option: str) -> bool:
-    return f"{option}=null" in argv or (option, "null") in pairwise(argv)
+    implied: dict[str, Any] = {}
+    for name, other, off in ((_LOCAL, _TOTAL, None), (_TOTAL, _LOCAL, 1)):
+        if stated.get(name) is not None and other not in stated:
+            implied[other] = "auto" if stated[name] == "auto" else off
+    return implied | dict(stated)
 
 
 def choose_global_batch(batch_size: int, global_batch_size: int | None) -> int | None:
-    """Return the global batch size, or None if the per-process batch size applies.
-
-    A ``batch_size`` other than 1 takes precedence, so that a script can override any file.
-    """
+    """Return the global batch size, or None if the per-process batch size applies."""
     if batch_size == 1 or global_batch_size is None:
         return global_batch_size
     warnings.warn(
@@ -60,3 +41,31 @@ def choose_global_batch(batch_size: int, global_batch_size: int | None) -> int |
         stacklevel=1,
     )
     return None
+
+
+def with_one_batch_size(argv: Sequence[str], configurations: Sequence[Source]) -> list[str]:
+    """Apply the rule to the last option or file that states a batch size.
+
+    Args:
+        argv: arguments of a fit.
+        configurations: the values of its ``--config`` options.
+    """
+    stated = list(filter(None, map(_read_batch_sizes, read_sources(argv))))
+    is_one_file = len(stated) == 1 and any(map(_read_batch_sizes, configurations))
+    if not stated or is_one_file or len(stated[-1]) == 2:  # the datamodule sees what is meant
+        return list(argv)
+    options = []
+    for name, value in with_other_batch_size(stated[-1]).items():
+        # The parser reports a wrong type.
+        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        options.append(f"--data.{name}={text}")
+    return [*argv, *options]
+
+
+def _read_batch_sizes(source: Source) -> dict[str, Any]:
+    values = source.paths
+    if isinstance(values.get("data"), str):  # a file with the settings of the data
+        folder = Path() if source.file is None else source.file.parent
+        with suppress(PTQ4VMError):  # the parser reports it
+            values = Source({"data": read_settings(folder / values["data"])}).paths
+    return {name: values[f"data.{name}"] for name in (_LOCAL, _TOTAL) if f"data.{name}" in values}

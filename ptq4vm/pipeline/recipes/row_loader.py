@@ -165,7 +165,8 @@ class RowLoader:
         of_all = {key: x for key, x in shared.options.items() if self._takes(name, key)}
         of_bits = self.bits.get(label, {}) if self.takes_bits(name) else {}
         of_seed = {} if seed is None else {"seed_everything": seed}
-        row = Row([*row.files, *shared.files], None, of_all | row.options | of_bits | of_seed)
+        options = _in_order(of_all, row.options, of_bits, of_seed)
+        row = Row([*row.files, *shared.files], None, options)
         of_models = [x for x in self._of_models if self._takes(name, x.partition("=")[0])]
         argv = [*_row_argv(row), *self._of_all, *of_models]
         if self.seed is None:
@@ -195,6 +196,14 @@ class RowLoader:
         if not isinstance(path, str):
             raise PTQ4VMError(f"{as_yaml(row.config)} names no phase. Give model a class_path.")
         return import_class(path if "." in path else f"{phases.__name__}.{path}")  # type: ignore[no-any-return]
+
+
+def _in_order(*groups: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge options so that a repeated one comes last: the later of two batch sizes counts."""
+    merged: dict[str, Any] = {}
+    for options in groups:
+        merged = {key: x for key, x in merged.items() if key not in options} | dict(options)
+    return merged
 
 
 def _row_argv(row: Row) -> list[str]:
