@@ -192,7 +192,7 @@ def advise_sync(logger: WandbLogger) -> None:
     """Say from which folder an offline run is uploaded with its artifacts."""
     if logger.experiment.offline:
         save_dir = relative_save_dir(logger)
-        root = Path(logger.experiment.settings.root_dir, "wandb")
+        root = Path(logger.experiment.settings.root_dir, "wandb").absolute()
         command = format_command("wandb", "sync", save_dir / "wandb")
         place = root.parents[len(save_dir.parts)]
         print_notes(

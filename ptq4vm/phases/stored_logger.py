@@ -35,7 +35,7 @@ class StoredLogger(TypedDict, total=False):
 
 def relative_save_dir(logger: WandbLogger) -> Path:
     """Return the folder of a logger's runs as seen from the project; ``.`` if it is outside."""
-    root = Path(logger.experiment.settings.root_dir)
+    root = Path(logger.experiment.settings.root_dir).absolute()
     given = Path(logger.save_dir or ".")
     if (
         given.parts
@@ -59,7 +59,7 @@ def describe_wandb_run(loggers: Sequence[Logger]) -> dict[str, Any]:
                 group=settings.run_group,
                 job_type=settings.run_job_type,
                 save_dir=relative_save_dir(logger).as_posix(),
-                root_dir=settings.root_dir,
+                root_dir=str(Path(settings.root_dir).absolute()),
                 mode="disabled" if run.disabled else "offline" if run.offline else "online",
                 base_url=settings.base_url,
             )

@@ -106,6 +106,15 @@ def test_the_users_variables_and_settings_hold(fit, monkeypatch):
     assert (run.offline, run.settings.console, run.settings.x_disable_meta) == (True, "wrap", False)
 
 
+def test_a_disabled_run_stays_disabled(fit, sent, monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", "disabled")
+    assert fit(ONLINE).logger.experiment.disabled
+    end_wandb()
+    monkeypatch.delenv("WANDB_MODE")
+    log_release(read_run(FIT), STUDY)
+    assert not sent
+
+
 def sync(place, folder, sent):
     """Upload runs from a working directory; return the number of artifacts that are committed."""
     sent.clear()
