@@ -240,7 +240,8 @@ def _open_run_of(logger: WandbLogger, run: RunFolder, fit: RunFolder) -> None:
         logger.experiment.summary[f"result/{name}"] = score
 
 
-def _log_table(logger: WandbLogger, name: str, rows: Table) -> None:
+def log_table(logger: WandbLogger, name: str, rows: Table) -> None:
+    """Log rows as a table of the logger's run."""
     import wandb
 
     run = logger.experiment
@@ -272,7 +273,7 @@ def _log_table(logger: WandbLogger, name: str, rows: Table) -> None:
 
 def _log_tables(logger: WandbLogger, run: RunFolder, tables: Mapping[str, Table]) -> None:
     for name, rows in tables.items():
-        _log_table(logger, name, rows)
+        log_table(logger, name, rows)
     if leading := leading_verdict(run.named_verdicts(run.best_bits)):
         summary = verdict_row(leading) | {"passed": run.passed}
         summary["failed_rules"] = leading.values()["failed_rules"]

@@ -1,5 +1,6 @@
 """LightningModules that score matting networks on evaluation clips."""
 
+import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any, Literal, Self
@@ -96,6 +97,8 @@ class MattingModule(QuotesAnnotations, L.LightningModule):
         """Values of each frame in the last test or validation, by clip and metric."""
         self.float_per_frame: dict[str, dict[str, list[float]]] = {}
         """Like :attr:`per_frame`, for the teacher."""
+        self.initial_scores: dict[str, float] = {}
+        """Scores before a fit's first step, if Lightning's sanity check covered all clips."""
         self.pictures: dict[str, bytes] | None = None
         """Side-by-side image of each scored clip and its float alpha; None disables them."""
 
@@ -157,7 +160,13 @@ class MattingModule(QuotesAnnotations, L.LightningModule):
         return join_outputs([self._matte(clip) for clip in split_clips(batch, self.network)])
 
     def on_validation_epoch_end(self) -> None:  # noqa: D102
-        self._log_metrics("val", loaders=len(self.trainer.num_val_batches))
+        trainer = self.trainer
+        scores = self._log_metrics("val", loaders=len(trainer.num_val_batches))
+        # Lightning logs nothing of a sanity check. A complete one is the first point of the curves.
+        if trainer.sanity_checking and trainer.num_sanity_val_steps == math.inf:
+            self.initial_scores = {name: float(value) for name, value in scores.items()}
+            for logger in trainer.loggers:
+                logger.log_metrics(self.initial_scores, step=0)
 
     def on_test_epoch_end(self) -> None:  # noqa: D102
         self._log_metrics("test", loaders=len(self.trainer.num_test_batches))
@@ -255,14 +264,17 @@ class MattingModule(QuotesAnnotations, L.LightningModule):
             self._metrics[loader, comparison] = metrics.to(self.device)
         return self._metrics[loader, comparison]
 
-    def _log_metrics(self, stage: str, loaders: int) -> None:
+    def _log_metrics(self, stage: str, loaders: int) -> dict[str, Tensor]:
         # compute() is a collective operation, so a rank without such clips calls it too.
         used = {key for of_rank in distributed.gather([*self._metrics]) for key in of_rank}
+        scores: dict[str, Tensor] = {}
         for loader, comparison in sorted(used):
             prefix = stage if loaders == 1 else f"{stage}/loader_{loader}"
             values = self._metrics_of(loader, comparison).compute()
-            self.log_dict({f"{prefix}/{name}": value.float() for name, value in values.items()})
+            scores |= {f"{prefix}/{name}": value.float() for name, value in values.items()}
+        self.log_dict(scores)
         self._metrics = {}
+        return scores
 
     def gather_per_frame(self) -> dict[str, dict[str, list[float]]]:
         """Gather :attr:`per_frame` from all ranks; every rank must call this."""

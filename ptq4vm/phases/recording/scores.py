@@ -128,8 +128,12 @@ class FitScores(NamedTuple):
                 values[f"{group}/noise_ratio"] = times
             if self.held_out and (times := noise_ratio(*self._held_out_scores(model))) is not None:
                 values[f"{group}/held_out_noise_ratio"] = times
+            if worst := max(worst_first(*self._held_out_scores(model)).values(), default=0.0):
+                values[f"{group}/worst_clip_noise_ratio"] = worst
             if (times := self._in_poor_light(model)) is not None:
                 values[f"{group}/poor_light_noise_ratio"] = times
+        if self.start is not None:
+            values["change/kept_start"] = float(self.last is not None)
         for clips, change in self.clip_changes().items():
             for name, value in change._asdict().items():
                 if value is not None:
