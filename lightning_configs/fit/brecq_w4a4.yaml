@@ -21,4 +21,5 @@ data:
 trainer:
   default_root_dir: runs/brecq_w4a4
   check_val_every_n_epoch: 8  # and after the last block
+  num_sanity_val_steps: -1  # a validation before the first step
   log_every_n_steps: 10

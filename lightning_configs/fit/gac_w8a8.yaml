@@ -19,7 +19,7 @@ model:
     backgrounds: 0.4
     poor_light: 0.3
     warm_states: 0.5
-    large_frames: 0.25
+    large_frames: auto  # a quarter of the steps, if the model has a refiner
 data:
   root: builtin  # or the folder of your clips
   source:  # all that the folder has; photographs adds the built-in people and backgrounds
@@ -34,4 +34,5 @@ data:
 trainer:
   default_root_dir: runs/gac_w8a8
   max_epochs: 6
+  num_sanity_val_steps: -1  # a validation before the first step
   log_every_n_steps: 10  # a logged step waits for the GPU

@@ -124,6 +124,7 @@ def quantize_network[Network: MattingModel](
             source=source,
         )
         quantized.weight_quantizer.spec = weight_spec
+        quantized.is_pooled = layer.pooled
         quantized.enough_sequences = _enough_sequences(network)
         network.set_submodule(layer.name, quantized)
     network.qconfig = qconfig.chosen()
@@ -322,10 +323,13 @@ def layer_bits(layer: QuantizedLayer) -> str:
     return f"W{layer.weight_quantizer.spec.bits}A{layer.activation_spec.bits}"
 
 
-def describe_bits(network: nn.Module) -> str:
-    """Return a log line with the number of layers of each bit width, the most frequent first."""
+def describe_bits(network: MattingModel) -> str:
+    """Return a log line with the number of layers of each bit width, and the float modules."""
     counts = Counter(map(layer_bits, quantized_layers(network).values()))
-    return "layers      " + ", ".join(f"{count} at {bits}" for bits, count in counts.most_common())
+    line = "layers      " + ", ".join(f"{count} at {bits}" for bits, count in counts.most_common())
+    if in_float := _left_in_float(network.qconfig):
+        line += f"; in float: {', '.join(in_float)}"
+    return line
 
 
 @dataclass(frozen=True)
@@ -347,27 +351,33 @@ class NetworkCost:
     macs: float
     """Multiply-accumulates of one frame, in 10^9."""
     weight_bits: float
-    """Mean bits per weight of the quantized layers and of those that the user has left in float."""
+    """Mean bits per weight of the quantized layers and of those in ``ignored_modules``."""
     activation_bits: float
     """Mean activation bits, weighted by MACs, of the quantized layers; 32 if there are none."""
     inner_bits: frozenset[tuple[int, int]]
     """Weight and activation bits that occur between the first and the last quantized layer."""
+    float_layers: int = 0
+    """Number of executed layers in ``ignored_modules``, without the refiner."""
 
 
 def bits_label(qconfig: QConfig, cost: NetworkCost) -> str:
     """Return the bits as a label, e.g. ``W4A4``.
 
     If layers besides the first and the last have other bits, it is ``W4A8 mixed (4.5
-    bits/weight)``. The mean of the activations follows if they differ too.
+    bits/weight)``. The mean of the activations follows if they differ too. Float layers are
+    counted: ``W8A8 (9 layers in float)``.
     """
     usual = parse_bits(qconfig.bits)
     others = cost.inner_bits - {usual}
-    if not others and not _left_in_float(qconfig):
-        return qconfig.bits
-    means = f"{cost.weight_bits:.1f} bits/weight"
+    label, details = qconfig.bits, []
+    if others:
+        label += " mixed"
+        details.append(f"{cost.weight_bits:.1f} bits/weight")
     if any(activation_bits != usual[1] for _, activation_bits in others):
-        means += f", A{cost.activation_bits:.1f}"
-    return f"{qconfig.bits} mixed ({means})"
+        details.append(f"A{cost.activation_bits:.1f}")
+    if count := cost.float_layers:
+        details.append(f"{count} {'layer' if count == 1 else 'layers'} in float")
+    return f"{label} ({', '.join(details)})" if details else label
 
 
 def _left_in_float(qconfig: QConfig) -> tuple[str, ...]:
@@ -389,6 +399,7 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
     layers = []
     weights: Counter[int] = Counter()  # how many have each bit width
     in_float = _left_in_float(network.qconfig or QConfig())
+    float_layers = 0
     traced = on_meta_device(
         lambda shapes: trace(shapes, example_frame(shapes, height, width)), network
     )
@@ -402,7 +413,9 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
             size += 32 * module.weight_quantizer.scale.numel()
             for quantizer in module.activation_quantizers:
                 size += 32 * 2 * quantizer.scale.numel()  # a scale and a zero point
-        if weight_bits < 32 or any(f"{layer.name}.".startswith(f"{name}.") for name in in_float):
+        is_ignored = any(f"{layer.name}.".startswith(f"{name}.") for name in in_float)
+        float_layers += is_ignored
+        if weight_bits < 32 or is_ignored:
             weights[weight_bits] += module.weight.numel()
         size += weight_bits * module.weight.numel()
         if module.bias is not None:
@@ -420,6 +433,7 @@ def network_cost(network: MattingModel, height: int, width: int) -> NetworkCost:
         weight_bits=fmean(weights, weights.values()) if weights else 32.0,
         activation_bits=sum(macs * a for macs, _, a in quantized) / quantized_macs,
         inner_bits=frozenset((w, a) for _, w, a in quantized[1:-1]),
+        float_layers=float_layers,
     )
 
 

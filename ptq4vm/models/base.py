@@ -179,6 +179,8 @@ class MattingModel(nn.Module, ABC):
     """Whether it refines the body's matte at downsample ratios below 1: :meth:`compose_small`."""
     relearned: tuple[str, ...] = ()
     """Blocks of a slim network whose weights and states differ from the float model's."""
+    sensitive_modules: tuple[str, ...] = ()
+    """Modules that add much error at 8 bits and take little time; BIQ's ``float_layers``."""
     frame_bits: int = 32
     """Frames are floats."""
     example_size: tuple[int, int] = (64, 64)

@@ -44,6 +44,8 @@ In this order: encoder features at strides 2, 4, 8 and 16; bottleneck; decoder s
 decode0.
 """
 _STEPS = ("decode3", "decode2", "decode1", "decode0")
+_SENSITIVE = tuple(f"backbone.features.{index}" for index in range(4))
+"""These blocks of MobileNetV3 have few channels, so integer kernels gain nothing in them."""
 _IMAGENET_MEAN, _IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
@@ -94,6 +96,9 @@ class RobustVideoMatting(MattingModel):
         # Half of a step's channels are recurrent; decode0 has no state.
         self._recurrent = (width1 // 2, width2 // 2, width3 // 2, bottleneck // 2)
         self.backbone = MobileNetFeatures() if variant == "mobilenetv3" else resnet_features()
+        # A slim decoder changes alpha far more than these blocks do.
+        if variant == "mobilenetv3" and self.widths == published:
+            self.sensitive_modules = _SENSITIVE
         self.aspp = LRASPP(features[3], bottleneck)
         self.decoder = Decoder(features[:3], bottleneck, self.widths)
         self.project_mat = Projection(width0, 4)

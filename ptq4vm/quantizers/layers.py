@@ -76,6 +76,8 @@ class QuantizedLayer(nn.Module, ABC):
     """Per-channel divisor of the shifted input, shaped like ``input_shift``."""
     output_scale: Tensor | None
     """Per-channel factor after the output's grid, (C, 1, 1) or (C,). Only exports set it."""
+    is_pooled = False
+    """True if the layer sees one value per channel and frame, as after global pooling."""
     enough_sequences = 1
     """With fewer calibration sequences than this, input scales leave headroom for unseen scenes."""
 

@@ -26,6 +26,7 @@ _BIQ = {
     "target":              ("openvino",  "openvino", "openvino",  "openvino", None),
     "weight_grid":         ("symmetric", "affine",   "symmetric", "affine",   "symmetric"),
     "scale_inputs":        (True,        True,       True,        True,       False),
+    "pooled_headroom":     (2.0,         2.0,        None,        None,       None),
     "drop_prob":           (0.0,         0.0,        0.0,         0.0,        0.5),
     "rounding_lr":         (0.01,        0.015,      0.015,       0.015,      0.01),
     "scale_lr":            (1e-3,        1e-3,       1e-3,        1e-2,       1e-3),
@@ -52,6 +53,8 @@ _CLIPS = {"seq_length": 2, "settle": 3, "eval_frames": 8, "val_clips": 3, "photo
 _GAC = {"lr": 2.5e-3, "scale_lr": 1e-2, "max_epochs": 12}
 _GAC_AFTER_SOLVER = {"lr": 6e-4, "scale_lr": 2.5e-3, "max_epochs": 2}
 """Solved weights leave little error, and the rates for a learned rounding would add to it."""
+LARGE_FRAMES = 0.25
+"""GAC's ``large_frames: auto``, for a model with a refiner."""
 PLAIN_DATA: Values = {
     "num_sequences": 16, "seq_length": 4, "height": 288, "width": 512, "enlarge": 1.0, "settle": 0,
     "seed": 0, "batch_size": 1, "global_batch_size": None, "steps_per_epoch": None,

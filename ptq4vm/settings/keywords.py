@@ -34,6 +34,7 @@ class BlockReconstructionKeywords(FlowKeywords, total=False):
     rounding_weight: float
     warmup: float
     solver: Choice | type | None
+    pooled_headroom: AutoFloat | None
     granularity: Literal["block", "layer"]
     retrain_factor: AutoInt | None
     retrain_rounding_lr: AutoFloat | None
@@ -72,7 +73,7 @@ class GACKeywords(FlowKeywords, total=False):
     backgrounds: float | None
     poor_light: float | None
     warm_states: float | None
-    large_frames: float | None
+    large_frames: AutoFloat | None
     learn_input_scales: bool | None
     weight_stop: float | None
 

@@ -96,6 +96,8 @@ class ReconstructionSettings:
         warmup: fraction of a block's steps without the rounding penalty.
         solver: a custom class or its path, to replace GPTQ in ``solved`` and in retraining; see
             :class:`~ptq4vm.phases.Solver`.
+        pooled_headroom: widen the ranges of layers after global pooling by this factor. They see
+            one value per channel and frame, and clip in light that calibration hasn't seen.
 
     A warning is issued if a setting has no effect in the chosen combination.
 
@@ -115,18 +117,28 @@ class ReconstructionSettings:
     rounding_weight: float = 0.01
     warmup: float = 0.2
     solver: Choice | None = field(default=None, kw_only=True)
+    pooled_headroom: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         use_builtin_fields_(self)
         check_limits(vars(self))
         if self.solver is not None:
             require_choice("solver", self.solver, ())
+        if self.rounding == "nearest":
+            raise PTQ4VMError(
+                "rounding can't be nearest. To round to nearest, set learn_rounding and "
+                "learn_scales to false, or run `ptq4vm quantize --recipe nearest`."
+            )
         require_choice("rounding", self.rounding, get_args(RoundingName))
         for name in ("drop_prob", "warmup"):
             if getattr(self, name) != AUTO and not 0 <= getattr(self, name) <= 1:
                 raise PTQ4VMError(
                     f"Expected {name} within [0, 1], got {getattr(self, name)}. Correct it."
                 )
+        if self.pooled_headroom not in (None, AUTO) and self.pooled_headroom < 1:  # type: ignore[operator]
+            raise PTQ4VMError(
+                f"Expected pooled_headroom of at least 1, got {self.pooled_headroom}. Raise it."
+            )
         self._warn_of_unused()
 
     @property
@@ -139,6 +151,11 @@ class ReconstructionSettings:
         """True if each block starts from the weights of the GPTQ solver."""
         return self.learn_rounding and self.rounding == "solved"
 
+    @property
+    def has_soft_rounding(self) -> bool:
+        """True if weights lie between two integers while they learn, as with AdaRound."""
+        return self.learn_rounding and self.rounding not in ("codes", "solved")
+
     def _warn_of_unused(self) -> None:
         """Warn about settings that have no effect in this combination."""
         if not self.learns:
@@ -146,7 +163,7 @@ class ReconstructionSettings:
         if self.solver is not None and not self.solves:
             message = "solver has no effect without learn_rounding and rounding solved. "
             warnings.warn(message + "Set them, or leave it out.", stacklevel=5)
-        penalized = self.learn_rounding and self.rounding not in ("codes", "solved")
+        penalized = self.has_soft_rounding
         for name, applies, requirement in (
             ("rounding_weight", penalized, "a learned rounding with a penalty, as adaround"),
             ("warmup", penalized, "a learned rounding with a penalty, as adaround"),
@@ -187,6 +204,7 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
     rounding_lr: AutoFloat = AUTO
     scale_lr: AutoFloat = AUTO
     affine_lr: AutoFloat = AUTO
+    pooled_headroom: AutoFloat | None = field(default=AUTO, kw_only=True)
     granularity: Literal["block", "layer"] = "block"
     retrain_factor: AutoInt | None = AUTO
     retrain_rounding_lr: AutoFloat | None = AUTO
@@ -333,7 +351,7 @@ class GACSettings(GlobalLossSettings, FlowSettings):
         warm_states: fraction of the augmented clips that start from the float network's state
             after their own frames. The others start from an empty state.
         large_frames: fraction of the steps on frames of twice the size. The networks downsample
-            these, and RVM's refiner runs.
+            these, and RVM's refiner runs. ``auto`` is 0.25, or none for a model without a refiner.
         learn_input_scales: also learn the scales of the input channels that BIQ has chosen.
         weight_stop: fraction of the fit after which the integer weights stay fixed, so that the
             other parameters can settle on them. None lets them learn to the end.
@@ -363,7 +381,7 @@ class GACSettings(GlobalLossSettings, FlowSettings):
     backgrounds: float | None = None
     poor_light: float | None = None
     warm_states: float | None = None
-    large_frames: float | None = None
+    large_frames: AutoFloat | None = None
     learn_input_scales: bool | None = None
     weight_stop: float | None = None
 
@@ -390,7 +408,7 @@ class GACSettings(GlobalLossSettings, FlowSettings):
 
     def _check_views(self) -> None:
         for name in ("backgrounds", "poor_light", "warm_states", "large_frames", "weight_stop"):
-            if not 0 <= (getattr(self, name) or 0) <= 1:
+            if name not in left_out(self) and not 0 <= (getattr(self, name) or 0) <= 1:
                 raise PTQ4VMError(
                     f"Expected {name} within [0, 1], got {getattr(self, name)}. Correct it."
                 )

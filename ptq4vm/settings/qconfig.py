@@ -1,7 +1,7 @@
 """Quantization configuration as frozen, self-validating dataclasses."""
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Any, Literal, Self, get_args
@@ -75,7 +75,8 @@ class QConfig:
             ``auto`` is per channel if the target supports it, as the CPU runtimes do.
         range_method: Range calibration method: minmax, percentile, mse, or the path of a custom
             class; see :class:`RangeFinder`.
-        ignored_modules: Dotted names of submodules that stay float in calibration. RVM's refiner
+        ignored_modules: Dotted names of submodules that stay float in calibration. In a command,
+            ``ignored_modules+ NAME`` adds a name. BIQ adds its ``float_layers``. RVM's refiner
             runs only at downsample_ratio < 1. Calibration measures its ranges, and exports for
             OpenVINO and ONNX Runtime make its layers integer.
         small_layers: Keep the smallest layers at 8-bit weights, up to this fraction of all weights.
@@ -104,7 +105,7 @@ class QConfig:
     activation_grid: Grid = "affine"
     depthwise_granularity: Granularity | Literal["auto"] = "auto"
     range_method: Choice = "mse"
-    ignored_modules: tuple[str, ...] = ("refiner",)
+    ignored_modules: Sequence[str] = field(default_factory=lambda: ["refiner"])
     small_layers: float = 0.0
     layer_bits: dict[str, str] = field(default_factory=dict)
 
@@ -126,9 +127,15 @@ class QConfig:
                 "Expected ignored_modules to be a list and layer_bits to map names to bits, got "
                 f"{self.ignored_modules!r} and {self.layer_bits!r}. Correct them."
             )
-        # A YAML file gives a list; the dataclass is frozen.
-        object.__setattr__(self, "ignored_modules", tuple(self.ignored_modules))
+        # The parser appends only to a list. The dataclass is frozen.
+        object.__setattr__(self, "ignored_modules", list(self.ignored_modules))
         # Building the specs validates the bit widths.
+        for key, bits in self.layer_bits.items():
+            if 32 in parse_bits(bits):
+                raise PTQ4VMError(
+                    f"layer_bits can't give {key} the bits {bits}. To keep it in float, add it to "
+                    "ignored_modules."
+                )
         for bits in self._all_bits():
             self._specs(bits)
 
@@ -218,7 +225,7 @@ class QConfig:
         keys_by_layer: dict[str, list[str]] = {}
         ranks = {}
         for key in self.layer_bits:
-            matched = [layer for layer in layers if _matches(layer, str(key))]
+            matched = [layer for layer in layers if matches_layer(layer, str(key))]
             if not matched:
                 raise PTQ4VMError(
                     f"The key {key!r} of layer_bits matches no quantized layer. Name a layer such "
@@ -258,6 +265,15 @@ class QConfig:
             small_layer_bits[name] = f"W8A{activation_bits}"
         return replace(self, small_layers=0.0, layer_bits=small_layer_bits | dict(self.layer_bits))
 
+    def with_float(self, modules: Iterable[str]) -> Self:
+        """Return the configuration with these modules added to ``ignored_modules``."""
+        added = [name for name in modules if not self.is_float(name)]
+        return replace(self, ignored_modules=[*self.ignored_modules, *dict.fromkeys(added)])
+
+    def states_bits(self, layer: str) -> bool:
+        """Return whether a key of ``layer_bits`` matches the layer."""
+        return any(matches_layer(layer, str(key)) for key in self.layer_bits)
+
     def is_float(self, layer: str) -> bool:
         """Return whether the layer is in one of the ``ignored_modules``."""
         return any(layer == name or layer.startswith(f"{name}.") for name in self.ignored_modules)
@@ -267,7 +283,7 @@ class QConfig:
         return asdict(self)
 
 
-def _matches(layer: str, key: str) -> bool:
+def matches_layer(layer: str, key: str) -> bool:
     """Return whether a name or a glob pattern matches a layer or one of its parents."""
     is_named = f"{layer}.".startswith(f"{key}.")  # A name may contain brackets.
     return is_named or fnmatchcase(layer, key) or fnmatchcase(layer, f"{key}.*")

@@ -27,6 +27,8 @@ class Target:
     """True if sums of the integer kernels may saturate at 16 bits, on CPUs without VNNI."""
     is_runtime: bool = True
     """False for the input formats of NPU and FPGA compilers, which support any bit width."""
+    mixes_float: bool = False
+    """True if a few float layers among the integer ones are known to cost no time."""
     refused: tuple[str, ...] = ()
     """Options of :class:`ExportOptions` that this target doesn't support."""
     suffix: str = ".onnx"
@@ -77,15 +79,21 @@ class Target:
 _ALL_PLACEMENTS: tuple[Placement, ...] = ("deploy", "full", "paper")
 TARGETS: Mapping[str, Target] = {
     # ONNX Runtime fuses integer kernels only if input, weight and output are all quantized.
-    "onnxruntime": Target("ONNX Runtime", output_grids=True, saturates=True),
-    "openvino": Target("OpenVINO", saturates=True),
+    "onnxruntime": Target("ONNX Runtime", output_grids=True, saturates=True, mixes_float=True),
+    "openvino": Target("OpenVINO", saturates=True, mixes_float=True),
     "tensorrt": Target(
         "TensorRT", channel_grids=False, zero_points=False, refused=REFUSED["tensorrt"]
     ),
     # XNNPACK, like ONNX Runtime, multiplies integers only between quantized tensors.
-    "litert": Target("LiteRT", output_grids=True, refused=REFUSED["litert"], suffix=".tflite"),
+    "litert": Target(
+        "LiteRT", output_grids=True, mixes_float=True, refused=REFUSED["litert"], suffix=".tflite"
+    ),
     "executorch": Target(
-        "ExecuTorch", output_grids=True, refused=REFUSED["executorch"], suffix=".pte"
+        "ExecuTorch",
+        output_grids=True,
+        mixes_float=True,
+        refused=REFUSED["executorch"],
+        suffix=".pte",
     ),
     "qonnx": Target("QONNX", _ALL_PLACEMENTS, is_runtime=False, refused=REFUSED["qonnx"]),
     # This version of AIMET's encodings has no axis field, so only weights can be per-channel.

@@ -27,6 +27,7 @@ from ptq4vm.phases.losses import layerwise_loss, reconstruction_loss, sum_terms
 from ptq4vm.phases.optimizers import make_optimizer, range_quantizers, set_learning_rates
 from ptq4vm.phases.solver.blocks import BlockSolver
 from ptq4vm.phases.solver.custom import find_solver
+from ptq4vm.phases.solver.headroom import widen_pooled_
 from ptq4vm.phases.solver.input_scales import choose_input_scales, group_readers, set_input_scales
 from ptq4vm.quantizers import (
     NearestRounding,
@@ -121,6 +122,8 @@ class BlockReconstruction:
         else:
             find_ranges(self.layers, solver.run_and_measure, self._synced_qparams)
             solver.add_headroom()
+        if self.settings.pooled_headroom is not None:
+            widen_pooled_(self.layers, self.settings.pooled_headroom)
         # The baseline that learning has to beat.
         with temporary_rounding(self.layers, NearestRounding):
             nearest_loss = self._score()

@@ -2,16 +2,20 @@
 
 import warnings
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from torch import nn
 
+from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
+from ptq4vm.models.tracing.frame_graph import LAYERS
 from ptq4vm.phases.retraining.part import Part
 from ptq4vm.phases.retraining.rvm import PARTS
 from ptq4vm.quantizers import QConfig
 from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
+from ptq4vm.settings.targets import find_target
 
 
 class Stage(NamedTuple):
@@ -20,6 +24,50 @@ class Stage(NamedTuple):
     blocks: tuple[str, ...]
     epochs: range
     part: type[Part] | None = None
+
+
+def choose_float_layers(
+    network: MattingModel, qconfig: QConfig, target: str | None, solves: bool
+) -> list[str]:
+    """Return the modules that ``float_layers: auto`` keeps in float.
+
+    A module stays quantized if ``layer_bits`` names one of its layers.
+    """
+    is_for_cpu = target is not None and find_target(target).mixes_float
+    has_8bit_inputs = qconfig.placement == "deploy" and qconfig.fewest_activation_bits == 8
+    if not (solves and is_for_cpu and has_8bit_inputs):
+        return []
+    chosen = []
+    for name in network.sensitive_modules:
+        modules = network.get_submodule(name).named_modules(prefix=name)
+        layers = [layer for layer, module in modules if isinstance(module, LAYERS)]
+        if not any(map(qconfig.states_bits, layers)):
+            chosen.append(name)
+    return chosen
+
+
+def require_modules(network: MattingModel, float_layers: Sequence[str]) -> None:
+    """Raise a PTQ4VMError unless ``float_layers`` is a list of the network's modules."""
+    if isinstance(float_layers, str):
+        raise PTQ4VMError(
+            f"Expected float_layers to be auto, null or a list of names, got {float_layers!r}."
+        )
+    known = dict(network.named_modules())
+    for name in float_layers:
+        if name not in known:
+            raise PTQ4VMError(
+                f"{network.name} has no module {name!r}. Correct float_layers, or set it to auto."
+            )
+
+
+def without_pooled_headroom(
+    settings: BlockReconstructionSettings, is_stated: bool
+) -> BlockReconstructionSettings:
+    """Return the settings for a model without pooled layers. A stated value gets a warning."""
+    if not is_stated:
+        return replace(settings, pooled_headroom=None)
+    _warn("pooled_headroom has no effect: no quantized layer follows global pooling.")
+    return settings
 
 
 def choose_parts(
@@ -81,6 +129,7 @@ def warn_of_settings(
     is_set = {
         "drop_prob": settings.drop_prob > 0,
         "absolute_scales": settings.absolute_scales,
+        "pooled_headroom": settings.pooled_headroom is not None,
         "granularity": settings.granularity != "block",
         "reconstruction_class": True,
     }

@@ -1,5 +1,6 @@
 """Headroom in 8-bit activation ranges, for scenes that calibration hasn't seen."""
 
+import math
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -19,6 +20,18 @@ def quantizers_8bit(layers: Sequence[QuantizedLayer]) -> dict[nn.Module, Quantiz
     """
     grids = {grid: layer for layer in layers for grid in layer.activation_quantizers}
     return {grid: layer for grid, layer in grids.items() if grid.spec.bits >= 8}
+
+
+@torch.no_grad()
+def widen_pooled_(layers: Sequence[QuantizedLayer], factor: float) -> None:
+    """Widen the grids that see one value per channel and frame, in place.
+
+    Other light moves a whole pooled vector, further than the few calibration frames suggest. Each
+    clipped value then changes a whole map, as in squeeze-and-excitation.
+    """
+    for layer in layers:
+        for grid in layer.activation_quantizers if layer.is_pooled else ():
+            grid.log_scale.add_(math.log(factor))
 
 
 def add_headroom_(layers: Sequence[QuantizedLayer], measured: Mapping[nn.Module, Channels]) -> None:

@@ -112,7 +112,7 @@ def _result_row(run: RunFolder, row: ResultRow) -> list[Fact]:
 
 def _mixed_bits(row: ResultRow) -> list[Fact]:
     figure, _, detail = row.bits.removesuffix(")").partition(" (")
-    return [Fact("bits", figure, detail)] if "mixed" in figure else []
+    return [Fact("bits", figure, detail)] if detail else []
 
 
 def _speed(run: RunFolder, file: Verdict) -> Fact:

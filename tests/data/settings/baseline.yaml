@@ -27,6 +27,7 @@ BlockReconstructionSettings:
   rounding_weight: 0.01
   warmup: 0.2
   solver: null
+  pooled_headroom: null
   granularity: block
   retrain_factor: null
   retrain_rounding_lr: null

@@ -5,11 +5,18 @@ rvm_mobilenetv3:
     rounding: solved
     drop_prob: 0.0
     rounding_lr: 0.015
+    pooled_headroom: 2.0
   qconfig:
     bits: W4A8
     weight_grid: affine
     weight_range: safe
     depthwise_granularity: per_channel
+    ignored_modules:
+    - refiner
+    - backbone.features.0
+    - backbone.features.1
+    - backbone.features.2
+    - backbone.features.3
     small_layers: 0.12
   data:
     num_sequences: 192
@@ -25,9 +32,13 @@ rvm_mobilenetv3:
     global_batch_size: 2
   epochs: one for each block
 stateless:
+  model.pooled_headroom: default
+  qconfig.ignored_modules: default
   data.seq_length: 1
   data.settle: 1
 own_size:
+  model.pooled_headroom: default
+  qconfig.ignored_modules: default
   data.num_sequences: 32
   data.seq_length: 1
   data.height: 512

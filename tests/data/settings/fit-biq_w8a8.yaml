@@ -4,9 +4,16 @@ rvm_mobilenetv3:
     scale_inputs: true
     rounding: solved
     drop_prob: 0.0
+    pooled_headroom: 2.0
   qconfig:
     weight_range: safe
     depthwise_granularity: per_channel
+    ignored_modules:
+    - refiner
+    - backbone.features.0
+    - backbone.features.1
+    - backbone.features.2
+    - backbone.features.3
   data:
     num_sequences: 48
     seq_length: 2
@@ -21,9 +28,13 @@ rvm_mobilenetv3:
     global_batch_size: 2
   epochs: one for each block
 stateless:
+  model.pooled_headroom: default
+  qconfig.ignored_modules: default
   data.seq_length: 1
   data.settle: 1
 own_size:
+  model.pooled_headroom: default
+  qconfig.ignored_modules: default
   data.num_sequences: 32
   data.seq_length: 1
   data.height: 512

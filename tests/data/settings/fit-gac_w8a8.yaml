@@ -44,5 +44,7 @@ rvm_mobilenetv3:
     val_clips: 3
     global_batch_size: 4
   epochs: 6
-stateless: {}
-own_size: {}
+stateless:
+  model.large_frames: default
+own_size:
+  model.large_frames: default

@@ -3,9 +3,16 @@ biq:
     scale_inputs: true
     rounding: solved
     drop_prob: 0.0
+    pooled_headroom: 2.0
   qconfig:
     weight_range: safe
     depthwise_granularity: per_channel
+    ignored_modules:
+    - refiner
+    - backbone.features.0
+    - backbone.features.1
+    - backbone.features.2
+    - backbone.features.3
   data:
     num_sequences: 8
     seq_length: 2

@@ -263,7 +263,8 @@ def test_weights_and_biases_gets_the_model_and_what_it_is_compared_with(folder, 
     logger = f"--config {CONFIGS}/logger/wandb.yaml"
     assert execute(f"fit --config config.yaml {logger} --data.eval_clips 2") == 0
     end_wandb()
-    (model,) = models
+    table, model = models
+    assert table.type == "table"
     assert (model.type, model.name[:-6]) == ("model", f"tiny-{model.metadata['method']}-W8A8-")
     assert list(model.manifest.entries) == ["quantized.safetensors"]
     assert {"val/mad", "val/float/mad", "val/mad_to_float"} <= keys

@@ -48,7 +48,8 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     biq = command("biq", cache, "csv", network="tiny")
     assert execute(*biq, "--data.steps_per_epoch=2") == 0
     version = Path("runs/csv/version_0")
-    (row,) = rows_of(version / "metrics.csv")  # once, after the last block
+    start, row = rows_of(version / "metrics.csv")  # before the first and after the last block
+    assert float(start["val/mad"]) == pytest.approx(float(start["val/float/mad"]), rel=1e-3)
     assert all(float(row[name]) > 0 for name in SCORES)
     pictures = sorted(version.glob("val/alpha/*.png"))
     assert len(pictures) == 2
@@ -63,7 +64,7 @@ def test_every_phase_ends_with_scores_and_pictures(folder, cache):
     scalars = events.Tags()["scalars"]
     assert set(scalars) >= SCORES
     groups = [tag.split("/")[0] for tag in events.Tags()["images"]]
-    assert groups[:3] == ["calibration", "val", "val"]
+    assert sorted(groups[:3]) == ["calibration", "val", "val"]
     assert groups[3:] in (["result", "result"], ["last", "last"])  # "last" if GAC keeps its start
     terms = ("teacher", "fgr", "state", "feature", "flow")
     values = [events.Scalars(f"gac/{name}") for name in ("loss", *terms)]
@@ -86,9 +87,9 @@ def test_two_processes_log_one_run(folder, cache):
     _, errors = both.communicate()
     assert both.returncode == 0, errors
     rows = read_history(Path("runs/wandb"))
-    (scores,) = [row for row in rows if "val/mad" in row]
+    _, scores = [row for row in rows if "val/mad" in row]
     assert scores.keys() >= SCORES
     pictures = [row for row in rows if any(name.startswith("val/alpha") for name in row)]
-    assert pictures
-    steps = {row["trainer/global_step"] for row in (scores, *pictures)}
-    assert len(steps) == 1, "side by side on W&B's axis"
+    steps = {row["trainer/global_step"] for row in pictures}
+    assert steps == {0, scores["trainer/global_step"]}, "side by side on W&B's axis"
+    assert sum("blocks.path" in row for row in rows) == 1

@@ -31,9 +31,9 @@ def data_for(phase, *arguments, **settings):
     ("name", "qconfig"),
     [("w8a8", "W8A8"), ("w4a8", QConfig("W4A8", small_layers=0.12)), ("w4a4", "W4A4")],
 )
-def test_the_defaults_are_the_recorded_values_of_the_full_fits(name, qconfig):
+def test_the_defaults_are_the_recorded_values_of_the_full_fits(name, qconfig, random_rvm):
     record = yaml.safe_load((RECORDS / f"fit-biq_{name}.yaml").read_text())["rvm_mobilenetv3"]
-    phase = make_biq(qconfig)
+    phase = BlockReconstructionModule(random_rvm, qconfig=qconfig)
     assert asdict(phase.settings) == BASELINE["BlockReconstructionSettings"] | record["model"]
     assert phase.qconfig == QConfig(**BASELINE["QConfig"] | record["qconfig"])
     assert dict(data_for(phase).hparams) == BASELINE["data"] | record["data"]
@@ -106,6 +106,14 @@ def test_a_saved_configuration_gets_no_default_that_its_version_lacked(row, kind
     for name in ("colored_light", "global_batch_size", "val_clips"):
         assert name not in saved["data"]
         assert upgraded["data"][name] == BASELINE["data"][name]
+
+
+def test_a_saved_configuration_stays_all_integer_with_its_ranges(random_rvm):
+    path = EARLIER / "0.13.0/runs/biq_w4a8/lightning_logs/version_0/config.yaml"
+    saved = upgrade_config(yaml.safe_load(path.read_text()))["model"]["init_args"]
+    phase = BlockReconstructionModule(**saved | {"network": random_rvm, "weights": "official"})
+    assert phase.qconfig.ignored_modules == ["refiner"]
+    assert phase.settings.pooled_headroom is None
 
 
 def test_a_saved_configuration_keeps_its_clips_and_the_quantizers_of_its_target():

@@ -110,17 +110,21 @@ def test_a_mixed_network_says_so():
 
 
 @pytest.mark.parametrize(
-    ("settings", "wide_bits"),
-    [({"layer_bits": {"gate": "W8A8"}}, 8), ({"ignored_modules": ("gate",)}, 32)],
+    ("settings", "wide_bits", "label"),
+    [
+        ({"layer_bits": {"gate": "W8A8"}}, 8, "W4A8 mixed ({:.1f} bits/weight)"),
+        ({"ignored_modules": ("gate",)}, 32, "W4A8 (1 layer in float)"),
+    ],
 )
-def test_a_label_has_the_mean_bits_per_weight(settings, wide_bits):
+def test_a_label_has_the_mean_bits_per_weight(settings, wide_bits, label):
     network = TinyMatting().eval()
     qconfig = QConfig("W4A8", first_last_bits=4, range_method="minmax", **settings)
     cost = network_cost(quantize_network(network, qconfig), 32, 48)
     sizes = {name: x.numel() for name, x in network.named_parameters() if x.dim() == 4}
     bits = sum(n * (wide_bits if name.startswith("gate") else 4) for name, n in sizes.items())
     mean = bits / sum(sizes.values())
-    assert bits_label(qconfig, cost) == f"W4A8 mixed ({mean:.1f} bits/weight)"
+    assert cost.weight_bits == pytest.approx(mean)
+    assert bits_label(qconfig, cost) == label.format(mean)
 
 
 @pytest.mark.parametrize(("small_layers", "is_mixed"), [(0.0, False), (1e-6, False), (0.6, True)])
