@@ -24,10 +24,22 @@ All settings: --help=all
 --config FILE can run any installed code: use files you trust.
 """
 _SENSITIVITY = """\
-usage: ptq4vm sensitivity MODEL [--SETTING VALUE ...]
+usage: ptq4vm sensitivity RUN|MODEL [--SETTING VALUE ...]
 
-Quantize one layer at a time, and measure how much the alpha of the model changes. Rerun the same
-command to resume after an interruption.
+Quantize one layer at a time, and measure how much the alpha of the model changes.
+
+RUN is the folder of a fit or of quantize. Its layers are ranked on its held-out clips, and the
+options for the next fit are printed.
+
+  ptq4vm sensitivity runs/biq_w8a8
+
+  --clips N                number of clips in each light, the worst first; by default 3
+  --bits BITS              the model to measure, if the run has several
+  --network PATH           function that returns a network of your own, such as my_file.make
+  --output DIR, --device NAME
+
+MODEL is a float model, whose weights are rounded to nearest. Rerun the same command to resume after
+an interruption.
 
   ptq4vm sensitivity rvm_mobilenetv3 --data.root CLIPS --bits "[W4A4, W8A8]"
 
@@ -39,7 +51,7 @@ command to resume after an interruption.
   --data.SETTING VALUE     a setting of the clips, such as --data.num_sequences 4
   --qconfig.SETTING VALUE  a setting of quantization, such as --qconfig.range_method minmax
 
-All settings: --help=all
+All settings for a MODEL: --help=all
 """
 _TASKS = {
     "fit": "one phase of quantization",

@@ -120,7 +120,7 @@ def check(options, folder):
 
 def check_openvino(options, network, installed, folder):
     """Compare each form of file, through the refiner, with PyTorch."""
-    src = next(iter(_frames(network, options.clip, FRAME, 1)))[None]
+    (src,) = _frames(network, options.clip, FRAME, 1)
     network.downsample_ratio = RATIO
     states = network.initial_state(src)
     feed = {f"r{number}i": state.numpy() for number, state in enumerate(states, 1)}

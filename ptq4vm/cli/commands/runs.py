@@ -84,7 +84,7 @@ def run_release(
             720x1280
     """
     frame = None if size is None else parse_size(size)
-    run = _find_finished(run)
+    run = find_finished(run)
     from ptq4vm.pipeline import release_run
 
     result = release_run(
@@ -102,7 +102,7 @@ def run_release(
         require_passed(result.verdicts)
 
 
-def _find_finished(folder: Path) -> Path:
+def find_finished(folder: Path) -> Path:
     """Return a run, or the last finished fit below a folder. This needs no slow imports."""
     if not (folder / FITS).is_file():
         fits, _ = _read_runs([folder])
@@ -123,7 +123,7 @@ def run_report(run: Path, *, out: Path | None = None, overwrite: bool = False) -
         out: HTML file; by default RUN/report.html
         overwrite: replace that file even if ptq4vm didn't write it
     """
-    run = _find_finished(run)
+    run = find_finished(run)
     from ptq4vm.pipeline import report_run
 
     path, problem = report_run(run, out, overwrite)

@@ -4,9 +4,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ptq4vm.cli.commands.fit_sensitivity import run_fit_sensitivity
 from ptq4vm.parsing.argv import split_options
 from ptq4vm.parsing.errors import ArgumentParser
-from ptq4vm.parsing.network_option import open_named_network
+from ptq4vm.parsing.network_option import open_named_network, with_opened_network
 from ptq4vm.parsing.options import TRUST, console, make_parser, parse_settings
 from ptq4vm.settings.batches import BATCH_ARGUMENTS
 from ptq4vm.settings.choices import Choice
@@ -17,7 +18,10 @@ from ptq4vm.video.signature import is_signed, sign
 
 
 def run_sensitivity(args: list[str]) -> None:
-    """Measure the sensitivity of each layer, and write a table and a chart."""
+    """Measure the sensitivity of each layer of a fit or of a float model."""
+    if _names_a_run(args):
+        run_fit_sensitivity(with_opened_network("sensitivity", args))
+        return
     if name := open_named_network(args):
         files, options = split_options(split_options(args, "--network")[1], "--config")
         args = [*files, f"--config=network: {name}", *options]
@@ -28,6 +32,22 @@ def run_sensitivity(args: list[str]) -> None:
     config = vars(parse_settings(parser, args))
     del config["config"]
     _sensitivity(**config)
+
+
+def _names_a_run(args: list[str]) -> bool:
+    """Return whether the positional argument is a folder, rather than the name of a model."""
+    is_value = False
+    for arg in args:
+        if not is_value and not arg.startswith("-"):
+            return Path(arg).is_dir() and not _is_model_name(arg)
+        is_value = arg.startswith("--") and "=" not in arg
+    return False
+
+
+def _is_model_name(name: str) -> bool:
+    from ptq4vm.models import list_models
+
+    return name in list_models()
 
 
 def make_options() -> ArgumentParser:
@@ -56,7 +76,8 @@ def _sensitivity(
 ) -> None:
     """Quantize one layer at a time, and measure how much the alpha of the model changes.
 
-    Rerun the same command to resume after an interruption.
+    Rerun the same command to resume after an interruption. For the layers of a finished fit, see
+    `ptq4vm sensitivity --help`.
 
     Args:
         network: name of a model, e.g. rvm_mobilenetv3, or a custom function: my_file.make
@@ -89,7 +110,7 @@ def _sensitivity(
     model.to(pick_device(device))
     print_device(model.runs_on)
     with locked(output, folder=True), WorkBar(console=console) as bar:
-        console.print(*data.describe(), soft_wrap=True)
+        console.print("\n".join(data.describe()), soft_wrap=True)
         data.attach(make_teacher(model), create_flow("dis"), bar)
         sensitivity = measure_sensitivity(model, data, widths, qconfig, sequences, path, bar)
     bars = []
