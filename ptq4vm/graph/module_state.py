@@ -22,7 +22,7 @@ _MOST_VALUES = 1024
 class ModuleState:
     """The attributes of modules and of their classes, and the addresses of their tensors.
 
-    Lists, dictionaries and objects in attributes are followed. A comparison takes less than a
+    Lists, dictionaries and objects in attributes are followed. A comparison takes about a
     millisecond for RVM, since it reads live views of the containers and compares identities.
 
     Args:

@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_flatten
 from ptq4vm.graph.cuda_graph import CapturedPasses, SharedMemory
 from ptq4vm.graph.module_state import ModuleState
 
-_MOST_GRAPHS = 4
+_MOST_GRAPHS = 8
 """Number of input shapes that get a graph. Each keeps its inputs and outputs in memory."""
 _LASTING_CALLS, _MOST_SHORT_STATES = 16, 3
 """Captures don't pay for modules that change so often in a row within so many calls."""
@@ -88,6 +88,7 @@ class Replayed:
         if self._calls[key] == 1:
             return self._call_first(state, inputs)
         if key not in self._graphs and len(self._graphs) == _MOST_GRAPHS:
+            explain_plain_call(f"the inputs have more than {_MOST_GRAPHS} shapes")
             return self._function(*inputs)
         with torch.cuda.device(tensors[0].device):
             graph = self._checked_graph(key, state, inputs, tensors)

@@ -58,6 +58,13 @@ def test_outputs_stay_and_gradients_accumulate_for_inputs_of_two_shapes(layers, 
     assert len(replays) == 2 * (6 + 2)  # each shape has a comparison too
 
 
+def test_only_so_many_shapes_get_a_graph(layers, reasons):
+    replayed = Replayed(layers, [layers])
+    for rows in 2 * [*range(1, 10)]:
+        replayed(torch.ones(rows, 4, device="cuda"))
+    assert reasons == ["the inputs have more than 8 shapes"]
+
+
 def test_each_loss_may_have_its_own_backward_pass(layers):
     plain, x = copy.deepcopy(layers), torch.randn(3, 4, device="cuda")
     for function in (plain, captured(layers)):
