@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
+from ptq4vm.settings.batches import with_other_batch_size
 from ptq4vm.settings.qconfig import parse_bits
 
 AUTO: Any = "auto"
@@ -117,11 +118,7 @@ def choose_data(defaults: Values, stated: Mapping[str, Any], network: Any) -> Va
         network: the float network; None without a phase.
     """
     values = {name: defaults.get(name, plain) for name, plain in PLAIN_DATA.items()}
-    if "batch_size" in stated:
-        values["global_batch_size"] = None
-    elif stated.get("global_batch_size") is not None:
-        values["batch_size"] = 1
-    values |= stated
+    values |= with_other_batch_size(stated)
     if network is not None and (size := network.own_size or network.fixed_size):
         values |= _suit_size(size, values, stated)
     return values | dict(stated)
