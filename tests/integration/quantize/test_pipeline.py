@@ -224,7 +224,7 @@ def test_a_fit_is_tracked_by_weights_and_biases_offline(fit_with, tmp_path):
     assert list((tmp_path / "runs" / "wandb").glob("offline-run-*/*.wandb"))
     media = next((tmp_path / "runs" / "wandb").glob("offline-run-*/files/media"))
     assert list(media.glob("images/val/alpha/**/*.png"))
-    (video,) = media.glob("videos/val/video/**/*.mp4")
+    video, _ = media.glob("videos/val/video/**/*.mp4")  # before and after the steps
     frame = next(iter(open_frames(video)))
     assert frame.shape[1] == 4 * 96  # source, float, quantized and their difference
     assert load_model(tmp_path / "gac.safetensors").name == "tiny"

@@ -133,7 +133,7 @@ def test_a_run_is_synced_with_its_model_from_any_folder(is_outside, fit, sent, t
     sync(tmp_path, save_dir / "wandb", sent)
     assert model in sent  # as a file of the run
     folder, place = re.search(r"run `wandb sync (.*)` in (.*)", capsys.readouterr().err).groups()
-    assert sync(place, folder, sent) == 1
+    assert sync(place, folder, sent) == 2  # the model, and the table of blocks
     assert not [body for body in sent if str(tmp_path).encode() in body]
 
 

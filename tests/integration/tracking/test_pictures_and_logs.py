@@ -70,7 +70,7 @@ def test_weights_and_biases_gets_no_footage_without_its_line(line):
     assert execute(f"{line} --config logger/wandb.yaml {OFF}", *DATA) == 0
     end_wandb()
     (run,) = Path("runs/wandb").glob("offline-run-*")
-    assert not list(run.glob("files/media/*"))
+    assert [path.name for path in run.glob("files/media/*")] == ["table"]  # of the blocks
 
 
 @pytest.mark.usefixtures("_no_report")
