@@ -146,15 +146,16 @@ class Replayed:
         learns = torch.is_grad_enabled()
         # The generator's state must not become an inference tensor.
         with torch.inference_mode(False), torch.set_grad_enabled(learns):
-            if key not in self._graphs:
-                try:
+            try:
+                if key not in self._graphs:
                     graph = CapturedPasses(self._function, inputs, state.modules, self._memory)
-                except Exception as error:  # an error of the function recurs in the plain call
-                    self._give_up(f"the capture failed: {_first_cause(error)}")
-                    return None
-                self._graphs[key] = graph
-            if self._graphs[key].matches_plain_call(tensors):
-                return self._graphs[key]
+                    self._graphs[key] = graph
+                # The plain call needs memory beside the graph's, so it may fail later too.
+                if self._graphs[key].matches_plain_call(tensors):
+                    return self._graphs[key]
+            except Exception as error:  # an error of the function recurs in the plain call
+                self._give_up(f"a capture or its check failed: {_first_cause(error)}")
+                return None
         reason = "a replay differed from the plain call"
         if replays > 1:
             reason += ", and earlier ones may have too. Start again with replay set to false"

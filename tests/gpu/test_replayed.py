@@ -212,6 +212,18 @@ def test_a_replay_that_differs_ends_the_replays(layers, first_change, replays, r
     assert ("Start again" in reason) == bool(first_change)
 
 
+def test_a_graph_gives_way_to_a_plain_call_that_lacks_memory(layers, reasons, monkeypatch):
+    def lack_memory(*_):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    replayed, x = captured(layers), torch.ones(3, 4, device="cuda")
+    monkeypatch.setattr(cuda_graph.CapturedPasses, "_call_plainly", lack_memory)
+    for _ in range(16):
+        torch.testing.assert_close(replayed(x), layers(x))
+    (reason,) = reasons
+    assert "out of memory" in reason
+
+
 def test_a_forward_pass_that_updates_its_buffers_is_plain(layers, replays, reasons):
     replayed = captured(layers.append(nn.BatchNorm1d(2).to("cuda")))
     replayed(torch.ones(3, 4, device="cuda"))
@@ -232,7 +244,7 @@ def test_calls_are_plain_after_a_failed_capture(layers, fault, replays, reasons)
     torch.testing.assert_close(replayed(x), function(x))
     assert not replays
     (reason,) = reasons
-    assert "capture failed" in reason
+    assert "capture or its check failed" in reason
     assert torch.cuda.current_stream() == stream
     torch.testing.assert_close(captured(layers)(x), layers(x))
     assert replays
