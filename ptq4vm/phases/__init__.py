@@ -5,9 +5,7 @@
   for low-bit activations. ``biq/plan.py`` assigns the blocks to epochs.
 * GAC and OFA: ``gac/method.py`` has the equation and the loss, and ``gac/module.py`` runs the fit.
 * ``slim`` distills a slim decoder, before BIQ and GAC.
-* ``base.py`` has the LightningModule that all phases extend, and ``matting_module.py`` its base
-  class, which scores. ``resume`` stops and resumes a fit, and ``recording`` has its folder. They
-  contain none of the method.
+* :mod:`ptq4vm.fitting` has their base class, and all that records and resumes a fit.
 
 The learned parameters are defined in ``layers.py`` and ``weights.py`` of :mod:`ptq4vm.quantizers`.
 All phases follow these rules:

@@ -12,12 +12,12 @@ from ptq4vm.data import VideoMattingDataModule, Videos
 from ptq4vm.data.evaluation.loader import collate_chunk
 from ptq4vm.data.sources.base import Progress
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fitting.initial_model import retrained_blocks
 from ptq4vm.graph import block_layers, load_model, quantized_layers
 from ptq4vm.graph.blocks import named_blocks, slim_layers
 from ptq4vm.graph.convert import layer_bits
 from ptq4vm.graph.teacher import find_people, make_teacher
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.initial_model import retrained_blocks
 from ptq4vm.pipeline.layer_errors import FitErrors, LayerErrors, measure_layer_errors
 from ptq4vm.pipeline.run_inputs import open_teacher_and_data
 from ptq4vm.results.judged_on import read_judged_on

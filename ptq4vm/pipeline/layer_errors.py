@@ -11,6 +11,8 @@ from torch import Tensor, nn
 
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.sources.base import Progress
+from ptq4vm.fitting.light import POOR_LIGHT, in_light
+from ptq4vm.fitting.matting_module import add_noise
 from ptq4vm.graph import block_layers, partition, quantized_layers, run_blocks, trace
 from ptq4vm.graph.snapshot import snapshot, substituted
 from ptq4vm.graph.teacher import scoring_copy
@@ -18,8 +20,6 @@ from ptq4vm.graph.trace import example_frame
 from ptq4vm.metrics import mad
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import full_float32
-from ptq4vm.phases.light import POOR_LIGHT, in_light
-from ptq4vm.phases.matting_module import add_noise
 from ptq4vm.quantizers import QuantizedLayer
 from ptq4vm.quantizers.clipping import counting_clipped, grid_range, input_range
 from ptq4vm.results.camera_noise import MAD_FLOOR

@@ -15,7 +15,7 @@ _PUBLISHED = ("rvm_mobilenetv3", "rvm_resnet50")
 """Models whose weights are downloaded by name."""
 _KEPT = 2e9
 """Maximum bytes in the folder; the oldest files are removed."""
-_ABOVE_EXPORTS = ("cli", "pipeline", "parsing", "phases", "results", "calibration")
+_ABOVE_EXPORTS = ("cli", "pipeline", "parsing", "phases", "fitting", "results", "calibration")
 """Packages that ``deploy`` can't import, by the contract in setup.cfg."""
 
 

@@ -7,9 +7,9 @@ from typing import Any
 import lightning.pytorch as L
 from lightning.pytorch.loggers import WandbLogger
 
+from ptq4vm.fitting.artifacts import log_table
+from ptq4vm.fitting.recording.end_of_fit import has_taken_last_step
 from ptq4vm.graph import quantized_layers
-from ptq4vm.phases.artifacts import log_table
-from ptq4vm.phases.recording.end_of_fit import has_taken_last_step
 from ptq4vm.quantizers.clipping import counting_clipped
 from ptq4vm.utils import distributed
 

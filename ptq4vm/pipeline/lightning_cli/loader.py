@@ -11,8 +11,8 @@ from lightning.pytorch.accelerators import CUDAAccelerator
 
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fitting.base import PTQPhase
 from ptq4vm.parsing.argv import normalize_arguments
-from ptq4vm.phases import PTQPhase
 from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
 from ptq4vm.utils.quiet import quiet_lightning, short_warnings

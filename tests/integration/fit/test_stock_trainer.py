@@ -25,8 +25,8 @@ from ptq4vm import (
     load_model,
 )
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fitting.base import PTQPhase
 from ptq4vm.models import weights_checksum
-from ptq4vm.phases import PTQPhase
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.results.run_folder import read_record
 

@@ -15,7 +15,7 @@ from jobs import NEAREST, execute, refused, stress, write_recipe
 from lightning.pytorch.cli import LightningArgumentParser
 
 from ptq4vm.data import Auto, Composites, VideoMattingDataModule, Videos
-from ptq4vm.phases import PTQPhase
+from ptq4vm.fitting.base import PTQPhase
 
 CONFIGS = Path(__file__).parents[3] / "lightning_configs"
 TO_NEAREST = f"--config {NEAREST} --model.init_args.network tiny"

@@ -20,7 +20,7 @@ import tiny
 import yaml
 from jobs import NEAREST, SMALL, execute, flags, stress
 
-from ptq4vm.phases import PTQPhase
+from ptq4vm.fitting.base import PTQPhase
 from ptq4vm.recipes import recipes_folder
 from ptq4vm.settings.phases import BlockReconstructionSettings, GACSettings
 from ptq4vm.settings.slim import SlimSettings

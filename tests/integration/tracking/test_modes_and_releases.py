@@ -17,7 +17,7 @@ from wandb_runs import read_artifacts
 from wandb_server import wandb_server
 
 from ptq4vm import load_fit
-from ptq4vm.phases.callbacks import log_release
+from ptq4vm.fitting.callbacks import log_release
 from ptq4vm.pipeline import QuantizeResult
 from ptq4vm.results.run_folder import read_run
 

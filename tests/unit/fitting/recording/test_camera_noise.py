@@ -2,7 +2,7 @@
 
 import pytest
 
-from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.fitting.recording.scores import FitScores
 from ptq4vm.results.camera_noise import noise_ratio
 from ptq4vm.results.rows import Fidelity, Scores
 

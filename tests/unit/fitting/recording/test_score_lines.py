@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from ptq4vm.phases.recording.scores import FitScores
+from ptq4vm.fitting.recording.scores import FitScores
 from ptq4vm.results.rows import Fidelity, Scores
 from ptq4vm.settings.scoring import FLOAT_ALPHA
 

@@ -9,8 +9,8 @@ from jobs import QUIET, make_data
 from pretend_device import pretend_gpus
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fitting.trainer_checks import check_options
 from ptq4vm.phases import BlockReconstructionModule, MattingModule
-from ptq4vm.phases.trainer_checks import check_options
 from ptq4vm.quantizers import QConfig
 
 HALF = ("16-mixed", "bf16-mixed", "16-true", 16, "bf16")

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from ptq4vm.phases.light import POOR_LIGHT, in_light
+from ptq4vm.fitting.light import POOR_LIGHT, in_light
 from ptq4vm.types import MattingClip
 
 

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from ptq4vm.errors import PTQ4VMError
-from ptq4vm.phases.resume.checkpoints import AtomicCheckpointIO
+from ptq4vm.fitting.resume.checkpoints import AtomicCheckpointIO
 
 CHECKPOINT = {
     "state_dict": {"a": torch.arange(1000.0)},

@@ -4,10 +4,10 @@ import torch
 from torch import Generator
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.fitting.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.metrics import dtssd, mad
 from ptq4vm.models.base import MattingModel
 from ptq4vm.phases import MattingModule
-from ptq4vm.phases.matting_module import FloatMattes, NoisyFrames
 from ptq4vm.types import MattingClip
 
 
