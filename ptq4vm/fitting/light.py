@@ -1,11 +1,12 @@
-"""Evaluation clips as a camera would film them in other light."""
+"""Evaluation clips as a camera would film them in other light, and with camera noise."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
-from torch import Generator
+from torch import Generator, Tensor
 
-from ptq4vm.types import MattingClip
+from ptq4vm.types import CAMERA_NOISE, MattingClip
 
 
 class Light(NamedTuple):
@@ -32,3 +33,27 @@ def in_light(chunk: MattingClip, light: Light) -> MattingClip:
     mask = chunk.pha if chunk.mask is None else chunk.mask
     src = levels.round().clamp(0, 255) / 255
     return chunk._replace(src=src, pha=None, float_pha=None, mask=mask)
+
+
+def add_noise(src: Tensor, start: int) -> Tensor:
+    """Add camera noise to frames of a clip, (B, T, 3, H, W) in [0, 1].
+
+    Args:
+        src: successive frames.
+        start: index of the first frame in its clip.
+    """
+    noisy = src.clone()
+    for number, frame in enumerate(noisy.unbind(1), start):
+        frame.add_(noise_levels(frame.shape, number).to(frame) / 255)
+    return noisy.clamp_(0, 1)
+
+
+def noise_levels(shape: Sequence[int], number: int) -> Tensor:
+    """Return the camera noise of a clip's frame, in grey levels: int8, uniform from -2 to 2.
+
+    It is sampled on the CPU and seeded by the frame's number, so it doesn't depend on device or
+    chunking.
+    """
+    levels = torch.empty(shape, dtype=torch.int8, device="cpu")
+    generator = Generator().manual_seed(number)
+    return levels.random_(-CAMERA_NOISE, CAMERA_NOISE + 1, generator=generator)

@@ -5,7 +5,7 @@ from collections import defaultdict
 import cv2
 import numpy as np
 
-from ptq4vm.fitting.matting_module import noise_levels
+from ptq4vm.fitting.light import noise_levels
 from ptq4vm.matting import MatteFunction
 from ptq4vm.pipeline.clip_player import Mattes
 from ptq4vm.settings.scoring import FLOAT_ALPHA

@@ -11,8 +11,7 @@ from torch import Tensor, nn
 
 from ptq4vm.data.masks import frames_for
 from ptq4vm.data.sources.base import Progress
-from ptq4vm.fitting.light import POOR_LIGHT, in_light
-from ptq4vm.fitting.matting_module import add_noise
+from ptq4vm.fitting.light import POOR_LIGHT, add_noise, in_light
 from ptq4vm.graph import block_layers, partition, quantized_layers, run_blocks, trace
 from ptq4vm.graph.snapshot import snapshot, substituted
 from ptq4vm.graph.teacher import scoring_copy

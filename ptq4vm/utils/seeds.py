@@ -15,6 +15,11 @@ SEEDS = 2**32
 _NAMES = ("PL_GLOBAL_SEED", "PL_SEED_WORKERS")
 
 
+def derive_seed(seed: int, number: int) -> int:
+    """Derive the `number`-th seed from `seed`, independent of the platform."""
+    return (seed * 1_000_003 + number) % 2**63
+
+
 def seeded_generator(seed: int, device: torch.device) -> Generator:
     """Return a generator that draws on a device."""
     return Generator(device).manual_seed(seed)

@@ -16,10 +16,11 @@ from ptq4vm.data.calibration.transforms import (
     color_light,
     crop_or_downscale,
 )
-from ptq4vm.data.sources.base import DataSettings, LayeredSource, compose, derive_seed
+from ptq4vm.data.sources.base import DataSettings, LayeredSource, compose
 from ptq4vm.data.sources.composites import CutOuts
 from ptq4vm.data.workers import worker_options
 from ptq4vm.types import FlowEstimator, MattingClip
+from ptq4vm.utils.seeds import derive_seed
 
 CutOut = tuple[Tensor, Tensor]
 """Foreground and alpha of a person."""

@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader, RandomSampler
 from torch.utils.data.distributed import DistributedSampler
 
 from ptq4vm.data.calibration.dataset import CalibrationSet, StoredSequences
-from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.data.workers import choose_workers, worker_options
 from ptq4vm.types import CalibrationClip
+from ptq4vm.utils.seeds import derive_seed
 
 
 # Lightning doesn't replace a DistributedSampler.

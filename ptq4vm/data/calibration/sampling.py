@@ -9,8 +9,9 @@ from typing import NamedTuple
 from torch import Generator
 
 from ptq4vm.data.calibration.clip_search import ClipSearch
-from ptq4vm.data.sources.base import ClipSource, Progress, derive_seed
+from ptq4vm.data.sources.base import ClipSource, Progress
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.utils.seeds import derive_seed
 
 
 class SequencePosition(NamedTuple):

@@ -357,8 +357,3 @@ class LayeredSource(ClipSource):
     def read(self, index: int, start: int, stop: int) -> MattingClip:
         """Return frames [start, stop) of a clip, composed."""
         return compose(self.read_layers(index, start, stop), self.names[index], start)
-
-
-def derive_seed(seed: int, number: int) -> int:
-    """Derive the `number`-th seed from `seed`, independent of the platform."""
-    return (seed * 1_000_003 + number) % 2**63

@@ -18,11 +18,12 @@ from torch import Generator, Tensor
 
 from ptq4vm.data.scan.files import cover_crop_clip, read_image_tensor
 from ptq4vm.data.scan.motion import Wave, sample, similarity, uniform
-from ptq4vm.data.sources.base import DataSettings, Framing, LayeredSource, Layers, derive_seed
+from ptq4vm.data.sources.base import DataSettings, Framing, LayeredSource, Layers
 from ptq4vm.data.storage import FORMAT_VERSION, CheckedFiles, make_folder
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.types import Teacher
 from ptq4vm.utils.digests import short_hash
+from ptq4vm.utils.seeds import derive_seed
 
 Cutout = Callable[[Tensor], Tensor]
 """Matting function: src (1, T, 3, H, W) -> alpha (1, T, 1, H, W)."""

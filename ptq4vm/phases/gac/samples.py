@@ -12,13 +12,13 @@ from torch.utils._pytree import tree_map, tree_map_only
 
 from ptq4vm.data.calibration.loader import collate_calibration
 from ptq4vm.data.masks import add_mask
-from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph.blocks import restart_state
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.devices import send
 from ptq4vm.phases.augmentation import ZOOM, Views
 from ptq4vm.settings.phases import GACSettings
 from ptq4vm.types import CalibrationClip, RecurrentState
+from ptq4vm.utils.seeds import derive_seed
 
 RunNetwork = Callable[[Tensor, RecurrentState], tuple[Mapping[str, Tensor], RecurrentState]]
 """Maps frames and a first state to the results of :func:`~ptq4vm.graph.run_blocks`."""

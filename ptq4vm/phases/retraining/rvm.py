@@ -11,7 +11,6 @@ from torch import Generator, Tensor
 from torch.nn import functional
 
 from ptq4vm.calibration.activation_cache import ActivationCache
-from ptq4vm.data.sources.base import derive_seed
 from ptq4vm.graph import run_block, run_blocks
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
@@ -25,6 +24,7 @@ from ptq4vm.phases.retraining.crops import CropSampler
 from ptq4vm.phases.retraining.part import Batch, FeatureDistance, Maps, Part, Rates, record_inputs
 from ptq4vm.quantizers import QConfig, clamp_ste
 from ptq4vm.utils import distributed
+from ptq4vm.utils.seeds import derive_seed
 
 _CROPS_PER_STEP, _MEASURED_CROPS = 4, 128
 """Number of crops per step at batch size 1, and in a part's ``sample`` batch."""

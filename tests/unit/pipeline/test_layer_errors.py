@@ -9,7 +9,7 @@ import tiny
 import torch
 
 from ptq4vm import QConfig
-from ptq4vm.fitting.matting_module import add_noise
+from ptq4vm.fitting.light import add_noise
 from ptq4vm.graph import quantize_network, quantized_layers
 from ptq4vm.pipeline.fit_sensitivity import choose_layers, next_options
 from ptq4vm.pipeline.layer_errors import measure_layer_errors
