@@ -1,7 +1,8 @@
 from .adaptation import adapt
 from .evaluation import evaluate
 from .lightning_cli.callbacks import FitRecord
-from .recipes.run import QuantizeResult, quantize, release_run
+from .recipes.run import quantize
+from .releasing import QuantizeResult, release_run
 from .report.build import report_run
 
 __all__ = [

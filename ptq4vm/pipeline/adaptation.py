@@ -13,8 +13,9 @@ from ptq4vm.graph import find_checkpoint, load_quantized
 from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
 from ptq4vm.pipeline.recipes.row_loader import RowLoader
 from ptq4vm.pipeline.recipes.rows import Recipe, Row
-from ptq4vm.pipeline.recipes.run import QuantizeResult, run_rows
+from ptq4vm.pipeline.recipes.run import run_rows
 from ptq4vm.pipeline.release import Release
+from ptq4vm.pipeline.releasing import QuantizeResult
 from ptq4vm.recipes import recipes_folder
 
 DEFAULT_STEPS = 90

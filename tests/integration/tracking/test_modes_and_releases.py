@@ -37,7 +37,7 @@ def sent(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "project")
     tiny.save_weights(Path("tiny.pth"))
     end_wandb()
-    monkeypatch.delenv("WANDB_MODE", raising=False)
+    monkeypatch.delenv("WANDB_MODE")
     for name in ("WANDB_CONFIG_DIR", "WANDB_CACHE_DIR", "WANDB_DATA_DIR", "NETRC"):
         monkeypatch.setenv(name, str(tmp_path / name))
     with wandb_server(sent=(bodies := [])) as (variables, _):
@@ -149,14 +149,14 @@ def test_an_online_run_gets_no_path(fit, sent, tmp_path):
 
 @pytest.fixture
 def _no_timing(monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.recipes.run.write_report", lambda *_: None)
+    monkeypatch.setattr("ptq4vm.pipeline.releasing.write_report", lambda *_: None)
     monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
 
 
 def judge(folder):
     """Export and judge a model with a limit that it passes; tell W&B nothing."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ptq4vm.pipeline.recipes.run.log_release", lambda *_: None, raising=False)
+        patch.setattr("ptq4vm.pipeline.releasing.log_release", lambda *_: None)
         assert execute("release --max_difference 1e6", folder) == 0
 
 
