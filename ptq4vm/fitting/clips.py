@@ -259,3 +259,17 @@ def with_targets(batch: Any, teacher: Teacher, flow: FlowEstimator | None) -> Ca
         visible=visible,
         first_state=tuple(torch.zeros_like(states[:, 0]) for states in output.state),
     )
+
+
+def has_custom_transfer(data: VideoMattingDataModule, phase: L.LightningModule) -> bool:
+    """Return whether a subclass overrides a hook through which Lightning passes each batch."""
+    hooks = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
+    pairs = ((type(data), VideoMattingDataModule), (type(phase), L.LightningModule))
+    return any(getattr(kind, hook) != getattr(base, hook) for kind, base in pairs for hook in hooks)
+
+
+def scored_batches(trainer: L.Trainer, stage: str, takes_mask: bool) -> int | float:
+    """Return the Trainer's limit on the batches of a stage that need the float model's mattes."""
+    if stage == "predict":  # prediction needs only the masks
+        return trainer.limit_predict_batches if takes_mask else 0
+    return trainer.limit_test_batches if stage == "test" else trainer.limit_val_batches

@@ -94,3 +94,18 @@ def is_fast_dev_run(trainer: L.Trainer) -> bool:
 def max_epochs(trainer: L.Trainer) -> int:
     """Return the number of epochs; -1 if only the steps are limited."""
     return -1 if trainer.max_epochs is None else trainer.max_epochs
+
+
+def total_steps(trainer: L.Trainer) -> int:
+    """Return the number of steps over which a learning rate decays.
+
+    Raises:
+        PTQ4VMError: The number of steps is unknown.
+    """
+    steps = trainer.estimated_stepping_batches
+    if steps < 0 and trainer.limit_train_batches != 0:
+        raise PTQ4VMError(
+            "The DataLoader has no length, but the learning rate decays over all steps. Give the "
+            "Trainer max_steps, or limit_train_batches."
+        )
+    return max(1, int(steps))

@@ -102,7 +102,7 @@ def test_global_calibration_leaves_its_fixed_blocks_as_they_are(folder, weight_l
 @pytest.mark.parametrize(("fixed_blocks", "learns"), [("retrained", True), ("auto", False)])
 def test_the_first_block_of_a_solved_start(folder, monkeypatch, fixed_blocks, learns):
     monkeypatch.setattr(
-        "ptq4vm.phases.gac.module._FIRST_BLOCKS_FRACTION", 0.5
+        "ptq4vm.phases.gac.start._FIRST_BLOCKS_FRACTION", 0.5
     )  # of only three blocks
     phase = GACModule(folder / "one.safetensors", fixed_blocks=fixed_blocks)
     first, *_ = quantized_layers(phase.network).values()

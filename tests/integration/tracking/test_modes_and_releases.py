@@ -37,7 +37,7 @@ def sent(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "project")
     tiny.save_weights(Path("tiny.pth"))
     end_wandb()
-    monkeypatch.delenv("WANDB_MODE")
+    monkeypatch.delenv("WANDB_MODE", raising=False)
     for name in ("WANDB_CONFIG_DIR", "WANDB_CACHE_DIR", "WANDB_DATA_DIR", "NETRC"):
         monkeypatch.setenv(name, str(tmp_path / name))
     with wandb_server(sent=(bodies := [])) as (variables, _):
@@ -156,7 +156,7 @@ def _no_timing(monkeypatch):
 def judge(folder):
     """Export and judge a model with a limit that it passes; tell W&B nothing."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ptq4vm.pipeline.releasing.log_release", lambda *_: None)
+        patch.setattr("ptq4vm.pipeline.releasing.log_release", lambda *_: None, raising=False)
         assert execute("release --max_difference 1e6", folder) == 0
 
 
