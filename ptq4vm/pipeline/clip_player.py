@@ -117,7 +117,7 @@ class ClipPlayer:
 
     def cache_path(self, clip: Chunk, view: View) -> Path:
         """Return the file that keeps the float model's mattes of a clip."""
-        key = {"clip": self._fingerprints[clip], "view": view}
+        key: dict[str, object] = {"clip": self._fingerprints[clip], "view": view}
         key |= {"format": MATTES_FORMAT, "decoder": av.__version__}
         return self._cache_dir / "references" / "verdicts" / f"{short_hash(key)}.zip"
 

@@ -16,7 +16,7 @@ ERROR_MAX = 0.25
 _LONGEST_SIDE = 1920
 _DETAIL = (400, 560)
 """Height and width of a composite's detail. Two fit side by side, pixel for pixel."""
-_GREEN = np.float32([0, 177, 64])
+_GREEN = np.array([0, 177, 64], np.float32)
 
 
 class Still(TypedDict):
