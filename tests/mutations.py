@@ -28,6 +28,7 @@ PROJECT = Path(__file__).parents[1]
 METHOD = (
     "biq/module", "gac/module", "gac/method", "solver/*", "retraining/*", "losses",
     "optimizers", "biq/method", "slim/module", "slim/channels", "slim/slimming", "edge_crops",
+    "biq/stages", "gac/start", "gac/steps", "gac/final_ranges",
 )  # fmt: skip
 """Modules of `phases`; the others keep records and score."""
 TESTS = (
