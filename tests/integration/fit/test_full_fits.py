@@ -80,7 +80,7 @@ def test_a_full_fit_gives_the_model_and_the_scores_of_its_recipe(bits):
     assert of_fit.noise_ratio == pytest.approx(of_run.noise_ratio)
     assert of_fit.metrics == pytest.approx(of_run.metrics)
     for key in ("val/mad_to_float", "val/dtssd_to_float", "val/mad"):
-        assert len(set(curve(name, key))) == 3
+        assert len(set(curve(name, key))) == 4  # the start and three blocks
 
 
 def test_the_full_fits_validate_and_score_on_a_pretended_gpu():
@@ -102,13 +102,15 @@ def test_no_model_is_scored_twice_on_a_frame(monkeypatch):
 
     monkeypatch.setattr(tiny.TinyMatting, "unroll", count)
     scored = (HELD_OUT + 1) * FRAMES
+    before_first_step = 3 * FRAMES  # the clips of a validation
     assert execute(BIQ, *DATA) == 0
-    assert frames == {"float": scored, "quantized": scored}  # the former with noise
+    assert frames == {"float": scored, "quantized": before_first_step + scored}  # float with noise
     frames.clear()
     mattes = {path: path.stat().st_mtime_ns for path in Path("cache").rglob("*.safetensors")}
     assert execute(GAC, *DATA, "--trainer.val_check_interval=1.0") == 0
     in_poor_light = HELD_OUT * FRAMES  # for float, the start and the result
-    assert frames == {"quantized": scored + 2 * in_poor_light, "float": in_poor_light}
+    quantized = before_first_step + scored + 2 * in_poor_light
+    assert frames == {"quantized": quantized, "float": in_poor_light}
     assert mattes == {
         path: path.stat().st_mtime_ns for path in Path("cache").rglob("*.safetensors")
     }
@@ -155,4 +157,4 @@ def test_a_subclass_is_scored_on_its_own_validation_batches(monkeypatch):
     monkeypatch.setattr(phase_cli, "VideoMattingDataModule", FirstFrames)
     assert execute(BIQ, *DATA) == 0
     (clip,) = json.loads((folder_of("biq_w4a4") / "fit.frames.json").read_text()).values()
-    assert clip["mad_to_float"] == pytest.approx(curve("biq_w4a4", "val/mad_to_float"))
+    assert clip["mad_to_float"] == pytest.approx(curve("biq_w4a4", "val/mad_to_float")[1:])
