@@ -19,13 +19,15 @@ BATCH_ARGUMENTS = ("batch_size", "global_batch_size", "steps_per_epoch")
 _LOCAL, _TOTAL = "batch_size", "global_batch_size"
 
 
-def with_other_batch_size(stated: Mapping[str, Any]) -> dict[str, Any]:
+def with_other_batch_size(stated: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return data settings that were given at once, after the value that they imply.
 
-    A number turns the other batch size off, and ``auto`` leaves both to the phase.
+    A number turns the other batch size off, and ``auto`` leaves both to the phase. The keys
+    begin with ``prefix``.
     """
+    local, total = prefix + _LOCAL, prefix + _TOTAL
     implied: dict[str, Any] = {}
-    for name, other, off in ((_LOCAL, _TOTAL, None), (_TOTAL, _LOCAL, 1)):
+    for name, other, off in ((local, total, None), (total, local, 1)):
         if stated.get(name) is not None and other not in stated:
             implied[other] = "auto" if stated[name] == "auto" else off
     return implied | dict(stated)

@@ -16,6 +16,7 @@ from ptq4vm.pipeline.lightning_cli.phase_cli import PhaseCLI
 from ptq4vm.pipeline.lightning_cli.python_options import PythonOptions
 from ptq4vm.pipeline.recipes.rows import Recipe, Row
 from ptq4vm.recipes import find_classes_beside
+from ptq4vm.settings.batches import with_other_batch_size
 from ptq4vm.settings.choices import import_class
 from ptq4vm.settings.defaults import AUTO
 from ptq4vm.settings.qconfig import QConfig
@@ -27,6 +28,7 @@ _SET_BY_QUANTIZE = {
     "model.output": "Give --output instead",
     "ckpt_path": "The same command resumes by itself",
 }
+_BATCH_SIZES = ("data.batch_size", "data.global_batch_size")
 _SEEDS = ("seed_everything", "data.seed")
 
 
@@ -165,7 +167,9 @@ class RowLoader:
         of_all = {key: x for key, x in shared.options.items() if self._takes(name, key)}
         of_bits = self.bits.get(label, {}) if self.takes_bits(name) else {}
         of_seed = {} if seed is None else {"seed_everything": seed}
-        options = _in_order(of_all, row.options, of_bits, of_seed)
+        options: dict[str, Any] = {}
+        for group in (of_all, row.options, of_bits, of_seed):
+            options |= with_other_batch_size(group, "data.")
         row = Row([*row.files, *shared.files], None, options)
         of_models = [x for x in self._of_models if self._takes(name, x.partition("=")[0])]
         argv = [*_row_argv(row), *self._of_all, *of_models]
@@ -198,18 +202,14 @@ class RowLoader:
         return import_class(path if "." in path else f"{phases.__name__}.{path}")  # type: ignore[no-any-return]
 
 
-def _in_order(*groups: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge options so that a repeated one comes last: the later of two batch sizes counts."""
-    merged: dict[str, Any] = {}
-    for options in groups:
-        merged = {key: x for key, x in merged.items() if key not in options} | dict(options)
-    return merged
-
-
 def _row_argv(row: Row) -> list[str]:
     """Return a row's files and options. Both become configurations, which the user's follow."""
-    options, _ = normalize_arguments("fit", PythonOptions(row.options).argv)
+    sizes = {key: x for key, x in row.options.items() if key in _BATCH_SIZES}
+    others = {key: x for key, x in row.options.items() if key not in sizes}
+    options, _ = normalize_arguments("fit", PythonOptions(others).argv)
     texts = [as_yaml(source.settings) for source in read_sources(options)]
+    if sizes:  # a row gives both at once, as a file does
+        texts.append(as_yaml({"data": {key.removeprefix("data."): sizes[key] for key in sizes}}))
     return [f"--config={config}" for config in (*row.files, *texts)]
 
 

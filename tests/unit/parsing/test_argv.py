@@ -14,6 +14,8 @@ import yaml
 from ptq4vm import cli
 from ptq4vm.parsing.argv import configurations_first, normalize_words, with_wildcards_expanded
 from ptq4vm.parsing.options import command
+from ptq4vm.pipeline.recipes.row_loader import _row_argv
+from ptq4vm.pipeline.recipes.rows import Row
 
 
 @pytest.mark.parametrize(
@@ -176,7 +178,7 @@ def test_fit_finds_a_shipped_configuration_outside_a_checkout(typed, tmp_path, m
 
 TOTAL_OF_4 = ["fit/gac_w8a8.yaml"]
 EACH_HAS_8 = ["fit/qdrop_w4a4.yaml", "published/biq.yaml"]
-ROW = ["--config=data.global_batch_size: 8", "--config=data.batch_size: 1"]
+ROW = _row_argv(Row(options={"data.global_batch_size": 8, "data.batch_size": 1}))
 
 
 @pytest.mark.parametrize(
