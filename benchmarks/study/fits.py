@@ -30,8 +30,10 @@ class Fit(NamedTuple):
 
 
 NNCF = "nncf"
-# As in the paper and in the baselines, every layer is quantized, and no range is widened by a rule.
-ALL_INTEGER = "--model.float_layers=null --model.pooled_headroom=null"
+# As in the baselines, every layer is quantized, and neither gates nor foreground are corrected.
+ALL_INTEGER = (
+    "--model.float_layers=null --model.pooled_headroom=null --model.center_foreground=null"
+)
 W4A8 = f"--config=fit/biq_w4a8.yaml {ALL_INTEGER}"
 QDROP = "--config=fit/qdrop_w4a4.yaml"
 GAC_OFA = "--config=fit/gac_ofa_w4a4.yaml --model.keep_better_start=false"

@@ -28,6 +28,7 @@ _BIQ = {
     "weight_grid":         ("symmetric", "affine",   "symmetric", "affine",   "symmetric"),
     "scale_inputs":        (True,        True,       True,        True,       False),
     "pooled_headroom":     (2.0,         2.0,        None,        None,       None),
+    "center_foreground":   (True,        True,       None,        None,       None),
     "drop_prob":           (0.0,         0.0,        0.0,         0.0,        0.5),
     "rounding_lr":         (0.01,        0.015,      0.015,       0.015,      0.01),
     "scale_lr":            (1e-3,        1e-3,       1e-3,        1e-2,       1e-3),

@@ -40,6 +40,7 @@ class BlockReconstructionKeywords(FlowKeywords, total=False):
     retrain_rounding_lr: AutoFloat | None
     retrain_scale_lr: AutoFloat | None
     retrain_affine_lr: AutoFloat | None
+    center_foreground: AutoBool | None
 
 
 class GACKeywords(FlowKeywords, total=False):

@@ -196,6 +196,8 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
             batch of 1.
         retrain_affine_lr: replaces ``affine_lr`` for the biases of retrained blocks; 0.005 suits a
             batch of 1.
+        center_foreground: correct the bias of RVM's foreground by its mean error inside the
+            people. Otherwise, rounding tints them. Alpha stays the same.
     """
 
     scale_inputs: AutoBool = AUTO
@@ -210,6 +212,7 @@ class BlockReconstructionSettings(ReconstructionSettings, FlowSettings):
     retrain_rounding_lr: AutoFloat | None = AUTO
     retrain_scale_lr: AutoFloat | None = AUTO
     retrain_affine_lr: AutoFloat | None = AUTO
+    center_foreground: AutoBool | None = field(default=AUTO, kw_only=True)
 
     def __post_init__(self) -> None:
         FlowSettings.__post_init__(self)

@@ -8,13 +8,15 @@ from typing import NamedTuple
 from torch import nn
 
 from ptq4vm.errors import PTQ4VMError
+from ptq4vm.graph import quantized_layers
 from ptq4vm.graph.blocks import named_blocks
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.tracing.frame_graph import LAYERS
+from ptq4vm.phases.biq.foreground import has_quantized_foreground
 from ptq4vm.phases.retraining.part import Part
 from ptq4vm.phases.retraining.rvm import PARTS
 from ptq4vm.quantizers import QConfig
-from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings
+from ptq4vm.settings.phases import RETRAINING_RATES, BlockReconstructionSettings, left_out
 from ptq4vm.settings.targets import find_target
 
 
@@ -60,13 +62,22 @@ def require_modules(network: MattingModel, float_layers: Sequence[str]) -> None:
             )
 
 
-def without_pooled_headroom(
-    settings: BlockReconstructionSettings, is_stated: bool
+def without_unused(
+    settings: BlockReconstructionSettings, given: BlockReconstructionSettings, network: MattingModel
 ) -> BlockReconstructionSettings:
-    """Return the settings for a model without pooled layers. A stated value gets a warning."""
-    if not is_stated:
-        return replace(settings, pooled_headroom=None)
-    _warn("pooled_headroom has no effect: no quantized layer follows global pooling.")
+    """Turn off the defaults for which a quantized model has no layers; warn of stated values."""
+    reasons = {}
+    if not any(layer.is_pooled for layer in quantized_layers(network).values()):
+        reasons["pooled_headroom"] = "no quantized layer follows global pooling"
+    if not has_quantized_foreground(network):
+        reasons["center_foreground"] = "it needs RVM with a quantized last layer"
+    for name, reason in reasons.items():
+        if not getattr(settings, name):
+            continue
+        if name in left_out(given):
+            settings = replace(settings, **{name: None})  # type: ignore[arg-type]
+        else:
+            _warn(f"{name} has no effect: {reason}.")
     return settings
 
 
@@ -130,6 +141,7 @@ def warn_of_settings(
         "drop_prob": settings.drop_prob > 0,
         "absolute_scales": settings.absolute_scales,
         "pooled_headroom": settings.pooled_headroom is not None,
+        "center_foreground": bool(settings.center_foreground),
         "granularity": settings.granularity != "block",
         "reconstruction_class": True,
     }

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
 from ptq4vm.fitting.initial_model import latest_slim, load_slim_of
-from ptq4vm.graph import quantize_network, quantized_layers
+from ptq4vm.graph import quantize_network
 from ptq4vm.models.base import MattingModel
-from ptq4vm.phases.biq.plan import choose_float_layers, require_modules, without_pooled_headroom
+from ptq4vm.phases.biq.plan import choose_float_layers, require_modules, without_unused
 from ptq4vm.phases.solver.custom import find_solver
 from ptq4vm.quantizers import QConfig, find_rounding
 from ptq4vm.settings.defaults import AUTO, Values
@@ -83,8 +83,6 @@ def make_start(
     searches_later = settings.rounding in get_args(RoundingName)
     network = quantize_network(floats, qconfig, search_later=searches_later)
     network.target = choices.target
-    has_pooled = any(layer.is_pooled for layer in quantized_layers(network).values())
-    if settings.pooled_headroom is not None and not has_pooled:
-        settings = without_pooled_headroom(settings, is_stated=given.pooled_headroom != AUTO)
+    settings = without_unused(settings, given, network)
     chosen |= {name: getattr(settings, name) for name in left_out(given)}
     return Start(network, qconfig, settings, float_layers, chosen, slim, slim_model, searches_later)

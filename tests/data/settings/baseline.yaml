@@ -28,6 +28,7 @@ BlockReconstructionSettings:
   warmup: 0.2
   solver: null
   pooled_headroom: null
+  center_foreground: null
   granularity: block
   retrain_factor: null
   retrain_rounding_lr: null

@@ -6,6 +6,7 @@ rvm_mobilenetv3:
     drop_prob: 0.0
     rounding_lr: 0.015
     pooled_headroom: 2.0
+    center_foreground: true
   qconfig:
     bits: W4A8
     weight_grid: affine
@@ -33,11 +34,13 @@ rvm_mobilenetv3:
   epochs: one for each block
 stateless:
   model.pooled_headroom: default
+  model.center_foreground: default
   qconfig.ignored_modules: default
   data.seq_length: 1
   data.settle: 1
 own_size:
   model.pooled_headroom: default
+  model.center_foreground: default
   qconfig.ignored_modules: default
   data.num_sequences: 32
   data.seq_length: 1

@@ -5,6 +5,7 @@ rvm_mobilenetv3:
     rounding: solved
     drop_prob: 0.0
     pooled_headroom: 2.0
+    center_foreground: true
   qconfig:
     weight_range: safe
     depthwise_granularity: per_channel
@@ -29,11 +30,13 @@ rvm_mobilenetv3:
   epochs: one for each block
 stateless:
   model.pooled_headroom: default
+  model.center_foreground: default
   qconfig.ignored_modules: default
   data.seq_length: 1
   data.settle: 1
 own_size:
   model.pooled_headroom: default
+  model.center_foreground: default
   qconfig.ignored_modules: default
   data.num_sequences: 32
   data.seq_length: 1

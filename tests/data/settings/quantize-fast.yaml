@@ -18,6 +18,7 @@ biq:
     rounding: solved
     drop_prob: 0.0
     pooled_headroom: 2.0
+    center_foreground: true
   qconfig:
     weight_range: safe
     depthwise_granularity: per_channel

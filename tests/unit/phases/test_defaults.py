@@ -113,7 +113,7 @@ def test_a_saved_configuration_stays_all_integer_with_its_ranges(random_rvm):
     saved = upgrade_config(yaml.safe_load(path.read_text()))["model"]["init_args"]
     phase = BlockReconstructionModule(**saved | {"network": random_rvm, "weights": "official"})
     assert phase.qconfig.ignored_modules == ["refiner"]
-    assert phase.settings.pooled_headroom is None
+    assert phase.settings.pooled_headroom is phase.settings.center_foreground is None
 
 
 def test_a_saved_configuration_keeps_its_clips_and_the_quantizers_of_its_target():
