@@ -34,7 +34,7 @@ Quantize a model to 8 or 4 bits:
   ptq4vm fit --config fit/gac_ofa_w4a4.yaml   global calibration (GAC) of that model, the second fit
   ptq4vm quantize MODEL --data CLIPS          quantize, then report speed, size and difference
   ptq4vm adapt RUN CLIP                       fine-tune a quantized model on the clip to matte
-  ptq4vm sensitivity MODEL                    measure how much each layer loses
+  ptq4vm sensitivity RUN                      rank the layers by the error that they add
 Use it:
   ptq4vm matte VIDEO --model RUN --alpha alpha.mp4
                                               cut people out of a video
