@@ -7,7 +7,6 @@ from contextlib import contextmanager
 
 import numpy as np
 import torch
-from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Generator
 
 SEEDS = 2**32
@@ -28,6 +27,8 @@ def seeded_generator(seed: int, device: torch.device) -> Generator:
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
     """Seed PyTorch, NumPy and Python, and restore the CPU's generators afterwards."""
+    from lightning.pytorch.utilities.seed import isolate_rng  # exports need no Lightning
+
     with isolate_rng(include_cuda=False):
         torch.manual_seed(seed)
         np.random.seed(seed % SEEDS)

@@ -38,24 +38,26 @@ _TO_LAST = """
     same = Reshape (flat, shape)
     result = Transpose <perm = [0, 3, 1, 2]> (same)
 """
-# Over the rows, and then over the columns: the number of all pixels could overflow float16.
+# The number of pixels could overflow float16. So the product takes a fixed share of each pixel,
+# and height and width correct that one after the other.
 _AVERAGE = """
     pixels = Transpose <perm = [0, 2, 3, 1]> (x)
-    shape = Shape (pixels)
-    height = Gather (shape, second)
-    float_height = Cast <to = 1> (height)
-    row_share = Reciprocal (float_height)
-    row_shares = Expand (row_share, height)
     rows = Reshape (pixels, rows_shape)
-    row = MatMul (row_shares, rows)
-    width = Gather (shape, third)
-    float_width = Cast <to = 1> (width)
-    column_share = Reciprocal (float_width)
-    column_shares = Expand (column_share, width)
-    columns = Reshape (row, columns_shape)
-    means = MatMul (column_shares, columns)
+    shape = Shape (rows)
+    count = Gather (shape, second)
+    shares = Expand (share, count)
+    sums = MatMul (shares, rows)
+    sides = Shape (pixels)
+    float_sides = Cast <to = 1> (sides)
+    height = Gather (float_sides, second)
+    width = Gather (float_sides, third)
+    per_row = Div (whole, height)
+    correction = Div (per_row, width)
+    means = Mul (sums, correction)
     y = Reshape (means, means_shape)
 """
+_SHARE = np.float32([2**-14])
+"""The smallest normal number of float16."""
 _ROW = """
     shape = Shape (x)
     width = Gather (shape, last)
@@ -107,13 +109,14 @@ def average_by_products(model: onnx.ModelProto) -> None:
     """Write global averages as matrix products over the pixels, which need no transpose."""
     shapes = infer_shapes(model)
     replacements = {}
+    shares = {"share": _SHARE, "whole": 1 / _SHARE}
     for node in nodes_of(model, "GlobalAveragePool"):
         x, y = node.input[0], node.output[0]
         if len(shape := shapes[x]) == 4 and shape[1] >= _FEW:
-            sizes = {"rows_shape": [0, 0, -1], "columns_shape": [0, -1, shape[1]]}
-            sizes |= {"means_shape": [0, shape[1], 1, 1], "second": [1], "third": [2]}
+            sizes = {"rows_shape": [0, -1, shape[1]], "means_shape": [0, shape[1], 1, 1]}
+            sizes |= {"second": [1], "third": [2]}
             names = {"x": x, "y": y}
-            replacements[y] = fill_template(model, _AVERAGE, y, names, **sizes)
+            replacements[y] = fill_template(model, _AVERAGE, y, names, **sizes, **shares)
     replace_nodes(model, replacements)
 
 
