@@ -240,7 +240,7 @@ def test_a_fit_is_tracked_by_tensorboard(fit_with, tmp_path, capsys, monkeypatch
     events = EventAccumulator(str(folder)).Reload().Tags()
     names = {f"calibration/{name}" for name in ("activation range, log2", "gamma", "beta")}
     assert set(events["histograms"]) == names
-    assert events["images"] == ["calibration/sheet", "val/alpha/clip_0", "result/alpha/worst"]
+    assert events["images"] == ["val/alpha/clip_0", "calibration/sheet", "result/alpha/worst"]
     assert {"gac/loss", "val/mad"} <= set(events["scalars"])
 
 
