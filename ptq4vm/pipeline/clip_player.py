@@ -21,7 +21,7 @@ from ptq4vm.data.masks import frames_for
 from ptq4vm.data.scan.files import cover_crop_clip
 from ptq4vm.data.storage import MATTES_FORMAT
 from ptq4vm.data.teacher_keys import with_cache_key
-from ptq4vm.graph.teacher import make_teacher, scoring_copy
+from ptq4vm.graph.teacher import folded_copy, make_teacher, scoring_copy
 from ptq4vm.matting import MatteFunction, open_model
 from ptq4vm.matting.runtimes.model import Backend, ExportedModel, Ratio
 from ptq4vm.models.base import MattingModel, frame_channels, on_cpu
@@ -108,7 +108,9 @@ class ClipPlayer:
 
     @cached_property
     def _fingerprints(self) -> dict[Chunk, str]:
-        teacher = {"teacher": with_cache_key(make_teacher(self._teacher), self._cache_dir).key}
+        # Folded, since a fit passes its teacher in that form, and a later release doesn't.
+        folded = make_teacher(folded_copy(self._teacher))
+        teacher = {"teacher": with_cache_key(folded, self._cache_dir).key}
         fingerprints = {}
         for clip in self.clips:
             frames = {"frames": self._chunks.fingerprint_of(clip), "plays": self._plays(clip)}

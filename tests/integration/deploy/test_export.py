@@ -10,6 +10,7 @@ import pytest
 import tiny
 import torch
 from jobs import execute, make_data, quantize, refused
+from safetensors.torch import save_file
 from skimage.data import astronaut
 
 from ptq4vm.deploy import ExportedNetwork, export, export_onnx, measure_parity
@@ -122,7 +123,10 @@ def test_protocol(scored):
 
 def test_videos_are_scored_by_the_distance_to_float(tree, tmp_path, monkeypatch, capsys, cache):
     monkeypatch.setenv("PTQ4VM_CACHE", str(cache))
-    weights = tiny.save_weights(tmp_path / "tiny.safetensors")
+    # Weights of its own: the shared cache notes where other tests have the usual ones.
+    weights = tmp_path / "tiny.safetensors"
+    torch.manual_seed(123)
+    save_file(tiny.TinyMatting().state_dict(), weights)
     run = quantize(make_data(cache), tmp_path / "run", "tiny", weights, recipe="nearest").folder
 
     frames = [read_image(path) for path in sorted((tree / "set" / "0000" / "com").iterdir())]
