@@ -56,7 +56,7 @@ _AVERAGE = """
     means = Mul (sums, correction)
     y = Reshape (means, means_shape)
 """
-_SHARE = np.float32([2**-14])
+_SHARE = np.array([2**-14], dtype=np.float32)
 """The smallest normal number of float16."""
 _ROW = """
     shape = Shape (x)
