@@ -155,7 +155,7 @@ def test_the_new_loss_of_the_docs_is_learned_and_compared(cache, monkeypatch):
 
     Path("seeds.yaml").write_text(re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)[1])
     short += ["--network=tiny", f"--model.weights={tiny.save_weights(Path('tiny.pth'))}"]
-    study = re.search(r"ptq4vm quantize --data data/ (.*)", section)[1]
+    study = re.search(r"ptq4vm quantize --data clips/ (.*)", section)[1]
     skip_report(monkeypatch.setattr)
     assert execute(f"quantize {study}", *short) == 0
     assert execute(re.search(r"ptq4vm (compare .*)", section)[1]) == 0
