@@ -4,6 +4,7 @@ import gc
 import re
 from pathlib import Path
 
+import layouts
 import lightning.pytorch as L
 import pytest
 import tiny
@@ -158,6 +159,9 @@ def test_the_commands_of_the_docs_use_the_solver(cache, monkeypatch, command):
     (code,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     (line,) = re.findall(rf"^    \w+ ({command} .*)", PAGE.read_text(), re.MULTILINE)
     run_cell(monkeypatch, code, "my_solver")
+    Path("clips").mkdir()
+    for seed in range(2):
+        layouts.write_all(Path(f"clips/{seed}.avi"), layouts.shot(seed, 6))
     calls, gptq = [], Solver.codes
     monkeypatch.setattr(Solver, "codes", lambda *args: calls.append(args[0]) or gptq(*args))
     small = flags("data.", **SMALL, cache_dir=cache, steps_per_epoch=1)
