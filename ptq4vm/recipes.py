@@ -10,7 +10,6 @@ import yaml
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.configs import upgrade_config
 from ptq4vm.utils.files import decode_text
-from ptq4vm.utils.user_code import note_imports
 from ptq4vm.utils.yaml_files import parse_yaml, read_yaml
 
 DEFAULT_RECIPE = "w8a8"
@@ -94,7 +93,6 @@ def find_classes_beside(configurations: Iterable[str | Path]) -> None:
     Args:
         configurations: paths of YAML files; anything else is ignored.
     """
-    note_imports()
     folders = [Path(path).parent for path in configurations if _is_file(path)]
     # The record next to a fit's config.yaml says where the classes were found.
     records = [read_settings(folder / "run.json") for folder in folders]

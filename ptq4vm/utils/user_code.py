@@ -31,16 +31,30 @@ _BOOKKEEPING = (
     "__slotnames__",
 )
 """Attributes that Python gives a class, some of them later, and that change no result."""
-_LOOKS: list[tuple[float, frozenset[str]]] = [(time.time(), frozenset())]
-"""Times, each with the modules that were imported by then. Others were imported later."""
 
 
-def note_imports() -> None:
-    """Note which modules are imported. Files that the next imports read then count as unedited."""
-    now, names = time.time(), frozenset(sys.modules)
-    if _LOOKS[-1][1] == names:
-        _LOOKS.pop()
-    _LOOKS.append((now, names))
+class _ImportClock:
+    """Notes when each module is imported. It finds no modules itself.
+
+    Python doesn't record this time, and a notebook may write a file long after it has started.
+    """
+
+    def __init__(self) -> None:
+        self._started = time.time()
+        self._times: dict[str, float] = {}
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        """Note the time, and leave the import to the next finder."""
+        if name not in sys.modules:  # after a reload, objects may still have the old classes
+            self._times[name] = time.time()
+
+    def time_of(self, name: str) -> float:
+        """Return when a module was imported, or when the clock started if it missed that."""
+        return self._times.get(name, self._started)
+
+
+_IMPORTS = _ImportClock()
+sys.meta_path.insert(0, _IMPORTS)
 
 
 def digest_classes(classes: Iterable[type]) -> dict[str, str]:
@@ -84,9 +98,8 @@ def digest_modules(also: Iterable[str] = ()) -> dict[str, str]:
 
 def is_edited(module: str, file: Path) -> bool:
     """Return whether the file of a module may differ from what this process has imported."""
-    before_import = max(when for when, names in _LOOKS if module not in names)
     status = file.stat()
-    return max(status.st_mtime, status.st_ctime) > before_import
+    return max(status.st_mtime, status.st_ctime) > _IMPORTS.time_of(module)
 
 
 def is_custom(kind: type) -> bool:

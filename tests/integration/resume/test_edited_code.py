@@ -9,15 +9,12 @@ import tiny
 from jobs import SMALL, execute, flags, refused
 from slurm import use_slurm
 
-from ptq4vm.utils.user_code import note_imports
-
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
     pytest.mark.usefixtures("_coarse_ranges", "_no_report"),
 ]
 CODE = """
 from pathlib import Path
-from ptq4vm.utils.user_code import note_imports
 from ptq4vm.phases import Solver
 
 class Shrunk(Solver):
@@ -49,7 +46,6 @@ def write():
     def write_solver(factor=0.9):
         Path("mine.py").write_text(CODE.format(factor=factor))
         sys.modules.pop("mine", None)
-        note_imports()
         importlib.invalidate_caches()
 
     write_solver()

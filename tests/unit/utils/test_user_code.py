@@ -37,7 +37,6 @@ def load(tmp_path, monkeypatch):
         for name, text in FILES.items():
             (tmp_path / f"{name}.py").write_text(text.replace(old, new))
             sys.modules.pop(name, None)
-        monkeypatch.setattr(user_code, "_LOOKS", [(time.time(), frozenset())])
         importlib.invalidate_caches()
         return importlib.import_module("my_solver").Mine
 
@@ -61,6 +60,19 @@ def test_a_file_that_is_edited_after_its_import_never_passes_for_the_new_code(lo
     assert list_edited(stale, digest_classes([load("101", "7")])) == ([], ["Mine"])
 
 
+def test_a_file_that_the_process_writes_before_its_import_is_not_edited(load):
+    time.sleep(0.02)  # the resolution of file times
+    assert is_of_module(digest_classes([load()])["Mine"])
+
+
+def test_a_reload_does_not_let_the_old_class_pass_for_the_new_code(load):
+    kind = load()
+    time.sleep(0.02)
+    Path(sys.modules["my_solver"].__file__).write_text(FILES["my_solver"].replace("101", "7"))
+    importlib.reload(sys.modules["my_solver"])
+    assert not is_of_module(digest_classes([kind])["Mine"])
+
+
 @pytest.mark.parametrize("old", ["101", "102", "103", "104"])
 def test_an_edit_of_a_cell_is_noticed(old, monkeypatch):
     before, again, edited = (
@@ -76,6 +88,7 @@ def test_an_edit_of_a_cell_is_noticed(old, monkeypatch):
 def test_a_class_of_a_script_may_read_its_variables(name, load, monkeypatch):
     kind = load()
     monkeypatch.setitem(sys.modules, name, sys.modules["my_solver"])
+    monkeypatch.setattr(user_code, "_IMPORTS", user_code._ImportClock())  # the script starts now
     kind.__module__ = name
     assert digest_classes([kind])["Mine"].startswith("script:")
 
