@@ -1,5 +1,6 @@
 """`release`, and the end of `quantize`: judged files, the report, and the result."""
 
+import os
 import reprlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -98,7 +99,7 @@ def release_run(
     folder: str | Path,
     *,
     data: str | Path | None = None,
-    weights: str | Path | None = None,
+    weights: str | Path | MattingModel | None = None,
     target: TargetName | Sequence[TargetName] | None = None,
     max_difference: float | None = None,
     max_worst_clip: float | None = None,
@@ -110,18 +111,23 @@ def release_run(
     This is what :func:`quantize` does after its fits, and the arguments are the same. Without a
     ``target``, it is the one that the model was calibrated for. ``data`` is a video or a folder of
     clips to judge on, instead of the run's held-out clips. ``weights`` is the file of the float
-    weights, if they have moved. If the fit has a W&B run, the verdicts go there.
+    weights if they have moved, or the float model itself if the fit got it in memory. If the fit
+    has a W&B run, the verdicts go there.
 
     Raises:
-        PTQ4VMError: The fit is unfinished, its clips or float weights are gone, or an export fails.
+        PTQ4VMError: The fit is unfinished, its clips or float weights are gone, ``weights`` is
+            another model than the fit's, or an export fails.
     """
     release = make_release(target, size, Limits(max_difference, max_worst_clip), frames)
     for name in release.targets:
         require_target_runtime(name, size)
     run = read_finished_run(Path(folder))
+    in_memory = None
+    if not isinstance(weights, str | os.PathLike | None):
+        in_memory, weights = weights, None
     data, weights = (None if path is None else Path(path).expanduser() for path in (data, weights))
     judged = JudgedOn(data, weights, frames)
-    teacher, clips = open_teacher_and_data(run, load_networks(run), judged)
+    teacher, clips = open_teacher_and_data(run, load_networks(run), judged, in_memory)
     if release.limits.option is not None:
         require_own_clips(clips, run.settings["data"])
     with locked(run.folder, folder=True):

@@ -1,6 +1,7 @@
 """The models and the held-out clips of a finished run, also after it has moved."""
 
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +10,9 @@ from ptq4vm.data.coverage import describe_clips
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.graph import load_model
 from ptq4vm.graph.float_model import find_weights
+from ptq4vm.graph.probe import PROBE, require_same_network
 from ptq4vm.graph.teacher import make_teacher
-from ptq4vm.models import float_network
+from ptq4vm.models import float_network, weights_checksum
 from ptq4vm.models.base import MattingModel
 from ptq4vm.models.registry import origin_of
 from ptq4vm.pipeline.evaluation import open_judged_clips
@@ -24,19 +26,44 @@ def load_networks(run: RunFolder) -> dict[str, MattingModel]:
 
 
 def open_teacher_and_data(
-    run: RunFolder, networks: Mapping[str, MattingModel], judged: JudgedOn
+    run: RunFolder,
+    networks: Mapping[str, MattingModel],
+    judged: JudgedOn,
+    in_memory: MattingModel | None = None,
 ) -> tuple[MattingModel, VideoMattingDataModule]:
     """Return the float model of a finished run, and a datamodule with the clips to judge on.
 
+    ``in_memory`` is the float model itself, which replaces the file of its weights.
+
     Raises:
-        PTQ4VMError: The float weights or the clips are gone, or the clips aren't held out.
+        PTQ4VMError: The float weights or the clips are gone, the clips aren't held out, or
+            ``in_memory`` isn't the float model of the run.
     """
     *_, last = networks.values()
-    weights = _find_weights(run, last, judged.weights)
-    teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
+    if in_memory is None:
+        weights = _find_weights(run, last, judged.weights)
+        teacher = float_network(last.name, weights, run.settings["downsample_ratio"])
+    else:
+        teacher = _copy_float_model(run, last, in_memory)
     data = _open_data(run, judged.data)
     data.attach(make_teacher(teacher))
     return teacher, data
+
+
+def _copy_float_model(run: RunFolder, model: MattingModel, given: MattingModel) -> MattingModel:
+    """Return a CPU copy of the float model of a run. The caller's model stays as it is."""
+    teacher = deepcopy(float_network(given)).cpu().eval().requires_grad_(False)
+    recorded = model.float_model or {}
+    checksum = weights_checksum(teacher)
+    if teacher.name != model.name or recorded.get("checksum", checksum) != checksum:
+        raise PTQ4VMError(
+            f"The model in {run.folder} was quantized from another network or other weights. Pass "
+            "the float model of its fit as weights."
+        )
+    teacher.downsample_ratio = run.settings["downsample_ratio"]
+    if PROBE in recorded:
+        require_same_network(teacher, recorded[PROBE], "This model")
+    return teacher
 
 
 def _find_weights(run: RunFolder, model: MattingModel, given: Path | None) -> str:
@@ -46,7 +73,8 @@ def _find_weights(run: RunFolder, model: MattingModel, given: Path | None) -> st
     if stored is None and not (recorded or {}).get("weights") and not origin_of(model.name):
         raise PTQ4VMError(
             "The float model was given in memory, so it can't be loaded again. Save its weights, "
-            "and name the file: `ptq4vm release --weights FILE`."
+            "and name the file: `ptq4vm release --weights FILE`. In Python, pass the model itself: "
+            "release_run(folder, weights=network)."
         )
     if stored in (None, "official"):
         return stored or find_weights(model.name, recorded)

@@ -14,9 +14,12 @@ import torch
 import yaml
 from jobs import ROWS, SMALL, contents, end_wandb, execute, quantize, refused
 from layouts import shot, write_all, write_evaluation
+from torch import nn
 
 from ptq4vm.deploy.onnx.saving import save_graph, stored_description
-from ptq4vm.pipeline import QuantizeResult
+from ptq4vm.errors import PTQ4VMError
+from ptq4vm.models import from_module
+from ptq4vm.pipeline import QuantizeResult, release_run
 from ptq4vm.pipeline.report.evaluations import read_evaluations
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.slow]
@@ -328,6 +331,27 @@ def test_a_project_is_released_after_it_has_moved(fit, capsys, monkeypatch):
     assert execute("report runs") == 0
     assert fit.verdicts == before
     assert len(pictures(fit.report)) == 2
+
+
+@pytest.mark.usefixtures("_no_speed")
+@pytest.mark.parametrize("is_traced", [False, True])
+def test_a_release_takes_the_float_model_in_memory(is_traced):
+    def make():
+        if not is_traced:
+            return tiny.TinyMatting().eval()
+        layers = nn.Conv2d(3, 4, 3, padding=1), nn.ReLU(), nn.Conv2d(4, 1, 1), nn.Sigmoid()
+        return from_module(nn.Sequential(*layers).eval(), (32, 48), name="in_memory")
+
+    other, network = make(), make()
+    quantize("clips", "run", network, options={f"data.{key}": x for key, x in SMALL.items()})
+    with pytest.raises(PTQ4VMError, match="weights=network"):
+        release_run("run")
+    with pytest.raises(PTQ4VMError, match="other weights"):
+        release_run("run", weights=other)
+    result = release_run("run", weights=network, max_difference=10000)
+    assert result.passed
+    assert result.models["W8A8"].is_file()
+    assert pictures(result.report)
 
 
 def test_a_release_replaces_faulty_files_and_moves_those_of_another_model(fit, command):
