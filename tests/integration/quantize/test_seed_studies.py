@@ -152,6 +152,21 @@ def test_only_more_of_the_same_joins_a_run(capsys):
     assert [(row["bits"], row["seeds"]) for row in rows] == [("W6A6", "2"), ("W8A8", "2")]
 
 
+@pytest.mark.usefixtures("_no_report")
+def test_a_new_start_of_a_finished_row_is_refused_before_it_is_fitted(capsys):
+    rows = STUDY.replace("seeds: [0, 1]", "").partition("  mine")[0]
+    Path("study.yaml").write_text(rows)
+    line = " ".join([*WORDS, "--output=run"])
+    assert execute(line) == 0
+    before = contents(Path("run"))
+    new_row = "  other: {config: fit/biq_w8a8.yaml, options: {model.learn_rounding: false}}\n"
+    rows = rows.replace("  gac:", f"{new_row}  gac:").replace("start: biq", "start: other")
+    Path("study.yaml").write_text(rows)
+    message = refused(capsys, line)
+    assert contents(Path("run")) == before
+    assert "w8a8/gac" in message
+
+
 @pytest.mark.slow
 def test_the_files_of_a_former_result_move_to_its_fit(monkeypatch):
     monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
