@@ -11,7 +11,6 @@ from forked import program
 from ptq4vm import cli
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.phases.retraining import rvm, stage
-from ptq4vm.pipeline import releasing
 from ptq4vm.pipeline.recipes import run as recipe_run
 from ptq4vm.quantizers import observers
 

@@ -2,7 +2,7 @@ from .adaptation import adapt
 from .evaluation import evaluate
 from .lightning_cli.callbacks import FitRecord
 from .recipes.run import quantize
-from .releasing import QuantizeResult, release_run
+from .release_job import QuantizeResult, release_run
 from .report.build import report_run
 
 __all__ = [

@@ -15,7 +15,7 @@ from ptq4vm.pipeline.recipes.row_loader import RowLoader
 from ptq4vm.pipeline.recipes.rows import Recipe, Row
 from ptq4vm.pipeline.recipes.run import run_rows
 from ptq4vm.pipeline.release import Release
-from ptq4vm.pipeline.releasing import QuantizeResult
+from ptq4vm.pipeline.release_job import QuantizeResult
 from ptq4vm.recipes import recipes_folder
 
 DEFAULT_STEPS = 90

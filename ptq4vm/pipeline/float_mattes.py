@@ -22,7 +22,7 @@ from ptq4vm.video import Frame
 _NOISE = "noise.json"
 
 
-class FloatMattes:
+class ReferenceMattes:
     """The mattes of a clip in one view. They are computed if the cache lacks them."""
 
     def __init__(self, player: ClipPlayer, clip: Chunk, view: View) -> None:

@@ -17,7 +17,7 @@ from ptq4vm.matting.runtimes.exported_files import open_exported
 from ptq4vm.matting.runtimes.model import ExportedModel
 from ptq4vm.models.base import MattingModel
 from ptq4vm.pipeline.clip_player import ClipPlayer, View, to_bytes
-from ptq4vm.pipeline.float_mattes import FloatMattes
+from ptq4vm.pipeline.float_mattes import ReferenceMattes
 from ptq4vm.pipeline.release import find_float_file
 from ptq4vm.pipeline.report.page import PLAYED_CLIPS, PLAYED_FRAMES, PlayedClip
 from ptq4vm.pipeline.report.stills import Still, composite, encode_still, largest_difference
@@ -79,7 +79,7 @@ def _play(
     """Return the frames around the worst one: stills at their own size, and small video frames."""
     stop = min(max(score.worst_frame + PLAYED_FRAMES // 2, PLAYED_FRAMES), score.frames)
     start = max(stop - PLAYED_FRAMES, 0)
-    reference = FloatMattes(player, clip, view)
+    reference = ReferenceMattes(player, clip, view)
     streams = {name: player.start(file, view) for name, file in files.items()}
     stills: list[Still] = []
     video = []

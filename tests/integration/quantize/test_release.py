@@ -122,7 +122,7 @@ def test_the_search_goes_upward_and_ends_with_the_first_that_passes():
 
 @pytest.mark.usefixtures("_no_speed")
 def test_smaller_bits_that_pass_leave_the_finished_bits_in_the_run(command, monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.releasing.write_report", lambda *_: None)
+    monkeypatch.setattr("ptq4vm.pipeline.release_job.write_report", lambda *_: None)
     assert command("quantize --data clips --output run") == 0
     assert command(RELEASE, "--bits=[W4A8,W6A6,W8A8]", "--max_difference=10000") == 0
     assert (RUN.smallest, [*RUN.checkpoints]) == ("W4A8", ["W4A8", "W8A8"])

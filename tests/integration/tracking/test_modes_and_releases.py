@@ -149,14 +149,14 @@ def test_an_online_run_gets_no_path(fit, sent, tmp_path):
 
 @pytest.fixture
 def _no_timing(monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.releasing.write_report", lambda *_: None)
+    monkeypatch.setattr("ptq4vm.pipeline.release_job.write_report", lambda *_: None)
     monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
 
 
 def judge(folder):
     """Export and judge a model with a limit that it passes; tell W&B nothing."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ptq4vm.pipeline.releasing.log_release", lambda *_: None, raising=False)
+        patch.setattr("ptq4vm.pipeline.release_job.log_release", lambda *_: None, raising=False)
         assert execute("release --max_difference 1e6", folder) == 0
 
 

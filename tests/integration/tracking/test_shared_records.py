@@ -45,7 +45,7 @@ def quantize(tmp_path, monkeypatch):
 
 @pytest.fixture
 def _no_page(monkeypatch):
-    monkeypatch.setattr("ptq4vm.pipeline.releasing.write_report", lambda *_: None)
+    monkeypatch.setattr("ptq4vm.pipeline.release_job.write_report", lambda *_: None)
     monkeypatch.setattr("ptq4vm.pipeline.timing.measure_speed", lambda *_, **__: [])
 
 
