@@ -25,17 +25,19 @@ demo: $(VENV)/installed
 	$(eval ON := $(shell $(BIN)/python -c "from ptq4vm.models.devices import find_gpu_problem as f; print('CUDA_VISIBLE_DEVICES=' if f() else '')"))
 	$(BIN)/ptq4vm weights rvm_mobilenetv3
 	$(ON) $(BIN)/ptq4vm quantize --recipe demo --frames 4
+	@echo
+	@echo "The 8-bit model is ready. The paper's two 4-bit fits follow."
+	@echo "They only show the mechanics, and are far too short to give a good model."
+	@echo
 	$(ON) $(BIN)/lightning fit --config demo/biq.yaml --config logger/wandb.yaml
 	$(ON) $(BIN)/lightning fit --config demo/gac.yaml --config logger/wandb.yaml
 	$(BIN)/ptq4vm report runs/demo_w4a4/gac --out runs/demo_w4a4/report.html
 	@echo
 	@echo "What to open next:"
-	@echo "  runs/demo_w4a4/report.html  the 4-bit model of the two short fits"
 	@echo "  runs/demo/report.html       the exported 8-bit model, with its speed"
+	@echo "  runs/demo_w4a4/report.html  the two short 4-bit fits, which only show the mechanics"
 	@echo "  runs/wandb                  curves and pictures of the fits; upload: $(BIN)/wandb sync runs/wandb"
-	@echo "  docs/experiments.md         the full fits, on real people"
-	@echo
-	@echo "These fits are too short to judge the method: see \"Does the paper hold?\" in docs/results.md."
+	@echo "  README.md                   the three commands that quantize RVM on real people"
 
 test: $(VENV)/installed-test
 	$(PYTEST) -m "not slow and not stress" tests/unit tests/smoke tests/gpu

@@ -2,7 +2,7 @@
 
 The videos are built-in footage, enlarged. The model is already compiled for their size.
 
-    python -m benchmarks.speed.service_memory runs/w8a8/w8a8/model.onnx
+    python -m benchmarks.speed.service_memory runs/biq_w8a8/lightning_logs/version_0/model.onnx
 """
 
 import sys

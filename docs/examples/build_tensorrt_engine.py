@@ -8,7 +8,7 @@ logger = trt.Logger()
 builder = trt.Builder(logger)
 network, config = builder.create_network(0), builder.create_builder_config()
 parser = trt.OnnxParser(network, logger)
-if not parser.parse_from_file("runs/w8a8/w8a8/model.onnx"):
+if not parser.parse_from_file("runs/biq_w8a8/lightning_logs/version_0/model.onnx"):
     raise RuntimeError(parser.get_error(0))
 if -1 in network.get_input(0).shape:  # the file for every frame size: choose 1280×720 at ratio 0.4
     shapes = {"src": (1, 3, 720, 1280), "r1i": (1, 16, 144, 256), "r2i": (1, 20, 72, 128)}

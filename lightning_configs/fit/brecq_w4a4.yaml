@@ -1,5 +1,5 @@
 # BRECQ (arXiv 2102.05426) at W4A4. gac_ofa_w4a4.yaml follows it with --model.checkpoint runs/brecq_w4a4
-# lightning fit --config fit/brecq_w4a4.yaml --data.root CLIPS
+# lightning fit --config fit/brecq_w4a4.yaml --data.root clips/
 # The settings that are left out suit the bits and the network. --print_config shows them.
 model:
   class_path: ptq4vm.phases.BlockReconstructionModule

@@ -1,5 +1,5 @@
 # Global calibration (GAC) after biq_w8a8.yaml: closer to float in poor light. It suits a GPU.
-# lightning fit --config fit/gac_w8a8.yaml --data.root CLIPS
+# lightning fit --config fit/gac_w8a8.yaml --data.root clips/
 # After biq_w4a8.yaml, add --model.checkpoint runs/biq_w4a8. If it gains nothing, the model stays BIQ's.
 model:
   class_path: ptq4vm.phases.GACModule

@@ -28,19 +28,20 @@ from ptq4vm.utils.quiet import quiet_lightning, short_warnings
 _HELP = """\
 Post-training quantization for video matting models.
 
-Quantize a model to 8 or 4 bits:
-  ptq4vm fit --config fit/biq_w4a4.yaml       block reconstruction (BIQ), as a PyTorch Lightning fit
-  ptq4vm fit --config fit/qdrop_w4a4.yaml     QDrop instead: the first fit of the paper's pipeline
-  ptq4vm fit --config fit/gac_ofa_w4a4.yaml   global calibration (GAC) of that model, the second fit
-  ptq4vm quantize MODEL --data CLIPS          quantize, then report speed, size and difference
-  ptq4vm adapt RUN CLIP                       fine-tune a quantized model on the clip to matte
-  ptq4vm sensitivity RUN                      rank the layers by the error that they add
-Use it:
+Start here:
+  ptq4vm data clips/                          download public clips of people
+  lightning fit --config fit/biq_w8a8.yaml --config logger/wandb.yaml --data.root clips/
+                                              quantize RVM to 8 bits; `ptq4vm fit` is the same
+  ptq4vm release runs/biq_w8a8 --max_difference 1.0
+                                              export, time and judge the file, and write a report
+Use the model:
   ptq4vm matte VIDEO --model RUN --alpha alpha.mp4
                                               cut people out of a video
-  ptq4vm export RUN                           write a file for other programs
-  ptq4vm release RUN --max_difference 1       export, time and judge files, and write the report
+  ptq4vm export RUN                           write a file for other programs, without judging it
   ptq4vm web RUN --out DIR                    write a web page that mattes in the browser
+Improve it:
+  ptq4vm sensitivity RUN                      rank the layers by the error that they add
+  ptq4vm adapt RUN CLIP                       fine-tune a quantized model on the clip to matte
 Compare:
   ptq4vm evaluate MODEL --data CLIPS          score mattes against ground truth or the float model
   ptq4vm benchmark MODEL... --size 288x512    measure speed and memory
@@ -48,7 +49,7 @@ Compare:
   ptq4vm compare RUN RUN...                   show runs side by side
   ptq4vm report RUN                           write the report of a run or fit
 Other commands:
-  ptq4vm data FOLDER                          download public clips for calibration and evaluation
+  ptq4vm quantize MODEL --data CLIPS          run the fits of a recipe, then release their model
   ptq4vm weights MODEL                        download official weights
   ptq4vm validate|test|predict --config FILE  the other commands of Lightning
 

@@ -3,11 +3,11 @@
 _LIGHTNING = """\
 usage: ptq4vm {command} --config FILE [--SETTING VALUE ...]
 
-Run {task} with PyTorch Lightning. Shipped configurations work in any folder:
-fit/biq_w8a8.yaml, biq_w4a8 and biq_w4a4 give the best models. The paper's pipeline is qdrop_w4a4
-or brecq_w4a4, then gac_ofa_w4a4. fit/slim.yaml trains the decoder of the recipe fast.
+Run {task} with PyTorch Lightning. Shipped configurations work in any folder.
+fit/biq_w8a8.yaml gives the model to ship. The paper's two fits are fit/qdrop_w4a4.yaml, then
+fit/gac_ofa_w4a4.yaml. `lightning {command}` is the same command.
 
-  ptq4vm {command} --config fit/biq_w8a8.yaml --data.root CLIPS
+  ptq4vm {command} --config fit/biq_w8a8.yaml --config logger/wandb.yaml --data.root clips/
 
   --config FILE            settings in YAML; may be repeated, later files take precedence
   --model CLASS            BlockReconstructionModule (BIQ), GACModule or SlimModule

@@ -20,9 +20,6 @@ def run_data(folder: str) -> None:
     """
     fetch_public_data(folder, report=console.print)
     place = Path(folder)
-    for line in (
-        f"calibrate   ptq4vm quantize rvm_mobilenetv3 --data {format_command(place)}",
-        f"score       ptq4vm evaluate MODEL --data {format_command(place / 'held_out')}",
-        f"licences    {place / 'CREDITS.md'}",
-    ):
-        console.print(line, soft_wrap=True)
+    fit = "lightning fit --config fit/biq_w8a8.yaml --config logger/wandb.yaml --data.root"
+    console.print(f"licences    {place / 'CREDITS.md'}", soft_wrap=True)
+    console.print(f"next        {fit} {format_command(place)}", soft_wrap=True)

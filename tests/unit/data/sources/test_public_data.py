@@ -173,7 +173,7 @@ def test_the_command_says_how_to_use_the_data(footage, tmp_path, monkeypatch, ca
 
     monkeypatch.setattr(public_data, "fetch_public_data", fetch_here)
     assert cli.main(["data", str(tmp_path / "data")]) == 0
-    assert f"quantize rvm_mobilenetv3 --data {tmp_path / 'data'}\n" in capsys.readouterr().out
+    assert f"logger/wandb.yaml --data.root {tmp_path / 'data'}\n" in capsys.readouterr().out
 
 
 def killed(*arguments):
