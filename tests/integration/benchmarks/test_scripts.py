@@ -48,6 +48,28 @@ def test_one_model_is_measured_in_each_runtime(script, capsys, tmp_path, monkeyp
     assert float(ours[0]) > 0
 
 
+@pytest.mark.stress
+def test_frame_rates_are_measured_next_to_the_official_file(
+    script, document, official_weights, tmp_path, monkeypatch
+):
+    (tmp_path / "held_out").mkdir()
+    write_noise(tmp_path / "held_out/a.mp4", 3)
+    network = create_model("rvm_mobilenetv3", weights="official")
+    quantized = calibrated(network, QConfig("W8A8"), (64, 96))
+    save_quantized(quantized, quantized.qconfig, tmp_path / "a.safetensors", {})
+    page = document("runtimes.md", "frame_rates")
+    benchmark = script("speed.frame_rates", f"{tmp_path}/a.safetensors --root {tmp_path}")
+    monkeypatch.setattr(benchmark, "RUNTIMES", ("openvino",))
+    monkeypatch.setattr(benchmark, "SIZES", {"small": (64, 96)})
+    monkeypatch.setattr(benchmark, "CORES", 1)
+    benchmark.main()
+    rows = re.findall(r"\| OpenVINO \| small \| (.*?) \| 1 \| (.*) \|", page.read_text())
+    assert [outputs for outputs, _ in rows] == ["alpha and foreground", "alpha"]
+    for _, cells in rows:
+        official, _, ours, ratio = map(float, cells.split(" | "))
+        assert ratio == pytest.approx(ours / official, abs=0.1)
+
+
 def test_a_process_is_measured_without_its_parent(script, tmp_path):
     processes = script("speed.processes")
     unused = np.ones(25_000_000)
@@ -172,8 +194,16 @@ def test_parts_are_compared_with_the_whole_film(script, tmp_path, capsys, monkey
     assert hard >= faded >= 0
 
 
+def test_the_foreground_of_the_official_file_has_its_channels_last(script):
+    foreground = np.array([0.0, 0.2, 1.0], np.float32).reshape(1, 3, 1, 1)
+    outputs = [foreground, np.ones((1, 1, 1, 1), np.float32), *[None] * 4]
+    frame = np.zeros((1, 1, 3), np.uint8)
+    colors, _, _ = script("speed.official_file")._matte(lambda _: outputs, [None] * 4, frame, None)
+    assert colors.tolist() == [[[0, 51, 255]]]
+
+
 def test_alpha_of_the_official_file_does_not_wrap_around(script):
-    outputs = [np.array([[[[-0.03, 0.5, 1.03]]]], np.float32)]
+    outputs = [np.array([[[[-0.03, 0.5, 1.03]]]], np.float32), *[None] * 4]
     frame = np.zeros((1, 3, 3), np.uint8)
     _, alpha, _ = script("speed.official_file")._matte(
         lambda feed: outputs, [None] * 4, frame, None

@@ -1,4 +1,4 @@
-"""Tests of benchmarks/study, error_maps.py and testset.py."""
+"""Tests of benchmarks/study, shipped_model.py and testset.py."""
 
 import csv
 import re
@@ -231,21 +231,20 @@ def test_the_published_tables_are_those_of_the_records(script, tmp_path, monkeyp
     assert rows == [line for line in "".join(tables).splitlines() if line.startswith("|")]
 
 
-def test_the_picture_shows_the_camera_clip_with_the_median_gain(script):
-    error_maps = script("figures.error_maps")
-    gains = {"dog-woman": 5, "green-wall": 1, "grid-man-i": 2, "library-man-heygen": 0.1}
-    before = {f"held_out/{name}.mp4": 10 * gain for name, gain in gains.items()}
-    after = dict.fromkeys(before, 10)
-    clip = error_maps.median_clip(before, after, error_maps.camera_clips())
+def test_the_picture_shows_the_camera_clip_with_the_median_difference(script):
+    picture = script("figures.shipped_model")
+    differences = {"dog-woman": 5, "green-wall": 1, "grid-man-i": 2, "library-man-heygen": 9}
+    scores = {f"held_out/{name}.mp4": value for name, value in differences.items()}
+    clip = picture.median_clip(scores, picture.camera_clips())
     assert clip == "held_out/grid-man-i.mp4"
 
 
 def test_the_picture_is_a_loop_of_all_frames_with_a_credit(study, document, tmp_path, capsys):
     (tmp_path / "data/held_out/b.avi").rename(tmp_path / "data/held_out/green-wall.avi")
     images = document("results.md", "quality").with_name("images")
-    assert len(study("", "figures.error_maps")) == 3
+    assert len(study("", "figures.shipped_model")) == 1
     assert "mdn/dom-examples" in capsys.readouterr().out
-    with Image.open(images / "error_maps.webp") as loop:
+    with Image.open(images / "shipped_model.webp") as loop:
         assert (loop.n_frames, loop.info["loop"]) == (6, 0)
 
 
