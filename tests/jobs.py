@@ -11,6 +11,7 @@ from forked import program
 from ptq4vm import cli
 from ptq4vm.data import VideoMattingDataModule
 from ptq4vm.phases.retraining import rvm, stage
+from ptq4vm.pipeline import release_job
 from ptq4vm.pipeline.recipes import run as recipe_run
 from ptq4vm.quantizers import observers
 
@@ -94,13 +95,13 @@ def use_small_samples(replace=setattr):
 def skip_report(replace=setattr):
     """Let `quantize` end without exported models and a report: most of a short run's time."""
     skip_export(replace)
-    replace(releasing, "write_report", lambda *_: None)
-    replace(releasing, "log_run", lambda *_: None)
+    replace(release_job, "write_report", lambda *_: None)
+    replace(release_job, "log_run", lambda *_: None)
 
 
 def skip_export(replace=setattr):
     """Let `quantize` end without exported models and their speed."""
-    replace(releasing, "release_models", lambda *_: [])
+    replace(release_job, "release_models", lambda *_: [])
 
 
 def program_without_report(*args):

@@ -5,6 +5,7 @@ workers therefore put their results in it.
 """
 
 import multiprocessing
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -67,17 +68,17 @@ class Workers:
             _ORIGINALS[token].take_results(results["callbacks"][token])
 
 
-class ReportingCallback(L.Callback):
+class ReportingCallback(L.Callback, ABC):
     """Callback that receives the results of its copy when the fit runs in worker processes."""
 
     def __init__(self) -> None:
         self.token = uuid4().hex
         _ORIGINALS[self.token] = self
 
+    @abstractmethod
     def results(self) -> dict[str, Any]:
         """Return the results that this callback collected during the fit, as built-in types."""
-        raise NotImplementedError
 
+    @abstractmethod
     def take_results(self, results: Mapping[str, Any]) -> None:
         """Adopt the :meth:`results` of this callback's copy in a worker process."""
-        raise NotImplementedError

@@ -28,7 +28,7 @@ from ptq4vm.pipeline.run_inputs import load_networks, open_teacher_and_data
 from ptq4vm.pipeline.timing import choose_size
 from ptq4vm.results.judged_on import JudgedOn, write_judged_on
 from ptq4vm.results.run_folder import RunFolder
-from ptq4vm.results.run_index import read_finished_run, read_index, write_index
+from ptq4vm.results.run_index import find_finished, read_finished_run, read_index, write_index
 from ptq4vm.results.verdict import VERDICT, Limits, Verdict
 from ptq4vm.settings.export import TargetName, require_target
 from ptq4vm.utils.files import locked
@@ -112,7 +112,7 @@ def release_run(
     ``target``, it is the one that the model was calibrated for. ``data`` is a video or a folder of
     clips to judge on, instead of the run's held-out clips. ``weights`` is the file of the float
     weights if they have moved, or the float model itself if the fit got it in memory. If the fit
-    has a W&B run, the verdicts go there.
+    has a W&B run, the verdicts go there. Of several fits in ``folder``, the last to finish is used.
 
     Raises:
         PTQ4VMError: The fit is unfinished, its clips or float weights are gone, ``weights`` is
@@ -121,7 +121,7 @@ def release_run(
     release = make_release(target, size, Limits(max_difference, max_worst_clip), frames)
     for name in release.targets:
         require_target_runtime(name, size)
-    run = read_finished_run(Path(folder))
+    run = read_finished_run(find_finished(Path(folder)))
     in_memory = None
     if not isinstance(weights, str | os.PathLike | None):
         in_memory, weights = weights, None

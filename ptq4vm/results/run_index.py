@@ -13,7 +13,7 @@ from pathlib import Path
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.migrations.formats import NUMBER, latest, read_stored
 from ptq4vm.model_files import FITS, RECORD, newest_first
-from ptq4vm.results.run_folder import RunFolder, find_runs, read_run, require_finished
+from ptq4vm.results.run_folder import RunFolder, find_runs, is_run, read_run, require_finished
 from ptq4vm.utils.files import parsed, write_json
 
 
@@ -83,6 +83,33 @@ def _one_for_each_row(run: Path, fits: Sequence[Path]) -> list[Path]:
     order = [(bits.lower(), name) for bits, names in index.rows.items() for name in names]
     ranks = {row: order.index(row) if row in order else -1 for row in by_row}  # slim rows first
     return [by_row[row] for row in sorted(by_row, key=lambda row: (ranks[row], row))]
+
+
+def read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder]]:
+    """Read the given run folders. Any other folder is searched for the runs below it.
+
+    Returns:
+        The runs to use, without duplicates, and the discovered runs that have no scores.
+    """
+    chosen: dict[Path, RunFolder] = {}
+    others = []
+    for folder in folders:
+        below = [] if is_run(folder) else [read_run(path) for path in find_fits(folder)]
+        finished = [run for run in below if run.rows]
+        others += [run for run in below if not run.rows]
+        # If no run is finished, return one anyway, so that the caller can report why.
+        for run in finished or below[-1:] or [read_run(folder)]:
+            chosen.setdefault(run.folder.resolve(), run)
+    return list(chosen.values()), others
+
+
+def find_finished(folder: Path) -> Path:
+    """Return a run, or the last finished fit below a folder."""
+    if not (folder / FITS).is_file():
+        fits, _ = read_runs([folder])
+        folder = max(fits, key=lambda fit: fit.record.get("finished") or "").folder
+    read_finished_run(folder)
+    return folder
 
 
 def read_finished_run(folder: Path) -> RunFolder:

@@ -4,7 +4,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING
 
-from ptq4vm.cli.commands.runs import find_finished
 from ptq4vm.errors import PTQ4VMError
 from ptq4vm.parsing.options import command, console
 from ptq4vm.results.cells import one_line
@@ -38,7 +37,7 @@ def _sensitivity(
     from ptq4vm.models.devices import pick_device
     from ptq4vm.parsing.devices import print_device
     from ptq4vm.pipeline.fit_sensitivity import is_ranking, measure_fit, write_errors
-    from ptq4vm.results.run_index import read_finished_run
+    from ptq4vm.results.run_index import find_finished, read_finished_run
     from ptq4vm.utils.progress import WorkBar
 
     if clips < 1:

@@ -5,15 +5,14 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
-from ptq4vm.model_files import FITS
 from ptq4vm.parsing.options import command, console, parse_list, parse_size
 from ptq4vm.pipeline.report.comparison import compare_runs, list_runs
 from ptq4vm.pipeline.report.evaluations import read_evaluations
 from ptq4vm.pipeline.report.run_files import run_files
 from ptq4vm.results.advice import failure_lines
 from ptq4vm.results.repetitions import is_same_experiment
-from ptq4vm.results.run_folder import RunFolder, is_run, read_run
-from ptq4vm.results.run_index import find_fits, read_finished_run, read_index, run_of
+from ptq4vm.results.run_folder import RunFolder
+from ptq4vm.results.run_index import find_finished, read_finished_run, read_index, read_runs, run_of
 from ptq4vm.results.verdict import read_verdicts, require_passed
 from ptq4vm.results.verdict_tables import verdict_lines
 from ptq4vm.utils.overwrite import require_not_inputs
@@ -84,7 +83,7 @@ def run_release(
             720x1280
     """
     frame = None if size is None else parse_size(size)
-    run = find_finished(run)
+    run = find_finished(run)  # a wrong folder fails before the slow imports
     from ptq4vm.pipeline import release_run
 
     result = release_run(
@@ -100,15 +99,6 @@ def run_release(
     console.print(str(result), soft_wrap=True)
     if result.passed is False:
         require_passed(result.verdicts)
-
-
-def find_finished(folder: Path) -> Path:
-    """Return a run, or the last finished fit below a folder. This needs no slow imports."""
-    if not (folder / FITS).is_file():
-        fits, _ = _read_runs([folder])
-        folder = max(fits, key=lambda fit: fit.record.get("finished") or "").folder
-    read_finished_run(folder)
-    return folder
 
 
 @command
@@ -170,7 +160,7 @@ def run_compare(
         overwrite: replace these files even if ptq4vm didn't write them
     """
     require_not_inputs([json, csv, latex], chain.from_iterable(map(run_files, runs)))
-    finished, others = _read_runs([path for path in runs if not path.is_file()])
+    finished, others = read_runs([path for path in runs if not path.is_file()])
     files = dict.fromkeys(path for path in runs if path.is_file())
     evaluations = [result for path in files for result in read_evaluations(path)]
     compare_runs([*finished, *evaluations], console, json, csv, latex, overwrite)
@@ -191,24 +181,6 @@ def _print_verdicts(fits: Sequence[RunFolder]) -> None:
                 verdicts.append(replace(verdict, file=f"{run.name}/{bits}/{verdict.file}"))
     if verdicts:
         console.print("\n".join(["", *verdict_lines(verdicts)]), soft_wrap=True)
-
-
-def _read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder]]:
-    """Read the given run folders. Any other folder is searched for the runs below it.
-
-    Returns:
-        The runs to use, without duplicates, and the discovered runs that have no scores.
-    """
-    chosen: dict[Path, RunFolder] = {}
-    others = []
-    for folder in folders:
-        below = [] if is_run(folder) else [read_run(path) for path in find_fits(folder)]
-        finished = [run for run in below if run.rows]
-        others += [run for run in below if not run.rows]
-        # If no run is finished, return one anyway, so that the caller can report why.
-        for run in finished or below[-1:] or [read_run(folder)]:
-            chosen.setdefault(run.folder.resolve(), run)
-    return list(chosen.values()), others
 
 
 def _has_resumed(finished: RunFolder, stopped: RunFolder) -> bool:

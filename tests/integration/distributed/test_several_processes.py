@@ -14,7 +14,7 @@ from jobs import program_without_report as program
 from safetensors.torch import load_file
 
 from ptq4vm.calibration import make_teacher
-from ptq4vm.pipeline import releasing, timing
+from ptq4vm.pipeline import release_job, timing
 from ptq4vm.results.run_index import read_finished_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -125,7 +125,7 @@ def test_a_script_goes_on_with_another_job(folder):
 def without_speed(*args):
     """Run a command that measures no speed and writes no report."""
     timing.measure_speed = lambda *_, **__: []
-    releasing.write_report = lambda *_: None
+    release_job.write_report = lambda *_: None
     return forked.program(*args)
 
 
