@@ -56,7 +56,8 @@ def run(program, **values):
     """Run a program with other sizes and files, and return its variables."""
     program = program.replace("(720, 1280)", f"({HEIGHT}, {WIDTH})")
     program = program.replace("(1280, 720)", f"({WIDTH}, {HEIGHT})")
-    program = program.replace("clip.mp4", "clip.mkv").replace("runs/biq_w8a8/lightning_logs/version_0/", "")
+    program = program.replace("clip.mp4", "clip.mkv")
+    program = program.replace("runs/biq_w8a8/lightning_logs/version_0/", "")
     exec(program, values)
     return values
 
