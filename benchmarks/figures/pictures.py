@@ -1,6 +1,6 @@
-"""The pictures of the docs: mattes for the first page, and the curves of two fits.
+"""The pictures of the docs: mattes for the README, and the curves of two fits.
 
-    python -m benchmarks.figures.pictures --runs runs/w8a8 runs/w4a4
+    python -m benchmarks.figures.pictures --model runs/biq_w8a8
     python -m benchmarks.figures.pictures --fits runs/csv/version_0 runs/csv/version_1
 
 The mattes are of the built-in test person, a photograph in the public domain. The curves are of
@@ -9,23 +9,23 @@ fit/biq_w4a4.yaml and fit/gac_ofa_w4a4.yaml, run with logger/csv.yaml.
 
 import csv
 from collections import defaultdict
-from collections.abc import Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
-import torch
 from matplotlib.figure import Figure
 from skimage import data
 
 from benchmarks import common
 from benchmarks.common import make_parser
-from ptq4vm import load_model
-from ptq4vm.deploy.levels import to_tensor
-from ptq4vm.settings.frames import auto_downsample_ratio
+from ptq4vm import export, load_model
+from ptq4vm.matting import open_model
+from ptq4vm.matting.runtimes.model import Backend
+from ptq4vm.pipeline.report.stills import ERROR_MAX, composite
+from ptq4vm.video import Frame
 
 FRAMES = 8
 """Times that the models see the photograph, so that their states settle."""
-GREEN = torch.tensor([0.13, 0.55, 0.33]).view(3, 1, 1)
 TO_FLOAT = ("val/mad_to_float", "val/dtssd_to_float")
 PANELS = {
     "Our BIQ: difference and flicker": ("biq", TO_FLOAT),
@@ -41,40 +41,52 @@ _SMOOTHED = 16
 def main() -> None:
     """Draw the pictures for which the command line has the sources."""
     parser = make_parser(__doc__)
-    parser.add_argument("--runs", type=Path, nargs="*", default=[], help="run folders of RVM")
+    parser.add_argument("--model", type=Path, help="folder of a W8A8 fit of RVM")
     parser.add_argument("--fits", type=Path, nargs=2, help="log folders of BIQ and GAC")
     args = parser.parse_args()
-    if not (args.runs or args.fits):
-        parser.error("Give --runs or --fits.")
+    if not (args.model or args.fits):
+        parser.error("Give --model or --fits.")
     folder = common.DOCUMENTS / "images"
     folder.mkdir(exist_ok=True)
-    if args.runs:
-        draw_mattes(args.runs).savefig(folder / "matting.png", dpi=90)
+    if args.model:
+        draw_mattes(args.model).savefig(folder / "matting.png", dpi=90)
     if args.fits:
         draw_curves(*args.fits).savefig(folder / "curves.png", dpi=90)
 
 
-@torch.no_grad()
-def draw_mattes(runs: Sequence[Path]) -> Figure:
-    """Draw a frame, and for the float model and each run its alpha and its composite."""
-    src = to_tensor(data.astronaut()[:384], "cpu").expand(FRAMES, -1, -1, -1)
-    height, width = src.shape[2:]
-    models = [load_model("rvm_mobilenetv3"), *map(load_model, runs)]
-    columns = len(models) + 1
-    figure = Figure(figsize=(2.6 * columns, 5.2 * height / width + 0.4), layout="constrained")
-    (source, *mattes), (_, *composites) = figure.subplots(2, columns)
-    source.imshow(src[-1].permute(1, 2, 0))
-    source.set_title("source")
-    for model, matte, composite in zip(models, mattes, composites, strict=True):
-        model.downsample_ratio = auto_downsample_ratio(height, width)
-        output = model.unroll(src[None])
-        fgr, pha = output.fgr[0, -1], output.pha[0, -1]
-        matte.imshow(pha[0], cmap="gray", vmin=0, vmax=1)
-        matte.set_title("float" if model.qconfig is None else model.qconfig.bits)
-        composite.imshow(GREEN.lerp(fgr, pha).permute(1, 2, 0))
+def draw_mattes(model: Path) -> Figure:
+    """Draw a frame, its composites by float and by the exported model, and their difference."""
+    frame = data.astronaut()[:384]
+    float_foreground, float_alpha = matte(open_model(load_model("rvm_mobilenetv3")), frame)
+    with TemporaryDirectory() as folder:
+        exported = export(load_model(model), path=Path(folder, "model.onnx"))
+        foreground, alpha = matte(open_model(exported.path), frame)
+    panels = {
+        "source": frame,
+        "float": composite(float_foreground, float_alpha),
+        "8-bit file": composite(foreground, alpha),
+    }
+
+    figure = Figure(figsize=(11, 2.3), layout="constrained")
+    *pictures, heat_map = figure.subplots(1, len(panels) + 1)
+    for axes, (title, pixels) in zip(pictures, panels.items(), strict=True):
+        axes.imshow(pixels)
+        axes.set_title(title)
+    difference = np.abs(alpha / 255 - float_alpha / 255)
+    image = heat_map.imshow(difference, cmap="inferno", vmin=0, vmax=ERROR_MAX)
+    heat_map.set_title("difference in alpha")
     for axes in figure.axes:
         axes.axis("off")
+    figure.colorbar(image, extend="max", shrink=0.9)
     return figure
+
+
+def matte(model: Backend, frame: Frame) -> tuple[Frame, Frame]:
+    """Return foreground and alpha of a still frame, once the model's state has settled."""
+    run, state = model.open(frame.shape[:2]), None
+    for _ in range(FRAMES):
+        foreground, alpha, state = run(frame, state)
+    return foreground, alpha
 
 
 def read_curves(folder: Path) -> dict[str, list[tuple[int, float]]]:

@@ -7,7 +7,7 @@ Times are wall times, so the machine must be idle.
 """
 
 import time
-from collections.abc import Mapping
+from collections import defaultdict
 from itertools import product
 from pathlib import Path
 from statistics import median
@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.common import CORES, make_parser, markdown, publish
 from benchmarks.speed import official_file
-from benchmarks.speed.side_by_side import Size, read
+from benchmarks.speed.side_by_side import read
 from ptq4vm import export, load_model
 from ptq4vm.deploy import ExportOptions, choose_downsample_ratio
 from ptq4vm.matting import MatteFunction, open_model
@@ -28,8 +28,7 @@ from ptq4vm.video.folders import find_clips
 RUNTIMES: tuple[TargetName, ...] = ("openvino", "onnxruntime")
 SIZES = {"720p": (720, 1280), "1080p": (1080, 1920)}
 OUTPUTS: dict[str, OutputNames] = {"alpha and foreground": "both", "alpha": "alpha"}
-ROUNDS, FRAMES = 4, 6
-"""A file mattes several frames in its turn, since the last file's threads still spin at first."""
+ROUNDS, FRAMES = 7, 3
 
 
 def main() -> None:
@@ -50,24 +49,34 @@ def main() -> None:
 
 
 def measure(model: Path, runtime: TargetName, clip: Path, folder: Path) -> list[list[str]]:
-    """Return the rows of a runtime."""
+    """Return the rows of a runtime. All take turns, so that a drift in speed affects all alike."""
     networks = {"float": load_model("rvm_mobilenetv3"), "ours": load_model(model)}
     files = {}
     for name, network in networks.items():
         exported = export(network, path=folder / f"{name}.onnx", options=ExportOptions(runtime))
         files[name] = open_model(exported.path)
 
-    rows = []
-    for title, mattes, threads in product(SIZES, OUTPUTS, sorted({1, CORES})):
-        size: Size = SIZES[title]
-        frames, outputs = read(clip, size, FRAMES), OUTPUTS[mattes]
+    cases = list(product(SIZES, OUTPUTS, sorted({1, CORES})))
+    frames = {title: read(clip, size, FRAMES) for title, size in SIZES.items()}
+    functions = {}
+    for case in cases:
+        title, mattes, threads = case
+        size, outputs = SIZES[title], OUTPUTS[mattes]
         ratio = choose_downsample_ratio(networks["float"], "auto", *size)
-        functions = {"official": open_official(runtime, frames, ratio, outputs, threads)}
+        functions[case, "RVM"] = open_official(runtime, frames[title], ratio, outputs, threads)
         for name, file in files.items():
-            functions[name] = file.open(size, ratio, outputs, threads)
-        rates = frame_rates(functions, frames)
-        cells = [f"{rate:.1f}" for rate in (*rates.values(), rates["ours"] / rates["official"])]
-        rows.append([TARGETS[runtime].title, title, mattes, str(threads), *cells])
+            functions[case, name] = file.open(size, ratio, outputs, threads)
+
+    seconds = defaultdict(list)
+    for _ in range(ROUNDS):
+        for (case, name), function in functions.items():
+            seconds[case, name] += time_turn(function, frames[case[0]])
+
+    rows = []
+    for case in cases:
+        official, floats, ours = (1 / median(seconds[case, name]) for name in ("RVM", *files))
+        cells = [f"{figure:.1f}" for figure in (official, floats, ours, ours / official)]
+        rows.append([TARGETS[runtime].title, *map(str, case), *cells])
     return rows
 
 
@@ -81,17 +90,15 @@ def open_official(
     return official_file.in_openvino(graph, outputs, threads)
 
 
-def frame_rates(functions: Mapping[str, MatteFunction], frames: Frame) -> dict[str, float]:
-    """Return the median frames a second of each model, without the first frame of each turn."""
-    seconds: dict[str, list[float]] = {name: [] for name in functions}
-    for _ in range(ROUNDS):
-        for name, function in functions.items():
-            *_, state = function(frames[0], None)
-            for frame in frames[1:]:
-                start = time.perf_counter()
-                *_, state = function(frame, state)
-                seconds[name].append(time.perf_counter() - start)
-    return {name: 1 / median(times) for name, times in seconds.items()}
+def time_turn(function: MatteFunction, frames: Frame) -> list[float]:
+    """Return the seconds of each frame but the first, during which other threads still spin."""
+    *_, state = function(frames[0], None)
+    seconds = []
+    for frame in frames[1:]:
+        start = time.perf_counter()
+        *_, state = function(frame, state)
+        seconds.append(time.perf_counter() - start)
+    return seconds
 
 
 if __name__ == "__main__":

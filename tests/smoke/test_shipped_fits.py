@@ -15,7 +15,6 @@ from tiny_parts import use_tiny_parts
 from wandb_runs import read_history
 
 import ptq4vm
-from ptq4vm import load_fit
 from ptq4vm.graph import load_model, read_header
 from ptq4vm.quantizers import observers
 from ptq4vm.results.run_folder import read_run
@@ -120,15 +119,12 @@ def test_the_python_of_the_readme_writes_three_models(monkeypatch):
         layouts.write_all(Path(f"clips/{seed}.avi"), layouts.shot(seed, 6))
     small = partial(ptq4vm.VideoMattingDataModule, **SMALL, settle=1, steps_per_epoch=2)
     monkeypatch.setattr(ptq4vm, "VideoMattingDataModule", small)
-    short = {f"data.{name}": value for name, value in {**SMALL, "steps_per_epoch": 2}.items()}
-    monkeypatch.setattr(ptq4vm, "load_fit", lambda file, given: load_fit(file, given | short))
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     (script,) = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
     exec(script, {})
     fits = [
         (Path("lightning_logs/version_0"), "block_reconstruction", "W8A8"),
-        (Path("runs/qdrop_w4a4/lightning_logs/version_0"), "block_reconstruction", "W4A4"),
-        (Path("lightning_logs/version_1"), "gac", "W4A4"),
+        (Path("lightning_logs/version_1"), "gac", "W8A8"),
     ]
     for folder, phase, bits in fits:
         assert load_model(folder).qconfig.bits == bits

@@ -1,4 +1,4 @@
-"""Tests of benchmarks/study, shipped_model.py and testset.py."""
+"""Tests of benchmarks/study."""
 
 import csv
 import re
@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 import yaml
 from jobs import SMALL, execute, flags
-from PIL import Image
 from scipy.stats import ttest_rel
 
 from ptq4vm import evaluate, load_model
@@ -229,23 +228,6 @@ def test_the_published_tables_are_those_of_the_records(script, tmp_path, monkeyp
     page = (ROOT / "docs/results.md").read_text(encoding="utf-8")
     tables = re.findall(r"<!-- table (?:true_alpha|quality|claims) -->(.*?)<!--", page, re.DOTALL)
     assert rows == [line for line in "".join(tables).splitlines() if line.startswith("|")]
-
-
-def test_the_picture_shows_the_camera_clip_with_the_median_difference(script):
-    picture = script("figures.shipped_model")
-    differences = {"dog-woman": 5, "green-wall": 1, "grid-man-i": 2, "library-man-heygen": 9}
-    scores = {f"held_out/{name}.mp4": value for name, value in differences.items()}
-    clip = picture.median_clip(scores, picture.camera_clips())
-    assert clip == "held_out/grid-man-i.mp4"
-
-
-def test_the_picture_is_a_loop_of_all_frames_with_a_credit(study, document, tmp_path, capsys):
-    (tmp_path / "data/held_out/b.avi").rename(tmp_path / "data/held_out/green-wall.avi")
-    images = document("results.md", "quality").with_name("images")
-    assert len(study("", "figures.shipped_model")) == 1
-    assert "mdn/dom-examples" in capsys.readouterr().out
-    with Image.open(images / "shipped_model.webp") as loop:
-        assert (loop.n_frames, loop.info["loop"]) == (6, 0)
 
 
 @pytest.mark.stress
