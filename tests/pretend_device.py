@@ -13,7 +13,7 @@ A tensor's storage knows its device, and views share it. Two modes of torch see 
 
 import threading
 from contextlib import ExitStack, contextmanager, nullcontext
-from functools import cache
+from functools import cache, partial
 from unittest import mock
 
 import pretend_graph
@@ -307,22 +307,27 @@ class _Operations(TorchDispatchMode):
             if func.namespace == "c10d" and gpus[0] is None:
                 raise RuntimeError("No backend type associated with device type cpu")  # as NCCL
             gpu = _gpu_of_result(func._schema, tensors, gpus) if any(gpus) else None
+            kernel = func
             if gpu is not None:
                 _require_deterministic(func._schema.name)
                 has_cpu_index = func._schema.name in _BY_INDEX and None in gpus
                 if func._schema.name in pretend_graph.WAITS or has_cpu_index:
                     pretend_graph.refuse_in_capture(func._schema.name)
                 if func._schema.name in _CONVOLUTIONS and torch.backends.cudnn.allow_tf32:
-                    args = tuple(_in_tf32(x) if isinstance(x, Tensor) else x for x in args)
-            result = func(*args, **kwargs)
+                    kernel = partial(_call_in_tf32, func)
+            result = kernel(*args, **kwargs)
             if graph := pretend_graph.capturing.get():
-                graph.record(func, args, kwargs, result)
+                graph.record(func, args, kwargs, result, kernel)
             if gpu is not None:
                 old_storages = {x.untyped_storage()._cdata for x in tensors}
                 for x in _tensors((result,)):
                     if x.untyped_storage()._cdata not in old_storages:
                         _put(x, gpu)
             return result
+
+
+def _call_in_tf32(func, *args, **kwargs):
+    return func(*(_in_tf32(x) if isinstance(x, Tensor) else x for x in args), **kwargs)
 
 
 def _in_tf32(x):

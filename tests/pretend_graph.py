@@ -28,18 +28,18 @@ class PretendedGraph:
     def pool(self):
         return 0, 0
 
-    def record(self, func, args, kwargs, result):
+    def record(self, func, args, kwargs, result, kernel):
         is_view = func.is_view or torch.Tag.inplace_view in func.tags
         if not is_view and "empty" not in func._schema.name:
             self.operations.append(
-                tree_map_only(Tensor, Tensor.detach, (func, args, kwargs, result))
+                tree_map_only(Tensor, Tensor.detach, (func, args, kwargs, result, kernel))
             )
 
     def replay(self):
         PretendedGraph.replays += 1
         with _disable_current_modes(), torch._C.DisableTorchFunction(), torch.no_grad():
-            for func, args, kwargs, result in self.operations:
-                again = func(*args, **kwargs)
+            for func, args, kwargs, result, kernel in self.operations:
+                again = kernel(*args, **kwargs)
                 for old, new in zip(tree_leaves(result), tree_leaves(again), strict=True):
                     if isinstance(old, Tensor) and not func._schema.is_mutable:
                         old.copy_(new)

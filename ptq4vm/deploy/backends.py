@@ -209,14 +209,14 @@ class PyTorchBackend:
     Args:
         network: the network, on its device.
         precision: by default float16 on a GPU where that is known to be exact enough, else float32.
-        replay: on CUDA, replay each frame as a CUDA graph. The network must run the same operations
-            on every frame, and read no values.
+        replay: on CUDA, replay each frame as a CUDA graph. A network that can't be replayed runs
+            plainly, with a warning.
     """
 
     takes_streams = False
 
     def __init__(
-        self, network: FrameModel, precision: Precision | None = None, replay: bool = False
+        self, network: FrameModel, precision: Precision | None = None, replay: bool = True
     ) -> None:
         device = network.runs_on
         self.replay = replay
