@@ -67,7 +67,7 @@ def measure(model: Path, runtime: TargetName, clip: Path, folder: Path) -> list[
         for name, file in files.items():
             functions[case, name] = file.open(size, ratio, outputs, threads)
 
-    seconds = defaultdict(list)
+    seconds: dict[object, list[float]] = defaultdict(list)
     for _ in range(ROUNDS):
         for (case, name), function in functions.items():
             seconds[case, name] += time_turn(function, frames[case[0]])
