@@ -194,8 +194,9 @@ ROW = _row_argv(Row(options={"data.global_batch_size": 8, "data.batch_size": 1})
     ],
 )
 def test_the_last_batch_size_replaces_the_other_kind(
-    earlier, data, options, expected, tmp_path, capsys
+    earlier, data, options, expected, tmp_path, monkeypatch, capsys
 ):
+    monkeypatch.chdir(tmp_path)  # with a fit in runs/biq_w8a8, GAC would resolve its values
     file = tmp_path / "mine.yaml"
     file.write_text(f"data: {{{data}}}")
     argv = [*(f"--config={config}" for config in (*earlier, file)), *options]
