@@ -121,7 +121,7 @@ def release_run(
     release = make_release(target, size, Limits(max_difference, max_worst_clip), frames)
     for name in release.targets:
         require_target_runtime(name, size)
-    run = read_finished_run(find_finished(Path(folder)))
+    run = find_finished(Path(folder))
     in_memory = None
     if not isinstance(weights, str | os.PathLike | None):
         in_memory, weights = weights, None

@@ -103,13 +103,12 @@ def read_runs(folders: Sequence[Path]) -> tuple[list[RunFolder], list[RunFolder]
     return list(chosen.values()), others
 
 
-def find_finished(folder: Path) -> Path:
-    """Return a run, or the last finished fit below a folder."""
+def find_finished(folder: Path) -> RunFolder:
+    """Read a run, or the last finished fit below a folder."""
     if not (folder / FITS).is_file():
         fits, _ = read_runs([folder])
         folder = max(fits, key=lambda fit: fit.record.get("finished") or "").folder
-    read_finished_run(folder)
-    return folder
+    return read_finished_run(folder)
 
 
 def read_finished_run(folder: Path) -> RunFolder:

@@ -37,12 +37,12 @@ def _sensitivity(
     from ptq4vm.models.devices import pick_device
     from ptq4vm.parsing.devices import print_device
     from ptq4vm.pipeline.fit_sensitivity import is_ranking, measure_fit, write_errors
-    from ptq4vm.results.run_index import find_finished, read_finished_run
+    from ptq4vm.results.run_index import find_finished
     from ptq4vm.utils.progress import WorkBar
 
     if clips < 1:
         raise PTQ4VMError(f"Expected --clips of at least 1, got {clips}.")
-    finished = read_finished_run(find_finished(run))
+    finished = find_finished(run)
     labels = {label.lower(): label for label in finished.bits}
     label = labels.get((bits or finished.best_bits).lower())
     if label is None:

@@ -83,7 +83,7 @@ def run_release(
             720x1280
     """
     frame = None if size is None else parse_size(size)
-    run = find_finished(run)  # a wrong folder fails before the slow imports
+    run = find_finished(run).folder  # a wrong folder fails before the slow imports
     from ptq4vm.pipeline import release_run
 
     result = release_run(
@@ -113,7 +113,7 @@ def run_report(run: Path, *, out: Path | None = None, overwrite: bool = False) -
         out: HTML file; by default RUN/report.html
         overwrite: replace that file even if ptq4vm didn't write it
     """
-    run = find_finished(run)
+    run = find_finished(run).folder
     from ptq4vm.pipeline import report_run
 
     path, problem = report_run(run, out, overwrite)

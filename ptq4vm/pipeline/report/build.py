@@ -33,7 +33,7 @@ from ptq4vm.pipeline.report.summary import rank_clips
 from ptq4vm.pipeline.run_inputs import load_networks, open_teacher_and_data
 from ptq4vm.results.judged_on import read_judged_on
 from ptq4vm.results.run_folder import RunFolder
-from ptq4vm.results.run_index import find_finished, read_finished_run
+from ptq4vm.results.run_index import find_finished
 from ptq4vm.settings.frames import auto_downsample_ratio
 from ptq4vm.settings.targets import TARGETS
 from ptq4vm.types import FrameModel, MattingClip
@@ -66,7 +66,7 @@ def report_run(
     Raises:
         PTQ4VMError: The run is unfinished or damaged, or the file can't be written.
     """
-    run = read_finished_run(find_finished(Path(folder)))
+    run = find_finished(Path(folder))
     path = Path(out or run.folder / REPORT)
     judged = read_judged_on(run.folder)
     clip_files = media_files(judged.data or run.data_root)
