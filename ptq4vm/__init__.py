@@ -20,5 +20,5 @@ os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
 if "inline" in os.environ.get("MPLBACKEND", "") and find_spec("matplotlib_inline") is None:
     del os.environ["MPLBACKEND"]
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

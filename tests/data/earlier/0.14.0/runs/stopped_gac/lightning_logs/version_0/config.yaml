@@ -1,0 +1,123 @@
+# lightning.pytorch==2.6.6
+seed_everything: 0
+trainer:
+  accelerator: auto
+  strategy: auto
+  devices: 1
+  num_nodes: 1
+  precision: null
+  logger: null
+  callbacks: null
+  fast_dev_run: false
+  max_epochs: 2
+  min_epochs: null
+  max_steps: -1
+  min_steps: null
+  max_time: null
+  limit_train_batches: null
+  limit_val_batches: null
+  limit_test_batches: null
+  limit_predict_batches: null
+  overfit_batches: 0.0
+  val_check_interval: null
+  check_val_every_n_epoch: 1
+  num_sanity_val_steps: -1
+  log_every_n_steps: 10
+  enable_checkpointing: null
+  enable_progress_bar: null
+  enable_model_summary: false
+  accumulate_grad_batches: 1
+  gradient_clip_val: null
+  gradient_clip_algorithm: null
+  deterministic: null
+  benchmark: null
+  inference_mode: true
+  use_distributed_sampler: true
+  profiler: null
+  detect_anomaly: false
+  barebones: false
+  plugins: null
+  sync_batchnorm: false
+  reload_dataloaders_every_n_epochs: 0
+  default_root_dir: runs/stopped_gac
+  enable_autolog_hparams: true
+  model_registry: null
+model:
+  class_path: ptq4vm.phases.GACModule
+  init_args:
+    checkpoint: runs/biq_w4a8/lightning_logs/version_0/quantized.safetensors
+    weights: null
+    output: null
+    scoring: float
+    keep_better_start: true
+    replay: true
+    truth_weight: 0.0
+    teacher_weight: 1.0
+    l1_weight: 0.0
+    mse_weight: 0.0
+    fgr_weight: 0.1
+    state_weight: 0.02
+    feature_weight: 1.0
+    coherence_weight: 0.0
+    flow_weight: 0.0
+    affine: per_channel
+    scale_bias: true
+    lr: 0.0002
+    absolute_scales: false
+    weight_lr: 0.008
+    max_grad_norm: 0.01
+    window: null
+    average: 0.9
+    vary: 1.0
+    fixed_blocks: 0.0
+    scale_lr: 0.0004
+    warmup_steps: 60
+    zoom: 1.5
+    backgrounds: 0.4
+    poor_light: 0.3
+    warm_states: 0.5
+    large_frames: null
+    learn_input_scales: true
+    weight_stop: 0.85
+    flow: dis
+    flow_weights: null
+    log_weight: 2.0
+    flow_of: error
+    authors_code: null
+data:
+  root: clips
+  source:
+    class_path: ptq4vm.data.Auto
+    init_args:
+      videos: null
+      foregrounds: null
+      backgrounds: null
+      photographs: true
+  held_out: null
+  labels: true
+  evaluation: null
+  score_held_out: false
+  num_sequences: 4
+  seq_length: 2
+  height: 32
+  width: 48
+  enlarge: 1.8
+  settle: 3
+  augment: true
+  batch_size: 1
+  steps_per_epoch: 4
+  eval_chunk: 25
+  eval_clips: 1
+  eval_frames: 2
+  num_workers: null
+  cache_dir: null
+  public_people: false
+  framing: null
+  colored_light: 0.1
+  val_clips: 3
+  global_batch_size: 4
+  val_frames: null
+network: null
+weights_only: null
+optimizer: null
+lr_scheduler: null

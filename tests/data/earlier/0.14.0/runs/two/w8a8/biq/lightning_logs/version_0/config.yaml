@@ -1,0 +1,128 @@
+# lightning.pytorch==2.6.6
+seed_everything: 0
+trainer:
+  accelerator: auto
+  strategy: auto
+  devices: 1
+  num_nodes: 1
+  precision: null
+  logger: null
+  callbacks: null
+  fast_dev_run: false
+  max_epochs: null
+  min_epochs: null
+  max_steps: -1
+  min_steps: null
+  max_time: null
+  limit_train_batches: null
+  limit_val_batches: null
+  limit_test_batches: null
+  limit_predict_batches: null
+  overfit_batches: 0.0
+  val_check_interval: null
+  check_val_every_n_epoch: 1000
+  num_sanity_val_steps: 0
+  log_every_n_steps: 1
+  enable_checkpointing: null
+  enable_progress_bar: null
+  enable_model_summary: false
+  accumulate_grad_batches: 1
+  gradient_clip_val: null
+  gradient_clip_algorithm: null
+  deterministic: null
+  benchmark: null
+  inference_mode: true
+  use_distributed_sampler: true
+  profiler: null
+  detect_anomaly: false
+  barebones: false
+  plugins: null
+  sync_batchnorm: false
+  reload_dataloaders_every_n_epochs: 0
+  default_root_dir: runs/two/w8a8/biq
+  enable_autolog_hparams: true
+  model_registry: null
+model:
+  class_path: ptq4vm.phases.BlockReconstructionModule
+  init_args:
+    network: tiny
+    weights: tiny.pth
+    downsample_ratio: 1.0
+    qconfig:
+      bits: W8A8
+      placement: deploy
+      first_last_bits: 8
+      weight_grid: symmetric
+      weight_granularity: per_channel
+      weight_range: auto
+      activation_grid: affine
+      depthwise_granularity: auto
+      range_method: mse
+      ignored_modules:
+      - refiner
+      small_layers: 0.0
+      layer_bits: {}
+    output: null
+    scoring: float
+    target: openvino
+    slim: null
+    replay: true
+    float_layers: null
+    scale_inputs: true
+    learn_rounding: true
+    learn_scales: true
+    rounding: solved
+    drop_prob: 0.0
+    rounding_lr: 0.01
+    scale_lr: 0.001
+    affine_lr: 0.0
+    absolute_scales: false
+    rounding_weight: 0.01
+    warmup: 0.2
+    granularity: block
+    retrain_factor: null
+    retrain_rounding_lr: null
+    retrain_scale_lr: null
+    retrain_affine_lr: null
+    flow: dis
+    flow_weights: null
+    solver: null
+    pooled_headroom: null
+    center_foreground: null
+data:
+  root: clips
+  source:
+    class_path: ptq4vm.data.Auto
+    init_args:
+      videos: null
+      foregrounds: null
+      backgrounds: null
+      photographs: true
+  held_out: null
+  labels: true
+  evaluation: null
+  score_held_out: false
+  num_sequences: 4
+  seq_length: 2
+  height: 32
+  width: 48
+  enlarge: 2.0
+  settle: 3
+  augment: true
+  batch_size: 1
+  steps_per_epoch: 2
+  eval_chunk: 25
+  eval_clips: 1
+  eval_frames: 2
+  num_workers: null
+  cache_dir: null
+  public_people: false
+  framing: null
+  colored_light: 0.3
+  val_clips: 3
+  global_batch_size: 2
+  val_frames: null
+network: tiny
+weights_only: null
+optimizer: null
+lr_scheduler: null
