@@ -34,8 +34,8 @@ def fit_ffmpeg(model: onnx.ModelProto, layout: Layout) -> None:
     """Change a graph, in place, as FFmpeg's filter dnn_processing needs it.
 
     Alpha gets three equal channels, as many as the frame has. The states become zeros after a black
-    frame: the filter begins with a run on new memory, which would spoil the first mattes. From
-    360x640 on, this memory is zero except for a few bytes (seen in FFmpeg 9.0).
+    frame: the filter begins with a run on uninitialized memory (seen in FFmpeg 9.0), and can't
+    reset a state. So the command in docs/runtimes.md puts a black frame before the video.
     """
     _, states = state_names(layout.states)
     rename(model, {name: f"{name}_values" for name in ("pha", *states)})

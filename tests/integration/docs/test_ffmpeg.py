@@ -15,8 +15,8 @@ from ptq4vm.deploy import ExportOptions, export
 from ptq4vm.video import open_frames
 
 PAGE = Path(__file__).parents[3] / "docs" / "runtimes.md"
-HEIGHT, WIDTH = 480, 640
-"""For small frames, FFmpeg's first run is on memory that isn't black: see `fit_ffmpeg`."""
+HEIGHT, WIDTH = 64, 96
+"""With small frames, FFmpeg's first run is on memory that isn't black: see `fit_ffmpeg`."""
 
 
 def has_openvino(ffmpeg):
