@@ -99,7 +99,8 @@ def test_both_phases_on_rvm(tmp_path, cache):
     assert run.rows[0].fidelity.mad < 0.01
     assert run.rows[1].cost.size_mb < 0.2 * run.rows[0].cost.size_mb
     layers = read_header(result.checkpoints["W4A8"])["layers"]
-    assert layers["backbone.features.0.0"] == layers["project_mat.conv"] == "W8A8"
+    assert "backbone.features.0.0" not in layers  # the first blocks stay in float
+    assert layers["project_mat.conv"] == "W8A8"
     assert layers["aspp.aspp1.0"] == "W4A8"
     assert load_model(run.folder).unroll(torch.rand(1, 2, 3, 65, 49)).pha.shape == (1, 2, 1, 65, 49)
 
