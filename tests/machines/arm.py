@@ -1,7 +1,7 @@
 """Matte on emulated Arm CPUs, and compare alpha with that of this PC. arm.sh starts it.
 
 model.onnx and a .tflite run through the launcher that pip writes, without PyTorch. OpenVINO's files
-also run at its defaults, which is float16 on the Raspberry Pi 5.
+also run in a program of their own, which computes in float16 on the Raspberry Pi 5.
 """
 
 # ruff: noqa: T201
@@ -120,7 +120,7 @@ def check(options, folder):
 
 def check_openvino(options, network, installed, folder):
     """Compare each form of file, through the refiner, with PyTorch."""
-    (src,) = _frames(network, options.clip, FRAME, 1)
+    src = _frames(network, options.clip, FRAME, 1)
     network.downsample_ratio = RATIO
     states = network.initial_state(src)
     feed = {f"r{number}i": state.numpy() for number, state in enumerate(states, 1)}

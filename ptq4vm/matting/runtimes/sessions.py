@@ -78,8 +78,9 @@ class OpenVINOSession:
         }
         if settings.bfloat16:
             self._options["INFERENCE_PRECISION_HINT"] = "bf16"
-        if exact_sums:
-            # Without these passes all layers run in float32, on the same grids.
+        if exact_sums or is_arm():
+            # Without these passes all layers run in float32, on the same grids. With them,
+            # OpenVINO 2026.5 doesn't compile quantized models on a Raspberry Pi 4.
             self._options["LP_TRANSFORMS_MODE"] = False
         self._states = {name for names in settings.states for name in names}
         self._model = self._load(package, path.read_bytes(), settings)

@@ -16,6 +16,7 @@ from ptq4vm.graph import FINAL_CHECKPOINT, save_quantized
 from ptq4vm.matting import open_model
 from ptq4vm.matting.runtimes import cpu
 from ptq4vm.quantizers import QConfig
+from ptq4vm.settings.targets import find_target
 
 SIZE = (32, 48)
 
@@ -86,3 +87,12 @@ def test_the_note_agrees_with_the_layers_that_the_runtime_reports(placement, run
     path = exported(tmp_path, placement)
     in_float = ExportedNetwork(path, runtime).layers["int8"] == 0
     assert ("runs in float" in open_model(path, runtime=runtime).why) == in_float
+
+
+def test_openvino_leaves_out_its_integer_kernels_on_arm(tmp_path, monkeypatch):
+    qconfig = find_target("openvino").fit(QConfig())  # as integers also without VNNI
+    network = calibrated(tiny.TinyMatting().eval().requires_grad_(False), qconfig, SIZE)
+    path = export_onnx(network, *SIZE, tmp_path / "a.onnx", ExportOptions("openvino"))
+    assert ExportedNetwork(path, "openvino").layers["int8"] > 0
+    monkeypatch.setattr(cpu.platform, "machine", lambda: "aarch64")
+    assert ExportedNetwork(path, "openvino").layers["int8"] == 0
