@@ -289,8 +289,10 @@ def _frames(network: MattingModel, clip: Path | None, size: tuple[int, int], cou
         return interpolate(src, size, mode="bilinear", antialias=True).clamp_(0, 1)
 
     def cut_out(src: Tensor) -> Tensor:
+        unshrunk = copy(network)  # at the ratio of large frames, it finds nobody in a small one
+        unshrunk.downsample_ratio = network.fixed_ratio or 1.0
         try:
-            alpha = network.unroll(interpolate(src[0], _CUT_OUT_SIZE, mode="area")[None]).pha
+            alpha = unshrunk.unroll(interpolate(src[0], _CUT_OUT_SIZE, mode="area")[None]).pha
         except PTQ4VMError, RuntimeError:  # it takes frames of one size, and this is another
             return src[:, :, :1]
         return interpolate(alpha[0], src.shape[-2:], mode="bilinear")[None]
