@@ -40,7 +40,6 @@ def run_here(*words):
 
 
 def quantize_briefly(run, target):
-    # At the small sizes of these checks, the export refuses the model of `nearest` on some CPUs.
     recipe = ["--data=builtin", "--recipe=demo", f"--target={target}"]
     briefly = ["--data.eval_clips=1", "--export=false"]
     run_here("quantize", "rvm_mobilenetv3", *recipe, *briefly, "--output", run)
