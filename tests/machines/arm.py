@@ -25,7 +25,7 @@ from ptq4vm.parsing.options import parse_size
 from ptq4vm.video import open_frames, open_writer
 
 PROJECT = Path(__file__).parents[2]
-CPUS = ["cortex-a72", "cortex-a76"]  # Raspberry Pi 4 and 5
+PI_4, PI_5 = "cortex-a72", "cortex-a76"
 TOLERANCE = 1e-3
 """Largest mean difference of alpha."""
 FLOAT16_TOLERANCE = 5e-3
@@ -140,6 +140,9 @@ def check_openvino(options, network, installed, folder):
         with torch.no_grad():
             expected = (floats if name == "float" else network).forward_frame(src, states)
         for cpu in options.cpus:
+            if cpu == PI_4 and name in ("every size", "rvm"):
+                print(f"openvino on {cpu}, {name}: not supported, see docs/runtimes.md")
+                continue
             words = [Path(__file__).with_name("in_openvino.py"), file, folder / "feed.npz"]
             run_on_arm(options.root, installed, cpu, *words, folder / "out.npz")
             actual = np.load(folder / "out.npz")
@@ -159,7 +162,7 @@ def main():
     parser.add_argument("--size", default="144x256")
     parser.add_argument("--downsample_ratio", default="0.5")
     parser.add_argument("--frames", type=int, default=4)
-    parser.add_argument("--cpus", nargs="+", default=CPUS)
+    parser.add_argument("--cpus", nargs="+", default=[PI_4, PI_5])
     parser.add_argument("--runtimes", nargs="+", default=["onnxruntime", "litert"])
     with TemporaryDirectory() as folder:
         if not check(parser.parse_args(), Path(folder)):
