@@ -30,9 +30,10 @@ class Fit(NamedTuple):
 
 
 NNCF = "nncf"
+W4A8 = "--config=fit/biq_w4a8.yaml"
 # As in the baselines, every layer is quantized, and neither gates nor foreground are corrected.
 PLAIN = "--model.float_layers=null --model.pooled_headroom=null --model.center_foreground=null"
-W4A8 = f"--config=fit/biq_w4a8.yaml {PLAIN}"
+PURE_W4A8 = f"{W4A8} {PLAIN} --model.qconfig.small_layers=0"
 QDROP = "--config=fit/qdrop_w4a4.yaml"
 GAC_OFA = "--config=fit/gac_ofa_w4a4.yaml --model.keep_better_start=false"
 # The grids of published/biq.yaml, except that its min-max ranges need far more than 40 steps.
@@ -58,7 +59,7 @@ FITS = {
     NNCF: Fit("NNCF", NNCF_OPTIONS, 1),
     "biq_w8a8": Fit("Our BIQ, W8A8", "--config=fit/biq_w8a8.yaml", 2),
     "biq_w4a8": Fit("Our BIQ, mixed W4A8", W4A8, 2),
-    "biq_w4a8_pure": Fit("Our BIQ, pure W4A8", f"{W4A8} --model.qconfig.small_layers=0", 2),
+    "biq_w4a8_pure": Fit("Our BIQ, pure W4A8", PURE_W4A8, 2),
     "biq_w4a4": Fit("Our BIQ, W4A4", "--config=fit/biq_w4a4.yaml", 2),
     "qdrop": Fit("QDrop", QDROP, 2),
     "qdrop_gac": Fit("QDrop + GAC", f"{GAC_OFA} --model.flow_weight=0", 2, "qdrop"),
